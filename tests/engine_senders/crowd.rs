@@ -5,8 +5,10 @@ use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use eventstream::topology::confine;
 use eventstream_tests::engine_process::{Engine, sum};
 use eventstream_tests::veth;
+use rustix::thread::{CpuSet, sched_getaffinity};
 
 use super::{INPUT, SENDER, Way, ip, over_each_way, sender, start};
 
@@ -40,6 +42,14 @@ fn send_at_pace(crowd: &[UdpSocket]) -> Duration {
         crowd.iter().for_each(|socket| assert_eq!(socket.send(&batch).unwrap(), batch.len()));
     }
     start.elapsed()
+}
+
+/// Keeps this thread, and those it starts, on the last CPU. A veth queue holds 256 packets, and the CPU that began to empty it goes on alone:
+/// whenever that one pauses, a sender on another CPU overruns the link, and the engine never sees those packets.
+fn send_from_one_cpu() {
+    let allowed = sched_getaffinity(None).unwrap();
+    let last = (0..CpuSet::MAX_CPU).rfind(|cpu| allowed.is_set(*cpu)).unwrap();
+    confine(&[last as u32]).unwrap();
 }
 
 /// Ends the flood, also when the test fails.
@@ -83,6 +93,7 @@ fn a_flood_takes_nothing_from_a_hundred_others() {
         crowd.iter().for_each(|socket| send_in_segments(socket, DATAGRAM.len() as i32));
         let flooder = sender(link, "198.18.0.2", FLOODED);
         let is_over = AtomicBool::new(false);
+        send_from_one_cpu();
         let (lasted, flooded) = std::thread::scope(|scope| {
             let flooding = scope.spawn(|| flood(&flooder, &is_over));
             let end = EndOfFlood(&is_over);
