@@ -249,6 +249,8 @@ fn forward_request(
         }
         announce(link, connection);
     }
+    // The delivery agent writes its own answers, which must not overtake those to earlier requests, such as the greeting.
+    connection.flush();
     if connection.write_lock.is_none() || !link.send(Message::Requested { connection: number, at_byte, request }) {
         answer_error(connection, "busy", "too many requests are waiting; try again".to_owned(), at_byte);
     }
