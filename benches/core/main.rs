@@ -18,19 +18,13 @@ mod traffic;
 
 use std::process::ExitCode;
 
-use xtask::bench::row::{self, Better, Row};
+use xtask::bench::program::{Effort, measure_cases};
+use xtask::bench::row::{Better, Row};
 
 use crate::lap::{Contestant, Cost, STAGES};
 use crate::pipeline::{Pipeline, Threads};
 use crate::plain::Plain;
 use crate::traffic::Traffic;
-
-/// Where the rows go, as JSON; set by `cargo xtask bench`.
-const RESULTS: &str = "EVENTSTREAM_BENCH_RESULTS";
-/// Set to anything: fewer and shorter rounds.
-const QUICK: &str = "EVENTSTREAM_BENCH_QUICK";
-/// Only cases whose names contain this.
-const ONLY: &str = "EVENTSTREAM_BENCH_ONLY";
 
 /// A comparison of two contestants under the same load.
 struct Case {
@@ -68,6 +62,7 @@ fn cases() -> Vec<Case> {
         against_plain("1000_topics", Traffic { topics: 1000, ..one }),
         against_plain("100000_topics", Traffic { topics: 100_000, ..one }),
         against_plain("1kb_events", Traffic { event_bytes: 1024, ..one }),
+        against_plain("1_topic_ids", Traffic { has_ids: true, ..one }),
         Case { name: "deduplicated", ours: with_ids, baseline: ("no ids", Setup::Pipeline(one, Threads::One)) },
         Case {
             name: "two_cores",
@@ -77,19 +72,12 @@ fn cases() -> Vec<Case> {
     ]
 }
 
-/// `cargo bench` says so on the command line; without it this is a test.
-fn is_measured() -> bool {
-    std::env::args().any(|argument| argument == "--bench")
-}
-
 /// Rounds, and laps in each.
 fn scale() -> (usize, usize) {
-    if !is_measured() {
-        (1, 2)
-    } else if std::env::var_os(QUICK).is_some() {
-        (7, 40)
-    } else {
-        (15, 200)
+    match Effort::asked() {
+        Effort::Test => (1, 2),
+        Effort::Quick => (7, 40),
+        Effort::Full => (15, 200),
     }
 }
 
@@ -97,22 +85,7 @@ fn main() -> ExitCode {
     if let Ok(counted) = std::env::var(instructions::COUNTED) {
         return run_counted(&counted);
     }
-    let only = std::env::var(ONLY).unwrap_or_default();
-    let cases: Vec<Case> = cases().into_iter().filter(|case| case.name.contains(&only)).collect();
-    if cases.is_empty() {
-        eprintln!("core: no case is called anything with `{only}`");
-        return ExitCode::from(2);
-    }
-    let rows: Vec<Row> = cases.iter().flat_map(|case| measure(case, scale())).collect();
-    println!("\ntest result: ok. {} passed; 0 failed; 0 ignored; 0 measured; 0 filtered out", cases.len());
-    let Some(path) = std::env::var_os(RESULTS) else { return ExitCode::SUCCESS };
-    match std::fs::write(&path, row::to_json(&rows)) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("core: {}: {error}", path.display());
-            ExitCode::FAILURE
-        }
-    }
+    measure_cases(&cases(), |case| case.name, |case| measure(case, scale()))
 }
 
 /// Both contestants in turns, beginning with another one each round: what disturbs the machine disturbs both.
@@ -144,7 +117,7 @@ fn measure(case: &Case, (rounds, laps): (usize, usize)) -> Vec<Row> {
 
 /// Of all stages and of each; nothing where instructions cannot be counted.
 fn instructions_of(case: &Case) -> Vec<Row> {
-    if !is_measured() {
+    if Effort::asked() == Effort::Test {
         return Vec::new();
     }
     let counted = ["ours", "baseline"].map(|which| instructions::count(&format!("{}/{which}", case.name)));

@@ -7,7 +7,7 @@ use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Instant;
 
-use eventstream::memory::{CACHE_LINE_BYTES, prefetch};
+use eventstream::memory::{CACHE_LINE_BYTES, Slab, prefetch};
 use foldhash::fast::FixedState;
 
 use crate::lap::{Contestant, Cost, PACKETS, core_dispatch, core_ingest, core_work};
@@ -20,6 +20,8 @@ const RING: usize = 4096;
 const BURST: usize = 32;
 /// Descriptors looked at before they are routed, so that the topic table's lines are on their way.
 const AHEAD: usize = 128;
+/// For a million ids.
+const ID_WORDS: usize = 1 << 21;
 
 /// An event: slot and offset, lengths and priority, hash. Atomics, which are plain memory to one thread, for a queue without unsafe code.
 #[derive(Default)]
@@ -56,6 +58,8 @@ pub struct Plain {
     taken: u64,
     rings: [Ring; 3],
     references: Vec<AtomicU32>,
+    /// The least that deduplication needs: a table about as large as the buckets of the engine's. Empty without ids.
+    ids: Slab<AtomicU64>,
     released: u64,
     counts: [u64; 3],
     sum: u64,
@@ -91,6 +95,7 @@ impl Plain {
             taken: 0,
             rings: std::array::from_fn(|_| Ring { cells: cells(), produced: AtomicU64::new(0), consumed: 0 }),
             references: (0..PACKETS).map(|_| AtomicU32::new(0)).collect(),
+            ids: Slab::from_fn(if traffic.has_ids { ID_WORDS } else { 0 }, |_| AtomicU64::new(0)),
             released: 0,
             counts: [0; 3],
             sum: 0,
@@ -98,7 +103,7 @@ impl Plain {
     }
 
     /// Parses a packet into claimed cells, while the next one is fetched.
-    fn ingest(&mut self, slot: usize) {
+    fn ingest<const HAS_IDS: bool>(&mut self, slot: usize) {
         let next = &self.memory[(slot + 1) % PACKETS * SLOT_BYTES..];
         next[..self.traffic.packet_bytes()].chunks(CACHE_LINE_BYTES).for_each(|line| prefetch(&line[0]));
         let packet = &self.memory[slot * SLOT_BYTES..][..self.traffic.packet_bytes()];
@@ -108,11 +113,14 @@ impl Plain {
         assert_eq!(self.queue[last as usize % QUEUE].sequence.load(Ordering::Acquire), last, "the queue has room");
         let claimed = self.pushed.compare_exchange(first, first + count, Ordering::Relaxed, Ordering::Relaxed);
         assert!(claimed.is_ok(), "one producer");
-        let (mut at, mut position) = (HEADERS, first);
+        let (mut at, mut position, topic_at) = (HEADERS, first, if HAS_IDS { 7 + 16 } else { 7 });
         while let Some(header) = packet.get(at..).and_then(|rest| rest.first_chunk::<7>()) {
             let length = u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize;
             let topic_length = usize::from(u16::from_be_bytes([header[5], header[6]]));
-            let Some(topic) = packet.get(at + 7..at + 7 + topic_length).filter(|topic| topic.is_ascii()) else { break };
+            let Some(topic) = packet.get(at + topic_at..at + topic_at + topic_length).filter(|topic| topic.is_ascii())
+            else {
+                break;
+            };
             let hash = self.hasher.hash_one(topic);
             let cell = &self.queue[position as usize % QUEUE];
             let place = (slot as u64) << 32 | at as u64;
@@ -159,8 +167,29 @@ impl Plain {
         self.topics[at] & TOPIC_BITS
     }
 
+    /// Swaps the hash of each waiting event's id into one word of the table. It keeps no id, no outcome and no time, and forgets at random.
+    #[inline(never)]
+    fn claim(&mut self) {
+        let waiting = self.rings.iter().flat_map(|ring| {
+            (ring.consumed..ring.produced.load(Ordering::Acquire)).map(|at| ring.cells[at as usize % RING].read()[0])
+        });
+        let (mut hashes, mut count) = ([0; AHEAD], 0);
+        waiting.for_each(|event| {
+            let id = &self.memory[(event >> 32) as usize * SLOT_BYTES + event as u32 as usize + 7..][..16];
+            hashes[count] = self.hasher.hash_one(id);
+            prefetch(&self.ids[place(hashes[count], ID_WORDS)]);
+            count += 1;
+        });
+        for hash in &hashes[..count] {
+            self.sum += u64::from(self.ids[place(*hash, ID_WORDS)].swap(*hash, Ordering::AcqRel) == *hash);
+        }
+    }
+
     /// Reads a byte of each payload, and gives slots back by runs of their events.
     fn work(&mut self) {
+        if self.traffic.has_ids {
+            self.claim();
+        }
         for (ring, count) in self.rings.iter_mut().zip(&mut self.counts) {
             let produced = ring.produced.load(Ordering::Acquire);
             let (mut slot, mut run) = (0, 0);
@@ -205,7 +234,10 @@ impl Contestant for Plain {
         let mut stages_ns = [0; 3];
         for first in (0..PACKETS).step_by(BURST) {
             let begun = started.elapsed();
-            core_ingest(|| (first..first + BURST).for_each(|slot| self.ingest(slot)));
+            core_ingest(|| match self.traffic.has_ids {
+                false => (first..first + BURST).for_each(|slot| self.ingest::<false>(slot)),
+                true => (first..first + BURST).for_each(|slot| self.ingest::<true>(slot)),
+            });
             let mut ended = started.elapsed();
             stages_ns[0] += (ended - begun).as_nanos() as u64;
             loop {

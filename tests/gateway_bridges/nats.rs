@@ -1,58 +1,29 @@
 //! NATS with JetStream: a real server, which is killed.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
-use std::process::Child;
 use std::time::Duration;
 
 use async_nats::jetstream::{self, stream};
 use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::nats::NatsServer;
 use eventstream_tests::skipped;
 use tokio::runtime::Runtime;
-use xtask::process::{bound_to_us, find_program, target_directory};
-use xtask::vm::packages::Suite;
 
 use super::{Load, engine, publish, wait_until};
 use crate::gateway::Gateway;
 
 pub struct Server {
-    program: PathBuf,
-    folder: DataFolder,
-    port: u16,
-    process: Child,
+    process: NatsServer,
     runtime: Runtime,
-}
-
-fn program() -> xtask::Result<PathBuf> {
-    if let Some(installed) = find_program("nats-server") {
-        return Ok(installed);
-    }
-    let suite = Suite::open(&target_directory()?.join("vm"), "bookworm")?;
-    Ok(suite.programs("nats", &["nats-server"])?.join("usr/sbin/nats-server"))
-}
-
-fn serve(program: &Path, folder: &Path, port: u16) -> Child {
-    let mut server = bound_to_us(program);
-    server.args(["-js", "-a", "127.0.0.1", "-l", "/dev/null", "-p", &port.to_string(), "-sd"]).arg(folder);
-    server.spawn().unwrap()
 }
 
 impl Server {
     pub fn start() -> xtask::Result<Self> {
-        let (program, folder) = (program()?, DataFolder::new());
-        let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let process = serve(&program, &folder.path(), port);
-        Ok(Self { program, folder, port, process, runtime: Runtime::new().unwrap() })
+        Ok(Self { process: NatsServer::start()?, runtime: Runtime::new().unwrap() })
     }
 
     pub fn url(&self) -> String {
-        format!("nats://127.0.0.1:{}", self.port)
-    }
-
-    fn kill(&mut self) {
-        self.process.kill().unwrap();
-        self.process.wait().unwrap();
-        self.process = serve(&self.program, &self.folder.path(), self.port);
+        self.process.url()
     }
 
     async fn stream(&self) -> Option<stream::Stream> {
@@ -87,13 +58,6 @@ impl Server {
     }
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
 #[test]
 fn nats_has_each_event_once_when_server_or_gateway_is_killed() {
     let mut server = match Server::start() {
@@ -113,7 +77,7 @@ fn nats_has_each_event_once_when_server_or_gateway_is_killed() {
     for kill in 1..=kills {
         wait_until("progress", || server.messages() >= kill * events / (kills + 2));
         if kill % 2 == 0 {
-            server.kill();
+            server.process.kill();
         } else {
             gateway.kill();
             gateway = start();

@@ -7,15 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
+use xtask::bench::program::PROGRAMS_VARIABLE;
 use xtask::process::{capture, cargo, workspace_root};
 
 /// What tests see of the engine, or provoke in it, and nobody else builds in: the count of allocations on the data path, and
 /// miscounting on demand. Without the demand the engine is the ordinary one. The programs beside it are built with the same: an
 /// engine without them would be a second one to build.
 const FEATURES: &str = "eventstream/counting-allocator,eventstream/fault-injection";
-
-/// A folder with the programs, where there is no cargo to build them: in an emulated machine.
-const PROGRAMS_VARIABLE: &str = "EVENTSTREAM_TEST_PROGRAMS";
 
 /// The engine.
 pub fn engine() -> &'static Path {

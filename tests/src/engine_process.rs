@@ -292,6 +292,13 @@ impl Engine {
         line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") * 1024
     }
 
+    /// CPU time of its present threads.
+    pub fn cpu_time(&self) -> Duration {
+        let threads = fs::read_dir(format!("/proc/{}/task", self.pid().as_raw_nonzero())).expect("the engine lives");
+        let texts = threads.flatten().filter_map(|thread| fs::read_to_string(thread.path().join("schedstat")).ok());
+        Duration::from_nanos(texts.filter_map(|text| text.split(' ').next()?.parse::<u64>().ok()).sum())
+    }
+
     /// SIGTERM, and everything the engine says about itself until it has ended.
     pub fn drain(mut self) -> Ended {
         let status = process::terminate(&mut self.child, PATIENCE).expect("a child of ours");

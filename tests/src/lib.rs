@@ -37,6 +37,7 @@ pub mod forms;
 pub mod handler;
 pub mod http;
 pub mod local;
+pub mod nats;
 pub mod pipeline;
 pub mod publisher;
 pub mod random;
@@ -50,4 +51,10 @@ use std::io::{self, Write as _};
 /// Written past the test harness, which keeps what a passing test prints to itself.
 pub fn skipped(test: &str, reason: &str) {
     writeln!(io::stdout(), "SKIPPED: {test}: {reason}").expect("stdout");
+}
+
+/// The size of a test's load: the number in an environment variable, or `otherwise`.
+pub fn chosen(name: &str, otherwise: u64) -> u64 {
+    let text = std::env::var(name);
+    text.map_or(otherwise, |text| text.parse().unwrap_or_else(|_| panic!("{name} is no number: {text}")))
 }

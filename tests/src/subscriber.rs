@@ -1,5 +1,6 @@
 //! A client that subscribes: what it asks, and what it is sent.
 
+use std::collections::BTreeMap;
 use std::io::{BufReader, ErrorKind, Read, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -11,6 +12,8 @@ use crate::client::connect;
 
 const FLAG_DELIVERY: u8 = 0x10;
 const DELIVERY_BYTES: usize = 28;
+/// Offsets in one `$esc/done` frame.
+const DONE_OFFSETS: usize = 256;
 /// Of an event that is in no log.
 pub const NO_OFFSET: u64 = u64::MAX;
 
@@ -83,6 +86,19 @@ impl Subscriber {
             Some(Heard::Said(topic, _)) if topic == "$esc/ok" => {}
             other => panic!("{payload}: {other:?}"),
         }
+    }
+
+    /// Marks offsets as done, by subscription, in one write.
+    pub fn done(&mut self, offsets: &BTreeMap<u32, Vec<u64>>) {
+        let mut frames = Vec::new();
+        for (sub, offsets) in offsets {
+            for some in offsets.chunks(DONE_OFFSETS) {
+                let mut payload = sub.to_be_bytes().to_vec();
+                payload.extend(some.iter().flat_map(|offset| offset.to_be_bytes()));
+                encode(&mut frames, &FrameHeader::new(Priority::Medium), b"$esc/done", &payload);
+            }
+        }
+        self.stream.write_all(&frames).expect("the engine reads");
     }
 
     /// The code with which a subscription is refused.

@@ -1,11 +1,11 @@
 //! `cargo xtask bench`: measurements beside alternatives, as tables.
 //!
-//! For `micro` and `core` a benchmark program measures and writes rows, which is built and run here; `e2e` lets programs run against each
+//! Most benchmarks are programs that measure and write rows, and are built and run here; `e2e` lets programs run against each
 //! other and makes the rows itself. Rows become what is printed, the JSON file and a page under docs/results, in which no
 //! number is typed by hand.
 
 pub mod e2e;
-mod program;
+pub mod program;
 mod results;
 pub mod row;
 mod setting;
@@ -21,8 +21,12 @@ pub enum Bench {
     Micro(Arguments),
     /// Measure the engine's stages on one thread, fed from memory, beside a plain loop for the same work. Takes about a minute.
     Core(Arguments),
-    /// Measure the whole engine on a veth link, beside bare receivers and the kernel's sockets. Takes about five minutes.
+    /// Measure the whole engine on a veth link, beside bare receivers and the kernel's sockets. Takes about fifteen minutes.
     E2e(Arguments),
+    /// Measure the client libraries and commands, beside the clients of NATS JetStream. Takes about three minutes.
+    Clients(Arguments),
+    /// Measure the engine with ten times the topics, connections, subscriptions, durable names and log. Takes about three minutes.
+    Growth(Arguments),
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -45,6 +49,8 @@ pub fn run(bench: &Bench) -> Result<()> {
     match bench {
         Bench::Micro(arguments) => program::run("micro", arguments),
         Bench::Core(arguments) => program::run("core", arguments),
+        Bench::Clients(arguments) => program::run_with_engine("clients", arguments),
+        Bench::Growth(arguments) => program::run_with_engine("growth", arguments),
         Bench::E2e(arguments) => e2e::run(arguments),
     }
 }

@@ -28,7 +28,8 @@ pub fn for_markdown(rows: &[Row]) -> String {
     let mut tables: Vec<(&str, Vec<&str>, String)> = Vec::new();
     for line in rows.chunk_by(|a, b| a.case == b.case && a.metric == b.metric) {
         let Some(first) = line.first() else { continue };
-        let family = first.case.split('_').next().unwrap_or_default();
+        // Cases that begin with a size are one family.
+        let family = first.case.split('_').next().filter(|word| word.parse::<u64>().is_err()).unwrap_or_default();
         let baselines: Vec<&str> = line.iter().map(|row| row.baseline.as_str()).collect();
         let same = tables.iter().position(|(name, names, _)| *name == family && *names == baselines);
         let place = same.unwrap_or_else(|| {
@@ -108,6 +109,12 @@ mod tests {
             | case | ours | z |\n|---|---|---|\n\
             | b_1t | 123 (120–130) M/s | 50.0: **2.47 (2.40–2.60) ×** |\n";
         assert_eq!(for_markdown(&rows), expected);
+    }
+
+    #[test]
+    fn cases_of_several_sizes_share_a_table() {
+        let text = for_markdown(&[row("10_topics", "CPU", "x"), row("1000_names", "CPU", "x")]);
+        assert_eq!(text.matches("| case |").count(), 1, "{text}");
     }
 
     #[test]

@@ -1,0 +1,127 @@
+//! One load for each thing that can grow. Events go round all topics, connections, subscriptions or names, and each is delivered once at most.
+
+use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::time::Duration;
+
+use eventstream::frame::Priority;
+use eventstream_tests::client::{connect, event};
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::engine_process::{Engine, Setup, sum};
+use eventstream_tests::subscriber::{Heard, Subscriber};
+
+/// Events in one write of a connection that takes turns with others.
+const WRITE_EVENTS: usize = 200;
+/// Events that are published before the subscriber reads them: they fit into its backlog.
+const WINDOW_EVENTS: usize = 2000;
+/// Consecutive events for one durable name. The engine writes once for each name with events, which is then as often for 100 names as for 1000.
+const RUN_EVENTS: usize = 20;
+/// Requests of a subscriber that may wait for the engine.
+const REQUESTS: usize = 100;
+
+pub struct Cost {
+    /// CPU time of all the engine's threads for an event.
+    pub event_ns: f64,
+    pub resident_bytes: u64,
+    /// CPU time before the first event.
+    pub set_up: Duration,
+}
+
+impl Cost {
+    /// Runs a load of `events` events, and ends the engine.
+    fn of(engine: Engine, events: usize, load: impl FnOnce()) -> Self {
+        let set_up = engine.cpu_time();
+        load();
+        engine.wait_until("all events", |status| sum(status, "/events/processed") == events as u64);
+        let event_ns = (engine.cpu_time() - set_up).as_nanos() as f64 / events as f64;
+        let resident_bytes = engine.resident_bytes();
+        engine.drain().assert_balanced();
+        Self { event_ns, resident_bytes, set_up }
+    }
+}
+
+fn topic(number: usize) -> String {
+    format!("sensor/{number:06}")
+}
+
+/// Frames of 64 bytes.
+fn frames(numbers: impl Iterator<Item = usize>, topics: usize) -> Vec<u8> {
+    numbers.map(|number| event(Priority::Medium, &topic(number % topics), &[0; 44])).collect::<Vec<_>>().concat()
+}
+
+pub fn topics(count: usize, events: usize) -> Cost {
+    let entries: String =
+        (0..count).map(|number| format!("- {{name: {}, class: realtime}}\n", topic(number))).collect();
+    let engine = Setup::default().config("topics:\n").config(&entries).start();
+    let (mut publisher, lap) = (connect(engine.tcp_port()), frames(0..count, count));
+    Cost::of(engine, events, || (0..events / count).for_each(|_| publisher.write_all(&lap).unwrap()))
+}
+
+pub fn connections(count: usize, events: usize) -> Cost {
+    let engine = Setup::default().start();
+    let publishers: Vec<TcpStream> = (0..count).map(|_| connect(engine.tcp_port())).collect();
+    Cost::of(engine, events, || publish_in_turns(&publishers, events))
+}
+
+fn publish_in_turns(publishers: &[TcpStream], events: usize) {
+    let bytes = frames(0..WRITE_EVENTS, 1);
+    publishers.iter().cycle().take(events / WRITE_EVENTS).for_each(|mut one| one.write_all(&bytes).unwrap());
+}
+
+pub fn subscriptions(count: usize, events: usize) -> Cost {
+    let engine = Setup::default().config("subscriptions: {per_connection: 100000}\n").start();
+    deliver(engine, count, events, false)
+}
+
+pub fn durable_names(count: usize, events: usize) -> Cost {
+    let folder = DataFolder::new();
+    deliver(Setup::default().config(&folder.storage("")).start(), count, events, true)
+}
+
+/// An engine that starts with a log of `records`, and appends to it for a durable subscriber.
+pub fn log_size(records: usize, events: usize) -> Cost {
+    let folder = DataFolder::new();
+    let setup = Setup::default().config(&folder.storage(""));
+    let first = setup.start();
+    let publishers = [connect(first.tcp_port())];
+    Cost::of(first, records, || publish_in_turns(&publishers, records));
+    deliver(setup.start(), 1, events, true)
+}
+
+/// Publishes to `count` topics, each of which has a subscription.
+fn deliver(engine: Engine, count: usize, events: usize, is_durable: bool) -> Cost {
+    let (mut publisher, mut subscriber) = (connect(engine.tcp_port()), subscribe(&engine, count, is_durable));
+    let run = if is_durable { RUN_EVENTS } else { 1 };
+    let starts = (0..events).step_by(WINDOW_EVENTS);
+    let windows: Vec<_> =
+        starts.map(|start| frames((start..start + WINDOW_EVENTS).map(|number| number / run), count)).collect();
+    Cost::of(engine, events, || {
+        for window in &windows {
+            publisher.write_all(window).unwrap();
+            let mut offsets = BTreeMap::<u32, Vec<u64>>::new();
+            for event in subscriber.events(WINDOW_EVENTS).into_iter().filter(|_| is_durable) {
+                offsets.entry(event.sub).or_default().push(event.offset);
+            }
+            subscriber.done(&offsets);
+        }
+    })
+}
+
+fn subscribe(engine: &Engine, count: usize, is_durable: bool) -> Subscriber {
+    let mut subscriber = Subscriber::connect(engine.tcp_port());
+    for numbers in (0..count).collect::<Vec<_>>().chunks(REQUESTS) {
+        for number in numbers {
+            let mut request = serde_json::json!({"sub": number + 1, "filter": topic(*number)});
+            if is_durable {
+                (request["durable"], request["max_in_flight"]) =
+                    (format!("name-{number}").into(), WINDOW_EVENTS.into());
+            }
+            subscriber.ask("$esc/subscribe", &request.to_string());
+        }
+        for answer in numbers.iter().map(|_| subscriber.hear()) {
+            assert!(matches!(&answer, Some(Heard::Said(topic, _)) if topic == "$esc/ok"), "{answer:?}");
+        }
+    }
+    subscriber
+}

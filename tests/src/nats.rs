@@ -1,0 +1,57 @@
+//! A NATS server with JetStream, on loopback. Where none is installed, Debian's is unpacked.
+
+use std::path::{Path, PathBuf};
+use std::process::Child;
+
+use xtask::process::{bound_to_us, find_program, target_directory};
+use xtask::vm::packages::Suite;
+
+use crate::data_folder::DataFolder;
+
+pub struct NatsServer {
+    program: PathBuf,
+    folder: DataFolder,
+    port: u16,
+    process: Child,
+}
+
+fn program() -> xtask::Result<PathBuf> {
+    if let Some(installed) = find_program("nats-server") {
+        return Ok(installed);
+    }
+    let suite = Suite::open(&target_directory()?.join("vm"), "bookworm")?;
+    Ok(suite.programs("nats", &["nats-server"])?.join("usr/sbin/nats-server"))
+}
+
+fn serve(program: &Path, folder: &Path, port: u16) -> Child {
+    let mut server = bound_to_us(program);
+    server.args(["-js", "-a", "127.0.0.1", "-l", "/dev/null", "-p", &port.to_string(), "-sd"]).arg(folder);
+    server.spawn().unwrap()
+}
+
+impl NatsServer {
+    pub fn start() -> xtask::Result<Self> {
+        let (program, folder) = (program()?, DataFolder::new());
+        let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let process = serve(&program, &folder.path(), port);
+        Ok(Self { program, folder, port, process })
+    }
+
+    pub fn url(&self) -> String {
+        format!("nats://127.0.0.1:{}", self.port)
+    }
+
+    /// SIGKILL, and a new start with the same files.
+    pub fn kill(&mut self) {
+        self.process.kill().unwrap();
+        self.process.wait().unwrap();
+        self.process = serve(&self.program, &self.folder.path(), self.port);
+    }
+}
+
+impl Drop for NatsServer {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
