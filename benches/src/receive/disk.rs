@@ -21,13 +21,20 @@ const SEGMENT_BYTES: u64 = 128 << 20;
 const WRITE_BYTES: usize = 1 << 20;
 
 /// Writes records of `record_bytes` until it is stopped, and syncs them at intervals, or after every `together` records. Creates the file,
-/// and removes it at the end.
-pub fn keep(path: &Path, record_bytes: u32, together: Option<u32>, ready: impl FnOnce()) -> Result<Report, String> {
+/// and removes it at the end. With `grows`, each pass over the file also pays for the blocks of a next one, as a log does.
+pub fn keep(
+    path: &Path,
+    record_bytes: u32,
+    together: Option<u32>,
+    grows: bool,
+    ready: impl FnOnce(),
+) -> Result<Report, String> {
     let fail = |error: io::Error| format!("--file {}: {error}", path.display());
     let file = OpenOptions::new().write(true).create(true).truncate(true).open(path).map_err(fail)?;
     let mut ages = Ages::new()?;
+    let next = grows.then(|| path.with_extension("next"));
     let written = match together {
-        Some(records) => write_each(&file, record_bytes as usize * records as usize, &mut ages, ready),
+        Some(records) => write_each(&file, record_bytes as usize * records as usize, next.as_deref(), &mut ages, ready),
         None => write(&file, ready),
     };
     let (bytes, seconds) = written.and_then(|written| std::fs::remove_file(path).map(|()| written)).map_err(fail)?;
@@ -38,7 +45,13 @@ pub fn keep(path: &Path, record_bytes: u32, together: Option<u32>, ready: impl F
 }
 
 /// Into a file that has been written before, so that its blocks are on disk and a sync has nothing to do but these bytes.
-fn write_each(file: &File, bytes: usize, ages: &mut Ages, ready: impl FnOnce()) -> io::Result<(u64, f64)> {
+fn write_each(
+    file: &File,
+    bytes: usize,
+    next: Option<&Path>,
+    ages: &mut Ages,
+    ready: impl FnOnce(),
+) -> io::Result<(u64, f64)> {
     let records = vec![0x5a; bytes];
     let zeros = vec![0; WRITE_BYTES];
     for position in (0..SEGMENT_BYTES).step_by(WRITE_BYTES) {
@@ -47,15 +60,32 @@ fn write_each(file: &File, bytes: usize, ages: &mut Ages, ready: impl FnOnce()) 
     file.sync_all()?;
     ready();
     let rounds = (SEGMENT_BYTES / bytes.max(1) as u64).max(1);
-    let (began, mut written) = (Instant::now(), 0);
+    let (began, mut written, mut prewriters) = (Instant::now(), 0, Vec::new());
     while !stop::is_requested() {
+        if let Some(next) = next.filter(|_| written % rounds == 0) {
+            let path = next.with_added_extension(written.to_string());
+            prewriters.push(std::thread::spawn(move || prewrite(&path).map(|()| path)));
+        }
         let before = Instant::now();
         file.write_all_at(&records, written % rounds * bytes as u64)?;
         file.sync_data()?;
         ages.note(before.elapsed());
         written += 1;
     }
-    Ok((written * bytes as u64, began.elapsed().as_secs_f64()))
+    let seconds = began.elapsed().as_secs_f64();
+    for prewriter in prewriters {
+        std::fs::remove_file(prewriter.join().expect("it does not panic")?)?;
+    }
+    Ok((written * bytes as u64, seconds))
+}
+
+/// Fills a new segment with zeros, as the engine does: a sync of blocks that were never written takes twice as long.
+fn prewrite(path: &Path) -> io::Result<()> {
+    let (file, zeros) = (File::create(path)?, vec![0; WRITE_BYTES]);
+    fallocate(&file, FallocateFlags::empty(), 0, SEGMENT_BYTES)?;
+    (0..SEGMENT_BYTES)
+        .step_by(WRITE_BYTES)
+        .try_for_each(|at| file.write_all_at(&zeros, at).and_then(|()| file.sync_data()))
 }
 
 fn write(file: &File, ready: impl FnOnce()) -> io::Result<(u64, f64)> {

@@ -79,6 +79,9 @@ pub struct Cli {
     /// Records that `disk-each` writes together.
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub records: u32,
+    /// Let `disk-each` prepare a next segment for each one that it writes.
+    #[arg(long)]
+    pub grow: bool,
     /// Run on this CPU only.
     #[arg(long, value_name = "N")]
     pub cpu: Option<usize>,
@@ -119,7 +122,7 @@ pub fn run(cli: &Cli, ready: impl FnOnce()) -> Result<Report, String> {
         (Way::Gro, _) => socket::receive(cli.port, true, ready),
         (Way::Disk | Way::DiskEach, _) => {
             let path = cli.file.as_deref().ok_or("--file: a disk is written at some place")?;
-            disk::keep(path, cli.record_bytes, (cli.way == Way::DiskEach).then_some(cli.records), ready)
+            disk::keep(path, cli.record_bytes, (cli.way == Way::DiskEach).then_some(cli.records), cli.grow, ready)
         }
         (Way::RecvSpin, _) => spin::receive(cli.port, ready),
         (Way::Bare, Some(iface)) => xdp::receive(iface, cli.port, xdp::Work::Count, ready),

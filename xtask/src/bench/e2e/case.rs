@@ -45,6 +45,8 @@ pub enum Writes {
     Megabytes,
     /// This many records at a time, synced before the next.
     Synced(u32),
+    /// As `Synced`, while the next segment is filled with zeros.
+    Growing(u32),
 }
 
 /// What an engine does with the events of a stream, beside handling them.
@@ -219,6 +221,7 @@ const SYNCED: &[Contestant] = &[
     Contestant { outstanding: 1_024, ..keeping("1,024 outstanding", Keeps::Synced) },
     Contestant { outstanding: 1, ..keeping("1 outstanding", Keeps::Synced) },
     over_tcp("pwrite 512, fdatasync", Receiver::Disk(Writes::Synced(512)), 1),
+    over_tcp("pwrite 512, growing", Receiver::Disk(Writes::Growing(512)), 1),
     over_tcp("pwrite 1, fdatasync", Receiver::Disk(Writes::Synced(1)), 1),
 ];
 

@@ -54,7 +54,7 @@ pub struct Extent {
     pub seconds: f64,
 }
 
-const FULL: Extent = Extent { rounds: 5, seconds: 1.5 };
+const FULL: Extent = Extent { rounds: 7, seconds: 1.5 };
 const QUICK: Extent = Extent { rounds: 2, seconds: 0.5 };
 
 /// The generator's CPU does the receiver's softirqs as well; the receiver has its own to itself.

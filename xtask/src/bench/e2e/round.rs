@@ -151,8 +151,9 @@ impl Place<'_> {
                 command.arg("disk");
                 None
             }
-            Writes::Synced(records) => {
+            Writes::Synced(records) | Writes::Growing(records) => {
                 command.args(["disk-each", "--records", &records.to_string()]);
+                command.args(matches!(writes, Writes::Growing(_)).then_some("--grow"));
                 Some(f64::from(records))
             }
         };
