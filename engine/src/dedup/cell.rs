@@ -97,6 +97,7 @@ impl Cell {
     }
 
     /// By the token's holder: the claim's outcome.
+    #[inline]
     pub(super) fn settle(&self, lap: u32, state: State) {
         let meta = Meta(self.meta.load(Ordering::Relaxed));
         let pending = meta.is(State::Pending, lap);

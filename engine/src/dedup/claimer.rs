@@ -89,18 +89,14 @@ impl Claimer {
         now_ns: u64,
         mut each: impl FnMut(u32, Claim),
     ) {
-        let mut count = 0;
-        ids.into_iter().for_each(|(tag, id)| {
-            let aimed = aim(&self.table, id, tag);
-            prefetch(self.table.bucket(aimed.bucket));
-            self.batch[count] = aimed;
-            count += 1;
-            if count == BATCH {
-                self.claim_aimed(count, now_ns, &mut each);
-                count = 0;
+        let mut ids = ids.into_iter();
+        loop {
+            let count = aim_batch(&self.table, &mut ids, &mut self.batch);
+            self.claim_aimed(count, now_ns, &mut each);
+            if count < BATCH {
+                return;
             }
-        });
-        self.claim_aimed(count, now_ns, &mut each);
+        }
     }
 
     /// Claims the first `count` of the batch.
@@ -186,6 +182,17 @@ impl Claimer {
 fn aim(table: &DedupTable, id: EventId, tag: u32) -> Aimed {
     let (bucket, probe) = table.aim(id);
     Aimed { id, probe, bucket, tag }
+}
+
+/// Fills the batch with the next ids, and asks the cache for their buckets. Returns their number.
+#[inline(never)]
+fn aim_batch(table: &DedupTable, ids: &mut impl Iterator<Item = (u32, EventId)>, batch: &mut [Aimed; BATCH]) -> usize {
+    for (count, aimed) in batch.iter_mut().enumerate() {
+        let Some((tag, id)) = ids.next() else { return count };
+        *aimed = aim(table, id, tag);
+        prefetch(table.bucket(aimed.bucket));
+    }
+    BATCH
 }
 
 /// Claims an id that may be there.

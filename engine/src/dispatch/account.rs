@@ -24,7 +24,8 @@ impl Router {
         let pools = || std::iter::once(account.pool).chain(account.large);
         let settled = pools().map(|pool| self.settled[usize::from(pool)]).sum();
         let mut progress = Progress { dispatched: settled, settled, full: ClassSet::default() };
-        let classes = Class::ALL.into_iter().map(|class| (Lane::Class(class), class, self.workers[class as usize]));
+        let classes =
+            Class::ALL.into_iter().map(|class| (Lane::Class(class), class, self.routes.workers[class as usize]));
         let replicated = self.replicated.as_ref();
         let replicated = replicated.map(|lane| (Lane::Replicated, Class::Transactional, (lane.link, 1)));
         for (lane, class, (first, count)) in classes.chain(replicated) {

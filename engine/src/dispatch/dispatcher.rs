@@ -13,22 +13,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::account::SourceAccount;
 use super::link::{AdmissionPriority, Link};
 use super::replicated::Replicated;
+use super::routes::{Destination, Destinations, RUN, Routes};
 use super::sampler::Sampler;
 use super::shedding::Shedding;
 use super::spill::SpillPool;
 use super::topic_table::{TopicTable, TopicTableCell};
 use super::transition::Transition;
 use super::waits::Waits;
-use super::{UNNAMED_TOPICS, topic_word};
 use crate::acks::{AckSender, AckStatus};
 use crate::control::StateCell;
 use crate::dedup::{EventId, GapTable};
 use crate::fault::{self, Stage};
-use crate::frame::{Class, FLAG_DEDUP, PRIORITY_MASK, Priority};
-use crate::memory::{Event, EventSlot, Frames, Releaser};
+use crate::frame::{Class, FLAG_DEDUP};
+use crate::memory::{Event, Frames, Releaser};
 use crate::metrics::{Counter, Counters, DeadLetterReason, Spans};
-use crate::queue::mpsc::{self, Taken};
-use crate::queue::spsc::Peek;
+use crate::queue::mpsc;
+use crate::queue::picks::Picks;
 use crate::runtime::agent::{Agent, Cycle};
 use crate::runtime::clock::{Clock, Nanos};
 use crate::storage::{DeadLetterSender, Sent};
@@ -57,14 +57,6 @@ pub struct DispatcherSpec {
     pub clock: Clock,
 }
 
-/// Where events of a topic without entry go, by their priority.
-#[derive(Clone, Copy)]
-struct Unnamed {
-    class: Class,
-    /// [`topic_word::DEDUP`] if the class asks for it, and which windows it has.
-    flags: u32,
-}
-
 /// The agent.
 pub struct Dispatcher {
     name: String,
@@ -72,6 +64,8 @@ pub struct Dispatcher {
     /// Beside the router: the loop over events then knows that routing does not change it.
     table: Arc<TopicTable>,
     pub(super) router: Router,
+    /// Of the events of one run.
+    destinations: Destinations,
     sampler: Option<Sampler>,
     stalled_links: Arc<AtomicU64>,
 }
@@ -87,13 +81,10 @@ pub(super) struct Router {
     gaps: Option<GapTable>,
     accounts: Vec<SourceAccount>,
     state: StateCell,
-    /// By the priority's three bits on the wire.
-    unnamed: [Unnamed; 8],
+    pub(super) routes: Routes,
     table_version: u64,
     transition: Option<Transition>,
     pub(super) barriers: Option<Box<[u64]>>,
-    /// First link and number of links of each class.
-    pub(super) workers: [(usize, usize); 3],
     /// By class and pool, how many slots one worker may pin. Each worker of a class has a fixed part of what the class may pin, so
     /// that a stalled worker takes nothing from the others.
     pub(super) pin_limits: [Box<[u32]>; 3],
@@ -103,8 +94,6 @@ pub(super) struct Router {
     pub(super) replicated: Option<Replicated>,
     counters: Counters,
     releaser: Releaser,
-    /// The slot of the current event.
-    slot: EventSlot,
     waits: Waits,
 }
 
@@ -125,33 +114,22 @@ impl Dispatcher {
             accounts,
             clock,
         } = spec;
-        let workers = Class::ALL.map(|class| {
-            let first = links.iter().position(|link| link.class() == class).unwrap_or(0);
-            (first, links.iter().filter(|link| link.class() == class).count())
-        });
-        let unnamed = std::array::from_fn(|wire| {
-            let class = Priority::from_wire(wire as u8).class();
-            let dedup = if dedup[class as usize] { topic_word::DEDUP } else { 0 };
-            let window = if class == Class::Batch { topics.unnamed_window() } else { 0 };
-            Unnamed { class, flags: dedup | window }
-        });
+        let routes = Routes::new(&links, frames.clone(), dedup, topics.unnamed_window());
         let pin_limits = Class::ALL.map(|class| {
-            let parts = (Class::ALL.len() + 1) * workers[class as usize].1.max(1);
+            let parts = (Class::ALL.len() + 1) * routes.workers[class as usize].1.max(1);
             (0..frames.pool_count()).map(|pool| (frames.slots(pool as u8) / parts).max(1) as u32).collect()
         });
         let (table_version, table) = topics.load();
         let router = Router {
-            unnamed,
+            routes,
             table_version,
             transition: None,
             barriers: Some(vec![0; links.len()].into()),
-            workers,
             pin_limits,
             settled: vec![0; frames.pool_count()].into(),
             replicated: None,
             counters: Counters::default(),
             releaser: Releaser::new(frames.clone()),
-            slot: EventSlot::NONE,
             links,
             spill,
             frames,
@@ -163,7 +141,8 @@ impl Dispatcher {
             state,
             waits: Waits::new(clock),
         };
-        Self { name, queue, table, router, sampler: None, stalled_links: Arc::default() }
+        let destinations = Destinations::new();
+        Self { name, queue, table, router, destinations, sampler: None, stalled_links: Arc::default() }
     }
 
     /// Shows the events to a sampler.
@@ -191,31 +170,14 @@ impl Dispatcher {
 }
 
 impl Router {
-    /// Class, topic word and link index of an event under one table.
-    #[inline(always)]
-    fn route(&self, table: &TopicTable, event: &Event) -> (Class, u32, usize) {
-        let hash = event.topic();
-        let (class, word) = match table.find(hash, || self.frames.view(event).topic_bytes()) {
-            Some(found) => (found.class, found.word),
-            None => {
-                let Unnamed { class, flags } = self.unnamed[usize::from(event.shape().head() & PRIORITY_MASK)];
-                (class, (hash & (UNNAMED_TOPICS - 1)) | flags)
-            }
-        };
-        let (first, count) = self.workers[class as usize];
-        // Multiply-shift instead of a division: the high bits of the hash choose the worker.
-        let link = first + ((u64::from(hash) * count as u64) >> 32) as usize;
-        (class, word, link)
-    }
-
     /// The route while a table change is under way: an event whose route differs follows the old one until everything
     /// queued there under the old table has ended.
     #[cold]
-    fn route_in_transition(&mut self, table: &TopicTable, event: &Event) -> (Class, u32, usize) {
-        let new = self.route(table, event);
+    fn route_in_transition(&mut self, event: &Event, new: Destination) -> Destination {
         let Some(transition) = &self.transition else { return new };
-        let old = self.route(&transition.previous, event);
-        let follows_old = old.2 != new.2 && !transition.has_ended(old.2, &self.links[old.2]);
+        let old = self.routes.of(&transition.previous, event);
+        let follows_old =
+            old.link != new.link && !transition.has_ended(old.link as usize, &self.links[old.link as usize]);
         if let Some(transition) = &mut self.transition {
             transition.follows_old = follows_old;
         }
@@ -266,42 +228,26 @@ impl Router {
         }
     }
 
-    /// Makes the event's slot the current one.
-    #[inline(always)]
-    fn enter_slot(&mut self, event: &Event) {
-        if !self.slot.has(event) {
-            self.slot = self.frames.slot(event);
-            if !self.waits.has_begun() {
-                self.waits.begin(self.frames.arrival_ns(event));
-            }
+    /// Moves a run of events to their workers, one worker after the other: the loop over a worker's events keeps the ring's state in registers.
+    /// Each event is read in place in the queue, and copied once.
+    fn dispatch(&mut self, mut events: Picks<'_, Event>, destinations: &Destinations, now: Nanos) {
+        while let Some(first) = events.first_index() {
+            let at = destinations.get(first).link;
+            let (link, mut own) = (&mut self.links[at as usize], events.split_off(destinations.indices_of(at)));
+            link.push_picks(&mut own, &destinations.words, &self.frames, &self.pin_limits[link.class() as usize]);
+            own.for_each(|(index, event)| self.forward(event, destinations.get(index), now));
         }
     }
 
-    /// Routes one event to its worker. The event is read in place in the queue, and copied once, to the worker's ring.
-    #[inline(always)]
-    fn dispatch(&mut self, table: &TopicTable, event: Taken<'_, Event>, now: Nanos) {
-        self.enter_slot(&event);
-        let (class, word, at) = self.route(table, &event);
-        let Self { links, slot, .. } = self;
-        let link = &mut links[at];
-        let priority = AdmissionPriority::of(slot, &event);
-        let mut event = Some(event);
-        let taken = || event.take().expect("called once at most").take();
-        let pushed = !link.is_new_slot(slot) && link.push(priority, taken, word);
-        if !pushed && let Some(event) = event {
-            self.forward(event.take(), class, word, at, now);
-        }
-    }
-
-    /// The same for a dispatcher that does more than route: it watches for gaps, sheds, or changes its table.
+    /// Moves one event, for a dispatcher that does more than route: it watches for gaps, sheds, replicates, or changes its table.
     #[inline(never)]
-    fn dispatch_watched(
-        &mut self,
-        table: &TopicTable,
-        event: Taken<'_, Event>,
-        shedding: Option<Shedding>,
-        now: Nanos,
-    ) {
+    fn dispatch_watched(&mut self, event: Event, to: Destination, shedding: Option<Shedding>, now: Nanos) {
+        if fault::drops(Stage::Dispatcher) {
+            return self.releaser.release(event);
+        }
+        if fault::doubles(Stage::Dispatcher) {
+            self.counters.add(Counter::DISPATCHED_REALTIME, 1);
+        }
         if let Some(gaps) = &mut self.gaps
             // Ids made of payloads have no order.
             && !event.shape().has(FLAG_DEDUP)
@@ -309,28 +255,29 @@ impl Router {
         {
             gaps.observe(EventId(id));
         }
-        self.enter_slot(&event);
-        let (class, word, link) = match &self.replicated {
+        let to = match &self.replicated {
             Some(lane) if lane.topics.have(self.frames.view(&event).topic_bytes()) => {
-                (Class::Transactional, 0, lane.link)
+                Destination { link: lane.link as u32, word: 0 }
             }
-            _ if self.transition.is_some() => self.route_in_transition(table, &event),
-            _ => self.route(table, &event),
+            _ if self.transition.is_some() => self.route_in_transition(&event, to),
+            _ => to,
         };
         match shedding {
             // Events of a source that waits for credit are never shed.
-            Some(shedding) if !self.slot.is_reliable() && shedding.hits(&event) => {
-                self.dead_letter(event.take(), class, shedding.reason, now);
+            Some(shedding) if shedding.hits(&event) && !self.frames.slot(&event).is_reliable() => {
+                self.dead_letter(event, self.links[to.link as usize].class(), shedding.reason, now);
             }
-            _ => self.forward(event.take(), class, word, link, now),
+            _ => self.forward(event, to, now),
         }
     }
 
-    /// The slow path, for an event that pins another slot, or for which the link may lack room. It lies in the current slot.
+    /// The slow path, for an event for which the link may lack room, or whose slot it may not pin.
     #[inline(never)]
-    fn forward(&mut self, event: Event, class: Class, word: u32, link: usize, now: Nanos) {
+    fn forward(&mut self, event: Event, to: Destination, now: Nanos) {
+        let (link, word) = (to.link as usize, to.word);
+        let class = self.links[link].class();
         // A copy takes the room that its original may take.
-        let priority = AdmissionPriority::of(&self.slot, &event);
+        let priority = AdmissionPriority::of(&self.frames.slot(&event), &event);
         let Some(event) = self.admit(event, class, link, now) else { return };
         let pushed = self.links[link].push(priority, || event, word);
         debug_assert!(pushed, "the link has room, or the event would not have been admitted");
@@ -343,7 +290,8 @@ impl Router {
     /// was dead-lettered.
     #[inline]
     fn admit(&mut self, event: Event, class: Class, link: usize, now: Nanos) -> Option<Event> {
-        let (slot, priority) = (self.slot, AdmissionPriority::of(&self.slot, &event));
+        let slot = self.frames.slot(&event);
+        let priority = AdmissionPriority::of(&slot, &event);
         if !self.links[link].has_room(priority) {
             self.refresh(now);
             if !self.links[link].has_room(priority) {
@@ -374,7 +322,7 @@ impl Router {
     #[cold]
     fn copy_out(&mut self, event: Event, class: Class, at: usize, now: Nanos) -> Option<Event> {
         let link = &self.links[at];
-        let waits = self.slot.is_reliable() && !link.is_stalled();
+        let waits = self.frames.slot(&event).is_reliable() && !link.is_stalled();
         if waits && !link.has_room(AdmissionPriority::Lossy) {
             // A copy holds no credit: on the part of the ring that credits are given for it would take another's place.
             return Some(event);
@@ -425,7 +373,7 @@ impl Agent for Dispatcher {
     }
 
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
-        let Self { queue, table, router, sampler, .. } = self;
+        let Self { queue, table, router, destinations, sampler, .. } = self;
         router.refresh(cycle.now);
         if router.transition.is_some() {
             router.end_transition();
@@ -434,33 +382,29 @@ impl Agent for Dispatcher {
         }
         let table = &**table;
         let shedding = Shedding::of(router.state.get());
-        router.slot = EventSlot::NONE; // so that the burst begins with a look at its first event
-        let watches =
-            shedding.is_some() || router.gaps.is_some() || router.transition.is_some() || router.replicated.is_some();
-        let dispatch = |event: Taken<'_, Event>| {
-            if fault::drops(Stage::Dispatcher) {
-                return router.releaser.release(event.take());
+        let watches = shedding.is_some()
+            || router.gaps.is_some()
+            || router.transition.is_some()
+            || router.replicated.is_some()
+            || fault::is_armed(Stage::Dispatcher);
+        let count = queue.take_turns(BURST, |lane, available| {
+            let count = lane.peek(0..available.min(RUN)).contiguous().len();
+            let run = lane.peek(0..count);
+            if let Some(first) = run.ahead(0).filter(|_| !router.waits.has_begun()) {
+                router.waits.begin(router.frames.arrival_ns(first));
             }
-            if fault::doubles(Stage::Dispatcher) {
-                router.counters.add(Counter::DISPATCHED_REALTIME, 1);
-            }
-            if watches {
-                router.dispatch_watched(table, event, shedding, cycle.now);
-            } else {
-                router.dispatch(table, event, cycle.now);
-            }
-        };
-        let show = |run: Peek<'_, Event>| {
             if let Some(sampler) = sampler {
                 sampler.look(&run);
             }
-            if table.is_large() {
-                table.fetch(run.map(Event::topic));
+            router.routes.of_run(table, &lane.peek(0..available), destinations);
+            let events = lane.take_picks(count);
+            if watches {
+                events
+                    .for_each(|(at, event)| router.dispatch_watched(event, destinations.get(at), shedding, cycle.now));
+            } else {
+                router.dispatch(events, destinations, cycle.now);
             }
-        };
-        // A run is a lane's turn otherwise.
-        let length = if table.is_large() { TopicTable::FETCHED_AHEAD } else { BURST };
-        let count = queue.take_runs(BURST, length, show, dispatch);
+        });
         if count > 0 {
             router.counters.add(Counter::DISPATCHER_TAKEN, count as u64);
             queue.release();

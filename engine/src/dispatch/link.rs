@@ -1,39 +1,17 @@
 //! The dispatcher's end of a worker's ring. It knows which slots and how many credits the worker's events hold.
-//!
-//! The worker releases a ring position only when it is done with the event, so the ring's consumer index says exactly which slots the
-//! worker still pins. The link notes each slot when it pushes the slot's first event, and retires it when the consumer index has
-//! passed its last one. So it needs no shared counter.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::pins::Pins;
+use super::routes::RUN;
 use crate::frame::{Class, Priority};
 use crate::memory::{Event, EventSlot, Frames};
+use crate::queue::picks::Picks;
 use crate::queue::spsc;
 use crate::runtime::clock::Nanos;
 use crate::runtime::waker::Waker;
 use crate::trace::Marker;
-
-/// A slot with events on the ring, pushed one behind the other: sequences `start..end`.
-#[derive(Clone, Copy)]
-struct PinnedSlot {
-    start: u64,
-    end: u64,
-    pool: u8,
-}
-
-impl PinnedSlot {
-    /// Takes off the events before `consumed`, and returns their number.
-    fn retire_consumed(&mut self, consumed: u64) -> u64 {
-        let start = consumed.clamp(self.start, self.end);
-        start - std::mem::replace(&mut self.start, start)
-    }
-
-    const fn is_over(&self) -> bool {
-        self.start == self.end
-    }
-}
 
 /// How much of a ring an event may use. A higher priority may use positions that are reserved for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,9 +37,6 @@ impl AdmissionPriority {
     }
 }
 
-/// The key of no slot.
-const NO_KEY: u64 = u64::MAX;
-
 /// What a link is made of.
 pub struct LinkSpec {
     pub producer: spsc::Producer<Event>,
@@ -83,18 +58,7 @@ pub struct Link {
     spec: LinkSpec,
     /// By [`AdmissionPriority`], the number of events on the ring from which on no further one is admitted.
     limits: [u64; 3],
-    /// The newest pinned slot. Kept apart from the others, because the check for most events needs nothing else.
-    newest_key: u64,
-    /// Sequence of its first event; its last is the newest on the ring.
-    newest_start: u64,
-    /// The slots pinned before it.
-    pinned: VecDeque<PinnedSlot>,
-    /// The number of pinned slots, by pool.
-    pins: Box<[u32]>,
-    /// By pool, the number of events in pinned slots except the newest.
-    queued: Box<[u64]>,
-    /// By pool, the number of events on the ring whose credits were returned early, when the worker stalled.
-    written_off: Box<[u64]>,
+    pins: Pins,
     last_consumed: u64,
     last_progress_ns: Nanos,
     stalled: bool,
@@ -104,16 +68,10 @@ pub struct Link {
 
 impl Link {
     pub fn new(spec: LinkSpec, frames: &Frames) -> Self {
-        let pools = frames.pool_count();
         let capacity = spec.producer.capacity();
         Self {
             limits: [capacity - spec.reserved - spec.reserved_critical, capacity - spec.reserved, capacity],
-            newest_key: NO_KEY,
-            newest_start: 0,
-            pinned: VecDeque::with_capacity(capacity as usize),
-            pins: vec![0; pools].into(),
-            queued: vec![0; pools].into(),
-            written_off: vec![0; pools].into(),
+            pins: Pins::new(capacity as usize, frames.pool_count()),
             last_consumed: 0,
             last_progress_ns: 0,
             stalled: false,
@@ -136,13 +94,12 @@ impl Link {
 
     #[inline]
     pub fn pins(&self, pool: u8) -> u32 {
-        self.pins[usize::from(pool)]
+        self.pins.count(pool)
     }
 
     /// The number of events of a pool on the ring that hold a credit.
     pub fn held(&self, pool: u8) -> u64 {
-        let newest = self.newest().filter(|slot| slot.pool == pool).map_or(0, |slot| slot.end - slot.start);
-        self.queued[usize::from(pool)] + newest - self.written_off[usize::from(pool)]
+        self.pins.held(pool, self.sequence())
     }
 
     /// Whether the ring has room for an event of this priority, as of the last [`refresh`](Self::refresh).
@@ -154,7 +111,7 @@ impl Link {
     /// Whether an event of this slot would pin a further slot: it is not the newest pinned one.
     #[inline]
     pub fn is_new_slot(&self, slot: &EventSlot) -> bool {
-        self.newest_key != slot.key()
+        self.pins.newest.is_none() || self.pins.newest.key() != slot.key()
     }
 
     #[deprecated(note = "use `is_new_slot`")]
@@ -176,20 +133,36 @@ impl Link {
     }
 
     /// Notes that the next event pushed is the first one of this slot.
+    #[inline]
     pub fn pin_slot(&mut self, slot: &EventSlot) {
-        let sequence = self.spec.producer.sequence();
-        if let Some(finished) = self.newest() {
-            self.queued[usize::from(finished.pool)] += finished.end - finished.start;
-            self.pinned.push_back(finished);
-        }
-        (self.newest_key, self.newest_start) = (slot.key(), sequence);
-        self.pins[usize::from(slot.pool())] += 1;
+        self.pins.pin(*slot, self.sequence());
     }
 
-    fn newest(&self) -> Option<PinnedSlot> {
-        let end = self.spec.producer.sequence();
-        let newest = PinnedSlot { start: self.newest_start, end, pool: (self.newest_key >> 32) as u8 };
-        (self.newest_key != NO_KEY).then_some(newest)
+    /// Moves events onto the ring with their topic words, up to the first one that would need reserved room, or more slots of its pool than
+    /// `pin_limits` allows.
+    #[inline(never)]
+    pub(super) fn push_picks(
+        &mut self,
+        events: &mut Picks<'_, Event>,
+        words: &[u32; RUN],
+        frames: &Frames,
+        pin_limits: &[u32],
+    ) {
+        let Self { spec, pins, limits, .. } = self;
+        spec.producer.push_while(limits[AdmissionPriority::Lossy as usize], |sequence| {
+            let (index, mut event) = events.next_if(|event| {
+                if !pins.newest.has(event) {
+                    std::hint::cold_path();
+                    if pins.count(event.pool()) >= pin_limits[usize::from(event.pool())] {
+                        return false;
+                    }
+                    pins.pin(frames.slot(event), sequence);
+                }
+                true
+            })?;
+            event.set_topic(words[index]);
+            Some(event)
+        });
     }
 
     /// Sequence of the next event: for barriers.
@@ -225,7 +198,7 @@ impl Link {
             self.last_consumed = consumed;
             self.last_progress_ns = now;
             self.stalled = false;
-            self.settle(consumed, settle);
+            self.pins.retire(consumed, self.sequence(), settle);
         } else if self.spec.producer.occupied() == 0 || self.waits() {
             self.last_progress_ns = now;
         } else if now.saturating_sub(self.last_progress_ns) > self.spec.stall_ns {
@@ -237,49 +210,11 @@ impl Link {
         self.spec.waits.as_ref().is_some_and(|waits| waits.load(Ordering::Relaxed))
     }
 
-    /// Retires the events before `consumed`, and unpins the slots that have no others.
-    fn settle(&mut self, consumed: u64, mut settle: impl FnMut(u8, u64)) {
-        while let Some(slot) = self.pinned.front_mut() {
-            let ended = slot.retire_consumed(consumed);
-            let PinnedSlot { pool, .. } = *slot;
-            self.queued[usize::from(pool)] -= ended;
-            if !slot.is_over() {
-                return settle(pool, self.return_credits(pool, ended));
-            }
-            self.pinned.pop_front();
-            self.pins[usize::from(pool)] -= 1;
-            settle(pool, self.return_credits(pool, ended));
-        }
-        // Clearing makes the queue start over at the front of its buffer, so that it stays in the cache.
-        self.pinned.clear();
-        let Some(mut newest) = self.newest() else { return };
-        let ended = newest.retire_consumed(consumed);
-        self.newest_start = newest.start;
-        if newest.is_over() {
-            self.newest_key = NO_KEY;
-            self.pins[usize::from(newest.pool)] -= 1;
-        }
-        settle(newest.pool, self.return_credits(newest.pool, ended));
-    }
-
-    /// Returns the number of credits that `ended` events give back. Credits that were returned early are not returned twice.
-    fn return_credits(&mut self, pool: u8, ended: u64) -> u64 {
-        let written_off = &mut self.written_off[usize::from(pool)];
-        let already = ended.min(*written_off);
-        *written_off -= already;
-        ended - already
-    }
-
     /// The worker has stalled: its events return their credits early, so that senders with events for other workers can go on.
     #[cold]
-    fn stall(&mut self, mut settle: impl FnMut(u8, u64)) {
+    fn stall(&mut self, settle: impl FnMut(u8, u64)) {
         self.stalled = true;
-        let newest = self.newest().map(|slot| (usize::from(slot.pool), slot.end - slot.start));
-        for (pool, written_off) in self.written_off.iter_mut().enumerate() {
-            let open = newest.filter(|(newest, _)| *newest == pool).map_or(0, |(_, count)| count);
-            let queued = self.queued[pool] + open;
-            settle(pool as u8, queued - std::mem::replace(written_off, queued));
-        }
+        self.pins.write_off(self.sequence(), settle);
     }
 }
 

@@ -4,7 +4,9 @@
 mod account;
 mod dispatcher;
 mod link;
+mod pins;
 mod replicated;
+mod routes;
 mod sampler;
 mod shedding;
 mod spill;

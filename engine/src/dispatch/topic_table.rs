@@ -4,8 +4,8 @@
 //! The topic's bytes are asked for only when a record's hash matches: topics that are not configured, the common case in a
 //! flood, cost no comparison. A match is confirmed by comparing bytes, so two topics are never one because their hashes are.
 //!
-//! With 100,000 topics each look-up waits for one line from the third-level cache. Hashes and records in tables of their own (two
-//! lines an event), a fuller table and huge pages were all slower or no faster.
+//! With 100,000 topics each look-up waits for one line from the third-level cache, so the dispatcher fetches ahead. Hashes and records
+//! in tables of their own (two lines an event), a fuller table and huge pages were all slower or no faster.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,12 +33,12 @@ pub struct TopicEntry {
 /// What is known of a topic, on half a cache line.
 #[repr(C)]
 #[derive(Clone, Copy)]
-struct Record {
+pub(super) struct Record {
     hash: u32,
     /// [`topic_word`] with the flags, of which one is always set: zero is an empty place.
-    word: u32,
+    pub word: u32,
     length: u16,
-    class: Class,
+    pub class: Class,
     /// The name; of one that is too long, its first [`START_BYTES`] and where the rest of it begins.
     name: [u8; NAME_BYTES],
 }
@@ -78,7 +78,7 @@ const LARGE: usize = 4096;
 
 /// One snapshot.
 pub struct TopicTable {
-    /// At most half full.
+    /// At most a quarter full.
     buckets: Slab<Bucket>,
     len: usize,
     /// Of names that are longer than a record has room for, the rest.
@@ -86,9 +86,8 @@ pub struct TopicTable {
 }
 
 impl TopicTable {
-    /// So many events ahead of its look-up at least, and twice as many at most, an event's bucket is asked for: less than what
-    /// a core can have on its way at once. With 16 an event took as long or a little longer, with 32 a fifth longer.
-    pub const FETCHED_AHEAD: usize = 8;
+    /// The number of events by which the request for a bucket precedes its look-up: about the lines that a core can have on their way.
+    pub const FETCHED_AHEAD: usize = 16;
 
     /// Builds a table; `parser` gives the process's topic hash, `numbers` the topics' lasting numbers.
     fn build(
@@ -141,9 +140,9 @@ impl TopicTable {
         Slab::<Bucket>::bytes(Self::bucket_count(len))
     }
 
-    /// As many as there are records, which is room for twice as many.
+    /// Room for four times the records: one in thirty then lies outside its first bucket, which costs a mispredicted branch and a line.
     const fn bucket_count(len: usize) -> usize {
-        if len < 8 { 8 } else { len }
+        if len < 4 { 8 } else { 2 * len }
     }
 
     pub fn len(&self) -> usize {
@@ -178,41 +177,51 @@ impl TopicTable {
     }
 
     /// What the table knows of the topic. `topic` is asked for the bytes only when a hash matches.
-    #[inline(always)]
+    #[inline]
     pub fn find<'a>(&self, hash: u32, topic: impl Fn() -> &'a [u8]) -> Option<Found> {
-        if self.is_empty() {
-            return None;
-        }
+        let (before, after) = self.buckets.split_at(self.place(hash));
+        let mut records =
+            after.iter().chain(before).flat_map(|bucket| &bucket.0).take_while(|record| !record.is_empty());
+        let record = records.find(|record| record.hash == hash && self.is_called(record, topic()))?;
+        Some(Found { class: record.class, word: record.word })
+    }
+
+    /// The first record with this hash, which nearly always is the topic's. For the hash zero it may be an empty one, which has no topic's name.
+    #[inline(always)]
+    pub(super) fn first_with(&self, hash: u32) -> Option<&Record> {
         let mut at = self.place(hash);
         loop {
-            let Bucket([first, second]) = &self.buckets[at];
+            let Bucket(records) = &self.buckets[at];
             // Chosen, not branched on: which of the two it is nothing could predict.
-            let record = if first.hash == hash { first } else { second };
-            if record.hash == hash && !record.is_empty() && self.is_called(record, topic()) {
-                return Some(Found { class: record.class, word: record.word });
+            let record = &records[usize::from(records[0].hash != hash)];
+            if record.hash == hash {
+                return Some(record);
             }
-            if second.is_empty() {
+            if record.is_empty() {
                 return None;
             }
-            if record.hash == hash && second.hash == hash && self.is_called(second, topic()) {
-                return Some(Found { class: second.class, word: second.word });
-            }
+            std::hint::cold_path();
             at = self.after(at);
         }
     }
 
+    /// Compares names by words that overlap, so that no function is called for a few bytes.
     #[inline(always)]
-    fn is_called(&self, record: &Record, name: &[u8]) -> bool {
-        if name.len() != usize::from(record.length) {
-            return false;
-        }
-        match record.name.get(..name.len()) {
-            Some(whole) => are_same(whole, name),
-            None => self.is_called_long(record, name),
-        }
+    pub(super) fn is_called(&self, record: &Record, name: &[u8]) -> bool {
+        let length = name.len();
+        length == usize::from(record.length)
+            && match length {
+                8..=16 => have_same_ends::<8>(&record.name[..length], name),
+                17..=NAME_BYTES => have_same_ends::<16>(&record.name[..length], name),
+                4..8 => have_same_ends::<4>(&record.name[..length], name),
+                1..4 => [0, length / 2, length - 1].iter().all(|at| record.name[*at] == name[*at]),
+                0 => false,
+                _ => self.is_called_long(record, name),
+            }
     }
 
     /// The name is longer than a record has room for, and as long as the record's.
+    #[cold]
     #[inline(never)]
     fn is_called_long(&self, record: &Record, name: &[u8]) -> bool {
         let (start, at) = record.name.split_at(START_BYTES);
@@ -222,17 +231,10 @@ impl TopicTable {
     }
 }
 
-/// Whether two names of one length, at most [`NAME_BYTES`], are the same. Most have eight bytes or more: their first and last words overlap
-/// or leave a gap shorter than another word, which is compared too, and no function is called for so few bytes.
+/// Whether the first and the last `N` bytes of two names are the same.
 #[inline(always)]
-fn are_same(one: &[u8], other: &[u8]) -> bool {
-    let words = |name: &[u8]| Some([u64::from_ne_bytes(*name.first_chunk()?), u64::from_ne_bytes(*name.last_chunk()?)]);
-    let (Some([first, last]), Some([other_first, other_last])) = (words(one), words(other)) else {
-        return one == other;
-    };
-    let middle =
-        |name: &[u8]| name.get(8..16).and_then(|word| word.first_chunk()).map(|word| u64::from_ne_bytes(*word));
-    (first ^ other_first) | (last ^ other_last) == 0 && middle(one) == middle(other)
+fn have_same_ends<const N: usize>(one: &[u8], other: &[u8]) -> bool {
+    one.first_chunk::<N>() == other.first_chunk() && one.last_chunk::<N>() == other.last_chunk()
 }
 
 /// The newest snapshot for the dispatchers. The control plane keeps old ones until no dispatcher reads them.
@@ -344,19 +346,6 @@ mod tests {
         TopicEntry { name: name.into(), class, dedup: false, strict: false, window: None }
     }
 
-    #[test]
-    fn names_are_compared_to_their_last_byte() {
-        for length in 1..=NAME_BYTES {
-            let name: Vec<u8> = (1..=length as u8).collect();
-            assert!(are_same(&name, &name.clone()), "{length}");
-            for at in 0..length {
-                let mut other = name.clone();
-                other[at] ^= 0x80;
-                assert!(!are_same(&name, &other), "byte {at} of {length}");
-            }
-        }
-    }
-
     fn word_of(table: &TopicTable, name: &str) -> u32 {
         table.find(parser().topic_hash(name.as_bytes()), || name.as_bytes()).expect("its topic").word
     }
@@ -370,9 +359,10 @@ mod tests {
             let name = wanted.name.as_bytes();
             let found = table.find(parser().topic_hash(name), || name).unwrap();
             assert_eq!((found.word & topic_word::NUMBER, found.class), (i as u32, wanted.class));
+            assert_eq!(table.first_with(parser().topic_hash(name)).map(|record| record.word), Some(found.word));
         }
         assert_eq!(table.find(parser().topic_hash(b"t/x"), || b"t/x"), None);
-        assert!(table.is_large());
+        assert!(table.is_large() && table.first_with(parser().topic_hash(b"t/x")).is_none());
         table.fetch([0, u32::MAX, parser().topic_hash(b"t/x")].into_iter());
     }
 

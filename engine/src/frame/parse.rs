@@ -84,22 +84,35 @@ impl Parser {
     /// the datagram.
     ///
     /// `frames` never grows past its capacity when that is at least [`Parser::max_frames`] of the bytes.
+    #[inline]
     pub fn datagram(&self, bytes: &[u8], frames: &mut Vec<ParsedFrame>) -> Result<(), Malformed> {
         frames.clear();
         if bytes.is_empty() {
             return Err(Malformed { reason: MalformedReason::EmptyDatagram, at_byte: 0 });
         }
-        let mut rest = bytes;
-        while !rest.is_empty() {
-            let start = bytes.len() - rest.len();
-            if let Some((frame, after)) = self.plain(rest, start as u32) {
-                frames.push(frame);
-                rest = after;
-            } else {
-                rest = self.next_of_datagram(bytes, start, frames)?;
-            }
+        let mut at = self.plain_frames(bytes, 0, frames, usize::MAX);
+        while at < bytes.len() {
+            let after = self.next_of_datagram(bytes, at, frames)?;
+            at = self.plain_frames(bytes, bytes.len() - after.len(), frames, usize::MAX);
         }
         Ok(())
+    }
+
+    /// Appends the [`plain`](Self::plain) frames from `at` on, until `frames` has `most` or is full. Returns where the next frame begins.
+    ///
+    /// The loop calls no function, so that its values stay in registers.
+    #[inline(never)]
+    pub(crate) fn plain_frames(&self, bytes: &[u8], at: usize, frames: &mut Vec<ParsedFrame>, most: usize) -> usize {
+        let (mut rest, most) = (bytes.get(at..).unwrap_or_default(), most.min(frames.capacity()));
+        while frames.len() < most
+            // Tells the compiler that `push` does not grow.
+            && frames.len() != frames.capacity()
+            && let Some((frame, after)) = self.plain(rest, (bytes.len() - rest.len()) as u32)
+        {
+            frames.push(frame);
+            rest = after;
+        }
+        bytes.len() - rest.len()
     }
 
     /// Judges the frame at `start` of a datagram, which [`plain`](Self::plain) does not know, and gives what
@@ -144,9 +157,7 @@ impl Parser {
         }
         let (frame, after) = bytes.split_at_checked(LENGTH_BYTES + length as usize)?;
         let front = frame.get(..LENGTH_BYTES + shape.payload_start())?;
-        // The last word of the topic ends with it. For a short one it begins in the header, which there always is.
-        let last = u64::from_le_bytes(*front.last_chunk()?);
-        let (topic_hash, found) = self.hash.of_words(front.get(LENGTH_BYTES + shape.topic_start()..)?, last);
+        let (topic_hash, found) = self.hash.of_end(front, shape.topic_length().into())?;
         let offset = at + LENGTH_BYTES as u32;
         (!found).then(|| (ParsedFrame { offset, length, topic_hash, shape: self.capped(shape) }, after))
     }
@@ -154,10 +165,10 @@ impl Parser {
     /// The shape with its priority capped.
     #[inline]
     pub fn capped(&self, shape: Shape) -> Shape {
-        let head = shape.head();
-        // The priorities above critical are critical, and the cap is no higher than that.
-        let priority = (head & PRIORITY_MASK).min(self.max_priority as u8);
-        Shape::new((head & !PRIORITY_MASK) | priority, shape.topic_length())
+        // The priorities above critical are critical, and the cap is no higher than that. Both shapes differ in the priority alone.
+        let at_cap =
+            shape.bits() & !Shape::new(PRIORITY_MASK, 0).bits() | Shape::new(self.max_priority as u8, 0).bits();
+        Shape::from_bits(shape.bits().min(at_cap))
     }
 
     /// The same parser with a lower cap for priorities, if this one is lower.

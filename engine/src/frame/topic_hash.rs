@@ -35,44 +35,45 @@ impl TopicHash {
 
     /// The hash of a topic by itself.
     pub(super) fn of(&self, topic: &[u8]) -> u32 {
-        let last = match topic.last_chunk() {
-            Some(word) => u64::from_le_bytes(*word),
-            None => topic.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte)) << unused_bits(topic),
-        };
-        self.of_words(topic, last).0
+        let hashed = self.of_end(topic, topic.len()).or_else(|| {
+            let mut padded = [0; 8];
+            padded[8 - topic.len()..].copy_from_slice(topic);
+            self.of_end(&padded, topic.len())
+        });
+        hashed.map_or(0, |(hash, _)| hash)
     }
 
-    /// The hash, and whether a byte is outside `,` to DEL of ASCII. `last` is the little-endian word that ends with the
-    /// topic; where the topic is shorter than a word, what stands in it before the topic does not matter.
+    /// The hash of the topic that is the last `length` of `bytes`, and whether a byte of it is outside `,` to DEL of ASCII. `None`: `bytes` are
+    /// shorter than a word, which a frame never is. Topics of up to 16 bytes take one multiplication and no loop.
     #[inline(always)]
-    pub(super) fn of_words(&self, topic: &[u8], last: u64) -> (u32, bool) {
-        let (mut hash, mut found) = (self.key ^ topic.len() as u64, 0);
-        // All but the last word; that one overlaps the one before instead of being padded.
-        let mut rest = topic;
-        while let Some((word, after)) = rest.split_first_chunk::<8>()
-            && !after.is_empty()
+    pub(super) fn of_end(&self, bytes: &[u8], length: usize) -> Option<(u32, bool)> {
+        let topic = bytes.get(bytes.len().checked_sub(length)?..)?;
+        // The last word overlaps the one before instead of being padded.
+        let last = u64::from_le_bytes(*bytes.last_chunk()?);
+        let mut hash = self.key ^ length as u64;
+        let Some((first, mut rest)) = topic.split_first_chunk::<8>() else {
+            let last = without_before(last, length);
+            return Some((fold(hash ^ last, self.multiplier) as u32, suspicious(last) & HIGHS != 0));
+        };
+        let first = u64::from_le_bytes(*first);
+        let mut found = suspicious(first) | suspicious(last);
+        while rest.len() > 8
+            && let Some((word, after)) = rest.split_first_chunk::<8>()
         {
             let word = u64::from_le_bytes(*word);
             hash = fold(hash ^ word, self.multiplier);
             found |= suspicious(word);
             rest = after;
         }
-        let last = if topic.len() < 8 { without_before(last, topic) } else { last };
-        hash = fold(hash ^ last, self.multiplier);
-        found |= suspicious(last);
-        (hash as u32, found & HIGHS != 0)
+        Some((fold(hash ^ last, self.multiplier ^ first) as u32, found & HIGHS != 0))
     }
 }
 
 /// The last word of a topic shorter than that, with bytes before it such as no rule is about.
-fn without_before(last: u64, topic: &[u8]) -> u64 {
-    let mask = u64::MAX << unused_bits(topic);
-    (last & mask) | (LOWEST & !mask)
-}
-
-/// Bits of the last word that are not the topic's.
-fn unused_bits(topic: &[u8]) -> u32 {
-    8 * 8_usize.saturating_sub(topic.len().max(1)) as u32
+#[inline(always)]
+fn without_before(last: u64, length: usize) -> u64 {
+    let before = u64::MAX >> (8 * length);
+    (last & !before) | (LOWEST & before)
 }
 
 /// Has a high bit set if a byte is outside `,` to DEL of ASCII, and only then. As long as all bytes are at least `,`, taking that from
@@ -86,11 +87,6 @@ const fn suspicious(word: u64) -> u64 {
 mod tests {
     use super::*;
 
-    /// The word that ends with `topic` where it stands behind `before`.
-    fn last(before: &[u8], topic: &[u8]) -> u64 {
-        u64::from_le_bytes(*[before, topic].concat().last_chunk().unwrap())
-    }
-
     #[test]
     fn every_byte_that_may_mean_something_is_found_wherever_it_stands() {
         let hash = TopicHash::new(1);
@@ -100,7 +96,7 @@ mod tests {
                     let mut topic = vec![b'a'; length];
                     topic[at] = byte;
                     let wanted = !(b','..0x80).contains(&byte);
-                    let (_, found) = hash.of_words(&topic, last(&[0; 8], &topic));
+                    let (_, found) = hash.of_end(&[&[0; 8], &topic[..]].concat(), length).unwrap();
                     assert_eq!(found, wanted, "byte {byte:#x} at {at} of {length}");
                 }
             }
@@ -111,7 +107,8 @@ mod tests {
         #[test]
         fn what_stands_before_a_topic_does_not_matter(before: [u8; 8], topic in proptest::collection::vec(1u8.., 1..40)) {
             let hash = TopicHash::new(2);
-            proptest::prop_assert_eq!(hash.of_words(&topic, last(&before, &topic)).0, hash.of(&topic));
+            let bytes = [&before, &topic[..]].concat();
+            proptest::prop_assert_eq!(hash.of_end(&bytes, topic.len()).unwrap().0, hash.of(&topic));
         }
     }
 

@@ -25,7 +25,7 @@ impl<'a> FrameView<'a> {
 
     #[inline]
     pub fn topic_bytes(&self) -> &'a [u8] {
-        self.bytes.get(self.shape.topic_start()..self.shape.payload_start()).unwrap_or_default()
+        self.bytes.get(self.shape.topic_start()..self.shape.payload_start()).unwrap_or_else(nothing)
     }
 
     /// The topic as text. The parser has checked it; the second look costs little next to a handler that wants text.
@@ -36,7 +36,7 @@ impl<'a> FrameView<'a> {
 
     #[inline]
     pub fn payload(&self) -> &'a [u8] {
-        self.bytes.get(self.shape.payload_start()..).unwrap_or_default()
+        self.bytes.get(self.shape.payload_start()..).unwrap_or_else(nothing)
     }
 
     #[inline]
@@ -61,4 +61,11 @@ impl<'a> FrameView<'a> {
         // The last of the optional fields.
         Some(u64::from_be_bytes(*self.bytes.get(..self.shape.topic_start())?.last_chunk()?))
     }
+}
+
+/// A part that lies beyond the bytes. As a branch that is never taken, the check costs less than as a choice between two slices.
+#[inline(always)]
+fn nothing<'a>() -> &'a [u8] {
+    std::hint::cold_path();
+    &[]
 }

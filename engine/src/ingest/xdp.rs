@@ -94,6 +94,11 @@ impl<R: Rings> XdpBackend<R> {
             return;
         }
         self.drain = Drain::Open;
+        // No packet is ahead of the first ones to prefetch them. Below full load most batches have few others.
+        for first in (0..PREFETCH_AHEAD).map_while(|index| self.batch.get(index)) {
+            intake.pool.prefetch_state(&first.slot);
+            intake.pool.prefetch_range(&first.slot, first.offset, first.length);
+        }
         // Not the round's time: other sources may have had their turn since, and the stages behind them.
         self.consumed_ns = self.stamps.now();
         let in_pieces = receipt.in_pieces as u64;

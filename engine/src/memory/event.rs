@@ -86,14 +86,15 @@ pub struct Route {
 /// ```
 #[must_use = "an event that is dropped pins its frame for ever"]
 #[derive(Debug)]
+#[repr(C)]
 pub struct Event {
     /// Position in the region of the first byte after the frame's length field.
     position: u32,
+    /// The pool above the [`Shape`]. Beside the position, so that one load tells the slot.
+    pool_and_shape: u32,
     /// Bytes of the frame after the length field.
     length: u32,
     topic: u32,
-    /// The pool above the [`Shape`].
-    pool_and_shape: u32,
     connection: u32,
     arrival_delta_ns: u32,
     /// Empty in release builds.
@@ -102,7 +103,16 @@ pub struct Event {
 
 const _: () = assert!(size_of::<Event>() == 24 || cfg!(debug_assertions));
 
+/// Where the pool stands in [`Event::place`].
+const POOL_SHIFT: u32 = 32 + Shape::BITS;
+
 impl Event {
+    /// Pool, shape and position.
+    #[inline(always)]
+    fn place(&self) -> u64 {
+        u64::from(self.pool_and_shape) << 32 | u64::from(self.position)
+    }
+
     #[inline]
     pub fn shape(&self) -> Shape {
         Shape::from_bits(self.pool_and_shape)
@@ -144,6 +154,8 @@ pub const BYTES_BEFORE_COPY: usize = Peer::BYTES + LENGTH_BYTES;
 #[must_use = "references without events pin the frame for ever"]
 pub struct EventMaker<'a> {
     shared: &'a PoolShared,
+    /// The pool, where an event has it.
+    pool_bits: u32,
     slot_position: u32,
     limit: u32,
     remaining: u32,
@@ -159,7 +171,8 @@ impl<'a> EventMaker<'a> {
     pub(super) fn new_open(shared: &'a PoolShared, slot: u32, events: u32, sealed: u32) -> Self {
         // Relaxed: set by the owner's own thread, if at all.
         let before = if shared.peer_per_event.load(Ordering::Relaxed) { BYTES_BEFORE_COPY as u32 } else { 0 };
-        Self { shared, slot_position: slot << shared.slot_shift, limit: sealed, remaining: events, before }
+        let pool_bits = u32::from(shared.index) << Shape::BITS;
+        Self { shared, pool_bits, slot_position: slot << shared.slot_shift, limit: sealed, remaining: events, before }
     }
 
     /// Makes the next event from `offset..offset + length` of the slot.
@@ -176,7 +189,7 @@ impl<'a> EventMaker<'a> {
             position: self.slot_position + offset,
             length,
             topic: route.topic,
-            pool_and_shape: u32::from(self.shared.index) << Shape::BITS | route.shape.bits(),
+            pool_and_shape: self.pool_bits | route.shape.bits(),
             connection: route.connection,
             arrival_delta_ns: route.arrival_delta_ns,
             reference: self.shared.leak_checker().reference(self.slot_position >> self.shared.slot_shift),
@@ -252,8 +265,8 @@ impl Frames {
     #[inline]
     pub fn slot(&self, event: &Event) -> EventSlot {
         let pool = self.pool(event);
-        let bytes = 1 << pool.slot_shift;
-        EventSlot { start: event.position & !(bytes - 1), bytes, pool: event.pool(), reliable: pool.reliable }
+        let mask = u64::MAX << POOL_SHIFT | u64::from(u32::MAX << pool.slot_shift);
+        EventSlot { place: event.place() & mask, mask, reliable: pool.reliable }
     }
 
     /// Who sent it.
@@ -298,31 +311,41 @@ impl Frames {
 /// A slot that events lie in. Neighbours in a queue mostly share it, and with it what is known of its pool.
 #[derive(Clone, Copy, Debug)]
 pub struct EventSlot {
-    start: u32,
-    /// Zero if it is none.
-    bytes: u32,
-    pool: u8,
+    /// What the places of its events have in common: the pool, and the slot's position.
+    place: u64,
+    /// The bits of a place that say this. Zero if it is no slot.
+    mask: u64,
     reliable: bool,
 }
 
 impl EventSlot {
     /// No event lies in it.
-    pub const NONE: Self = Self { start: 0, bytes: 0, pool: 0, reliable: false };
+    pub const NONE: Self = Self { place: 1, mask: 0, reliable: false };
 
     #[inline]
     pub fn has(&self, event: &Event) -> bool {
-        event.position.wrapping_sub(self.start) < self.bytes && event.pool() == self.pool
+        event.place() & self.mask == self.place
+    }
+
+    #[inline]
+    pub fn is_none(&self) -> bool {
+        self.mask == 0
     }
 
     /// Tells it from every other slot of all pools.
     #[inline]
     pub fn key(&self) -> u64 {
-        u64::from(self.pool) << 32 | u64::from(self.start)
+        u64::from(self.pool()) << 32 | u64::from(self.start())
+    }
+
+    #[inline]
+    fn start(&self) -> u32 {
+        (self.place & self.mask) as u32
     }
 
     #[inline]
     pub fn pool(&self) -> u8 {
-        self.pool
+        (self.place >> POOL_SHIFT) as u8
     }
 
     /// Whether its events' source can be made to wait.
@@ -364,6 +387,7 @@ impl Releaser {
     #[inline(always)]
     pub fn release_timed(&mut self, event: Event, ended: impl FnOnce(ArrivalBatch)) {
         if !self.slot.has(&event) || event.arrival_delta_ns != self.arrival_delta_ns {
+            std::hint::cold_path();
             self.flush_timed(ended);
             self.slot = self.frames.slot(&event);
             self.arrival_delta_ns = event.arrival_delta_ns;
@@ -379,12 +403,12 @@ impl Releaser {
     }
 
     /// The same, and calls `ended` with the last batch.
-    #[inline]
+    #[inline(always)]
     pub fn flush_timed(&mut self, ended: impl FnOnce(ArrivalBatch)) {
         let count = std::mem::take(&mut self.count);
         if count > 0 {
-            let pool = &self.frames.0[usize::from(self.slot.pool)];
-            let slot = self.slot.start >> pool.slot_shift;
+            let pool = &self.frames.0[usize::from(self.slot.pool())];
+            let slot = self.slot.start() >> pool.slot_shift;
             let arrival = pool.states[slot as usize].arrival_ns.with(|arrival_ns| {
                 // SAFETY: written before the slot's first event was published, and not again before the last is released, which
                 // those gathered here are not yet.

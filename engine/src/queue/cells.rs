@@ -26,17 +26,6 @@ impl<C> Cells<C> {
         self.view().at(position)
     }
 
-    /// Those of `count` positions from `position` on, as one run, and a second one when they reach over the end. `count` is at most
-    /// the count of cells; what is beyond that is left out.
-    #[inline(always)]
-    pub(super) fn runs(&self, position: u64, count: usize) -> [&[C]; 2] {
-        let (before, after) = self.0.split_at(position as usize & (self.0.len() - 1));
-        match after.get(..count) {
-            Some(run) => [run, &[]],
-            None => [after, &before[..(count - after.len()).min(before.len())]],
-        }
-    }
-
     /// All of them. A loop over many positions holds its own view, so that nothing it writes makes it look up again where they are.
     #[inline(always)]
     pub(super) fn view(&self) -> CellsView<'_, C> {
@@ -56,6 +45,17 @@ impl<C> Clone for CellsView<'_, C> {
 impl<C> Copy for CellsView<'_, C> {}
 
 impl<'a, C> CellsView<'a, C> {
+    /// Those of `count` positions from `position` on, as one run, and a second one when they reach over the end. `count` is at most
+    /// the count of cells; what is beyond that is left out.
+    #[inline(always)]
+    pub(super) fn runs(&self, position: u64, count: usize) -> [&'a [C]; 2] {
+        let (before, after) = self.0.split_at(position as usize & (self.0.len() - 1));
+        match after.get(..count) {
+            Some(run) => [run, &[]],
+            None => [after, &before[..(count - after.len()).min(before.len())]],
+        }
+    }
+
     /// The cell that stands for `position`, and for all positions a multiple of the count away.
     #[inline(always)]
     pub(super) fn at(&self, position: u64) -> &'a C {

@@ -11,6 +11,7 @@ mod models;
 pub mod mpsc;
 #[cfg(all(test, not(loom_model)))]
 mod oracle;
+pub(crate) mod picks;
 pub mod spsc;
 
 pub use feedback::{ClassSet, Feedback, Lane, Progress};

@@ -137,17 +137,31 @@ impl<T: Send> Consumer<T> {
         mut show: impl FnMut(Peek<'_, T>),
         mut each: impl FnMut(Taken<'_, T>),
     ) -> usize {
-        let (mut taken, mut empty, mut shown) = (0, 0, 0);
-        while taken < limit && empty < self.lanes.len() {
-            let lane = &mut self.lanes[self.at];
-            let visible = lane.available(self.turn.min(limit - taken).min(2 * length));
+        let mut shown = 0;
+        self.take_turns(limit, |lane, available| {
+            let visible = available.min(2 * length);
             let count = visible.min(length);
             show(lane.peek(shown..visible));
             lane.take_in_place(count, &mut each);
-            taken += count;
-            self.turn -= count;
             // Of a turn that ends here nothing is left.
             shown = visible - count;
+        })
+    }
+
+    /// Lends the lanes with values to `take` in turns, until it has taken `limit` values or all; returns how many those were. It is told
+    /// how many it may take.
+    #[inline]
+    pub(crate) fn take_turns(&mut self, limit: usize, mut take: impl FnMut(&mut spsc::Consumer<T>, usize)) -> usize {
+        let (mut taken, mut empty) = (0, 0);
+        while taken < limit && empty < self.lanes.len() {
+            let lane = &mut self.lanes[self.at];
+            let (first, available) = (lane.sequence(), lane.available(self.turn.min(limit - taken)));
+            if available > 0 {
+                take(lane, available);
+            }
+            let count = (lane.sequence() - first) as usize;
+            taken += count;
+            self.turn -= count;
             empty = if count == 0 { empty + 1 } else { 0 };
             if count == 0 || self.turn == 0 {
                 self.at = if self.at + 1 < self.lanes.len() { self.at + 1 } else { 0 };

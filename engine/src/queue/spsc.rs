@@ -20,6 +20,7 @@ use crossbeam_utils::CachePadded;
 
 pub use super::cells::Taken;
 use super::cells::{Cells, CellsView, Cursor};
+use super::picks::Picks;
 use crate::sync::{Arc, AtomicU64, Ordering, UnsafeCell};
 
 struct Ring<T> {
@@ -152,7 +153,7 @@ impl<T: Send> Producer<T> {
         let count = self.room(count);
         let mut cursor = Cursor::new(&mut self.next);
         let start = cursor.at;
-        for run in self.ring.cells.runs(start, count) {
+        for run in self.ring.cells.view().runs(start, count) {
             for cell in run {
                 let value = make((cursor.at - start) as usize);
                 cell.with_mut(|cell| {
@@ -164,6 +165,24 @@ impl<T: Send> Producer<T> {
             }
         }
         count
+    }
+
+    /// Moves in what `make` gives, until that is `None` or `limit` values are on the ring by the last reading of the consumer. `make` is told
+    /// the sequence of each value.
+    #[inline(always)]
+    pub(crate) fn push_while(&mut self, limit: u64, mut make: impl FnMut(u64) -> Option<T>) {
+        let (cells, end) = (self.ring.cells.view(), self.cached_consumer + limit.min(self.capacity));
+        let mut cursor = Cursor::new(&mut self.next);
+        while cursor.at < end
+            && let Some(value) = make(cursor.at)
+        {
+            cells.at(cursor.at).with_mut(|cell| {
+                // SAFETY: below `consumer + capacity`, so as in `push_below`.
+                let slot = unsafe { &mut *cell };
+                slot.write(value);
+            });
+            cursor.at += 1;
+        }
     }
 
     /// How many values there is room for, up to `limit`; reads the shared index only when the cache has less.
@@ -272,7 +291,7 @@ impl<T: Send> Consumer<T> {
     pub fn take_each(&mut self, count: usize, mut each: impl FnMut(T)) {
         let count = (self.cached_producer - self.next).min(count as u64) as usize;
         let mut cursor = Cursor::new(&mut self.next);
-        for run in self.ring.cells.runs(cursor.at, count) {
+        for run in self.ring.cells.view().runs(cursor.at, count) {
             for cell in run {
                 cursor.at += 1;
                 // SAFETY: as in `take_in_place`.
@@ -282,7 +301,18 @@ impl<T: Send> Consumer<T> {
         }
     }
 
-    /// The same, each value handed out where it lies, and found by its position.
+    /// Takes the next `count` values, to be moved out in any order: at most [`Picks::MAX`], of those that lie
+    /// [behind each other](Peek::contiguous).
+    #[inline(always)]
+    pub(crate) fn take_picks(&mut self, count: usize) -> Picks<'_, T> {
+        let count = count.min((self.cached_producer - self.next) as usize).min(Picks::<T>::MAX);
+        let [run, _] = self.ring.cells.view().runs(self.next, count);
+        self.next += run.len() as u64;
+        // SAFETY: as in `take_in_place`, for each cell of the run.
+        unsafe { Picks::new(run) }
+    }
+
+    /// Hands out the next `count` values where they lie, each found by its position.
     #[inline]
     pub fn take_in_place(&mut self, count: usize, mut each: impl FnMut(Taken<'_, T>)) {
         let cells = self.ring.cells.view();
@@ -332,6 +362,27 @@ impl<'a, T> Peek<'a, T> {
         let next = self.next.saturating_add(ahead);
         Peek { cells: self.cells, next, end: self.end }.next()
     }
+
+    /// The next values, as far as they lie behind each other in memory: a loop over them computes no positions.
+    #[inline(always)]
+    pub(crate) fn contiguous(&self) -> impl ExactSizeIterator<Item = &'a T> + Clone + use<'a, T> {
+        let [run, _] = self.cells.runs(self.next, self.count_left() as usize);
+        // SAFETY: the run ends at `end` or before.
+        run.iter().map(|cell| unsafe { Self::value_in(cell) })
+    }
+
+    /// # Safety
+    /// The cell is one of those that a `Peek<'a, T>` has to show.
+    #[inline(always)]
+    unsafe fn value_in(cell: &'a UnsafeCell<MaybeUninit<T>>) -> &'a T {
+        cell.with(|cell| {
+            // SAFETY: before `end`, hence before the producer (Acquire in `available`), so the value is whole; neither the producer nor
+            // the consumer touches the cell before the consumer takes the value, which needs the consumer that is borrowed for `'a`.
+            let value = unsafe { &*cell };
+            // SAFETY: as above, published cells are initialised.
+            unsafe { value.assume_init_ref() }
+        })
+    }
 }
 
 impl<'a, T> Iterator for Peek<'a, T> {
@@ -344,13 +395,8 @@ impl<'a, T> Iterator for Peek<'a, T> {
         }
         let cell = self.cells.at(self.next);
         self.next += 1;
-        Some(cell.with(|cell| {
-            // SAFETY: before `end`, hence before the producer (Acquire in `available`), so the value is whole; neither the producer nor
-            // the consumer touches the cell before the consumer takes the value, which needs the consumer that is borrowed for `'a`.
-            let value = unsafe { &*cell };
-            // SAFETY: as above, published cells are initialised.
-            unsafe { value.assume_init_ref() }
-        }))
+        // SAFETY: its position is before `end`.
+        Some(unsafe { Self::value_in(cell) })
     }
 }
 

@@ -193,6 +193,7 @@ impl<H: Handler> Worker<H> {
     }
 
     /// Calls the handler for every event of the burst that has no verdict against it. A panic ends one event, not the burst.
+    #[inline(never)]
     fn handle(&mut self, ring: usize, count: usize) {
         let mut next = 0;
         // Duplicates behind it are never handed out: it is the handler's last.
@@ -202,8 +203,8 @@ impl<H: Handler> Worker<H> {
             let Burst { verdicts, has_failures, rejections, .. } = &mut self.burst;
             // The cursor outlives a panic: it then names the event that caused it.
             let cursor = &mut next;
-            let finished = catch_unwind(AssertUnwindSafe(|| {
-                for (event, verdict) in rings[ring].peek(*cursor..count).zip(&mut verdicts[*cursor..]) {
+            let holds_back = catch_unwind(AssertUnwindSafe(|| {
+                for (event, verdict) in rings[ring].peek(*cursor..count).contiguous().zip(&mut verdicts[*cursor..]) {
                     if let Verdict::Done = verdict {
                         let view = EventView::new(frames, event, *class, 1);
                         let outcome = handler.handle(&view, *cursor == last);
@@ -217,18 +218,19 @@ impl<H: Handler> Worker<H> {
                                 && event.topic() & topic_word::STRICT != 0
                             {
                                 *cursor += 1;
-                                return;
+                                return true;
                             }
                         }
                     }
                     *cursor += 1;
                 }
+                false
             }));
-            if finished.is_err() {
+            if holds_back.is_err() {
                 self.counters.add(Counter::HANDLER_PANICS, 1);
                 self.burst.fail(next, Verdict::Dead(DeadLetterReason::HandlerPanic));
                 next += 1;
-            } else if next < count {
+            } else if let Ok(true) = holds_back {
                 self.hold_back_behind(ring, next, count);
                 last = self.burst.last_to_handle();
             }
@@ -260,7 +262,7 @@ impl<H: Handler> Worker<H> {
     #[inline]
     fn finish(&mut self, ring: usize, count: usize, started: Nanos) {
         if let Some(claimer) = &self.spec.claimer {
-            self.burst.tokens.drain(..).for_each(|(_, token)| claimer.finish(token));
+            claimer.table().finish_all(self.burst.tokens.drain(..).map(|(_, token)| token));
         }
         if self.burst.may_ask {
             self.answer(ring, count, true);
@@ -268,10 +270,7 @@ impl<H: Handler> Worker<H> {
         if self.outlet.as_ref().is_some_and(LiveProducer::is_wanted) {
             self.offer_all(ring, count);
         }
-        let Self { waits, releaser, .. } = self;
-        let ended = |run| waits.ended(run, started);
-        self.spec.rings[ring].take_each(count, |event| releaser.release_timed(event, ended));
-        releaser.flush_timed(ended);
+        release(&mut self.spec.rings[ring], count, &mut self.releaser, &self.waits, started);
         self.counters.add(Counter::processed(self.spec.class), count as u64 - self.burst.duplicates);
         self.counters.add(Counter::DUPLICATE, self.burst.duplicates);
     }
@@ -365,6 +364,14 @@ impl<H: Handler> Worker<H> {
         }
         count
     }
+}
+
+/// Takes a burst off its ring and gives up its frames. A function of its own, so that the compiler knows that its arguments do not overlap.
+#[inline(never)]
+fn release(ring: &mut spsc::Consumer<Event>, count: usize, releaser: &mut Releaser, waits: &Waits, started: Nanos) {
+    let ended = |run| waits.ended(run, started);
+    ring.take_each(count, |event| releaser.release_timed(event, ended));
+    releaser.flush_timed(ended);
 }
 
 /// What an outcome means for a class that does, or does not, retry.

@@ -144,6 +144,12 @@ impl DedupTable {
         self.settle(token, State::Done);
     }
 
+    /// The same for the events of a burst.
+    #[inline(never)]
+    pub fn finish_all(&self, tokens: impl Iterator<Item = ClaimToken>) {
+        tokens.for_each(|token| self.settle(token, State::Done));
+    }
+
     /// The event is in the dead letter queue.
     pub fn dead_letter(&self, token: ClaimToken) {
         self.settle(token, State::DeadLettered);

@@ -105,6 +105,12 @@ pub(super) fn find(bytes: &[u8], connection: &mut Connection, context: Context<'
     let most = frames.capacity().min(usize::try_from(credit).unwrap_or(usize::MAX));
     let (mut at, mut asking, mut asking_cluster) = (0, 0, 0);
     let stop = loop {
+        // Usually no frame needs a look of its own: there is room for it, even if all ask for an acknowledgement.
+        if full.is_empty() && replicated.is_none() {
+            let before = frames.len();
+            at = parser.plain_frames(bytes, at, frames, most.min(before.saturating_add((ack_room - asking) as usize)));
+            asking += frames[before..].iter().filter(|frame| frame.shape.has(FLAG_ACK)).count() as u64;
+        }
         let rest = bytes.get(at..).unwrap_or_default();
         match parser.stream(rest) {
             Ok(StreamStep::Incomplete(Incomplete { needed, whole, control })) => {

@@ -21,20 +21,25 @@ impl<H: Handler> Worker<H> {
             let id = if deduplicated { frames.view(event).id() } else { None };
             id.map(|id| (index as u32, EventId(id)))
         });
-        claimer.claim_each(ids, now, |index, answer| {
-            if let Claim::Won(token) = answer {
-                tokens.push((index, token));
-                return;
-            }
-            verdicts[index as usize] = Verdict::Duplicate;
-            *duplicates += 1;
-            if *may_ask {
-                firsts.extend(First::of(&answer).map(|first| (index, first)));
-                if let Claim::DeadLettered = answer {
-                    dead_lettered.push(index);
+        claimer.claim_each(
+            ids,
+            now,
+            #[inline(always)]
+            |index, answer| {
+                if let Claim::Won(token) = answer {
+                    tokens.push((index, token));
+                    return;
                 }
-            }
-        });
+                verdicts[index as usize] = Verdict::Duplicate;
+                *duplicates += 1;
+                if *may_ask {
+                    firsts.extend(First::of(&answer).map(|first| (index, first)));
+                    if let Claim::DeadLettered = answer {
+                        dead_lettered.push(index);
+                    }
+                }
+            },
+        );
         if !self.burst.dead_lettered.is_empty() {
             self.retake(ring, now);
         }

@@ -154,9 +154,7 @@ impl<H: Handler> Worker<H> {
         }
         drop(tokens);
         logged.checksum_bodies();
-        let ended = |run| waits.ended(run, started);
-        spec.rings[ring].take_each(count, |event| releaser.release_timed(event, ended));
-        releaser.flush_timed(ended);
+        super::release(&mut spec.rings[ring], count, releaser, waits, started);
         self.counters.add(Counter::DUPLICATE, self.burst.duplicates);
     }
 }
