@@ -1,5 +1,7 @@
 //! What a runner does when none of its agents had work.
 
+use super::clock::Nanos;
+
 /// How to wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IdleStrategy {
@@ -25,8 +27,15 @@ impl IdleStrategy {
 /// nothing take half a microsecond, in which a packet would wait in its ring. A round without them takes a fifth of that, so the
 /// sockets are still polled every few microseconds.
 pub(super) const ASK_EVERY: u32 = 16;
-/// Idle rounds a backing-off runner spins before it yields. A round over an idle set of agents costs some 100 ns, so this
-/// bridges the gaps between packets at 100 k/s.
+/// Replaces [`ASK_EVERY`] while the sockets are quiet, which lowers the median latency of AF_XDP. The first bytes on a socket
+/// then wait some tens of microseconds.
+pub(super) const ASK_QUIET_EVERY: u32 = 128;
+/// Time without work after which the sockets count as quiet.
+pub(super) const QUIET_NS: Nanos = 1_000_000_000;
+/// Idle rounds a backing-off runner spins before it yields. A round takes 100 ns to 3 µs, depending on its system calls, so this
+/// bridges the gaps between packets at 100 k/s. Fewer spins after long gaps halved the rate of some rounds with ten subscribers.
 pub(super) const SPINS: u32 = 100;
+/// It blocks at once when its spins have taken this long. A round over a thousand durable names takes as long as a hundred ordinary ones.
+pub(super) const SPIN_NS: Nanos = 500_000;
 /// Idle rounds it yields before it blocks.
 pub(super) const YIELDS: u32 = 10;

@@ -14,7 +14,7 @@ use rustix::event::epoll;
 
 use super::agent::{Agent, Blocking, Cycle};
 use super::clock::{Clock, Nanos};
-use super::idle::{ASK_EVERY, IdleStrategy, SPINS, YIELDS};
+use super::idle::{ASK_EVERY, ASK_QUIET_EVERY, IdleStrategy, QUIET_NS, SPIN_NS, SPINS, YIELDS};
 use super::threads::{self, ThreadWork};
 use super::waker::Waker;
 
@@ -124,9 +124,18 @@ impl RunnerSpec {
         let started_ns = self.clock.now();
         let load = Arc::new(RunnerLoad { started_ns, ended_ns: AtomicU64::new(0), busy_ns: AtomicU64::new(0) });
         let (counted, told) = (rounds.clone(), load.clone());
-        let (busy_ns, idle_rounds) = (0, 0);
-        let runner =
-            Runner { spec: self, poll, rounds: counted, load: told, busy_ns, idle_rounds, sources, asks_seldom };
+        let runner = Runner {
+            spec: self,
+            poll,
+            rounds: counted,
+            load: told,
+            busy_ns: 0,
+            idle_rounds: 0,
+            idle_since: 0,
+            sources,
+            asks_seldom,
+            sockets_quiet_at: 0,
+        };
         // The kernel keeps 15 bytes of a thread's name.
         let thread = std::thread::Builder::new().name(name.chars().take(15).collect()).spawn(move || {
             let _ = report.send(pin(runner.spec.cpu));
@@ -192,10 +201,14 @@ struct Runner {
     /// Spent in rounds that found work, from one reading of the clock to the next.
     busy_ns: Nanos,
     idle_rounds: u32,
+    /// When the first of them began.
+    idle_since: Nanos,
     /// How many of the agents, at the front, are sources.
     sources: usize,
     /// Whether idle rounds only look at memory, except for one in [`ASK_EVERY`].
     asks_seldom: bool,
+    /// When the sources that need a system call count as quiet, unless they bring more.
+    sockets_quiet_at: Nanos,
 }
 
 impl Runner {
@@ -208,7 +221,8 @@ impl Runner {
                 self.busy_ns += now.saturating_sub(before);
             }
             before = now;
-            let looks_only = self.asks_seldom && !self.idle_rounds.is_multiple_of(ASK_EVERY);
+            let ask_every = if now < self.sockets_quiet_at { ASK_EVERY } else { ASK_QUIET_EVERY };
+            let looks_only = self.asks_seldom && !self.idle_rounds.is_multiple_of(ask_every);
             busy = self.step(now, busy || looks_only) > 0;
             if now >= next_housekeeping {
                 self.housekeeping(now);
@@ -220,7 +234,7 @@ impl Runner {
             if busy {
                 self.idle_rounds = 0;
             } else {
-                self.idle();
+                self.idle(now);
             }
         }
         self.spec.agents.iter_mut().for_each(|agent| agent.close());
@@ -242,6 +256,9 @@ impl Runner {
                 if brought > 0 {
                     work += brought;
                     stages.iter_mut().for_each(|stage| work += stage.duty_cycle(&cycle));
+                    if self.asks_seldom && !source.asks_memory() {
+                        self.sockets_quiet_at = now + QUIET_NS;
+                    }
                 }
             }
             if work == 0 {
@@ -270,11 +287,18 @@ impl Runner {
         self.rounds.fetch_add(1, Ordering::Release);
     }
 
-    fn idle(&mut self) {
+    fn idle(&mut self, now: Nanos) {
+        if self.idle_rounds == 0 {
+            self.idle_since = now;
+        }
         self.idle_rounds = self.idle_rounds.saturating_add(1);
         match self.spec.idle {
             IdleStrategy::BusySpin => std::hint::spin_loop(),
             IdleStrategy::Yield => std::thread::yield_now(),
+            IdleStrategy::Backoff if self.idle_rounds <= SPINS && now > self.idle_since + SPIN_NS => {
+                self.idle_rounds = SPINS + YIELDS;
+                self.block();
+            }
             IdleStrategy::Backoff if self.idle_rounds <= SPINS => std::hint::spin_loop(),
             IdleStrategy::Backoff if self.idle_rounds <= SPINS + YIELDS => std::thread::yield_now(),
             IdleStrategy::Backoff => self.block(),
@@ -324,6 +348,10 @@ mod tests {
             "counting"
         }
 
+        fn is_source(&self) -> bool {
+            true
+        }
+
         fn duty_cycle(&mut self, _cycle: &Cycle) -> usize {
             self.steps.fetch_add(1, Ordering::Relaxed);
             self.work.swap(0, Ordering::Relaxed) as usize
@@ -359,8 +387,16 @@ mod tests {
 
     #[test]
     fn a_spinning_runner_with_a_ring_asks_the_kernel_in_one_round_of_some() {
-        let cases = [(IdleStrategy::BusySpin, true), (IdleStrategy::BusySpin, false), (IdleStrategy::Yield, true)];
-        for (idle, asks_memory) in cases {
+        // The strategy, whether there is a ring, work on a socket in the first round, and the rounds between polls.
+        let cases = [
+            (IdleStrategy::BusySpin, true, 0, ASK_QUIET_EVERY),
+            (IdleStrategy::BusySpin, true, 1, ASK_EVERY),
+            (IdleStrategy::BusySpin, false, 0, 1),
+            (IdleStrategy::Yield, true, 0, 1),
+        ];
+        for (idle, asks_memory, work, every) in cases {
+            let time = Arc::new(AtomicU64::new(0));
+            let socket = Counting { steps: Arc::default(), work: Arc::new(AtomicU64::new(work)) };
             let (rounds, asked) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
             let agent = Asked { asks_memory, rounds: rounds.clone(), asked: asked.clone() };
             let (waker, shutdown) = (Waker::new().unwrap(), Shutdown::default());
@@ -368,9 +404,9 @@ mod tests {
                 name: "test".into(),
                 cpu: None,
                 idle,
-                agents: vec![Box::new(agent)],
+                agents: vec![Box::new(agent), Box::new(socket)],
                 waker,
-                clock: Clock::calibrated(),
+                clock: Clock::manual(time.clone()),
                 shutdown: shutdown.clone(),
             };
             let handle = spec.spawn().unwrap();
@@ -378,12 +414,44 @@ mod tests {
                 std::thread::yield_now();
             }
             shutdown.request();
+            time.store(HOUSEKEEPING_NS, Ordering::Release);
             assert!(handle.join());
             let (rounds, asked) = (rounds.load(Ordering::Relaxed), asked.load(Ordering::Relaxed));
-            let seldom = idle == IdleStrategy::BusySpin && asks_memory;
-            let expected = if seldom { rounds.div_ceil(u64::from(ASK_EVERY)) } else { rounds };
+            let expected = (rounds - work).div_ceil(every.into());
             assert_eq!(asked, expected, "{idle:?}, {asks_memory}: of {rounds}");
         }
+    }
+
+    /// Takes long to find nothing, and ends its runner when that is about to block.
+    struct Slow(Arc<AtomicU64>, Shutdown);
+
+    impl Agent for Slow {
+        fn name(&self) -> &str {
+            "slow"
+        }
+
+        fn duty_cycle(&mut self, _cycle: &Cycle) -> usize {
+            self.0.fetch_add(HOUSEKEEPING_NS, Ordering::Relaxed);
+            0
+        }
+
+        fn housekeeping(&mut self, _now: Nanos) {}
+
+        fn blocking(&self) -> Blocking {
+            self.1.request();
+            Blocking::Allowed
+        }
+    }
+
+    #[test]
+    fn a_runner_with_long_rounds_spins_few_of_them() {
+        let (time, shutdown) = (Arc::new(AtomicU64::new(0)), Shutdown::default());
+        let agents: Vec<Box<dyn Agent>> = vec![Box::new(Slow(time.clone(), shutdown.clone()))];
+        let (idle, waker, clock) = (IdleStrategy::Backoff, Waker::new().unwrap(), Clock::manual(time.clone()));
+        let spec = RunnerSpec { name: "test".into(), cpu: None, idle, agents, waker, clock, shutdown };
+        assert!(spec.spawn().unwrap().join());
+        // Two spins, the look before it blocks, and the round in which it ends.
+        assert_eq!(time.load(Ordering::Relaxed) / HOUSEKEEPING_NS, 4);
     }
 
     #[test]
