@@ -10,6 +10,10 @@ mod hosts;
 mod members;
 #[path = "engine_cluster/names.rs"]
 mod names;
+#[path = "engine_cluster/partition.rs"]
+mod partition;
+#[path = "engine_cluster/recovery.rs"]
+mod recovery;
 #[path = "engine_cluster/senders.rs"]
 mod senders;
 

@@ -5,15 +5,21 @@ use std::fmt;
 use std::fs;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::{SocketAddr, TcpListener};
+use std::process::Command;
 use std::time::Duration;
 
+use eventstream_tests::binaries;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::{Ended, Engine, Setup};
 use eventstream_tests::publisher::payload_of;
 use eventstream_tests::subscriber::{Heard, Subscriber};
 use serde_json::Value;
+use xtask::cluster::network::{self, Network};
 
 pub const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Its deduplication window is longer than any run.
+pub const MANY_IDS: &str = "dedup: {window_ms: 3600000, capacity: 16777216}\n";
 
 /// Dropped, it ends its engines and removes their files.
 pub struct Cluster {
@@ -49,6 +55,12 @@ impl Stream {
     }
 }
 
+/// The exit code of a command, and what it says.
+pub fn outcome(mut command: Command) -> (Option<i32>, String) {
+    let output = command.output().expect("the command starts");
+    (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+}
+
 /// Addresses for as many nodes, which nobody else uses.
 fn free_addresses(count: usize) -> Vec<SocketAddr> {
     let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port")).collect();
@@ -63,16 +75,27 @@ impl Cluster {
 
     /// The same with further configuration.
     pub fn with(count: usize, more: &'static str) -> Self {
-        let addresses = free_addresses(count);
+        Self::at(free_addresses(count), more, |_| Setup::default())
+    }
+
+    /// The same with each node on a host of its own.
+    pub fn on_hosts(network: &Network, count: usize, more: &'static str) -> Self {
+        let address = |host| format!("{}:7400", network::address(host)).parse().expect("an address");
+        let on_host = |host| Setup::default().wrapped_by(&["ip", "netns", "exec", network.namespace(host)]);
+        Self::at((0..count).map(address).collect(), more, on_host)
+    }
+
+    fn at(addresses: Vec<SocketAddr>, more: &'static str, setup: impl Fn(usize) -> Setup) -> Self {
+        let count = addresses.len();
         let mut this = Self { folders: Vec::new(), setups: Vec::new(), engines: Vec::new(), addresses, more };
-        (0..count).for_each(|node| this.set_up(node));
+        (0..count).for_each(|node| this.set_up(node, setup(node)));
         (0..count).for_each(|node| this.start(node));
         this.leader();
         this
     }
 
     /// With an empty data directory, and the nodes that are known now.
-    fn set_up(&mut self, node: usize) {
+    fn set_up(&mut self, node: usize, setup: Setup) {
         let entry = |(at, address)| format!("{{id: {}, address: '{address}'}}", at + 1);
         let nodes = self.addresses.iter().enumerate().map(entry).collect::<Vec<_>>().join(", ");
         let folder = DataFolder::new();
@@ -81,11 +104,9 @@ impl Cluster {
             node + 1,
             ELECTION_TIMEOUT.as_millis()
         );
-        let setup = Setup::default()
-            .same_tcp_port()
-            .config(&folder.storage("segment_bytes: 2097152"))
-            .config(&cluster)
-            .config(self.more);
+        let config = folder.storage("segment_bytes: 2097152") + &cluster + self.more;
+        fs::write(folder.path().with_extension("yaml"), &config).expect("the folder is ours");
+        let setup = setup.same_tcp_port().config(&config);
         self.folders.push(folder);
         self.setups.push(setup);
         self.engines.push(None);
@@ -102,7 +123,7 @@ impl Cluster {
     fn prepare(&mut self) -> usize {
         let node = self.engines.len();
         self.addresses.extend(free_addresses(1));
-        self.set_up(node);
+        self.set_up(node, Setup::default());
         self.start(node);
         node
     }
@@ -113,6 +134,13 @@ impl Cluster {
         let [old, id] = [lost, node].map(|node| (node + 1).to_string());
         self.engine(0).ask(&["cluster", "replace", &old, &id, &self.addresses[node].to_string()]);
         node
+    }
+
+    /// A command with the configuration of a node, which need not run.
+    pub fn offline(&self, node: usize, arguments: &[&str]) -> Command {
+        let mut command = Command::new(binaries::engine());
+        command.args(arguments).arg("--config").arg(self.folders[node].path().with_extension("yaml"));
+        command
     }
 
     /// Where the node's peers reach it.
@@ -185,6 +213,11 @@ impl Cluster {
 
     /// Reads the replicated stream from this node.
     pub fn read(&self, node: usize) -> Stream {
+        self.read_recovered(node, u64::MAX)
+    }
+
+    /// The same for a stream whose second epoch begins at an offset.
+    pub fn read_recovered(&self, node: usize, second_epoch: u64) -> Stream {
         let engine = self.engine(node);
         let end = engine.status()["cluster"]["next_offset"].as_u64().expect("a number");
         let mut subscriber = Subscriber::connect(engine.tcp_port());
@@ -195,7 +228,7 @@ impl Cluster {
                 Some(Heard::Event(event)) => event,
                 other => panic!("{other:?} behind {} of {end} events", ids.len()),
             };
-            assert_eq!((event.offset, event.epoch), (ids.len() as u64, 1));
+            assert_eq!((event.offset, event.epoch), (ids.len() as u64, 1 + u32::from(event.offset >= second_epoch)));
             assert_eq!(event.payload, payload_of(event.number()));
             (&event.topic, &event.payload).hash(&mut hasher);
             ids.push(event.number());

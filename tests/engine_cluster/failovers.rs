@@ -10,19 +10,12 @@ use std::time::{Duration, Instant};
 
 use eventstream::frame::Priority;
 use eventstream_tests::acks::{Reader, asking};
+use eventstream_tests::chosen;
 use eventstream_tests::client::connect;
 use eventstream_tests::publisher::payload_of;
 
-use super::cluster::{Cluster, ELECTION_TIMEOUT};
+use super::cluster::{Cluster, ELECTION_TIMEOUT, MANY_IDS};
 use super::senders::Senders;
-
-/// Its deduplication window is longer than the run.
-const MANY_IDS: &str = "dedup: {window_ms: 3600000, capacity: 16777216}\n";
-
-fn chosen(name: &str, otherwise: u64) -> u64 {
-    let text = std::env::var(name);
-    text.map_or(otherwise, |text| text.parse().unwrap_or_else(|_| panic!("{name} is no number: {text}")))
-}
 
 /// Kills the leader, and gives the time until a sender on another node has its next answer.
 fn fail_over(cluster: &mut Cluster, probe: u64) -> Duration {

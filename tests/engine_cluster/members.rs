@@ -2,13 +2,12 @@
 
 use eventstream_tests::engine_process::Engine;
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, outcome};
 use super::senders::Senders;
 
 /// The exit code of a command, and what it says.
 fn run(engine: &Engine, arguments: &[&str]) -> (Option<i32>, String) {
-    let output = engine.command(arguments).output().expect("the command starts");
-    (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+    outcome(engine.command(arguments))
 }
 
 #[test]

@@ -34,9 +34,9 @@ use crate::transport::wire::{
 };
 use crate::transport::{PROTOCOL, PeerTls};
 
-const FILE: &str = "founding";
-/// Of the stream, until a lost cluster is replaced by a new one.
-pub const FIRST_EPOCH: u32 = 1;
+pub use crate::format::FIRST_EPOCH;
+
+pub(crate) const FILE: &str = "founding";
 const PAUSE: Duration = Duration::from_millis(250);
 const END_TIME: Duration = Duration::from_millis(100);
 
@@ -95,7 +95,7 @@ impl Membership {
     }
 }
 
-fn random_number() -> u64 {
+pub(crate) fn random_number() -> u64 {
     RandomState::new().hash_one(0u8).max(1)
 }
 

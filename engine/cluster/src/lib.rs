@@ -13,6 +13,7 @@
 //! node        raft, claims, answers, members
 //! driver      runs one node: its threads, requests and status
 //! founding    how the first members agree on each other
+//! recovery    makes a new cluster of one node when the majority is lost for good
 //! transport   connections between nodes, and which of them may talk to each other
 //! mend        guards that tests take out
 //! simulator   clusters under faults, from a seed (only in tests)
@@ -38,10 +39,11 @@ pub mod log;
 mod mend;
 mod node;
 mod random;
+pub mod recovery;
 #[cfg(test)]
 mod simulator;
 pub mod transport;
 
 pub use ids::EventId;
-pub use log::{Extent, Job, Log, LogOptions, OpenError, create};
+pub use log::{Extent, Job, Log, LogOptions, OpenError, create, read_identity};
 pub use node::{Change, Claim, Node, NodeOptions, Output, Place, Records, Refused, Role, Stopped};

@@ -10,17 +10,18 @@ use serde_json::{Value, json};
 
 use super::Request;
 use super::columns::columns;
+use super::offline::recover;
 use crate::cluster::{ClusterNodeReport, ClusterOverview, NodeLink};
 
 /// Interval between questions whether a new node has caught up.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Exit codes: 0, it is so, or done. 1, the cluster is not healthy, or its logs differ. 2, the command failed.
+/// Exit codes: 0, it is so, or done. 1, the cluster is not healthy, its logs differ, or it was not recovered. 2, the command failed.
 #[derive(Args)]
 pub struct ClusterOptions {
     #[command(subcommand)]
     command: ClusterCommand,
-    /// The running engine's configuration file, needed if it sets control.socket.
+    /// The engine's configuration file, needed if it sets control.socket, and to recover.
     #[arg(long, global = true)]
     config: Option<PathBuf>,
 }
@@ -55,6 +56,12 @@ enum ClusterCommand {
     TransferLeader {
         /// Id of the new leader. Without it, the leader chooses the node that has most of the log.
         node: Option<u64>,
+    },
+    /// Makes a new cluster of this node alone, when the majority is lost for good. Its engine must not run.
+    Recover {
+        /// Give up the events that only the lost nodes had. Without it, the command shows how much of the log this node has.
+        #[arg(long)]
+        accept_loss: bool,
     },
 }
 
@@ -141,6 +148,10 @@ impl ClusterOptions {
                 let leader = ask(ClusterRequest::TransferLead { node: *node })?;
                 print(&format!("node {leader} leads\n"))?;
                 Ok(true)
+            }
+            ClusterCommand::Recover { accept_loss } => {
+                print(&recover(self.config.as_deref(), *accept_loss)?)?;
+                Ok(*accept_loss)
             }
         }
     }

@@ -1,16 +1,18 @@
 //! Building the way of replicated topics: links first, the agents behind them when all else is there, and this host's node last.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
+use eventstream_cluster::disk::FileDisk;
 use eventstream_cluster::driver::{Driver, DriverOptions};
 use eventstream_cluster::founding::{FIRST_EPOCH, FoundingOptions, found};
 use eventstream_cluster::transport::{ForwardedEvents, PROTOCOL, PeerTls};
-use eventstream_cluster::{LogOptions, NodeOptions};
+use eventstream_cluster::{LogOptions, NodeOptions, read_identity};
 
 use super::EngineError;
 use super::build::Context;
@@ -395,11 +397,12 @@ fn run(
     is_wanted: &AtomicBool,
 ) {
     let mut say = |why: &str| tracing::info!("the cluster is not founded yet; replicated topics wait. {why}");
-    let epoch = FIRST_EPOCH;
-    let started = found(founding, &|| is_wanted.load(Ordering::Relaxed), &mut say)
-        .map_err(|error| error.to_string())
-        .and_then(|()| Driver::start(options, EventRecords { epoch }).map_err(|error| error.to_string()));
-    match started {
+    let start = || -> Result<_, Box<dyn Error>> {
+        found(founding, &|| is_wanted.load(Ordering::Relaxed), &mut say)?;
+        let epoch = read_identity(&FileDisk::new(&options.directory)?)?.epoch;
+        Ok(Driver::start(options, EventRecords { epoch })?)
+    };
+    match start() {
         Ok((driver, events)) => {
             let status = driver.handle().status();
             tracing::info!(node = status.node, members = status.members.len(), "this node is a member of the cluster");

@@ -197,7 +197,7 @@ impl Streams {
     /// A cursor for all streams that starts where those at the end have been sent last.
     pub fn cursor_at_sent(&self, filter: &TopicFilter, classes: [bool; 3]) -> Cursor {
         let reader = |stream: &Stream| {
-            let position = Position { epoch: stream.view.epoch, offset: stream.sent_offset };
+            let position = stream.view.position(stream.sent_offset);
             let start = if stream.tail.is_some() { Start::At(position) } else { Start::Latest };
             stream.view.reader(start, Some(filter.clone())).ok()
         };
@@ -349,7 +349,10 @@ impl Cursor {
 
 pub fn say_gap(out: &mut Vec<u8>, sub: u32, view: &View, gap: Gap) {
     let Gap { from, until } = gap;
-    frames::gap(out, &GapNotice { sub, stream: &view.stream, epoch: view.epoch, from, to: until, count: until - from });
+    frames::gap(
+        out,
+        &GapNotice { sub, stream: &view.stream, epoch: view.last_epoch(), from, to: until, count: until - from },
+    );
 }
 
 #[cfg(test)]

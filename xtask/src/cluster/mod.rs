@@ -3,7 +3,7 @@
 //! At the end everything is healed, and the books are checked: each event that was sent is acknowledged, and in the stream of all nodes once.
 
 mod keys;
-mod network;
+pub mod network;
 mod node;
 mod sender;
 

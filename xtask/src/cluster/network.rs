@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::process::{bound_to_us, capture, find_program, tool};
 use crate::testbed::end_processes_in;
@@ -23,7 +24,9 @@ impl Network {
             return Err(Error::NotPermitted("network namespaces need root".into()));
         }
         remove_leftovers();
-        let name = |what: &str| format!("{PREFIX}{}-{what}", std::process::id());
+        static NETWORKS: AtomicU32 = AtomicU32::new(0);
+        let number = NETWORKS.fetch_add(1, Ordering::Relaxed);
+        let name = |what: &str| format!("{PREFIX}{}-{number}-{what}", std::process::id());
         let mut this = Self { switch: name("switch"), hosts: Vec::new() };
         ip(&["netns", "add", &this.switch])?;
         ip(&["-netns", &this.switch, "link", "add", "switch", "up", "type", "bridge"])?;
@@ -45,6 +48,11 @@ impl Network {
     pub fn connect(&self, host: usize, is_connected: bool) -> Result<()> {
         let state = if is_connected { "up" } else { "down" };
         ip(&["-netns", &self.switch, "link", "set", &port(host), state])
+    }
+
+    /// The name of a host's namespace.
+    pub fn namespace(&self, host: usize) -> &str {
+        &self.hosts[host]
     }
 
     /// A program on a host, which ends with us.

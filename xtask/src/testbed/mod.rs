@@ -225,17 +225,7 @@ impl Link {
 
     /// Runs `work` on a thread that is in the senders' namespace: sockets it opens stay there.
     pub fn in_namespace<R: Send>(&self, work: impl FnOnce() -> R + Send) -> Result<R> {
-        let path = PathBuf::from("/run/netns").join(&self.namespace);
-        let enter = || -> io::Result<R> {
-            let namespace = File::open(&path)?;
-            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
-            Ok(work())
-        };
-        let result = thread::scope(|scope| scope.spawn(enter).join());
-        match result {
-            Ok(result) => result.map_err(|error| Error::of_io(&path.display().to_string(), &error)),
-            Err(panic) => std::panic::resume_unwind(panic),
-        }
+        in_namespace(&self.namespace, work)
     }
 
     pub fn counters(&self) -> Result<LinkCounters> {
@@ -331,6 +321,21 @@ fn remove(link: &Link) -> bool {
         let _ = ip(&["netns", "delete", &link.namespace]);
     }
     !device.exists() && !namespace.exists()
+}
+
+/// Runs `work` on a thread that is in a network namespace: sockets it opens stay there.
+pub fn in_namespace<R: Send>(name: &str, work: impl FnOnce() -> R + Send) -> Result<R> {
+    let path = PathBuf::from("/run/netns").join(name);
+    let enter = || -> io::Result<R> {
+        let namespace = File::open(&path)?;
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+        Ok(work())
+    };
+    let result = thread::scope(|scope| scope.spawn(enter).join());
+    match result {
+        Ok(result) => result.map_err(|error| Error::of_io(&path.display().to_string(), &error)),
+        Err(panic) => std::panic::resume_unwind(panic),
+    }
 }
 
 /// Ends all processes in a namespace of ours. They were started there by us.

@@ -36,7 +36,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use tokio::sync::oneshot;
 
 use crate::disk::FileDisk;
-use crate::format::Tip;
+use crate::format::{FIRST_EPOCH, Tip};
 use crate::ids::EventId;
 use crate::log::{Log, OpenError};
 use crate::node::{Change, Claim, Node, NodeOptions, Place, Records, Refused, Role, Stopped};
@@ -260,9 +260,13 @@ fn open<R: Records>(
     let seed = node_options.seed;
     let entry_bytes_max = node_options.entry_bytes_max.max(node_options.message_bytes as usize);
     let hand_over_time = tick * 2 * node_options.election_ticks as u32;
-    let settings = with_settings_of_node(settings, &node_options);
+    let mut settings = with_settings_of_node(settings, &node_options);
     let node = Node::open(&mut disk, reader, records, node_options).map_err(StartError::Open)?;
     let identity = node.identity();
+    if identity.epoch != FIRST_EPOCH {
+        // Keeps out versions that would give all records the first epoch.
+        settings.insert("support for recovered clusters".into(), "needed".into());
+    }
     let hello = Hello {
         protocol,
         cluster: identity.cluster,

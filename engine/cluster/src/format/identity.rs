@@ -4,7 +4,7 @@ use super::fields::{put_u32, put_u64, seal, unseal};
 
 pub const IDENTITY_FILE: &str = "identity";
 
-/// Written once, last of all that a new directory gets: a directory without it has never been a member's.
+/// Written last of all that a new directory gets: a directory without it has never been a member's. Only a recovery replaces it.
 ///
 /// Raft counts votes by node id. So an id belongs to one directory for ever: a node that has lost its disk comes back with a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 //!   segment header, 128 bytes                        entry
 //!     8   magic                                        u32 checksum   of the head's rest, begun with the salt
 //!     u32 version        3                             u32 length     of the payload
-//!     u32 epoch          the cluster's                 u32 checksum   of the payload
+//!     u32 epoch          of all its entries            u32 checksum   of the payload
 //!     u64 number         of the segment                u32 events     how many offsets the entry takes
 //!     u64 base index     of its first entry            36  tip        where the log stands after the entry
 //!     u32 salt                                         u8  kind
@@ -21,6 +21,7 @@
 //! forged head claims, and the random salt keeps a payload from forging one.
 
 mod entry;
+mod epoch;
 mod fields;
 mod header;
 mod identity;
@@ -29,6 +30,7 @@ mod tip;
 mod vote;
 
 pub use entry::{HEAD_BYTES, Head, Kind, Stamp, encode_entry, entry_bytes};
+pub use epoch::{FIRST_EPOCH, epoch_of, first_term};
 pub(crate) use fields::{seal, unseal};
 pub use header::{HEADER_BYTES, SegmentHeader, SegmentName};
 pub use identity::{IDENTITY_FILE, Identity};

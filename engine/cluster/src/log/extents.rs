@@ -41,6 +41,12 @@ impl Log {
         last.map(|segment| self.extent(segment, applied))
     }
 
+    /// The epoch of the events of one of this log's extents.
+    pub fn epoch_of(&self, extent: &Extent<'_>) -> u32 {
+        let found = self.segments.binary_search_by_key(&extent.number, |segment| segment.name.number);
+        found.map_or(self.identity.epoch, |at| self.segments[at].epoch)
+    }
+
     fn extent<'l>(&'l self, segment: &'l Segment, applied: &Tip) -> Extent<'l> {
         let is_whole = segment.last.index <= applied.index;
         let (next_offset, end) = if is_whole {

@@ -14,7 +14,7 @@ mod storage;
 mod tests;
 
 pub use extents::Extent;
-pub use open::{OpenError, create};
+pub use open::{OpenError, create, read_identity};
 pub use plan::Job;
 
 use std::cell::RefCell;
@@ -25,7 +25,7 @@ use raft::eraftpb::Entry;
 
 use crate::disk::Disk;
 use crate::format::{
-    HEADER_BYTES, Identity, Index, SegmentHeader, SegmentName, State, Tip, Vote, encode_entry, entry_bytes,
+    HEADER_BYTES, Identity, Index, SegmentHeader, SegmentName, State, Tip, Vote, encode_entry, entry_bytes, epoch_of,
 };
 use crate::mend::{Mend, in_place};
 use crate::random::Random;
@@ -168,8 +168,9 @@ impl Log {
         debug_assert_eq!(entry.index, before.index + 1);
         // A segment may end with entries that are not committed. They may need an entry of a new leader for that, which needs room.
         let has_room = |last: &Segment| last.is_empty() || last.end + bytes as u64 <= self.options.segment_bytes;
-        if !self.is_open || !self.segments.back().is_some_and(has_room) {
-            self.begin_segment(bytes);
+        let epoch = epoch_of(entry.term);
+        if !self.is_open || !self.segments.back().is_some_and(|last| last.epoch == epoch && has_room(last)) {
+            self.begin_segment(epoch, bytes);
         }
         let Some(segment) = self.segments.back_mut() else { return };
         let (position, salt, known) = (segment.end, segment.name.salt, (commit, self.synced));
@@ -182,7 +183,7 @@ impl Log {
         self.tail.push_back(Item { entry, tip, position });
     }
 
-    fn begin_segment(&mut self, first_bytes: usize) {
+    fn begin_segment(&mut self, epoch: u32, first_bytes: usize) {
         self.plan.finish_segment();
         if let Some(last) = self.segments.back() {
             // Gives back the room that was set aside.
@@ -192,7 +193,7 @@ impl Log {
         let name =
             SegmentName { number: self.next_number, base_index: before.index + 1, salt: self.random.number() as u32 };
         self.next_number += 1;
-        let header = SegmentHeader { name, epoch: self.identity.epoch, before };
+        let header = SegmentHeader { name, epoch, before };
         let segment = Segment::new(&header);
         let room = self.options.segment_bytes.max((HEADER_BYTES + first_bytes) as u64);
         self.plan.begin_segment(segment.file.clone(), room, header.encode());

@@ -15,7 +15,7 @@ use super::{Item, Log, LogOptions};
 use crate::disk::{Disk, read_all};
 use crate::format::{
     HEADER_BYTES, IDENTITY_FILE, Identity, Index, SegmentHeader, SegmentName, Stamp, State, VOTE_COPY_POSITIONS,
-    VOTE_FILE, Vote,
+    VOTE_FILE, Vote, first_term,
 };
 use crate::mend::{Mend, in_place};
 use crate::random::Random;
@@ -77,7 +77,8 @@ pub fn create(disk: &mut dyn Disk, identity: &Identity, state: &State) -> io::Re
     plan.into_job(0).perform(disk)
 }
 
-fn read_identity(disk: &dyn Disk) -> Result<Identity, OpenError> {
+/// Which node of which cluster the directory belongs to.
+pub fn read_identity(disk: &dyn Disk) -> Result<Identity, OpenError> {
     match read_all(disk, IDENTITY_FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(OpenError::NoIdentity),
         bytes => Identity::decode(&bytes?).map_or_else(|| damaged("identity"), Ok),
@@ -250,7 +251,11 @@ impl Log {
         options: LogOptions,
         seed: u64,
     ) -> Result<(Self, u64), OpenError> {
-        let (identity, vote) = (read_identity(disk)?, read_vote(disk)?);
+        let (identity, mut vote) = (read_identity(disk)?, read_vote(disk)?);
+        // A node never leads in a term of an earlier epoch than its cluster's.
+        if vote.term < first_term(identity.epoch) {
+            vote = Vote { number: vote.number + 1, term: first_term(identity.epoch), candidate: 0 };
+        }
         let survey = Survey::of(disk)?;
         let last = survey.segments.back().map_or(survey.base.state.tip, |last| last.last);
         let commit = if in_place(Mend::StartKnowsCommitted) { survey.commit.min(last.index) } else { last.index };

@@ -15,6 +15,8 @@ const READ_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=256 << 10;
 pub(super) struct Segment {
     pub name: SegmentName,
     pub file: Arc<str>,
+    /// Of all its entries.
+    pub epoch: u32,
     /// Of its first event.
     pub first_offset: u64,
     /// Where the log stands after the last entry of the segment.
@@ -30,7 +32,16 @@ impl Segment {
     pub fn new(header: &SegmentHeader) -> Self {
         let file = header.name.to_string().into();
         let (name, last, first_offset) = (header.name, header.before, header.before.next_offset);
-        Self { name, file, first_offset, last, end: HEADER_BYTES as u64, marks: Vec::new(), index: None }
+        Self {
+            name,
+            file,
+            epoch: header.epoch,
+            first_offset,
+            last,
+            end: HEADER_BYTES as u64,
+            marks: Vec::new(),
+            index: None,
+        }
     }
 
     pub fn is_empty(&self) -> bool {

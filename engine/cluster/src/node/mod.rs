@@ -13,7 +13,6 @@ mod ready;
 mod tests;
 mod view;
 
-#[cfg(test)]
 pub use apply::apply_to_state;
 pub use lead::{Change, Claim, Place, Refused};
 pub use view::Role;

@@ -24,7 +24,15 @@ pub fn objection(ours: &Hello, theirs: &Hello, members: &Members) -> Option<Stri
     }
     if (ours.cluster, ours.epoch) != (theirs.cluster, theirs.epoch) {
         let name = |hello: &Hello| format!("cluster {:016x}, epoch {}", hello.cluster, hello.epoch);
-        return Some(format!("node {them} belongs to {} and node {us} to {}", name(theirs), name(ours)));
+        let mut text = format!("node {them} belongs to {} and node {us} to {}", name(theirs), name(ours));
+        if ours.epoch != theirs.epoch {
+            let old = if ours.epoch < theirs.epoch { us } else { them };
+            let _ = write!(
+                text,
+                ": a recovery has left node {old} out. End its engine, move the folder `cluster` out of its data directory, and add it with a new id"
+            );
+        }
+        return Some(text);
     }
     if us == them {
         let is_same = ours.directory == theirs.directory;

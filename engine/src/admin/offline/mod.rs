@@ -10,11 +10,13 @@ mod log;
 mod log_export;
 mod log_import;
 mod progress;
+mod recover;
 mod time;
 mod unfinished;
 
 pub use dlq::DlqCommand;
 pub use log::LogCommand;
+pub(super) use recover::recover;
 
 use std::path::Path;
 

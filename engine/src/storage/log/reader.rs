@@ -134,7 +134,7 @@ impl View {
     /// The offset of a position that has been, or is the end.
     fn check(&self, position: Position) -> Result<u64, Truncated> {
         let Position { epoch, offset } = position;
-        if epoch > self.epoch {
+        if epoch > self.last_epoch() {
             return Err(Truncated { first_valid: self.end() });
         }
         let end = self.end_of_epoch(epoch).unwrap_or_else(|| self.end());
@@ -155,7 +155,7 @@ impl Reader {
 
     /// Of the record that was given last, or is given next.
     pub fn epoch(&self) -> u32 {
-        self.open.as_ref().map_or(self.view.epoch, |open| open.segment.header.epoch)
+        self.open.as_ref().map_or(self.view.last_epoch(), |open| open.segment.header.epoch)
     }
 
     /// The next record or gap; `None` at the end, for now.

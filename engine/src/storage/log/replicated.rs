@@ -9,7 +9,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use eventstream_cluster::format::{HEAD_BYTES, Head, Kind, Tip};
+use eventstream_cluster::format::{HEAD_BYTES, Head, Kind, Tip, epoch_of};
 use eventstream_cluster::{EventId, Extent, Log, Records};
 
 use super::super::disk::{Disk, DiskFile};
@@ -137,11 +137,15 @@ impl ReplicatedView {
     }
 
     fn take_segments(&mut self, log: &Log, applied: &Tip) {
+        self.view.publish_epoch(epoch_of(applied.term));
         let extents = log.extents(applied);
         let known = std::mem::take(&mut self.segments);
         for extent in &extents {
             let known = known.iter().find(|(number, _)| *number == extent.number);
-            let segment = known.map_or_else(|| Arc::new(self.segment_of(extent)), |(_, segment)| segment.clone());
+            let segment = known.map_or_else(
+                || Arc::new(self.segment_of(extent, log.epoch_of(extent))),
+                |(_, segment)| segment.clone(),
+            );
             self.segments.push((extent.number, segment));
         }
         self.view.replace_segments(self.segments.iter().map(|(_, segment)| segment.clone()).collect());
@@ -159,16 +163,16 @@ impl ReplicatedView {
         }
     }
 
-    fn segment_of(&self, extent: &Extent<'_>) -> Segment {
+    fn segment_of(&self, extent: &Extent<'_>, epoch: u32) -> Segment {
         let name = SegmentName { number: extent.number, base_offset: extent.first_offset, salt: SALT };
         let stream = self.view.stream.clone();
-        let header = |created_ns| SegmentHeader { name, epoch: self.view.epoch, created_ns, stream: stream.clone() };
+        let header = |created_ns| SegmentHeader { name, epoch, created_ns, stream: stream.clone() };
         let entries = Entries { file: extent.file.clone(), salt: extent.salt };
         let segment = Arc::new(Segment::of_entries(header(0), entries.clone()));
         segment.publish(extent.end, extent.next_offset);
         // The log knows its own time, and subscribers ask for that of the clock: that of the first record.
         let alone = Arc::new(self.view.of_segments(vec![segment]));
-        let start = Start::At(Position { epoch: self.view.epoch, offset: extent.first_offset });
+        let start = Start::At(Position { epoch, offset: extent.first_offset });
         let first_ns = alone.reader(start, None).ok().and_then(|mut reader| match reader.read() {
             Ok(Some(Item::Record(record))) => Some(record.time_ns),
             _ => None,

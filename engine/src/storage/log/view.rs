@@ -4,7 +4,7 @@
 //! and never one that may yet be written anew elsewhere.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
@@ -115,8 +115,9 @@ pub struct View {
     pub(super) disk: Arc<dyn Disk>,
     pub directory: PathBuf,
     pub stream: String,
-    /// What is written now has this one.
+    /// The epoch when the stream was opened. Only that of the replicated stream changes afterwards: see [`View::last_epoch`].
     pub epoch: u32,
+    last_epoch: AtomicU32,
     segments: ArcSwap<Vec<Arc<Segment>>>,
     end_offset: AtomicU64,
 }
@@ -134,15 +135,15 @@ impl View {
         segments: Vec<Arc<Segment>>,
         end_offset: u64,
     ) -> Self {
-        let end_offset = AtomicU64::new(end_offset);
-        Self { disk, directory, stream, epoch, segments: ArcSwap::from_pointee(segments), end_offset }
+        let (last_epoch, end_offset) = (AtomicU32::new(epoch), AtomicU64::new(end_offset));
+        Self { disk, directory, stream, epoch, last_epoch, segments: ArcSwap::from_pointee(segments), end_offset }
     }
 
     /// Of some of its segments, however long it has the others.
     pub(in crate::storage) fn of_segments(&self, segments: Vec<Arc<Segment>>) -> Self {
         let of = (self.disk.clone(), self.directory.clone(), self.stream.clone());
         let end = segments.last().map_or(0, |segment| segment.next_offset());
-        Self::new(of, self.epoch, segments, end)
+        Self::new(of, self.last_epoch(), segments, end)
     }
 
     /// Oldest first.
@@ -165,8 +166,24 @@ impl View {
         self.end_offset.load(Ordering::Acquire)
     }
 
+    /// To be called before records of the epoch are published.
+    pub(super) fn publish_epoch(&self, epoch: u32) {
+        // Relaxed: the publication of the records orders it.
+        self.last_epoch.store(epoch, Ordering::Relaxed);
+    }
+
+    /// The epoch of what is written now.
+    pub fn last_epoch(&self) -> u32 {
+        self.last_epoch.load(Ordering::Relaxed)
+    }
+
+    /// The position of an offset that the stream has now.
+    pub fn position(&self, offset: u64) -> Position {
+        Position { epoch: self.last_epoch(), offset }
+    }
+
     pub fn end(&self) -> Position {
-        Position { epoch: self.epoch, offset: self.end_offset() }
+        self.position(self.end_offset())
     }
 
     /// The oldest record there is, or the end where there is none.

@@ -77,7 +77,7 @@ pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64
         stream: view.stream.clone(),
         by_topic: options.by_topic,
         is_shared,
-        epoch: view.epoch,
+        epoch: view.last_epoch(),
         pending: PendingDeliveries::new(options.by_topic, next, []),
         reader: None,
         again: None,
@@ -100,7 +100,7 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
             next = first_valid.offset;
             undone.retain(|(offset, _)| *offset < next);
         }
-        epoch = view.epoch;
+        epoch = view.last_epoch();
     }
     let (pending, name) = (PendingDeliveries::new(by_topic, next, undone), name.into());
     let (reader, again, line, hasher) = (None, None, Vec::new(), RandomState::new());

@@ -11,7 +11,7 @@ use super::pending::{Given, PendingDeliveries};
 use crate::metrics::{Counter, Counters};
 use crate::runtime::clock::Nanos;
 use crate::storage::format::RecordView;
-use crate::storage::log::{Gap, Item, Position, Reader, Start, View};
+use crate::storage::log::{Gap, Item, Reader, Start, View};
 use crate::storage::{ConsumerLetter, ConsumerLetters, StorageError};
 use crate::subscribe::client::Client;
 use crate::subscribe::frames::{self, GapNotice};
@@ -58,7 +58,7 @@ pub(super) fn fetch<'r>(
     let gone = Gap { from: offset, until: offset + 1 };
     let is_near = |reader: &Reader| reader.offset() <= offset && offset - reader.offset() <= NEAR_RECORDS;
     if !again.as_ref().is_some_and(is_near) {
-        *again = view.reader(Start::At(Position { epoch: view.epoch, offset }), None).ok();
+        *again = view.reader(Start::At(view.position(offset)), None).ok();
     }
     let Some(reader) = again else { return Ok(Found::Gap(gone)) };
     while reader.offset() < offset {
@@ -192,12 +192,12 @@ impl Consumer {
         if gap.until > self.pending.next() {
             // One that was to come again is gone, and with it what was to be read next: that is one gap.
             self.pending.set_next(gap.until);
-            let position = Position { epoch: view.epoch, offset: gap.until };
+            let position = view.position(gap.until);
             let filter = Some(self.filter.clone());
             self.reader = self.reader.take().and_then(|_| view.reader(Start::At(position), filter).ok());
         }
         self.send(context);
-        self.say_gap(view.epoch, gap, context);
+        self.say_gap(view.last_epoch(), gap, context);
     }
 
     /// Tells every member.

@@ -8,7 +8,7 @@ use super::{DurableConsumers, truncated};
 use crate::metrics::{Counter, Counters};
 use crate::runtime::clock::Nanos;
 use crate::storage::DEFAULT_STREAM;
-use crate::storage::log::{Position, Start};
+use crate::storage::log::Start;
 use crate::subscribe::frames::Refusal;
 use crate::subscribe::reading::Streams;
 use crate::subscribe::request::{ConsumerOptions, StartFrom, Subscribe};
@@ -141,7 +141,7 @@ impl DurableConsumers {
         let joined = Joined { stream: view.stream.clone(), left_out: others.map(str::to_owned).collect(), log };
         let Some(consumer) = self.consumers.get_mut(&id) else { return Ok(joined) };
         if consumer.reader.is_none() {
-            let position = Position { epoch: view.epoch, offset: consumer.pending.next() };
+            let position = view.position(consumer.pending.next());
             consumer.reader = Some(view.reader(Start::At(position), Some(consumer.filter.clone())).map_err(truncated)?);
         }
         let ack_wait = options.is_group.then_some(options.ack_wait.as_nanos() as Nanos);

@@ -1,0 +1,133 @@
+//! Makes a new cluster of one node, when the majority of its cluster is lost for good.
+//!
+//! All that the node's log has counts as committed: the lost nodes may have answered for it. Entries that take the other members out
+//! follow, in a new [epoch](crate::format::epoch_of). Nodes that join later receive the log as it is, these entries included.
+//!
+//! - **Thread**: the caller's, which has the directory to itself.
+//! - **Invariant**: the new identity is durable before the log changes, so a changed log never meets a node of the former cluster. A recovery
+//!   that is interrupted can be repeated.
+
+use std::path::{Path, PathBuf};
+use std::{fmt, fs, io};
+
+use protobuf::Message as _;
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
+
+use crate::disk::{Disk as _, FileDisk};
+use crate::format::{IDENTITY_FILE, Identity, State, first_term};
+use crate::founding::{self, random_number};
+use crate::log::{Log, LogOptions, OpenError};
+use crate::node::apply_to_state;
+
+/// A recovery writes a few small entries, needs no ids, and deletes nothing.
+const OPTIONS: LogOptions =
+    LogOptions { segment_bytes: 1 << 20, retention_bytes: u64::MAX, window_ns: 0, tail_bytes: 0 };
+const NEW_IDENTITY_FILE: &str = "identity.new";
+
+/// Why a node cannot become a new cluster.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum RecoveryError {
+    Open(OpenError),
+    /// The node with this id has received nothing from its cluster.
+    Empty(u64),
+    /// The node with this id was taken out of its cluster.
+    Removed(u64),
+}
+
+impl fmt::Display for RecoveryError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Open(error) => error.fmt(f),
+            Self::Empty(node) => write!(f, "node {node} has received nothing of the log; recover another node"),
+            Self::Removed(node) => write!(f, "node {node} was removed from the cluster; recover one of its members"),
+        }
+    }
+}
+
+impl std::error::Error for RecoveryError {}
+
+impl<E: Into<OpenError>> From<E> for RecoveryError {
+    fn from(error: E) -> Self {
+        Self::Open(error.into())
+    }
+}
+
+/// The directory of a node that does not run.
+pub struct Survivor {
+    directory: PathBuf,
+    disk: FileDisk,
+    log: Log,
+    state: State,
+}
+
+impl Survivor {
+    /// Opens the directory as a start does. The node stays a member of its cluster.
+    pub fn open(directory: &Path) -> Result<Self, RecoveryError> {
+        if !directory.try_exists()? {
+            return Err(OpenError::NoIdentity.into());
+        }
+        let (mut disk, reader) = (FileDisk::new(directory)?, Box::new(FileDisk::new(directory)?));
+        let (log, commit) = Log::open(&mut disk, reader, OPTIONS, random_number())?;
+        let mut state = log.state_before_window(commit);
+        log.walk(state.tip.index + 1, log.tip().index, |head, payload, _| {
+            apply_to_state(&mut state, head.kind, payload);
+            state.tip = head.tip;
+            true
+        })?;
+        let node = log.identity().node;
+        if state.members.is_empty() {
+            return Err(RecoveryError::Empty(node));
+        }
+        if state.removed.contains(&node) {
+            return Err(RecoveryError::Removed(node));
+        }
+        Ok(Self { directory: directory.to_owned(), disk, log, state })
+    }
+
+    pub fn identity(&self) -> &Identity {
+        self.log.identity()
+    }
+
+    /// After the last entry, whether that is known to be committed or not.
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// Makes the node the only member of a new cluster, whose later members reach it at `address`.
+    pub fn recover(mut self, address: &str) -> Result<Identity, RecoveryError> {
+        let identity = Identity { cluster: random_number(), epoch: self.identity().epoch + 1, ..*self.identity() };
+        self.replace_identity(&identity)?;
+        let term = first_term(identity.epoch);
+        self.log.set_vote(term, 0);
+        // The node's own vote comes first: it may be a learner, and raft refuses a cluster without voters.
+        let own = change(ConfChangeType::AddNode, identity.node, State::encode_home(address, identity.directory));
+        let others = self.state.members.keys().filter(|node| **node != identity.node);
+        let removals = others.map(|node| change(ConfChangeType::RemoveNode, *node, Vec::new()));
+        for change in std::iter::once(own).chain(removals) {
+            let (index, data) = (self.log.tip().index + 1, change.write_to_bytes().map_err(io::Error::other)?.into());
+            let entry = Entry { entry_type: EntryType::EntryConfChangeV2, index, term, data, ..Entry::default() };
+            self.log.append(vec![entry], index);
+        }
+        if let Some(job) = self.log.take_job() {
+            job.perform(&mut self.disk)?;
+        }
+        Ok(identity)
+    }
+
+    fn replace_identity(&mut self, identity: &Identity) -> io::Result<()> {
+        let Self { directory, disk, .. } = self;
+        // It would tell new nodes of the former cluster.
+        disk.remove(founding::FILE)?;
+        disk.create(NEW_IDENTITY_FILE, 0)?;
+        disk.write(NEW_IDENTITY_FILE, 0, &identity.encode())?;
+        disk.sync(NEW_IDENTITY_FILE)?;
+        fs::rename(directory.join(NEW_IDENTITY_FILE), directory.join(IDENTITY_FILE))?;
+        disk.sync_names()
+    }
+}
+
+fn change(change_type: ConfChangeType, node_id: u64, context: Vec<u8>) -> ConfChangeV2 {
+    let single = ConfChangeSingle { change_type, node_id, ..ConfChangeSingle::default() };
+    ConfChangeV2 { changes: vec![single].into(), context: context.into(), ..ConfChangeV2::default() }
+}
