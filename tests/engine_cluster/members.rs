@@ -5,7 +5,6 @@ use eventstream_tests::engine_process::Engine;
 use super::cluster::{Cluster, outcome};
 use super::senders::Senders;
 
-/// The exit code of a command, and what it says.
 fn run(engine: &Engine, arguments: &[&str]) -> (Option<i32>, String) {
     outcome(engine.command(arguments))
 }
@@ -18,6 +17,7 @@ fn a_cluster_grows_restarts_and_shrinks_under_load() {
         senders.wait_until_heard(cluster.engine(0));
         cluster.add();
     }
+    cluster.wait_until_caught_up();
     let (code, table) = run(cluster.engine(3), &["cluster", "status"]);
     assert_eq!((code, table.matches(" yes ").count()), (Some(0), 5), "{table}");
 
@@ -34,6 +34,26 @@ fn a_cluster_grows_restarts_and_shrinks_under_load() {
         cluster.remove(node).assert_balanced();
     }
     let sent = senders.finish();
+    cluster.read(0).assert_each_once(sent);
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
+
+#[test]
+fn a_leader_drains_while_other_nodes_keep_bringing_events() {
+    let mut cluster = Cluster::of(3);
+    let senders = Senders::start(vec![cluster.engine(0).tcp_port(); 3], u64::MAX);
+    for _ in 0..4 {
+        cluster.wait_until_caught_up();
+        if cluster.leader() != 2 {
+            assert_eq!(cluster.engine(0).ask(&["cluster", "transfer-leader", "3"]), "node 3 leads\n");
+        }
+        senders.wait_until_heard(cluster.engine(0));
+        cluster.drain_one(2).assert_balanced();
+        cluster.start(2);
+        cluster.wait_for_member(2);
+    }
+    let sent = senders.finish();
+    cluster.wait_until_equal();
     cluster.read(0).assert_each_once(sent);
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }

@@ -155,6 +155,7 @@ impl Admission {
         self.forwarded = self.forwarded.take().or_else(|| self.spec.forwarded.try_recv().ok());
         let mut count = 0;
         while self.open.len() < OPEN_MAX
+            && !self.spec.lane.is_closed()
             && let Some(forwarded) = self.forwarded.as_mut().and_then(ForwardedEvents::try_recv)
         {
             let mut frames = Vec::new();

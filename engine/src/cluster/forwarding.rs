@@ -12,7 +12,7 @@ use bytes::Bytes;
 use eventstream_cluster::driver::Request;
 
 use super::batch::{BATCH_BYTES, Statuses, frame_bytes, push_frame};
-use super::link::NodeLink;
+use super::link::{Lane, NodeLink};
 use super::promise::Answers;
 use crate::acks::{AckRequest, AckSender, AckStatus};
 use crate::control::{State, StateCell};
@@ -38,6 +38,7 @@ pub struct ForwardingSpec {
     pub rings: Vec<spsc::Consumer<Event>>,
     pub frames: Frames,
     pub node: NodeLink,
+    pub lane: Lane,
     pub acks: AckSender,
     pub dead_letters: DeadLetterSender,
     /// For events that become dead letters.
@@ -208,6 +209,7 @@ impl Forwarding {
         if self.spec.state.get() != State::Draining {
             return;
         }
+        self.spec.lane.set_closed(self.held_events == 0);
         let give_up_at = match self.give_up_at {
             Some(at) => at,
             None => {

@@ -89,17 +89,30 @@ impl NodeLink {
     }
 }
 
-/// The term of the claims on all events between admission and raft. Events of two terms are never there together.
+/// What the agents of the cluster's thread know of each other.
 #[derive(Clone, Debug, Default)]
-pub struct Lane(Arc<AtomicU64>);
+pub struct Lane {
+    term: Arc<AtomicU64>,
+    is_closed: Arc<AtomicBool>,
+}
 
+// Relaxed: the agents share a thread.
 impl Lane {
-    // Relaxed: the agents share a thread.
+    /// The term of the claims on all events between admission and raft. Events of two terms are never there together.
     pub fn term(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+        self.term.load(Ordering::Relaxed)
     }
 
     pub fn set_term(&self, term: u64) {
-        self.0.store(term, Ordering::Relaxed);
+        self.term.store(term, Ordering::Relaxed);
+    }
+
+    /// The engine drains, and none of its own events waits for a leader. Other nodes keep theirs for the next one.
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
+    }
+
+    pub fn set_closed(&self, is_closed: bool) {
+        self.is_closed.store(is_closed, Ordering::Relaxed);
     }
 }

@@ -17,6 +17,8 @@ use crate::metrics::{ClusterMember, ClusterReport};
 /// How long the leader is looked for, and asked again: longer than most elections take.
 const PATIENCE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(50);
+/// Raft silently gives a transfer up after an election timeout, for which one slow write is enough. It is asked again after this time.
+const TRANSFER_AGAIN: Duration = Duration::from_millis(1500);
 
 /// A member, with what it says of itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -137,14 +139,22 @@ impl NodeLink {
         if to.is_some() && to == before {
             return Err(format!("node {} leads already", to.unwrap_or_default()));
         }
-        self.ask_leader(&What::TransferLead(to.unwrap_or(0))).map_err(message)?;
-        let until = Instant::now() + PATIENCE;
+        let transfer = What::TransferLead(to.unwrap_or(0));
+        self.ask_leader(&transfer).map_err(message)?;
+        let (begun, mut asked) = (Instant::now(), Instant::now());
         loop {
-            match self.report().leader {
-                Some(leader) if Some(leader) != before => return Ok(leader),
-                _ if Instant::now() >= until => return Err("no other node has taken the lead".to_owned()),
-                _ => sleep(PAUSE),
+            let report = self.report();
+            let other = report.leader.filter(|leader| Some(*leader) != before);
+            if other.is_some_and(|leader| to.is_none_or(|to| to == leader)) || begun.elapsed() >= PATIENCE {
+                return other.ok_or_else(|| "no other node has taken the lead".to_owned());
             }
+            // Events wait during each attempt, so a node that is away gets only one.
+            let is_there = report.members.iter().any(|member| Some(member.node) == to && member.connected);
+            if is_there && report.leader.is_some() && asked.elapsed() >= TRANSFER_AGAIN {
+                self.ask_leader(&transfer).map_err(message)?;
+                asked = Instant::now();
+            }
+            sleep(PAUSE);
         }
     }
 

@@ -246,11 +246,12 @@ impl Clustering {
         })
         .replicated();
         let entry_bytes_max = ENTRY_BYTES_MIN.max(event_bytes(frame_bytes));
-        let proposer = Proposer::new(records, node.clone(), lane, entry_bytes_max, waker.clone());
+        let proposer = Proposer::new(records, node.clone(), lane.clone(), entry_bytes_max, waker.clone());
         let forwarding = Forwarding::new(ForwardingSpec {
             rings,
             frames: frames.clone(),
             node: node.clone(),
+            lane,
             acks: acks.sender(NAME),
             dead_letters: letters.sender(context, Some(log), NAME),
             pool: letter_pool,

@@ -49,14 +49,14 @@ impl Shared {
                 tracing::warn!(%agent, "agent has not drained within drain.timeout_ms; datagrams and streams that it has not read are lost");
             }
         }
-        // Stages empty in path order, then every agent's counters are published once more.
-        let ended = wait_until(left(), || self.is_quiescent());
-        let rounds: Vec<u64> = guarded.runners.iter().map(RunnerHandle::housekeeping_rounds).collect();
-        Self::wake_all(&guarded);
-        wait_until(left().max(Duration::from_millis(250)), || {
-            let published = |(runner, before): (&RunnerHandle, &u64)| runner.housekeeping_rounds() >= before + 2;
-            guarded.runners.iter().zip(&rounds).all(published)
-        });
+        // Stages empty in path order. An agent's gauges lag behind its rings, so empty counts only if it holds after all have published.
+        let ended = loop {
+            let seemed_empty = wait_until(left(), || self.is_quiescent());
+            Self::wait_for_counters(&guarded, left().max(Duration::from_millis(250)));
+            if self.is_quiescent() || left().is_zero() {
+                break seemed_empty;
+            }
+        };
         self.read_steering(&mut guarded);
         detach(&mut guarded);
         self.stop_runners(&mut guarded);
@@ -72,11 +72,21 @@ impl Shared {
         Drained { report: self.report_with(&mut guarded), lost_slots: self.observers.log_lost_slots(all_ended) }
     }
 
+    /// Waits until every agent has published its counters once more.
+    fn wait_for_counters(guarded: &Guarded, patience: Duration) {
+        let rounds: Vec<u64> = guarded.runners.iter().map(RunnerHandle::housekeeping_rounds).collect();
+        Self::wake_all(guarded);
+        wait_until(patience, || {
+            let published = |(runner, before): (&RunnerHandle, &u64)| runner.housekeeping_rounds() >= before + 2;
+            guarded.runners.iter().zip(&rounds).all(published)
+        });
+    }
+
     fn is_quiescent(&self) -> bool {
         let ledger = self.observers.ledger();
         let stages = &ledger.stages;
         stages.waiting_at_ingest + stages.ingest_queue + stages.worker_queues.total() + stages.waiting_for_retry == 0
-            && stages.dead_letter_queues == 0
+            && stages.waiting_from_nodes + stages.dead_letter_queues == 0
     }
 
     /// Ends the data threads. A thread that hangs in a handler is logged and keeps running.
