@@ -6,6 +6,8 @@ mod groups;
 mod hung;
 #[path = "engine_durables/kills.rs"]
 mod kills;
+#[path = "engine_durables/many.rs"]
+mod many;
 #[path = "engine_durables/names.rs"]
 mod names;
 #[path = "engine_durables/streams.rs"]

@@ -1,14 +1,14 @@
 //! Where durable subscriptions and groups of the replicated stream are: the leader serves them, and logs their positions.
 
 use std::io;
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use eventstream_cluster::driver::{Proposed, Request};
 use eventstream_cluster::{Refused, Role};
 
 use super::link::NodeLink;
-use crate::subscribe::{Positions, SharedPositions};
+use crate::subscribe::{Positions, Saving, SharedPositions};
 
 /// A leader without a majority stops leading sooner or later. Until then nothing can be kept.
 const PATIENCE: Duration = Duration::from_millis(500);
@@ -32,7 +32,10 @@ impl SharedPositions for NodeLink {
     }
 
     fn save(&self, term: u64, changed: Positions) -> io::Result<()> {
-        let failed = |why: &str| io::Error::other(why.to_owned());
+        self.begin_save(term, changed)?(PATIENCE)
+    }
+
+    fn begin_save(&self, term: u64, changed: Positions) -> io::Result<Saving> {
         let node = self.get().ok_or_else(|| failed("this node is no member"))?;
         let (answer, answered) = channel();
         let count = changed.len();
@@ -42,22 +45,29 @@ impl SharedPositions for NodeLink {
             let asked = node.ask(Request::Keep { term, name, position, answer });
             asked.map_err(|_| failed("the node has too much to do"))?;
         }
-        // A node that ends drops its answers, which is noticed once no other sender is left.
-        drop(answer);
-        let until = Instant::now() + PATIENCE;
-        for _ in 0..count {
-            let left = until.saturating_duration_since(Instant::now());
-            match answered.recv_timeout(left) {
-                // It is logged already.
-                Ok(Proposed::Replicated(_) | Proposed::Refused(Refused::Pointless(_))) => {}
-                Ok(Proposed::Refused(Refused::TooLarge)) => {
-                    return Err(failed("there are more names than the cluster keeps; delete unused ones"));
-                }
-                Ok(Proposed::Refused(Refused::Busy)) => return Err(failed("the cluster has too much to log")),
-                Ok(Proposed::Refused(_) | Proposed::TermLost) => return Err(failed("this node has stopped leading")),
-                Err(_) => return Err(failed("no majority answers")),
-            }
-        }
-        Ok(())
+        Ok(Box::new(move |patience| wait_for(&answered, count, patience)))
     }
+}
+
+fn failed(why: &str) -> io::Error {
+    io::Error::other(why)
+}
+
+/// Waits until `count` positions are logged.
+fn wait_for(answered: &Receiver<Proposed>, count: usize, patience: Duration) -> io::Result<()> {
+    let until = Instant::now() + patience;
+    for _ in 0..count {
+        let left = until.saturating_duration_since(Instant::now());
+        match answered.recv_timeout(left) {
+            // It is logged already.
+            Ok(Proposed::Replicated(_) | Proposed::Refused(Refused::Pointless(_))) => {}
+            Ok(Proposed::Refused(Refused::TooLarge)) => {
+                return Err(failed("there are more names than the cluster keeps; delete unused ones"));
+            }
+            Ok(Proposed::Refused(Refused::Busy)) => return Err(failed("the cluster has too much to log")),
+            Ok(Proposed::Refused(_) | Proposed::TermLost) => return Err(failed("this node has stopped leading")),
+            Err(_) => return Err(failed("no majority answers")),
+        }
+    }
+    Ok(())
 }

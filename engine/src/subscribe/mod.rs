@@ -33,7 +33,7 @@ pub mod request;
 mod write_lock;
 
 pub use agent::{DeliveryAgent, DeliveryLimits, DeliverySpec};
-pub use durable::{DurableSpec, Listed, NameKind, Positions, SharedPositions, Store};
+pub use durable::{DurableSpec, Listed, NameKind, Positions, Saving, SharedPositions, Store};
 pub use frames::Refusal;
 pub use interest::Interest;
 pub use link::{Message, NameCommand, NameControl, SubscriptionLink, link};

@@ -277,6 +277,7 @@ pub struct RecordView<'a> {
 
 impl<'a> RecordView<'a> {
     /// Of exactly the bytes of one record, whose checksum and content are verified.
+    #[inline]
     pub fn decode(bytes: &'a [u8], salt: u32) -> Option<Self> {
         let prefix = Prefix::parse(bytes)?;
         let head = bytes.get(PREFIX_BYTES..)?.first_chunk()?;
@@ -288,7 +289,8 @@ impl<'a> RecordView<'a> {
         Self::parse(bytes)
     }
 
-    /// The same of bytes that have been verified before.
+    /// The same of bytes that have been verified before. Inlined, so that a caller pays only for the fields that it reads.
+    #[inline(always)]
     pub(in crate::storage) fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (offset, rest) = bytes.get(PREFIX_BYTES..)?.split_first_chunk()?;
         let (time, rest) = rest.split_first_chunk()?;
@@ -369,13 +371,18 @@ fn decode_text(bytes: &[u8], bytes_max: usize) -> Option<(&str, &[u8])> {
 }
 
 /// The frame without what fills the record up: its own length field says where it ends.
+#[inline]
 fn unpadded(bytes: &[u8]) -> Option<&[u8]> {
     let Some(length) = bytes.first_chunk() else {
         return bytes.is_empty().then_some(bytes);
     };
     let whole = LENGTH_BYTES.checked_add(u32::from_be_bytes(*length) as usize)?;
     let (frame, padding) = bytes.split_at_checked(whole)?;
-    (padding.len() < RECORD_ALIGN && padding.iter().all(|byte| *byte == 0)).then_some(frame)
+    let zeros_at_end = match bytes.last_chunk() {
+        Some(word) => u64::from_le_bytes(*word).leading_zeros() as usize / 8,
+        None => bytes.iter().rev().take_while(|byte| **byte == 0).count(),
+    };
+    (padding.len() < RECORD_ALIGN && padding.len() <= zeros_at_end).then_some(frame)
 }
 
 #[cfg(test)]

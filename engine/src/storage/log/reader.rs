@@ -73,6 +73,13 @@ struct Open {
     entry_end: u64,
 }
 
+/// Where a reader is, for another reader of the same stream to go on there.
+pub(crate) struct Bookmark {
+    offset: u64,
+    /// The segment, with `position`, `offset` and `entry_end` as [`Open`] has them.
+    within: Option<(Arc<Segment>, u64, u64, u64)>,
+}
+
 /// What a step within a segment came to.
 enum Found {
     Item(Located),
@@ -148,6 +155,29 @@ impl Reader {
         Self { filter: None, begins_in: None, ..self }
     }
 
+    /// Reads with another filter from here on, and returns the former one.
+    pub(crate) fn replace_filter(&mut self, filter: Option<TopicFilter>) -> Option<TopicFilter> {
+        std::mem::replace(&mut self.filter, filter)
+    }
+
+    pub(crate) fn bookmark(&self) -> Bookmark {
+        let within = self.open.as_ref().map(|open| (open.segment.clone(), open.position, open.offset, open.entry_end));
+        Bookmark { offset: self.offset, within }
+    }
+
+    /// Goes on at a bookmark, without reading the records in between.
+    pub(crate) fn go_to(&mut self, bookmark: &Bookmark) {
+        self.offset = bookmark.offset;
+        let former = self.open.take();
+        let Some((segment, position, offset, entry_end)) = bookmark.within.clone() else { return };
+        let file = former.filter(|open| Arc::ptr_eq(&open.segment, &segment)).map(|open| open.file).or_else(|| {
+            self.window.clear();
+            // After an error the next read looks for the offset, and reports what is wrong.
+            self.view.disk.open_to_read(&self.view.directory.join(segment.file())).ok()
+        });
+        self.open = file.map(|file| Open { segment, file, position, offset, entry_end });
+    }
+
     /// Where it goes on.
     pub fn offset(&self) -> u64 {
         self.offset
@@ -164,12 +194,14 @@ impl Reader {
     }
 
     /// The same, and `None` also when there is none before the offset. It is not passed, though the filter lets nothing through before it.
+    #[inline(always)]
     pub fn read_before(&mut self, end: u64) -> Result<Option<Item<'_>>, StorageError> {
         let found = self.find_before(end)?;
         Ok(found.and_then(|located| self.item(located)))
     }
 
     /// What [`find`](Self::find) has found last.
+    #[inline(always)]
     pub(in crate::storage) fn item(&self, located: Located) -> Option<Item<'_>> {
         match located {
             Located::Gap(gap) => Some(Item::Gap(gap)),
@@ -302,6 +334,9 @@ impl Reader {
     /// Passes the record, and says whether it is one to be given.
     fn wants(&mut self, position: u64, bytes: usize) -> bool {
         self.offset += 1;
+        if self.filter.is_none() && self.begins_in.is_none() {
+            return true;
+        }
         let Some(record) = RecordView::parse(self.window.peek(position, bytes)) else { return false };
         if self.begins_in.as_ref().is_some_and(|times| !times.contains(&record.time_ns)) {
             return false;

@@ -1,7 +1,6 @@
 //! One durable subscription or group: what it is, and how it is made, restored, saved and listed.
 
 use std::collections::HashMap;
-use std::hash::RandomState;
 use std::sync::Arc;
 
 use super::joining::Joining;
@@ -38,7 +37,6 @@ pub(super) struct Consumer {
     /// As it is on disk, or is to be.
     pub line: Vec<u8>,
     pub is_dirty: bool,
-    pub hasher: RandomState,
 }
 
 /// The offset that a new name begins with.
@@ -85,7 +83,6 @@ pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64
         rejections: HashMap::new(),
         line: Vec::new(),
         is_dirty: true,
-        hasher: RandomState::new(),
     }
 }
 
@@ -103,7 +100,7 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
         epoch = view.last_epoch();
     }
     let (pending, name) = (PendingDeliveries::new(by_topic, next, undone), name.into());
-    let (reader, again, line, hasher) = (None, None, Vec::new(), RandomState::new());
+    let (reader, again, line) = (None, None, Vec::new());
     Ok(Consumer {
         kind,
         name,
@@ -120,7 +117,6 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
         rejections: HashMap::new(),
         line,
         is_dirty: true,
-        hasher,
     })
 }
 

@@ -3,7 +3,6 @@
 //! Records are never kept in memory: one that comes again is read again.
 
 use std::collections::HashMap;
-use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use super::consumer::Consumer;
@@ -19,7 +18,7 @@ use crate::subscribe::link::ConnectionKey;
 use crate::subscribe::reading::{body, origin};
 
 /// Records passed in one cycle, whether they are for the name or not.
-const CYCLE_RECORDS: u64 = 4_096;
+pub(super) const CYCLE_RECORDS: u64 = 4_096;
 /// Records read again in one cycle: each may cost a read of its own.
 const CYCLE_AGAIN: usize = 256;
 /// A reader goes on to a record that is so near, rather than looking for it.
@@ -77,19 +76,23 @@ pub(super) fn fetch<'r>(
 }
 
 impl Consumer {
-    /// Gives what can be given now.
-    pub fn step(&mut self, view: &Arc<View>, context: &mut DeliveryContext<'_>) -> Result<Stepped, StorageError> {
+    /// Begins a cycle: finds the members that have room, and redelivers what is due.
+    pub fn begin_cycle(
+        &mut self,
+        view: &Arc<View>,
+        context: &mut DeliveryContext<'_>,
+    ) -> Result<Stepped, StorageError> {
         self.is_dirty |= self.pending.expire(context.now);
         for member in self.pending.members_mut() {
             let client = context.clients.get(&member.key.0);
             member.is_open = client.is_some_and(|client| client.waiting_bytes() == 0 && !client.is_gone());
         }
-        let stepped = self.give_again(view, context).and_then(|again| {
-            let read = self.read_on(view, context)?;
-            Ok(Stepped { records: again.records + read.records, has_more: again.has_more || read.has_more })
-        });
-        let takes_more = self.send(context);
-        stepped.map(|stepped| Stepped { has_more: stepped.has_more || takes_more, ..stepped })
+        self.give_again(view, context)
+    }
+
+    /// The offset from which it wants records now.
+    pub fn wanted_offset(&self) -> Option<u64> {
+        self.reader.as_ref().filter(|_| self.pending.may_read()).map(Reader::offset)
     }
 
     /// Gives those that were read before.
@@ -103,7 +106,7 @@ impl Consumer {
             self.is_dirty = true;
             match fetch(&mut self.again, view, offset)? {
                 Found::Record(record) => {
-                    let topic = self.hasher.hash_one(record.event().topic_bytes());
+                    let topic = self.pending.number_of(record.event().topic_bytes());
                     if let Some(given) = self.pending.give(offset, topic, context.now) {
                         render(&mut self.pending, given, &record, context);
                     }
@@ -114,9 +117,13 @@ impl Consumer {
         Ok(Stepped { records, has_more: false })
     }
 
-    /// Gives what is read for the first time.
-    fn read_on(&mut self, view: &Arc<View>, context: &mut DeliveryContext<'_>) -> Result<Stepped, StorageError> {
-        let end = view.end_offset();
+    /// Gives what is read for the first time, before the offset `end`.
+    pub fn read_on(
+        &mut self,
+        view: &Arc<View>,
+        end: u64,
+        context: &mut DeliveryContext<'_>,
+    ) -> Result<Stepped, StorageError> {
         let (mut passed, mut records) = (0, 0);
         while self.pending.may_read() {
             let Some(reader) = self.reader.as_mut().filter(|reader| reader.offset() < end) else { break };
@@ -128,11 +135,8 @@ impl Consumer {
             // What others are for is passed in bounded steps, too.
             match reader.read_before(end.min(before + CYCLE_RECORDS - passed))? {
                 Some(Item::Record(record)) if self.classes[record.class as usize] => {
-                    let topic = self.hasher.hash_one(record.event().topic_bytes());
                     records += 1;
-                    if let Some(given) = self.pending.take_in(record.offset, topic, context.now) {
-                        render(&mut self.pending, given, &record, context);
-                    }
+                    give_new(&mut self.pending, &record, context);
                 }
                 Some(Item::Record(_)) => {}
                 Some(Item::Gap(missing)) => gap = Some(missing),
@@ -213,7 +217,7 @@ impl Consumer {
     }
 
     /// Sends what was rendered. Returns whether somebody takes more than was rendered at once.
-    fn send(&mut self, context: &mut DeliveryContext<'_>) -> bool {
+    pub fn send(&mut self, context: &mut DeliveryContext<'_>) -> bool {
         let mut takes_more = false;
         for member in self.pending.members_mut().iter_mut().filter(|member| member.out.frames > 0) {
             let (connection, sub) = member.key;
@@ -229,6 +233,14 @@ impl Consumer {
             member.out.clear();
         }
         takes_more
+    }
+}
+
+/// Gives a record that is read for the first time to a member, or lets it wait for one.
+pub(super) fn give_new(pending: &mut PendingDeliveries, record: &RecordView<'_>, context: &mut DeliveryContext<'_>) {
+    let topic = pending.number_of(record.event().topic_bytes());
+    if let Some(given) = pending.take_in(record.offset, topic, context.now) {
+        render(pending, given, record, context);
     }
 }
 

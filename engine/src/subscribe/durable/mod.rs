@@ -4,7 +4,9 @@
 //!   joining    members that come: by which name, from which stream
 //!   consumer   one durable subscription or group: how it is made, restored and saved
 //!   pending    which records are done, which member has the others, who gets the next: no clock, no disk
+//!   cycle      serves all consumers once
 //!   delivery   reads the log and delivers records to members
+//!   convoy     reads it once for consumers at the same offset
 //!   returning  dead letters that are replayed to their groups
 //!   store      positions on disk
 //!   shared     positions in the cluster's log
@@ -16,6 +18,8 @@
 //! - **Invariant**: a record that a name was to get is done, in flight, or comes again, also after a crash; or a gap has told of it.
 
 mod consumer;
+mod convoy;
+mod cycle;
 mod delivery;
 mod joining;
 mod pending;
@@ -27,17 +31,17 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::frames::Refusal;
+use super::matcher::Matcher;
 use super::reading::Streams;
 use crate::runtime::clock::Nanos;
 use crate::storage::log::{Position, Truncated};
 use crate::storage::{ConsumerLetters, StorageError, TopicFilter};
 use consumer::{Consumer, listed, restored, saved};
 pub(super) use delivery::DeliveryContext;
-use delivery::Stepped;
 pub(super) use joining::{IN_USE, Joined, Joining};
 pub use pending::Key;
 use shared::Cluster;
-pub use shared::{NOT_LEADER, Positions, SharedPositions};
+pub use shared::{NOT_LEADER, Positions, Saving, SharedPositions};
 pub use store::{NameKind, Saved, Store};
 
 /// How soon a change is on disk; what a crash takes with it comes again.
@@ -69,6 +73,8 @@ pub struct DurableConsumers {
     members: HashMap<Key, u32>,
     /// Those that something is to be done for.
     active: Vec<u32>,
+    /// The filters of the active ones; made when a convoy needs it.
+    matcher: Option<Matcher>,
     next_id: u32,
     save_due: Option<Nanos>,
     /// A name was deleted, and is still on disk.
@@ -132,6 +138,7 @@ impl DurableConsumers {
             ids: HashMap::new(),
             members: HashMap::new(),
             active: Vec::new(),
+            matcher: None,
             next_id: 0,
             save_due: None,
             is_stale: false,
@@ -168,6 +175,7 @@ impl DurableConsumers {
     fn activate(&mut self, id: u32) {
         if !self.active.contains(&id) {
             self.active.push(id);
+            self.matcher = None;
         }
     }
 
@@ -239,68 +247,20 @@ impl DurableConsumers {
         }
     }
 
-    /// Sends members the records that they have room for. Returns the number of records read. After an error the other consumers are
-    /// still served.
-    pub(super) fn step(
-        &mut self,
-        streams: &Streams,
-        context: &mut DeliveryContext<'_>,
-    ) -> (usize, Option<StorageError>) {
-        let now = context.now;
-        let (mut count, mut failed) = (0, None);
-        self.has_more = false;
-        self.take_buried(now);
-        self.take_returned(streams, now);
-        for id in &self.active {
-            let Some(consumer) = self.consumers.get_mut(id) else { continue };
-            let Some(view) = streams.find(&consumer.stream).and_then(|index| streams.view(index)) else { continue };
-            if let Some((epoch, gap)) = consumer.cut.take_if(|_| !consumer.pending.members().is_empty()) {
-                consumer.say_gap(epoch, gap, context);
-            }
-            match consumer.step(view, context) {
-                Ok(Stepped { records, has_more }) => {
-                    count += records;
-                    self.has_more |= has_more;
-                }
-                Err(error) => failed = Some(error),
-            }
-            if let Some(letters) = &mut self.letters
-                && let Err(error) = consumer.bury(*id, view, context, letters)
-            {
-                failed = Some(error);
-            }
-            if consumer.is_dirty {
-                self.save_due.get_or_insert(now + SAVE_AFTER_NS);
-            }
-        }
-        let consumers = &self.consumers;
-        let is_active =
-            |consumer: &Consumer| !consumer.pending.members().is_empty() || consumer.pending.next_condemned().is_some();
-        self.active.retain(|id| consumers.get(id).is_some_and(is_active));
-        (count, failed)
-    }
-
-    /// Records that are in the dead letter queue now are with their groups no more.
-    fn take_buried(&mut self, now: Nanos) {
-        while let Some((id, offset)) = self.letters.as_mut().and_then(ConsumerLetters::take_ended) {
-            let Some(consumer) = self.consumers.get_mut(&id) else { continue };
-            consumer.is_dirty |= consumer.pending.end(offset);
-            self.save_due.get_or_insert(now + SAVE_AFTER_NS);
-        }
-    }
-
     /// Writes what has changed, once that is due.
     pub fn save_if_due(&mut self, now: Nanos) {
         if self.save_due.is_none_or(|due| now < due) {
             return;
         }
-        // One of them may be out of order.
-        let (own, shared) = (self.save_own(), self.save_shared());
-        match own.and(shared) {
+        let was_saving = self.cluster.as_ref().is_some_and(Cluster::is_saving);
+        // A replayed letter leaves its queue only when the position with it is safe.
+        let shared = if self.returned.is_empty() { self.begin_save_shared() } else { self.save_shared() };
+        match self.save_own().and(shared) {
             Ok(()) => {
-                self.save_due = None;
+                let is_saving = self.cluster.as_ref().is_some_and(Cluster::is_saving);
+                self.save_due = is_saving.then_some(now + SAVE_AFTER_NS);
                 self.confirm_returned();
-                if std::mem::take(&mut self.is_failing) {
+                if (was_saving || !is_saving) && std::mem::take(&mut self.is_failing) {
                     tracing::info!("writes of subscription positions work again");
                 }
             }

@@ -338,6 +338,11 @@ impl PendingDeliveries {
         Some(if is_another(&first) { first } else { with_room.find(is_another).unwrap_or(first) })
     }
 
+    /// A number for a topic. Only consumers that keep topics together tell them apart.
+    pub fn number_of(&self, topic: &[u8]) -> u64 {
+        if self.by_topic { self.hasher.hash_one(topic) } else { 0 }
+    }
+
     /// A record that was read for the first time. `topic`: a number for its topic. `None`: it waits.
     pub fn take_in(&mut self, offset: u64, topic: u64, now: Nanos) -> Option<Given> {
         self.set_next(offset + 1);

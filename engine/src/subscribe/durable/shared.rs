@@ -5,6 +5,7 @@
 
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use super::consumer::{Consumer, restored, saved};
 use super::pending::Key;
@@ -25,6 +26,9 @@ pub const NOT_LEADER: &str = "not_leader";
 /// Positions by name.
 pub type Positions = Vec<(String, Vec<u8>)>;
 
+/// Waits for positions that are being saved, for the given time at most.
+pub type Saving = Box<dyn FnOnce(Duration) -> io::Result<()> + Send>;
+
 /// What keeps the positions of several nodes.
 pub trait SharedPositions: Send {
     /// Of the log, the same on all nodes.
@@ -35,6 +39,11 @@ pub trait SharedPositions: Send {
     fn load(&self) -> Option<(u64, Positions)>;
     /// When it comes back, they survive the loss of this node. An empty position removes the name.
     fn save(&self, term: u64, changed: Positions) -> io::Result<()>;
+    /// Begins to save positions, without waiting for other nodes.
+    fn begin_save(&self, term: u64, changed: Positions) -> io::Result<Saving> {
+        self.save(term, changed)?;
+        Ok(Box::new(|_| Ok(())))
+    }
 }
 
 /// The cluster, as the delivery agent knows it.
@@ -45,15 +54,21 @@ pub(super) struct Cluster {
     look_at: Nanos,
     /// Deleted and still kept.
     deleted: Vec<String>,
+    /// The last periodic save, until its outcome is read.
+    saving: Option<Saving>,
 }
 
 impl Cluster {
     pub fn new(positions: Box<dyn SharedPositions>) -> Self {
-        Self { positions, term: None, look_at: 0, deleted: Vec::new() }
+        Self { positions, term: None, look_at: 0, deleted: Vec::new(), saving: None }
     }
 
     pub const fn serves(&self) -> bool {
         self.term.is_some()
+    }
+
+    pub const fn is_saving(&self) -> bool {
+        self.saving.is_some()
     }
 
     pub fn identity(&self) -> Option<String> {
@@ -106,7 +121,7 @@ impl DurableConsumers {
         if cluster.positions.term() == cluster.term {
             return Vec::new();
         }
-        cluster.term = None;
+        (cluster.term, cluster.saving) = (None, None);
         cluster.deleted.clear();
         let loaded = cluster.positions.term().and_then(|_| cluster.positions.load());
         let gone = self.drop_shared();
@@ -138,8 +153,32 @@ impl DurableConsumers {
         gone
     }
 
-    /// Keeps what has changed of shared names.
+    /// Keeps what has changed of shared names, and waits until a majority has it.
     pub(super) fn save_shared(&mut self) -> Result<(), StorageError> {
+        // What is not confirmed is saved again here.
+        let _ = self.check_last_save();
+        self.hand_over_changes(|cluster, term, changed| cluster.positions.save(term, changed))
+    }
+
+    /// Begins to keep what has changed of shared names; the next call reports the outcome. The thread also serves the subscribers of this
+    /// host's own topics, which a leader without a majority must not hold up.
+    pub(super) fn begin_save_shared(&mut self) -> Result<(), StorageError> {
+        self.check_last_save()?;
+        self.hand_over_changes(|cluster, term, changed| {
+            cluster.saving = Some(cluster.positions.begin_save(term, changed)?);
+            Ok(())
+        })
+    }
+
+    fn check_last_save(&mut self) -> Result<(), StorageError> {
+        let Some(saving) = self.cluster.as_mut().and_then(|cluster| cluster.saving.take()) else { return Ok(()) };
+        saving(Duration::ZERO).map_err(not_logged).inspect_err(|_| self.mark_shared(true))
+    }
+
+    fn hand_over_changes(
+        &mut self,
+        save: impl FnOnce(&mut Cluster, u64, Positions) -> io::Result<()>,
+    ) -> Result<(), StorageError> {
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
         let Some(term) = cluster.term else { return Ok(()) };
         let dirty = || self.consumers.values().filter(|consumer| consumer.is_shared && consumer.is_dirty);
@@ -148,10 +187,18 @@ impl DurableConsumers {
         if changed.is_empty() {
             return Ok(());
         }
-        cluster.positions.save(term, changed).map_err(StorageError::at(Path::new("the cluster's log"), "append to"))?;
+        save(cluster, term, changed).map_err(not_logged)?;
         cluster.deleted.clear();
-        let shared = self.consumers.values_mut().filter(|consumer| consumer.is_shared);
-        shared.for_each(|consumer| consumer.is_dirty = false);
+        self.mark_shared(false);
         Ok(())
     }
+
+    fn mark_shared(&mut self, is_dirty: bool) {
+        let shared = self.consumers.values_mut().filter(|consumer| consumer.is_shared);
+        shared.for_each(|consumer| consumer.is_dirty = is_dirty);
+    }
+}
+
+fn not_logged(error: io::Error) -> StorageError {
+    StorageError::new(Path::new("the cluster's log"), "append to", error)
 }

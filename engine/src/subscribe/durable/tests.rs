@@ -249,3 +249,54 @@ fn only_the_leader_serves_names_of_the_replicated_stream() {
     world.names.delete(None, "d").unwrap();
     assert!(kept.0.lock().unwrap().positions.is_empty());
 }
+
+/// A leader whose first periodic save reaches no majority.
+struct CutOffOnce(Kept, std::cell::Cell<bool>);
+
+impl SharedPositions for CutOffOnce {
+    fn identity(&self) -> Option<String> {
+        self.0.identity()
+    }
+
+    fn term(&self) -> Option<u64> {
+        self.0.term()
+    }
+
+    fn load(&self) -> Option<(u64, Positions)> {
+        self.0.load()
+    }
+
+    fn save(&self, term: u64, changed: Positions) -> std::io::Result<()> {
+        self.0.save(term, changed)
+    }
+
+    fn begin_save(&self, term: u64, changed: Positions) -> std::io::Result<Saving> {
+        if self.1.replace(true) {
+            return self.0.begin_save(term, changed);
+        }
+        Ok(Box::new(|patience| {
+            assert!(patience.is_zero(), "the delivery thread waits for the cluster");
+            Err(std::io::Error::other("no majority answers"))
+        }))
+    }
+}
+
+#[test]
+fn a_position_that_no_majority_confirms_is_not_waited_for_and_is_saved_again() {
+    let mut world = World::new("cut-off", 3, Vec::new());
+    let kept = Kept::default();
+    kept.0.lock().unwrap().term = Some(7);
+    world.streams = Streams::default().with_replicated(Some((world.log.view(), Vec::new())));
+    world.names.cluster = Some(Cluster::new(Box::new(CutOffOnce(kept.clone(), false.into()))));
+    world.names.follow_cluster(&world.streams, world.now);
+    world.join(1, DURABLE).unwrap();
+    world.step();
+    world.names.done((1, 1), &[0], world.now);
+    let first = kept.load();
+    let seen = [SAVE_AFTER_NS, SAVE_AFTER_NS, SAVE_RETRY_NS, SAVE_AFTER_NS].map(|pause| {
+        world.now += pause;
+        world.step();
+        (kept.load() != first, world.names.is_failing)
+    });
+    assert_eq!(seen, [(false, false), (false, true), (true, true), (true, false)]);
+}

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 pub trait Key: Copy + Ord {
-    /// Its place behind the first key, if none between them is missing; otherwise it is before that place.
+    /// A guess at its place behind the first key: right if keys are consecutive.
     fn distance(self, first: Self) -> usize;
 }
 
@@ -19,7 +19,7 @@ impl Key for u64 {
 /// A time, and something that happens then.
 impl Key for (u64, u64) {
     fn distance(self, first: Self) -> usize {
-        if self.0 == first.0 { self.1.distance(first.1) } else { usize::MAX }
+        self.1.distance(first.1)
     }
 }
 
@@ -45,9 +45,10 @@ impl<K: Key, V> InOrder<K, V> {
     }
 
     /// The place of a key that has one, be it empty.
+    #[inline]
     fn place(&self, key: K) -> Option<usize> {
-        let (first, _) = self.ring.front()?;
-        if key < *first {
+        let ((first, _), (last, _)) = (self.ring.front()?, self.ring.back()?);
+        if key < *first || key > *last {
             return None;
         }
         let guess = key.distance(*first);
@@ -73,12 +74,13 @@ impl<K: Key, V> InOrder<K, V> {
         }
     }
 
+    #[inline]
     pub fn insert(&mut self, key: K, value: V) {
-        if let Some(there) = self.get_mut(key) {
-            *there = value;
-        } else if self.ring.back().is_none_or(|(last, _)| *last < key) {
+        if self.ring.back().is_none_or(|(last, _)| *last < key) && !self.others.contains_key(&key) {
             self.ring.push_back((key, Some(value)));
             self.in_ring += 1;
+        } else if let Some(there) = self.get_mut(key) {
+            *there = value;
         } else {
             self.others.insert(key, value);
         }

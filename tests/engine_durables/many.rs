@@ -1,0 +1,48 @@
+//! Many names read one stream at different speeds.
+
+use std::collections::BTreeMap;
+use std::io::Write as _;
+
+use eventstream::frame::Priority;
+use eventstream_tests::client::{connect, event};
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::engine_process::Setup;
+use eventstream_tests::subscriber::Subscriber;
+use serde_json::json;
+
+const TOPICS: u64 = 8;
+const EVENTS: u64 = 8000;
+
+/// Names at the same offset share a reader; those with little room leave it and come back, across several segments.
+#[test]
+fn each_of_many_names_gets_its_own_events_once_and_in_order() {
+    let folder = DataFolder::new();
+    let engine = Setup::default().config(&folder.storage("segment_bytes: 2097152")).start();
+    let (mut publisher, mut subscriber) = (connect(engine.tcp_port()), Subscriber::connect(engine.tcp_port()));
+    // Subscriptions 1 to 8 have a topic each, and the next two have all.
+    let wants = |sub: u32, number: u64| u64::from(sub) > TOPICS || u64::from(sub) == number % TOPICS + 1;
+    let rooms = [3, 1000, 7, 1000, 50, 1000, 1000, 1000, 1000, 64];
+    for (sub, room) in (1..).zip(rooms) {
+        let filter = if sub > TOPICS { "a/+".to_owned() } else { format!("a/{sub}") };
+        let request = json!({"sub": sub, "filter": filter, "durable": format!("name-{sub}"), "max_in_flight": room});
+        subscriber.subscribe(&request.to_string());
+    }
+    subscriber.subscribe(r#"{"sub": 11, "filter": "a/+", "durable": "other-class", "classes": ["batch"]}"#);
+    let mut got = BTreeMap::<u32, Vec<u64>>::new();
+    for numbers in (0..EVENTS).collect::<Vec<_>>().chunks(500) {
+        for number in numbers {
+            let (topic, payload) = (format!("a/{}", number % TOPICS + 1), number.to_be_bytes().repeat(100));
+            publisher.write_all(&event(Priority::Medium, &topic, &payload)).unwrap();
+        }
+        for _ in 0..3 * numbers.len() {
+            let event = subscriber.event();
+            got.entry(event.sub).or_default().push(event.number());
+            subscriber.done(&[(event.sub, vec![event.offset])].into());
+        }
+    }
+    let expected = (1..=10).map(|sub| (sub, (0..EVENTS).filter(|number| wants(sub, *number)).collect()));
+    assert!(got == expected.collect(), "{:?}", got.iter().map(|(sub, all)| (sub, all.len())).collect::<Vec<_>>());
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!(ended.processed(), EVENTS);
+}
