@@ -13,7 +13,9 @@ pub(crate) struct Name(u64);
 
 #[derive(Debug, Default)]
 pub(crate) struct DoneEvents {
+    /// The first `indexed` of `order`. The others are entered only when an event is redelivered, which is rare.
     names: HashSet<Name, BuildHasherDefault<AsItIs>>,
+    indexed: usize,
     order: VecDeque<Name>,
     /// The highest epoch and offset that was ever added.
     last: (u32, u64),
@@ -25,19 +27,25 @@ impl DoneEvents {
         Name(self.key.hash_one((event.epoch, offset, event.topic.as_str())))
     }
 
-    pub fn has(&self, event: &Event, offset: u64) -> bool {
-        (event.epoch, offset) <= self.last && self.names.contains(&self.name(event, offset))
+    pub fn has(&mut self, event: &Event, offset: u64) -> bool {
+        if (event.epoch, offset) > self.last {
+            return false;
+        }
+        self.names.extend(self.order.range(self.indexed..));
+        self.indexed = self.order.len();
+        self.names.contains(&self.name(event, offset))
     }
 
     /// Adds an event. Only the last `most` are kept.
     pub fn add(&mut self, event: &Event, offset: u64, most: usize) {
-        let name = self.name(event, offset);
         self.last = self.last.max((event.epoch, offset));
-        if self.names.insert(name) {
-            self.order.push_back(name);
-        }
-        while self.order.len() > most {
-            self.order.pop_front().map(|name| self.names.remove(&name));
+        self.order.push_back(self.name(event, offset));
+        if self.order.len() > most
+            && let Some(oldest) = self.order.pop_front()
+            && self.indexed > 0
+        {
+            self.indexed -= 1;
+            self.names.remove(&oldest);
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::signal::Signal;
 use crate::tls::Tls;
 use crate::wire::FLAG_ACK;
 
-pub(crate) const READ_BYTES: usize = 1 << 16;
+const READ_BYTES: usize = 1 << 16;
 
 /// Options of a [`Publisher`].
 #[derive(Clone, Debug)]

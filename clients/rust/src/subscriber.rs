@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use crate::connection::{Connection, Target};
 use crate::endpoint::{Endpoint, Token};
 use crate::error::{Error, Failure};
-use crate::publisher::{Options, READ_BYTES};
+use crate::publisher::Options;
 use crate::reconnect::{Attempts, random};
 use crate::signal::Signal;
 use crate::subscribing::Subscribing;
@@ -25,6 +25,8 @@ use crate::types::{Delivery, Event};
 const GATHER: Duration = Duration::from_millis(1);
 /// How long an engine that does not answer can hold up the end of a subscription.
 const FINISH: Duration = Duration::from_secs(1);
+/// Bytes of one read. The subscriber reports done events before each read, so a durable one is a sixth slower with 64 KiB.
+const READ_BYTES: usize = 256 << 10;
 
 /// A subscription, as an iterator over its deliveries. It continues after broken connections, and ends when it is closed or after an error.
 ///
@@ -168,10 +170,12 @@ impl Subscriber {
 
     /// The next delivery. `None` if there is none within `patience`, or if the subscription is closed.
     pub fn next_within(&mut self, patience: Duration) -> Result<Option<Delivery>, Error> {
-        self.next_until(Some(Instant::now() + patience))
+        self.wait_for_next(Some(patience))
     }
 
-    fn next_until(&mut self, deadline: Option<Instant>) -> Result<Option<Delivery>, Error> {
+    fn wait_for_next(&mut self, patience: Option<Duration>) -> Result<Option<Delivery>, Error> {
+        // Most deliveries are there already, and need no clock.
+        let mut began = None;
         loop {
             {
                 let mut shared = self.handle.lock();
@@ -182,7 +186,8 @@ impl Subscriber {
                     return Ok(Some(delivery));
                 }
             }
-            let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            let left =
+                patience.map(|patience| patience.saturating_sub(began.get_or_insert_with(Instant::now).elapsed()));
             if left.is_some_and(|left| left.is_zero()) {
                 return Ok(None);
             }
@@ -266,7 +271,7 @@ impl Iterator for Subscriber {
     type Item = Result<Delivery, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.next_until(None).transpose()
+        self.wait_for_next(None).transpose()
     }
 }
 

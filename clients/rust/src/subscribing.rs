@@ -27,7 +27,7 @@ use crate::wire::{self, Decoder, Frame};
 /// The engine's default.
 const MAX_IN_FLIGHT: u32 = 1024;
 /// Done events that wait to be sent together at most.
-const GATHERED_MAX: usize = 256;
+const GATHERED_MAX: usize = 1024;
 
 /// State of one connection.
 #[derive(Debug, Default)]
@@ -263,7 +263,8 @@ impl Subscribing {
 
     /// Handles received bytes.
     pub fn receive(&mut self, data: &[u8]) -> Result<(), Failure> {
-        for mut frame in self.connection.decoder.feed(data)? {
+        self.connection.decoder.append(data);
+        while let Some(mut frame) = self.connection.decoder.next_frame()? {
             match (frame.place.take(), frame.topic.as_str()) {
                 (Some(place), _) => self.delivered(frame.into_event(place))?,
                 (None, wire::OK) => self.answered(&wire::decode_json(&frame.payload)?)?,

@@ -16,6 +16,16 @@ pub enum Priority {
 impl Priority {
     pub const ALL: [Self; 5] = [Self::Batch, Self::Low, Self::Medium, Self::High, Self::Critical];
 
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Batch => "batch",
+            Self::Low => "low",
+            Self::Medium => "medium",
+            Self::High => "high",
+            Self::Critical => "critical",
+        }
+    }
+
     /// 5 to 7 are taken as critical.
     pub(crate) fn from_wire(bits: u8) -> Self {
         Self::ALL[usize::from(bits).min(4)]

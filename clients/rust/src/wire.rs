@@ -216,26 +216,36 @@ pub(crate) fn code_and_message(error: &Map<String, Value>) -> (String, String) {
 #[derive(Debug, Default)]
 pub(crate) struct Decoder {
     carry: Vec<u8>,
+    /// Where the next frame begins in it.
+    position: usize,
 }
 
 impl Decoder {
     /// The frames that these bytes complete.
     pub fn feed(&mut self, data: &[u8]) -> Result<Vec<Frame>, Error> {
+        self.append(data);
+        std::iter::from_fn(|| self.next_frame().transpose()).collect()
+    }
+
+    pub fn append(&mut self, data: &[u8]) {
+        self.carry.drain(..std::mem::take(&mut self.position));
         self.carry.extend_from_slice(data);
-        let mut frames = Vec::new();
-        let mut position = 0;
-        while let Some((length, rest)) = self.carry[position..].split_first_chunk::<LENGTH_BYTES>() {
-            let length = u32::from_be_bytes(*length) as usize;
-            if length <= HEADER_BYTES || length > RECEIVED_BYTES_MAX {
-                return Err(Error::Protocol(format!("a frame of {length} bytes")));
-            }
-            let Some(body) = rest.get(..length) else { break };
-            let frame = parse(body).ok_or_else(|| Error::Protocol("a frame that cannot be read".into()))?;
-            frames.push(frame);
-            position += LENGTH_BYTES + length;
+    }
+
+    /// The next frame, if all its bytes were appended.
+    #[inline]
+    pub fn next_frame(&mut self) -> Result<Option<Frame>, Error> {
+        let Some((length, rest)) = self.carry[self.position..].split_first_chunk::<LENGTH_BYTES>() else {
+            return Ok(None);
+        };
+        let length = u32::from_be_bytes(*length) as usize;
+        if length <= HEADER_BYTES || length > RECEIVED_BYTES_MAX {
+            return Err(Error::Protocol(format!("a frame of {length} bytes")));
         }
-        self.carry.drain(..position);
-        Ok(frames)
+        let Some(body) = rest.get(..length) else { return Ok(None) };
+        let frame = parse(body).ok_or_else(|| Error::Protocol("a frame that cannot be read".into()))?;
+        self.position += LENGTH_BYTES + length;
+        Ok(Some(frame))
     }
 }
 

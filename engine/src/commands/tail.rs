@@ -278,7 +278,7 @@ fn event_json(event: &Event) -> serde_json::Value {
     let mut line = EventLine {
         topic: event.topic.clone(),
         class: Some(event.class.as_str().to_owned()),
-        priority: Some(format!("{:?}", event.priority).to_lowercase()),
+        priority: Some(event.priority.as_str().to_owned()),
         id: event.id.map(hex),
         sent_time_ns: event.sent_time_ns,
         received_time_ns: Some(event.received_time_ns),

@@ -259,7 +259,7 @@ fn undone_events_are_redelivered_and_done_ones_are_not() {
 fn done_events_are_gathered_while_there_are_as_many_others() {
     let mut core = Core::begin(subscription().durable("d"));
     core.0.take_output();
-    core.receive(&all_delivered(0..1000));
+    core.receive(&all_delivered(0..4000));
     let events = core.events();
     let mut sent = Vec::new();
     for event in &events {
@@ -271,7 +271,7 @@ fn done_events_are_gathered_while_there_are_as_many_others() {
             sent.push(frames[0].payload[4..].len() / 8);
         }
     }
-    assert_eq!(sent, [256, 256, 244, 122, 61, 31, 15, 8, 4, 2, 1]);
+    assert_eq!(sent, [1024, 1024, 976, 488, 244, 122, 61, 31, 15, 8, 4, 2, 1]);
     assert!(!core.0.gathers());
 }
 

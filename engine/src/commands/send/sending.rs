@@ -15,9 +15,8 @@ use crate::commands::waiting::Waiting;
 /// Where the engine listens for UDP by default, and where earlier versions of this command sent to.
 const UDP_ADDRESSES: [&str; 2] = ["127.0.0.1:8082", "127.0.0.1:8081"];
 
-/// Events that may be unacknowledged: as many as an engine of default depth takes of all connections. With an event log it syncs that many at
-/// once.
-const OUTSTANDING_MAX: usize = 8192;
+/// Events that may be unacknowledged: as many as an engine with an event log takes of one connection by default. An ack takes some 10 ms there.
+const OUTSTANDING_MAX: usize = 32_768;
 
 /// The client that events are published with.
 enum Transport {
@@ -155,13 +154,16 @@ impl<'o> Sending<'o> {
 
 /// Prints an acknowledgement: with --json each one, otherwise only failures.
 fn report(json: bool, ack: &Acknowledgement) -> Result<(), String> {
-    let id: String = ack.id.iter().map(|byte| format!("{byte:02x}")).collect();
+    if !json && ack.is_ok() {
+        return Ok(());
+    }
+    let id = format!("{:032x}", u128::from_be_bytes(ack.id));
     let status = snake(&format!("{:?}", ack.status));
     let reason = ack.reason.as_deref();
     if json {
         let line = serde_json::to_string(&Answer { id, status, reason, duplicate: ack.is_duplicate });
         writeln!(io::stdout(), "{}", line.unwrap_or_default()).map_err(|error| error.to_string())?;
-    } else if !ack.is_ok() {
+    } else {
         eprintln!("eventstream: event {id}: {status}{}", reason.map_or(String::new(), |reason| format!(", {reason}")));
     }
     Ok(())
