@@ -1,5 +1,7 @@
 //! The gateway between a real engine and real targets: what comes through, also when the target or the gateway is killed.
 
+#[path = "gateway_bridges/brokers.rs"]
+mod brokers;
 #[path = "gateway_bridges/gateway.rs"]
 mod gateway;
 #[path = "gateway_bridges/kafka.rs"]
@@ -14,12 +16,15 @@ mod rates;
 mod web;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use eventstream_client::{Message, Publisher};
+use eventstream_client::{Message, Options, Publisher};
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::{Engine, Setup};
-use eventstream_tests::{forms, skipped};
+use eventstream_tests::{chosen, forms, skipped};
 use serde_json::Value;
 
 use crate::gateway::Gateway;
@@ -39,11 +44,13 @@ struct Load {
 impl Load {
     /// A little, unless the environment asks for more, in `BRIDGE_EVENTS` and `BRIDGE_KILLS`.
     fn chosen() -> Self {
-        let chosen = |name: &str, otherwise: u64| match std::env::var(name) {
-            Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name} is no number: {text}")),
-            Err(_) => otherwise,
-        };
         Self { events: chosen("BRIDGE_EVENTS", 40_000), kills: chosen("BRIDGE_KILLS", 6) }
+    }
+
+    /// The most events that a target may get twice, with one batch for each lane having `events` together. Every other fault kills the
+    /// gateway, which holds four batches a lane; the others make it repeat one.
+    fn repeated_max(&self, events: u64) -> u64 {
+        (4 * self.kills.div_ceil(2) + self.kills / 2) * events
     }
 }
 
@@ -52,7 +59,8 @@ fn engine(folder: &DataFolder) -> Engine {
 }
 
 fn publish(engine: &Engine, payloads: impl Iterator<Item = String>) {
-    let publisher = Publisher::new(&format!("127.0.0.1:{}", engine.tcp_port())).unwrap();
+    let options = Options { max_outstanding: 32_768, ..Options::default() };
+    let publisher = Publisher::with_options(&format!("127.0.0.1:{}", engine.tcp_port()), options).unwrap();
     for (number, payload) in payloads.enumerate() {
         let topic = format!("orders/{}", number as u64 % TOPICS);
         publisher.publish(Message::new(&topic, &payload)).unwrap();
@@ -105,6 +113,48 @@ fn postgres_has_each_event_once_when_server_or_gateway_is_killed() {
     assert_eq!(gateway.metric("events_read_total"), gateway.metric("events_delivered_total"), "{}", gateway.metrics());
     let end = gateway.stop();
     assert!(end.status.success(), "{end:?}");
+    assert_eq!(engine.ask(&["dlq", "list"]), "");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn an_http_target_has_every_event_when_it_is_down_or_the_gateway_is_killed() {
+    #[derive(serde::Deserialize)]
+    struct Line<'a> {
+        payload: &'a str,
+    }
+    let Load { events, kills } = Load::chosen();
+    let (folder, server) = (DataFolder::new(), Server::new());
+    let (engine, target) = (engine(&folder), format!("http: {{url: '{}'}}", server.url()));
+    // The server goes down whenever it has `limit` events, so that no fault comes too late.
+    let (seen, counts) = (Mutex::new(vec![false; events as usize]), Arc::<[AtomicU64; 3]>::default());
+    let ([different, repeated, limit], shared) = (&*counts, counts.clone());
+    server.listen(move |request| {
+        let ([different, repeated, limit], mut seen) = (&*shared, seen.lock().unwrap());
+        if different.load(Relaxed) >= limit.load(Relaxed) {
+            return Answered { status: 503, body: String::new() };
+        }
+        for line in request.body.lines() {
+            let number: usize = serde_json::from_str::<Line<'_>>(line).unwrap().payload.parse().unwrap();
+            (if std::mem::replace(&mut seen[number], true) { repeated } else { different }).fetch_add(1, Relaxed);
+        }
+        Answered { status: 200, body: String::new() }
+    });
+    publish(&engine, (0..events).map(|number| number.to_string()));
+    let start = || Gateway::start(&engine, "batch: {events: 200}\n  lanes: 2", &target);
+    let mut gateway = start();
+    for kill in (1..=kills).step_by(2) {
+        limit.store((kill + 1) * events / (kills + 2), Relaxed);
+        wait_until("progress", || different.load(Relaxed) >= kill * events / (kills + 2));
+        gateway.kill();
+        gateway = start();
+        wait_until("an explanation", || gateway.readiness().contains("status 503"));
+    }
+    limit.store(u64::MAX, Relaxed);
+    wait_until("the last event", || different.load(Relaxed) == events);
+    assert!(gateway.stop().status.success());
+    println!("HTTP: {events} events, {repeated:?} of them twice after {kills} faults");
+    assert!(repeated.load(Relaxed) <= Load::chosen().repeated_max(2 * 200), "more are there twice than were under way");
     assert_eq!(engine.ask(&["dlq", "list"]), "");
     engine.drain().assert_balanced();
 }

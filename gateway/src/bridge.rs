@@ -5,13 +5,15 @@
 //!   neither gives them to another gateway nor makes dead letters of them. The engine delivers no more than `max_in_flight`.
 //! - **The end**: the reader stops, the writers finish what they have if the target takes it, and the engine hears what is done.
 
-use std::hash::{BuildHasher as _, RandomState};
+use std::borrow::Cow;
+use std::hash::BuildHasher as _;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use eventstream_client::{Delivery, Endpoint, Error, Event, Handle, Subscriber};
+use foldhash::quality::RandomState;
 use tokio::sync::mpsc;
 
 use crate::config::{self, Config};
@@ -161,35 +163,46 @@ impl Running {
     }
 
     fn read(&self, subscriber: &mut Subscriber) -> Result<(), String> {
-        let hasher = RandomState::new();
-        let stream: Arc<str> = subscriber.stream().unwrap_or_else(|| "default".to_owned()).into();
-        let mut patience = AT_HAND;
+        let stream = subscriber.stream().unwrap_or_else(|| "default".to_owned());
+        let (hasher, mut patience) = (RandomState::default(), AT_HAND);
+        let mut by_lane = vec![Vec::new(); self.status.lanes.len()];
         while !self.stop.is_requested() {
-            let next = subscriber.next_within(patience).map_err(|error| error.to_string())?;
+            let mut next = subscriber.next_within(patience).map_err(|error| error.to_string())?;
             patience = if next.is_some() { AT_HAND } else { LOOK_EVERY };
-            match next {
-                Some(Delivery::Event(event)) => {
-                    let log = subscriber.log().ok_or("the engine does not name its event log: use a newer engine")?;
-                    let lane = hasher.hash_one(&event.topic) as usize % self.status.lanes.len();
-                    self.status.read.fetch_add(1, Ordering::Relaxed);
-                    self.wait_for_room(event.payload.len() as u64);
-                    self.status.lanes[lane].push(Arc::new(Item::new(event, log, stream.clone())));
+            // The engine waits, too, until it hears that events are done.
+            if next.is_none() && self.status.unsettled() >= self.config.in_flight() as u64 {
+                self.hurry();
+            }
+            // All that one read from the socket has brought.
+            while let Some(delivery) = next {
+                match delivery {
+                    Delivery::Event(event) => {
+                        by_lane[hasher.hash_one(&event.topic) as usize % self.status.lanes.len()].push(event);
+                    }
+                    Delivery::Gap(gap) => self.note_missed(gap.count),
+                    Delivery::Dropped(_) | Delivery::Reconnected { .. } => {}
                 }
-                Some(Delivery::Gap(gap)) => {
-                    self.status.missed.fetch_add(gap.count, Ordering::Relaxed);
-                    tracing::warn!(
-                        bridge = self.config.name,
-                        events = gap.count,
-                        "events have left the engine's log before they were read; keep the log for longer"
-                    );
-                }
-                Some(Delivery::Dropped(_) | Delivery::Reconnected { .. }) => {}
-                // The engine waits, too, until it hears that events are done.
-                None if self.status.unsettled() >= self.config.in_flight() as u64 => self.hurry(),
-                None => {}
+                next = subscriber.next_within(Duration::ZERO).map_err(|error| error.to_string())?;
+            }
+            for (lane, events) in self.status.lanes.iter().zip(&mut by_lane).filter(|(_, events)| !events.is_empty()) {
+                let log = subscriber.log().ok_or("the engine does not name its event log: use a newer engine")?;
+                // Copies, so that the threads do not all count references in one place.
+                let (log, stream) = (Arc::<str>::from(&*log), Arc::<str>::from(&*stream));
+                self.status.read.fetch_add(events.len() as u64, Ordering::Relaxed);
+                self.wait_for_room(events.iter().map(|event| event.payload.len() as u64).sum());
+                lane.push(events.drain(..).map(|event| Arc::new(Item::new(event, log.clone(), stream.clone()))));
             }
         }
         Ok(())
+    }
+
+    fn note_missed(&self, events: u64) {
+        self.status.missed.fetch_add(events, Ordering::Relaxed);
+        tracing::warn!(
+            bridge = self.config.name,
+            events,
+            "events have left the engine's log before they were read; keep the log for longer"
+        );
     }
 
     /// Keeps the memory bounded: events that wait have as many bytes as one batch under way and one that fills, for each lane.
@@ -231,7 +244,7 @@ impl Writer {
 
     /// Sends the events until each is delivered or rejected. False: it has to stop, and the target takes nothing.
     fn write(&self, target: &mut dyn Target, items: &[Arc<Item>]) -> bool {
-        let mut left = items.to_vec();
+        let mut left = Cow::Borrowed(items);
         let mut pause = RETRY_AFTER[0];
         loop {
             let verdicts = target::deliver(target, &left);
@@ -240,7 +253,7 @@ impl Writer {
             if later.is_none() {
                 return true;
             }
-            left.retain(|item| !item.is_settled());
+            left.to_mut().retain(|item| !item.is_settled());
             if self.stop.wait(pause) {
                 return false;
             }
@@ -251,10 +264,11 @@ impl Writer {
     /// Tells the engine what became of events. Returns why others have to be sent again.
     fn settle(&self, items: &[Arc<Item>], verdicts: &[Verdict]) -> Option<String> {
         let (mut done, mut later): (Vec<&Event>, _) = (Vec::with_capacity(items.len()), None);
+        let mut settled_bytes = 0;
         for (item, verdict) in items.iter().zip(verdicts) {
             if !matches!(verdict, Verdict::Later(_)) {
                 item.settle();
-                self.status.held_bytes.fetch_sub(item.event.payload.len() as u64, Ordering::Relaxed);
+                settled_bytes += item.event.payload.len() as u64;
             }
             match verdict {
                 Verdict::Done => done.push(&item.event),
@@ -265,6 +279,7 @@ impl Writer {
                 Verdict::Later(reason) => later = Some(reason.clone()),
             }
         }
+        self.status.held_bytes.fetch_sub(settled_bytes, Ordering::Relaxed);
         self.status.delivered.fetch_add(done.len() as u64, Ordering::Relaxed);
         if !done.is_empty() {
             self.told(self.engine.done(&done));

@@ -1,6 +1,5 @@
 //! An event, and its name among the events of all engines.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -17,10 +16,6 @@ pub struct Item {
     is_settled: AtomicBool,
 }
 
-/// What names an event for ever: an event that is delivered again has the same key.
-#[derive(Clone, Copy, Debug)]
-pub struct Key<'a>(&'a Item);
-
 impl Item {
     pub fn new(event: Event, log: Arc<str>, stream: Arc<str>) -> Self {
         Self { event, log, stream, is_settled: AtomicBool::new(false) }
@@ -31,8 +26,10 @@ impl Item {
         self.event.offset.unwrap_or_default()
     }
 
-    pub fn key(&self) -> Key<'_> {
-        Key(self)
+    /// What names an event for ever: an event that is delivered again has the same key.
+    pub fn key(&self) -> String {
+        let (mut epoch, mut offset) = (itoa::Buffer::new(), itoa::Buffer::new());
+        [&self.log, &self.stream, epoch.format(self.event.epoch), offset.format(self.offset())].join(".")
     }
 
     pub fn settle(&self) {
@@ -42,13 +39,6 @@ impl Item {
 
     pub fn is_settled(&self) -> bool {
         self.is_settled.load(Ordering::Relaxed)
-    }
-}
-
-impl fmt::Display for Key<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Item { event, log, stream, .. } = self.0;
-        write!(f, "{log}.{stream}.{}.{}", event.epoch, self.0.offset())
     }
 }
 
@@ -79,6 +69,6 @@ pub mod tests {
 
     #[test]
     fn a_key_names_log_stream_epoch_and_offset() {
-        assert_eq!(item(7, "a", b"").key().to_string(), "0123.default.3.7");
+        assert_eq!(item(7, "a", b"").key(), "0123.default.3.7");
     }
 }

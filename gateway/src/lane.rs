@@ -44,11 +44,12 @@ impl Lane {
         Self { batch, state: Mutex::default(), has_changed: Condvar::new() }
     }
 
-    pub fn push(&self, item: Arc<Item>) {
+    pub fn push(&self, items: impl IntoIterator<Item = Arc<Item>>) {
         let mut state = self.lock();
-        state.held.push_back(item);
+        let before = state.held.len();
+        state.held.extend(items);
         // The writer waits for the first event of a batch, and then for the last.
-        if state.held.len() == 1 || state.held.len() == self.batch.events {
+        if before == 0 || (before + 1..=state.held.len()).contains(&self.batch.events) {
             self.has_changed.notify_one();
         }
     }
@@ -125,9 +126,9 @@ mod tests {
     #[test]
     fn batches_are_bounded_by_events_and_bytes() {
         let lane = Lane::new(BATCH);
-        (0..4).for_each(|offset| lane.push(item(offset, "a", b"x")));
-        lane.push(item(4, "a", &[0; 99]));
-        lane.push(item(5, "a", &[0; 500]));
+        (0..4).for_each(|offset| lane.push([item(offset, "a", b"x")]));
+        lane.push([item(4, "a", &[0; 99])]);
+        lane.push([item(5, "a", &[0; 500])]);
         for expected in [&[0, 1, 2][..], &[3, 4], &[5]] {
             let batch = lane.next_batch().unwrap();
             assert_eq!(offsets(&batch), expected);
@@ -140,7 +141,7 @@ mod tests {
     #[test]
     fn a_hurried_batch_waits_for_no_others() {
         let lane = Lane::new(Batch { wait: Duration::from_secs(3600), ..BATCH });
-        lane.push(item(0, "a", b""));
+        lane.push([item(0, "a", b"")]);
         lane.hurry();
         assert_eq!(offsets(&lane.next_batch().unwrap()), [0]);
     }
@@ -148,9 +149,9 @@ mod tests {
     #[test]
     fn what_is_held_long_is_told_until_it_is_settled() {
         let lane = Lane::new(BATCH);
-        (0..3).for_each(|offset| lane.push(item(offset, "a", b"")));
+        (0..3).for_each(|offset| lane.push([item(offset, "a", b"")]));
         assert!(lane.held_long().is_empty(), "they have just come");
-        lane.push(item(3, "a", b""));
+        lane.push([item(3, "a", b"")]);
         let batch = lane.next_batch().unwrap();
         batch[1].settle();
         assert_eq!(offsets(&lane.held_long()), [0, 2]);

@@ -46,6 +46,9 @@ use tracing_subscriber::EnvFilter;
 use crate::bridge::{Bridges, Stop};
 use crate::config::{Config, Log, LogFormat, ServeConfig};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Connects an EventStreamCore engine to other systems, and to clients that do not speak its protocol.
 #[derive(Parser)]
 #[command(name = "eventstream-gateway", version)]

@@ -1,7 +1,8 @@
 //! Names made of topics, such as `logs-{2}`.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+
+use foldhash::HashMap;
 
 use serde::Deserialize;
 
@@ -71,7 +72,7 @@ const KNOWN_MAX: usize = 10_000;
 
 impl DottedNames {
     pub fn new(is_allowed: fn(char) -> bool) -> Self {
-        Self { is_allowed, known: HashMap::new() }
+        Self { is_allowed, known: HashMap::default() }
     }
 
     pub fn of(&mut self, template: &Template, topic: &str) -> &str {

@@ -1,9 +1,8 @@
-//! Kafka: the cluster that librdkafka has for tests, with brokers that are taken down. It speaks the protocol over TCP, but does not
-//! look for repeated records, as real brokers do.
+//! Kafka, with brokers that are taken down.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -11,26 +10,39 @@ use eventstream_tests::data_folder::DataFolder;
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::message::{Headers as _, Message as _};
-use rdkafka::mocking::MockCluster;
 use rdkafka::{Offset, TopicPartitionList};
 
 use super::{Load, TOPICS, engine, publish, wait_until};
+use crate::brokers::{Brokers, PARTITIONS};
 use crate::gateway::Gateway;
 
-const BROKERS: i32 = 3;
-const PARTITIONS: i32 = 2;
 const LANES: u64 = 2;
-const BATCH: u64 = 200;
 
-struct Record {
-    topic: String,
-    key: String,
-    payload: u64,
+/// What the reader has found.
+#[derive(Default)]
+struct Found {
+    /// The payload that each key came with.
+    payloads: HashMap<String, u64>,
+    /// By topic, the payload of its last new record.
+    last: HashMap<String, u64>,
+    repeated: u64,
+}
+
+impl Found {
+    /// Events go round the topics, so the next payload of each is known.
+    fn add(&mut self, topic: String, key: String, payload: u64) {
+        if let Some(first) = self.payloads.insert(key, payload) {
+            assert_eq!(first, payload, "two events have one key");
+            self.repeated += 1;
+        } else {
+            assert_eq!(self.last.insert(topic, payload), payload.checked_sub(TOPICS), "before {payload} in its topic");
+        }
+    }
 }
 
 /// Reads all topics as they grow: the cluster keeps little.
 struct Reader {
-    records: Arc<Mutex<Vec<Record>>>,
+    found: Arc<Mutex<Found>>,
     is_done: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -42,6 +54,9 @@ impl Reader {
             .set("bootstrap.servers", brokers)
             .set("group.id", "reader")
             .set("enable.auto.commit", "false")
+            // The cluster waits the whole time, also when records come meanwhile.
+            .set("fetch.wait.max.ms", "10")
+            .set("fetch.queue.backoff.ms", "10")
             .set("socket.timeout.ms", "2000")
             .set("reconnect.backoff.max.ms", "200");
         let consumer: BaseConsumer = settings.create().unwrap();
@@ -51,8 +66,8 @@ impl Reader {
             partitions.add_partition_offset(&format!("orders.{topic}"), partition, Offset::Beginning).unwrap();
         }
         consumer.assign(&partitions).unwrap();
-        let (records, is_done) = (Arc::<Mutex<Vec<Record>>>::default(), Arc::<AtomicBool>::default());
-        let (read, is_over) = (records.clone(), is_done.clone());
+        let (found, is_done) = (Arc::<Mutex<Found>>::default(), Arc::<AtomicBool>::default());
+        let (read, is_over) = (found.clone(), is_done.clone());
         let thread = std::thread::spawn(move || {
             while !is_over.load(Ordering::Relaxed) {
                 // Errors are those of brokers that are down.
@@ -65,52 +80,52 @@ impl Reader {
                 assert_eq!(message.topic(), topic.replace('/', "."));
                 let payload = std::str::from_utf8(message.payload().unwrap()).unwrap().parse().unwrap();
                 let key = String::from_utf8(header("eventstream-key")).unwrap();
-                read.lock().unwrap_or_else(PoisonError::into_inner).push(Record { topic, key, payload });
+                read.lock().unwrap().add(topic, key, payload);
             }
         });
-        Self { records, is_done, thread: Some(thread) }
+        Self { found, is_done, thread: Some(thread) }
     }
 
+    /// Of different events.
     fn count(&self) -> u64 {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner).len() as u64
+        self.found.lock().unwrap().payloads.len() as u64
     }
 
-    fn end(mut self) -> Vec<Record> {
+    fn end(mut self) -> Found {
         self.is_done.store(true, Ordering::Relaxed);
         self.thread.take().unwrap().join().unwrap();
-        std::mem::take(&mut *self.records.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.found.lock().unwrap())
     }
 }
 
 #[test]
 fn kafka_has_every_event_in_order_whatever_fails() {
     let Load { events, kills } = Load::chosen();
-    let cluster = MockCluster::new(BROKERS).unwrap();
-    for topic in 0..TOPICS {
-        cluster.create_topic(&format!("orders.{topic}"), PARTITIONS, BROKERS).unwrap();
-    }
-    let brokers = cluster.bootstrap_servers();
-    let reader = Reader::start(&brokers);
+    let mut brokers = Brokers::start("kafka::kafka_has_every_event_in_order_whatever_fails");
+    let reader = Reader::start(&brokers.addresses);
     let folder = DataFolder::new();
     let engine = engine(&folder);
-    let target = format!("kafka: {{brokers: '{brokers}', settings: {{linger.ms: 1}}}}");
-    let start = || Gateway::start(&engine, &format!("batch: {{events: {BATCH}}}\n  lanes: {LANES}"), &target);
+    let target = format!("kafka: {{brokers: '{}'}}", brokers.addresses);
+    // The cluster holds small answers back for up to 40 ms, so a run has at most 1250 full batches.
+    let batch = (events / 1250).max(200);
+    let start = || Gateway::start(&engine, &format!("batch: {{events: {batch}}}\n  lanes: {LANES}"), &target);
     let mut gateway = start();
-    let part = |number: u64| {
-        (number * events / (kills + 1)..(number + 1) * events / (kills + 1)).map(|number| number.to_string())
-    };
+    // Each part begins with the first topic.
+    let before = |part: u64| if part > kills { events } else { part * events / (kills + 1) / TOPICS * TOPICS };
+    let part = |number: u64| (before(number)..before(number + 1)).map(|number| number.to_string());
     for kill in 0..kills {
         // The cluster forgets what nobody has read in time.
-        wait_until("the reader", || reader.count() >= kill * events / (kills + 1));
+        wait_until("the reader", || reader.count() >= before(kill));
         if kill % 2 == 0 {
             publish(&engine, part(kill));
+            wait_until("progress", || reader.count() > before(kill));
             gateway.kill();
             gateway = start();
         } else {
-            (1..=BROKERS).for_each(|broker| cluster.broker_down(broker).unwrap());
+            brokers.set_up(false);
             publish(&engine, part(kill));
             wait_until("an explanation", || gateway.readiness().contains("the target fails"));
-            (1..=BROKERS).for_each(|broker| cluster.broker_up(broker).unwrap());
+            brokers.set_up(true);
         }
     }
     publish(&engine, part(kills));
@@ -119,17 +134,13 @@ fn kafka_has_every_event_in_order_whatever_fails() {
     assert!(gateway.stop().status.success());
     engine.drain().assert_balanced();
 
-    let records = reader.end();
-    let (mut payloads, mut last) = (HashMap::new(), HashMap::new());
-    for Record { topic, key, payload } in &records {
-        if payloads.insert(key, *payload).is_none() {
-            let before = last.insert(topic, *payload);
-            assert!(before < Some(*payload), "{topic}: {payload} comes behind {before:?}");
-        }
-    }
+    let Found { payloads, repeated, .. } = reader.end();
     let mut there: Vec<u64> = payloads.into_values().collect();
     there.sort_unstable();
     assert_eq!(there, (0..events).collect::<Vec<_>>());
-    let repeated = records.len() as u64 - events;
-    assert!(repeated <= kills * LANES * BATCH, "{repeated} are there twice: more than were under way");
+    println!("Kafka: {events} events, {repeated} of them twice after {kills} faults");
+    assert!(
+        repeated <= Load::chosen().repeated_max(LANES * batch),
+        "{repeated} are there twice: more than were under way"
+    );
 }

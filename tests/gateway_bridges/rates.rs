@@ -1,7 +1,10 @@
-//! How fast bridges are, beside the target's own client that writes the same alone. The figures are printed:
+//! How fast bridges are, beside the target's own client that writes alone: the same messages, and bare ones without key, id and
+//! time. The figures are printed:
 //!
-//! `BRIDGE_EVENTS=1000000 cargo test --package eventstream-tests --test gateway_bridges rates -- --nocapture --test-threads 1`
+//! `EVENTSTREAM_TEST_PROGRAMS=$PWD/target/release BRIDGE_EVENTS=3000000 cargo test --release --package eventstream-tests --test gateway_bridges
+//! rates -- --nocapture --test-threads 1`
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -11,7 +14,7 @@ use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::{binaries, skipped};
 use rdkafka::ClientContext;
 use rdkafka::config::{ClientConfig, FromClientConfigAndContext as _};
-use rdkafka::message::DeliveryResult;
+use rdkafka::message::{DeliveryResult, Header, OwnedHeaders};
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::{BaseRecord, ProducerContext, ThreadedProducer};
 use serde_json::json;
@@ -20,7 +23,7 @@ use super::{Load, TOPICS, engine, publish, wait_until};
 use crate::gateway::Gateway;
 use crate::nats;
 use crate::postgres::Postgres;
-use crate::web::{Answered, Server};
+use crate::web::Server;
 
 /// Lanes of a bridge, and events in a batch: as many are under way, with the client alone, too.
 const LANES: usize = 4;
@@ -39,6 +42,34 @@ fn payload(number: u64) -> String {
 
 fn topic(number: u64) -> u64 {
     number % TOPICS
+}
+
+/// What a client that writes alone puts into its messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Content {
+    /// All that a bridge does.
+    Same,
+    Bare,
+}
+
+const LOG: &str = "5f0c2a9e71d3b648c41e07ab92f6d385";
+
+/// An event's key, topic and id, as a bridge has them in headers.
+fn headers(number: u64) -> [String; 3] {
+    [format!("{LOG}.default.1.{number}"), format!("orders/{}", topic(number)), id(number)]
+}
+
+fn id(number: u64) -> String {
+    format!("9d27e4b0a3c8165f{number:016x}")
+}
+
+/// Prints a bridge's rate beside those of the client alone.
+fn compare(target: &str, events: u64, bridged: Duration, alone: impl Fn(Content)) {
+    for content in [Content::Same, Content::Bare] {
+        let begin = Instant::now();
+        alone(content);
+        print(&format!("{target}, {content:?}"), events, bridged, begin.elapsed());
+    }
 }
 
 /// How long a bridge takes for events that the engine has already.
@@ -90,26 +121,33 @@ fn rates_of_nats() {
     let events = Load::chosen().events;
     wait_until("the stream", || server.is_ready());
     let bridged = bridged(&format!("nats: {{url: '{}'}}", server.url()), events);
-    let begin = Instant::now();
-    server.runtime().block_on(async {
-        let client = async_nats::connect(server.url()).await.unwrap();
-        let context = jetstream::context::ContextBuilder::new()
-            .max_ack_inflight(UNDER_WAY)
-            .backpressure_on_inflight(true)
-            .build(client);
-        let config = stream::Config { name: "alone".into(), subjects: vec!["alone.>".into()], ..Default::default() };
-        context.create_stream(config).await.unwrap();
-        for number in 0..events {
-            let message = jetstream::message::PublishMessage::build()
-                .message_id(number.to_string())
-                .payload(payload(number).into());
-            context.send_publish(format!("alone.{}", topic(number)), message).await.unwrap();
-        }
-        context.wait_for_acks().await;
-        assert_eq!(context.get_stream("alone").await.unwrap().cached_info().state.messages, events);
+    compare("NATS JetStream", events, bridged, |content| {
+        server.runtime().block_on(nats_alone(&server, events, content))
     });
-    print("NATS JetStream", events, bridged, begin.elapsed());
     assert_eq!(server.messages(), events);
+}
+
+async fn nats_alone(server: &nats::Server, events: u64, content: Content) {
+    let client = async_nats::connect(server.url()).await.unwrap();
+    let context = jetstream::context::ContextBuilder::new()
+        .max_ack_inflight(UNDER_WAY)
+        .backpressure_on_inflight(true)
+        .build(client);
+    let config = stream::Config { name: "alone".into(), subjects: vec!["alone.>".into()], ..Default::default() };
+    context.create_stream(config).await.unwrap();
+    for number in 0..events {
+        let message = jetstream::message::PublishMessage::build().payload(payload(number).into());
+        let message = if content == Content::Same {
+            let [key, topic, id] = headers(number);
+            message.message_id(key).header("Eventstream-Topic", topic).header("Eventstream-Id", id)
+        } else {
+            message.message_id(number.to_string())
+        };
+        context.send_publish(format!("alone.{}", topic(number)), message).await.unwrap();
+    }
+    context.wait_for_acks().await;
+    assert_eq!(context.get_stream("alone").await.unwrap().cached_info().state.messages, events);
+    context.delete_stream("alone").await.unwrap();
 }
 
 /// Counts the records under way.
@@ -132,24 +170,29 @@ fn rates_of_kafka() {
     let cluster = MockCluster::new(1).unwrap();
     let brokers = cluster.bootstrap_servers();
     let bridged = bridged(&format!("kafka: {{brokers: '{brokers}'}}"), events);
+    compare("Kafka", events, bridged, |content| kafka_alone(&brokers, events, content));
+}
+
+fn kafka_alone(brokers: &str, events: u64, content: Content) {
     let mut settings = ClientConfig::new();
-    settings.set("bootstrap.servers", &brokers).set("enable.idempotence", "true").set("compression.type", "lz4");
+    settings.set("bootstrap.servers", brokers).set("enable.idempotence", "true").set("compression.type", "lz4");
     let under_way = Arc::new(AtomicU64::new(0));
     let producer = ThreadedProducer::from_config_and_context(&settings, UnderWay(under_way.clone())).unwrap();
-    let begin = Instant::now();
     for number in 0..events {
         while under_way.load(Ordering::Relaxed) >= UNDER_WAY as u64 {
             std::thread::sleep(Duration::from_micros(100));
         }
         under_way.fetch_add(1, Ordering::Relaxed);
-        let topic = format!("alone.{}", topic(number));
-        producer
-            .send(BaseRecord::to(&topic).key(&topic).payload(&payload(number)))
-            .map_err(|(error, _)| error)
-            .unwrap();
+        let (topic, payload) = (format!("alone.{}", topic(number)), payload(number));
+        let mut record = BaseRecord::to(&topic).key(&topic).payload(&payload);
+        if content == Content::Same {
+            let named = ["eventstream-key", "eventstream-topic", "eventstream-id"].into_iter().zip(headers(number));
+            let add = |all: OwnedHeaders, (key, value): (_, String)| all.insert(Header { key, value: Some(&value) });
+            record = record.headers(named.fold(OwnedHeaders::new_with_capacity(3), add));
+        }
+        producer.send(record).map_err(|(error, _)| error).unwrap();
     }
     wait_until("all records", || under_way.load(Ordering::Relaxed) == 0);
-    print("Kafka", events, bridged, begin.elapsed());
 }
 
 #[test]
@@ -157,29 +200,35 @@ fn rates_of_http() {
     let events = Load::chosen().events;
     let server = Server::new();
     let url = server.url();
-    let serving = server.answer(|_| Answered { status: 200, body: String::new() });
+    let lines = server.count_lines();
     let bridged = bridged(&format!("http: {{url: '{url}/bridge'}}"), events);
-    let sent: usize = serving.requests().iter().map(|request| request.body.lines().count()).sum();
-    assert_eq!(sent as u64, events);
-    let begin = Instant::now();
-    std::thread::scope(|scope| {
-        for lane in 0..LANES as u64 {
-            let url = &url;
-            scope.spawn(move || {
-                // A proxy in the environment is not for loopback.
-                let agent: ureq::Agent = ureq::Agent::config_builder().proxy(None).build().into();
-                let mut body = String::new();
-                let mine: Vec<u64> = (lane..events).step_by(LANES).collect();
-                for (count, number) in mine.iter().copied().enumerate() {
-                    let document = json!({"topic": format!("orders/{}", topic(number)), "payload": payload(number), "offset": number});
-                    body += &format!("{document}\n");
-                    if (count + 1) % BATCH == 0 || count + 1 == mine.len() {
-                        agent.post(url).send(&body).unwrap();
-                        body.clear();
-                    }
-                }
-            });
-        }
+    assert_eq!(lines.swap(0, Ordering::Relaxed), events);
+    compare("HTTP", events, bridged, |content| {
+        let url = &url;
+        std::thread::scope(|scope| {
+            (0..LANES as u64).for_each(|lane| _ = scope.spawn(move || http_alone(url, lane..events, content)))
+        });
+        assert_eq!(lines.swap(0, Ordering::Relaxed), events);
     });
-    print("HTTP", events, bridged, begin.elapsed());
+}
+
+/// Posts one lane's share of the events.
+fn http_alone(url: &str, numbers: Range<u64>, content: Content) {
+    // A proxy in the environment is not for loopback.
+    let agent: ureq::Agent = ureq::Agent::config_builder().proxy(None).build().into();
+    for batch in numbers.step_by(LANES).collect::<Vec<_>>().chunks(BATCH) {
+        let mut body = String::new();
+        for &number in batch {
+            let document =
+                json!({"topic": format!("orders/{}", topic(number)), "payload": payload(number), "offset": number});
+            body += &document.to_string();
+            if content == Content::Same {
+                body.pop();
+                body += r#","time":"2026-01-01T00:00:00.123456789Z","class":"transactional","priority":"medium","#;
+                body.extend([r#""stream":"default","epoch":1,"log":""#, LOG, r#"","id":""#, &id(number), r#""}"#]);
+            }
+            body.push('\n');
+        }
+        agent.post(url).send(&body).unwrap();
+    }
 }

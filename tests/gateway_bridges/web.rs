@@ -2,6 +2,7 @@
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// An address where nobody listens yet.
@@ -36,16 +37,36 @@ impl Server {
 
     /// Answers from now on, until the test ends.
     pub fn answer(self, answer: impl FnMut(&str) -> Answered + Send + 'static) -> Serving {
-        let listener = TcpListener::bind(self.address).unwrap();
         let requests = Arc::<Mutex<Vec<Request>>>::default();
-        let (seen, answer) = (requests.clone(), Arc::new(Mutex::new(answer)));
-        std::thread::spawn(move || {
-            for stream in listener.incoming().flatten() {
-                let (seen, answer) = (seen.clone(), answer.clone());
-                std::thread::spawn(move || serve(stream, &seen, &answer));
-            }
+        let (seen, answer) = (requests.clone(), Mutex::new(answer));
+        self.listen(move |request| {
+            let answered = answer.lock().unwrap_or_else(PoisonError::into_inner)(&request.body);
+            seen.lock().unwrap_or_else(PoisonError::into_inner).push(request);
+            answered
         });
         Serving { requests }
+    }
+
+    /// Takes every request, and keeps only the number of lines: to remember gigabytes would take longer than to send them.
+    pub fn count_lines(self) -> Arc<AtomicU64> {
+        let lines = Arc::<AtomicU64>::default();
+        let counted = lines.clone();
+        self.listen(move |request| {
+            counted.fetch_add(request.body.lines().count() as u64, Ordering::Relaxed);
+            Answered { status: 200, body: String::new() }
+        });
+        lines
+    }
+
+    /// Answers from now on, and remembers nothing.
+    pub fn listen(self, answer: impl Fn(Request) -> Answered + Send + Sync + 'static) {
+        let (listener, answer) = (TcpListener::bind(self.address).unwrap(), Arc::new(answer));
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let answer = answer.clone();
+                std::thread::spawn(move || serve(stream, &*answer));
+            }
+        });
     }
 }
 
@@ -56,7 +77,7 @@ impl Serving {
 }
 
 /// One connection, until the client closes it. `None`: it has.
-fn serve(stream: TcpStream, seen: &Mutex<Vec<Request>>, answer: &Mutex<impl FnMut(&str) -> Answered>) -> Option<()> {
+fn serve(stream: TcpStream, answer: impl Fn(Request) -> Answered) -> Option<()> {
     let mut reader = BufReader::new(stream);
     loop {
         let mut head = Vec::new();
@@ -69,9 +90,7 @@ fn serve(stream: TcpStream, seen: &Mutex<Vec<Request>>, answer: &Mutex<impl FnMu
         let mut body = vec![0; length];
         reader.read_exact(&mut body).ok()?;
         let (path, body) = (head[0].split(' ').nth(1)?.to_owned(), String::from_utf8(body).ok()?);
-        let answered = answer.lock().unwrap_or_else(PoisonError::into_inner)(&body);
-        seen.lock().unwrap_or_else(PoisonError::into_inner).push(Request { path, body });
-        let Answered { status, body } = answered;
+        let Answered { status, body } = answer(Request { path, body });
         // In one packet: the client's kernel acknowledges the first of several late.
         let answer = format!("HTTP/1.1 {status} -\r\ncontent-length: {}\r\n\r\n{body}", body.len());
         reader.get_mut().write_all(answer.as_bytes()).ok()?;

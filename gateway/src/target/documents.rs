@@ -14,53 +14,15 @@ use super::{Answer, Verdict};
 use crate::item::Item;
 use crate::template::Template;
 
-/// An event as a JSON object, with the names that `eventstream tail --json` uses.
-#[derive(Serialize)]
-struct Document<'a> {
-    #[serde(rename = "@timestamp", skip_serializing_if = "Option::is_none")]
-    timestamp: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    time: Option<String>,
-    topic: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    payload: Option<Payload<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    payload_base64: Option<String>,
-    class: &'static str,
-    priority: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    id: Option<String>,
-    log: &'a str,
-    stream: &'a str,
-    epoch: u32,
-    offset: u64,
-}
-
-#[derive(Serialize)]
-#[serde(untagged)]
-enum Payload<'a> {
-    Text(&'a str),
-    Json(Box<RawValue>),
-}
-
-/// How a target wants the time to be called.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TimeField {
-    Time,
-    Timestamp,
-}
-
 pub fn hex(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(2 * bytes.len());
-    for byte in bytes {
-        // Formatting takes ten times as long.
-        text.extend([byte >> 4, byte & 15].map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])));
-    }
+    text.extend(bytes.iter().copied().flat_map(hex_digits).map(char::from));
     text
 }
 
-fn time_of(item: &Item) -> String {
-    humantime::format_rfc3339_nanos(UNIX_EPOCH + Duration::from_nanos(item.event.received_time_ns)).to_string()
+/// Formatting takes ten times as long.
+fn hex_digits(byte: u8) -> [u8; 2] {
+    [byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[usize::from(digit)])
 }
 
 /// The payload on one line: JSON has line ends between its tokens only.
@@ -70,39 +32,76 @@ fn json(payload: &[u8]) -> Result<Box<RawValue>, String> {
     RawValue::from_string(line).map_err(|error| format!("the payload is no JSON: {error}"))
 }
 
-fn append_document(body: &mut Vec<u8>, item: &Item, time: TimeField, is_json: bool) -> Result<(), String> {
-    let event = &item.event;
-    let (payload, payload_base64) = match std::str::from_utf8(&event.payload) {
-        _ if is_json => (Some(Payload::Json(json(&event.payload)?)), None),
-        Ok(text) => (Some(Payload::Text(text)), None),
-        Err(_) => (None, Some(STANDARD.encode(&event.payload))),
-    };
-    let shown = time_of(item);
-    let (timestamp, time) = if time == TimeField::Time { (None, Some(shown)) } else { (Some(shown), None) };
-    let document = Document {
-        timestamp,
-        time,
-        topic: &event.topic,
-        payload,
-        payload_base64,
-        class: event.class.as_str(),
-        priority: format!("{:?}", event.priority).to_lowercase(),
-        id: event.id.map(|id| hex(&id)),
-        log: &item.log,
-        stream: &item.stream,
-        epoch: event.epoch,
-        offset: item.offset(),
-    };
-    serde_json::to_writer(&mut *body, &document).map_err(|error| error.to_string())?;
-    body.push(b'\n');
-    Ok(())
+/// Events as JSON objects, one a line, with the names that `eventstream tail --json` uses.
+///
+/// Two thirds of a small event's line are names and values that need no escaping, and are written as they are.
+struct Lines {
+    body: Vec<u8>,
+    /// What the target calls the time.
+    time_field: &'static str,
+    is_json: bool,
+    /// The last time, with the beginning of its lines: events that the engine logs together have the same.
+    beginning: Option<(u64, String)>,
+}
+
+impl Lines {
+    /// Bytes of a usual line besides its payload.
+    const FIELDS_BYTES: usize = 280;
+
+    fn new(items: &[Arc<Item>], time_field: &'static str, is_json: bool) -> Self {
+        let body = Vec::with_capacity(items.iter().map(|item| Self::FIELDS_BYTES + item.event.payload.len()).sum());
+        Self { body, time_field, is_json, beginning: None }
+    }
+
+    fn append(&mut self, item: &Item) -> Result<(), String> {
+        let event = &item.event;
+        self.begin(event.received_time_ns);
+        self.field(r#","topic":"#, &event.topic)?;
+        match std::str::from_utf8(&event.payload) {
+            _ if self.is_json => self.field(r#","payload":"#, &json(&event.payload)?),
+            Ok(text) => self.field(r#","payload":"#, text),
+            Err(_) => self.field(r#","payload_base64":"#, &STANDARD.encode(&event.payload)),
+        }?;
+        self.plain_field(r#","class":"#, event.class.as_str().as_bytes());
+        self.plain_field(r#","priority":"#, event.priority.as_str().as_bytes());
+        if let Some(id) = event.id {
+            self.plain_field(r#","id":"#, id.map(hex_digits).as_flattened());
+        }
+        self.field(r#","log":"#, &*item.log)?;
+        self.field(r#","stream":"#, &*item.stream)?;
+        self.field(r#","epoch":"#, &event.epoch)?;
+        self.field(r#","offset":"#, &item.offset())?;
+        self.body.extend_from_slice(b"}\n");
+        Ok(())
+    }
+
+    fn begin(&mut self, time_ns: u64) {
+        self.beginning.take_if(|(last_ns, _)| *last_ns != time_ns);
+        let (_, text) = self.beginning.get_or_insert_with(|| {
+            let time = humantime::format_rfc3339_nanos(UNIX_EPOCH + Duration::from_nanos(time_ns));
+            (time_ns, format!(r#"{{"{}":"{time}""#, self.time_field))
+        });
+        self.body.extend_from_slice(text.as_bytes());
+    }
+
+    #[inline]
+    fn field(&mut self, before: &str, value: &(impl Serialize + ?Sized)) -> Result<(), String> {
+        self.body.extend_from_slice(before.as_bytes());
+        serde_json::to_writer(&mut self.body, value).map_err(|error| error.to_string())
+    }
+
+    /// A field whose text has only letters and digits.
+    #[inline]
+    fn plain_field(&mut self, before: &str, text: &[u8]) {
+        [before.as_bytes(), b"\"", text, b"\""].iter().for_each(|part| self.body.extend_from_slice(part));
+    }
 }
 
 /// One object a line.
 pub fn lines(items: &[Arc<Item>], is_json: bool) -> Result<Vec<u8>, String> {
-    let mut body = Vec::new();
-    items.iter().try_for_each(|item| append_document(&mut body, item, TimeField::Time, is_json))?;
-    Ok(body)
+    let mut lines = Lines::new(items, "time", is_json);
+    items.iter().try_for_each(|item| lines.append(item))?;
+    Ok(lines.body)
 }
 
 /// For Elasticsearch and OpenSearch: each document under the event's key, so that one sent twice is there once.
@@ -118,14 +117,14 @@ pub fn bulk(items: &[Arc<Item>], index: &Template, is_json: bool) -> Result<Vec<
         #[serde(rename = "_id")]
         id: String,
     }
-    let mut body = Vec::new();
+    let mut lines = Lines::new(items, "@timestamp", is_json);
     for item in items {
-        let create = Place { index: index.of(&item.event.topic), id: item.key().to_string() };
-        serde_json::to_writer(&mut body, &Action { create }).map_err(|error| error.to_string())?;
-        body.push(b'\n');
-        append_document(&mut body, item, TimeField::Timestamp, is_json)?;
+        let create = Place { index: index.of(&item.event.topic), id: item.key() };
+        serde_json::to_writer(&mut lines.body, &Action { create }).map_err(|error| error.to_string())?;
+        lines.body.push(b'\n');
+        lines.append(item)?;
     }
-    Ok(body)
+    Ok(lines.body)
 }
 
 /// What Elasticsearch says to a bulk request. It answers 200 also where it has refused some documents, or all.
@@ -223,6 +222,15 @@ mod tests {
             with(json!({"topic": "sensor/raw", "payload_base64": "/wA=", "offset": 8})),
         ];
         assert_eq!(parsed(&body), expected);
+    }
+
+    #[test]
+    fn each_line_has_its_own_time_and_any_text() {
+        let (text, mut later) = ("\"a\\\n\u{1}ß", item(8, "a", b""));
+        Arc::get_mut(&mut later).unwrap().event.received_time_ns += 1;
+        let lines = parsed(&lines(&[item(7, text, text.as_bytes()), later], false).unwrap());
+        assert_eq!([&lines[0]["topic"], &lines[0]["payload"]], [text; 2]);
+        assert_eq!(lines[1]["time"], "2023-11-14T22:13:20.123456790Z");
     }
 
     #[test]

@@ -3,10 +3,8 @@
 //! librdkafka sends a record again until the brokers have confirmed it, and none of them twice. So each is given to it once: what has no
 //! answer yet is reported as waiting, and asked about with the next attempt.
 
-use std::fmt::Write as _;
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
 
 use rdkafka::config::{ClientConfig, FromClientConfigAndContext as _, RDKafkaLogLevel};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
@@ -30,13 +28,10 @@ pub struct Kafka {
 
 struct Session {
     producer: ThreadedProducer<Reports>,
-    reports: Receiver<(usize, Verdict)>,
     /// Those of a batch, until the producer has answered all.
     records: Vec<Record>,
     under_way: usize,
     names: DottedNames,
-    /// For the keys of events.
-    text: String,
 }
 
 /// An event that the producer has.
@@ -47,9 +42,30 @@ struct Record {
 }
 
 /// Hears of each record's end, and of what is wrong with the brokers.
+#[derive(Default)]
 struct Reports {
-    reports: Sender<(usize, Verdict)>,
+    ended: Mutex<Ended>,
+    /// Wakes the lane once for a batch.
+    are_complete: Condvar,
     trouble: Mutex<String>,
+}
+
+#[derive(Default)]
+struct Ended {
+    /// With the numbers of their records.
+    verdicts: Vec<(usize, Verdict)>,
+    /// The number of verdicts that the lane waits for.
+    awaited: usize,
+}
+
+impl Reports {
+    /// Waits for `count` verdicts, and takes those that have come in time.
+    fn take(&self, count: usize) -> Vec<(usize, Verdict)> {
+        let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
+        ended.awaited = count;
+        let waited = self.are_complete.wait_timeout_while(ended, ANSWER_WITHIN, |ended| ended.verdicts.len() < count);
+        std::mem::take(&mut waited.unwrap_or_else(PoisonError::into_inner).0.verdicts)
+    }
 }
 
 impl ClientContext for Reports {
@@ -72,8 +88,11 @@ impl ProducerContext for Reports {
             Ok(_) => Verdict::Done,
             Err((error, record)) => verdict(error, record.topic()),
         };
-        // Nobody listens once the lane has ended.
-        let _ = self.reports.send((number, verdict));
+        let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
+        ended.verdicts.push((number, verdict));
+        if ended.verdicts.len() == ended.awaited {
+            self.are_complete.notify_one();
+        }
     }
 }
 
@@ -106,6 +125,8 @@ fn settings(config: &KafkaTarget) -> ClientConfig {
     set("enable.idempotence", "true");
     // For ever: a record that it gives up could be there all the same.
     set("message.timeout.ms", "0");
+    // The lane has gathered a batch already, and waits for its answers. This is about the time in which it hands the batch over.
+    set("linger.ms", "1");
     // As Java's clients spread keys.
     set("partitioner", "murmur2_random");
     set(
@@ -165,18 +186,9 @@ impl Session {
         if let Some(path) = &config.password_file {
             settings.set("sasl.password", read_secret(path)?);
         }
-        let (sender, reports) = channel();
-        let context = Reports { reports: sender, trouble: Mutex::default() };
-        let producer = ThreadedProducer::from_config_and_context(&settings, context);
+        let producer = ThreadedProducer::from_config_and_context(&settings, Reports::default());
         let names = DottedNames::new(|of| of.is_ascii_alphanumeric() || "._-".contains(of));
-        Ok(Self {
-            producer: producer.map_err(|error| error.to_string())?,
-            reports,
-            records: Vec::new(),
-            under_way: 0,
-            names,
-            text: String::new(),
-        })
+        Ok(Self { producer: producer.map_err(|error| error.to_string())?, records: Vec::new(), under_way: 0, names })
     }
 
     /// A lane sends a batch until each of its events has an end: with the next attempt come some of the same events, in the same order.
@@ -197,11 +209,7 @@ impl Session {
             numbers.push(number);
             next = number + 1;
         }
-        let deadline = Instant::now() + ANSWER_WITHIN;
-        while self.under_way > 0 {
-            let patience = || deadline.saturating_duration_since(Instant::now());
-            let report = self.reports.try_recv().or_else(|_| self.reports.recv_timeout(patience()));
-            let Ok((number, verdict)) = report else { break };
+        for (number, verdict) in self.producer.client().context().take(self.under_way) {
             self.under_way -= 1;
             self.records[number].verdict = Some(verdict);
         }
@@ -216,11 +224,9 @@ impl Session {
     fn give(&mut self, item: &Item, number: usize, config: &KafkaTarget) -> Result<(), Verdict> {
         let event = &item.event;
         let topic = self.names.of(&config.topic, &event.topic);
-        self.text.clear();
-        let _ = write!(self.text, "{}", item.key());
         let id = event.id.map(|id| documents::hex(&id));
         let mut headers = OwnedHeaders::new_with_capacity(3)
-            .insert(Header { key: "eventstream-key", value: Some(&self.text) })
+            .insert(Header { key: "eventstream-key", value: Some(&item.key()) })
             .insert(Header { key: "eventstream-topic", value: Some(&event.topic) });
         if let Some(id) = &id {
             headers = headers.insert(Header { key: "eventstream-id", value: Some(id) });

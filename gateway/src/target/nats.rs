@@ -94,7 +94,7 @@ async fn publish(
         let event = &item.event;
         let subject = names.of(&config.subject, &event.topic).to_owned();
         let mut headers = HeaderMap::new();
-        headers.insert(header::NATS_MESSAGE_ID, item.key().to_string());
+        headers.insert(header::NATS_MESSAGE_ID, item.key());
         headers.insert("Eventstream-Topic", event.topic.as_str());
         if let Some(id) = event.id {
             headers.insert("Eventstream-Id", documents::hex(&id));
