@@ -184,11 +184,28 @@ impl Cluster {
     /// Waits until a node leads, and gives its place.
     pub fn leader(&self) -> usize {
         let engine = self.engines.iter().flatten().next().expect("a node runs");
-        let status = engine.wait_until("a leader", |status| {
-            let leader = status["cluster"]["leader"].as_u64();
-            leader.is_some_and(|leader| self.engines[leader as usize - 1].is_some())
-        });
-        status["cluster"]["leader"].as_u64().expect("it has one") as usize - 1
+        let named = |status: &Value| status["cluster"]["leader"].as_u64().map(|id| id as usize - 1);
+        // The node that is asked may still name one that was killed, and has been started again.
+        let status = engine.wait_until("a leader", |status| named(status).and_then(|node| self.lead_of(node)).is_some());
+        named(&status).expect("it has one")
+    }
+
+    /// The term in which a node leads.
+    fn lead_of(&self, node: usize) -> Option<u64> {
+        let status = self.engines[node].as_ref()?.status();
+        status["cluster"]["term"].as_u64().filter(|_| status["cluster"]["role"] == "leader")
+    }
+
+    /// Does something with the leader, and again with the next one if the lead has moved meanwhile: a busy machine causes elections.
+    pub fn at_leader<T>(&self, action: impl Fn(&Engine) -> T) -> T {
+        loop {
+            let node = self.leader();
+            let Some(term) = self.lead_of(node) else { continue };
+            let result = action(self.engine(node));
+            if self.lead_of(node) == Some(term) {
+                return result;
+            }
+        }
     }
 
     /// Waits until all nodes have what the cluster had when it was asked.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use eventstream_client::{Delivery, Start, Subscriber, Subscription};
 use serde_json::Value;
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, outcome};
 use super::senders::Senders;
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -65,17 +65,35 @@ impl Group {
     }
 }
 
-/// What the leader says of the group.
+/// The names that the leader lists.
 fn listed(cluster: &Cluster) -> Vec<Value> {
-    let text = cluster.engine(cluster.leader()).ask(&["subscriptions", "list", "--json"]);
+    let text = cluster.at_leader(|leader| leader.ask(&["subscriptions", "list", "--json"]));
     serde_json::from_str(&text).expect("a list")
+}
+
+/// Waits until the leader lists the group with zero in this field.
+fn wait_for_zero(cluster: &Cluster, field: &str) {
+    let until = Instant::now() + PATIENCE;
+    while listed(cluster)[0][field] != 0 {
+        assert!(Instant::now() < until, "{:?}", listed(cluster));
+        sleep(Duration::from_millis(50));
+    }
+}
+
+fn transfer_lead(cluster: &Cluster) {
+    cluster.engine(cluster.leader()).ask(&["cluster", "transfer-leader"]);
+}
+
+fn ports_and_addresses(cluster: &Cluster) -> (Vec<u16>, String) {
+    let ports: Vec<u16> = (0..3).map(|node| cluster.engine(node).tcp_port()).collect();
+    let addresses = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
+    (ports, addresses)
 }
 
 #[test]
 fn a_group_goes_on_with_each_new_leader() {
     let mut cluster = Cluster::of(3);
-    let ports: Vec<u16> = (0..3).map(|node| cluster.engine(node).tcp_port()).collect();
-    let addresses = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
+    let (ports, addresses) = ports_and_addresses(&cluster);
     let senders = Senders::start(ports, 20_000);
     let group = Group::join(&addresses, 2);
     for round in 1..=3 {
@@ -87,23 +105,48 @@ fn a_group_goes_on_with_each_new_leader() {
     }
     let sent: HashSet<u64> = senders.wait().into_iter().collect();
     group.wait_for(sent.len());
-    let until = Instant::now() + PATIENCE;
-    while listed(&cluster)[0]["lag"] != 0 {
-        assert!(Instant::now() < until, "{:?}", listed(&cluster));
-        sleep(Duration::from_millis(50));
-    }
-    assert_eq!(group.leave(), sent);
 
-    // What is done is done for every later leader, too, once it is logged.
-    sleep(2 * SAVED_WITHIN);
-    let leader = cluster.leader();
-    cluster.engine(leader).ask(&["cluster", "transfer-leader"]);
+    // What is done is done for every later leader, too, once it is logged. An election before that has the members do some events again.
+    let logged = || {
+        let before = cluster.engine(cluster.leader()).status()["cluster"]["term"].clone();
+        wait_for_zero(&cluster, "lag");
+        sleep(4 * SAVED_WITHIN);
+        cluster.engine(cluster.leader()).status()["cluster"]["term"] == before
+    };
+    assert!((0..5).any(|_| logged()), "no leader stays");
+    assert_eq!(group.leave(), sent);
+    transfer_lead(&cluster);
+    assert_eq!(listed(&cluster)[0]["lag"], 0);
     let group = Group::join(&addresses, 1);
     sleep(Duration::from_millis(500));
     assert_eq!(group.leave().len(), 0, "delivered again");
-    let leader = cluster.leader();
-    cluster.engine(leader).ask(&["subscriptions", "delete", "billing"]);
-    cluster.engine(leader).ask(&["cluster", "transfer-leader"]);
-    assert_eq!(listed(&cluster), [] as [Value; 0], "it is deleted for every later leader");
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
+
+#[test]
+fn a_new_leader_lists_and_deletes_names_at_once_and_other_nodes_name_it() {
+    let cluster = Cluster::of(3);
+    Group::join(&ports_and_addresses(&cluster).1, 1).leave();
+    wait_for_zero(&cluster, "members");
+    for _ in 0..5 {
+        transfer_lead(&cluster);
+        assert_eq!(listed(&cluster).len(), 1);
+    }
+
+    let at_follower = |arguments: &[&str]| {
+        cluster.at_leader(|leader| {
+            let follower = (0..3).map(|node| cluster.engine(node)).find(|engine| engine.pid() != leader.pid());
+            outcome(follower.expect("there are three").command(arguments))
+        })
+    };
+    let (code, text) = at_follower(&["subscriptions", "list"]);
+    assert!(code == Some(0) && text.contains("only the cluster's leader lists") && !text.contains("billing"), "{text}");
+    let (code, text) = at_follower(&["subscriptions", "delete", "unknown"]);
+    assert!(code == Some(2) && text.contains("does not lead the cluster"), "{text}");
+
+    transfer_lead(&cluster);
+    let (_, text) = cluster.at_leader(|leader| outcome(leader.command(&["subscriptions", "delete", "billing"])));
+    transfer_lead(&cluster);
+    assert_eq!(listed(&cluster), [] as [Value; 0], "it is deleted for every later leader: {text}");
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }

@@ -251,6 +251,9 @@ pub(super) const IN_MEMORY: &str =
 
 fn ask_of_names(request: Request, control: &Control) -> Result<Value, String> {
     let names = control.names().ok_or("the engine has no subscriptions, because tcp.enabled is false")?;
+    if let Ok(node) = control.cluster() {
+        node.wait_for_names()?;
+    }
     let value = match request {
         Request::SubscriptionDelete { name, kind } => serde_json::to_value(names.delete(kind, name)?),
         _ => serde_json::to_value(names.list()?),

@@ -55,6 +55,9 @@ impl SubscriptionsCommand {
         match self {
             Self::List { json, config } => {
                 let answer = ask(&Request::Subscriptions, config.as_deref())?;
+                if let Some(notice) = left_out(&ask(&Request::Status, config.as_deref())?["cluster"]) {
+                    eprintln!("eventstream: {notice}");
+                }
                 let text = if *json { format!("{answer:#}\n") } else { table(answer)? };
                 match std::io::stdout().write_all(text.as_bytes()) {
                     // A reader that closes early, such as `head`, is no error.
@@ -72,6 +75,14 @@ impl SubscriptionsCommand {
             }
         }
     }
+}
+
+/// Why the list of a node with this part `cluster` in its status is not complete.
+fn left_out(cluster: &Value) -> Option<String> {
+    cluster["role"].as_str().filter(|role| *role != "leader")?;
+    let leader =
+        cluster["leader"].as_u64().map_or_else(|| "there is none now".to_owned(), |id| format!("ask node {id}"));
+    Some(format!("only the cluster's leader lists the names of replicated topics; {leader}"))
 }
 
 fn table(answer: Value) -> Result<String, String> {

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use eventstream_cluster::driver::{Proposed, Request};
+use eventstream_cluster::driver::{Proposed, Request, Status};
 use eventstream_cluster::{Refused, Role};
 
 use super::link::NodeLink;
@@ -12,6 +12,26 @@ use crate::subscribe::{Positions, Saving, SharedPositions};
 
 /// A leader without a majority stops leading sooner or later. Until then nothing can be kept.
 const PATIENCE: Duration = Duration::from_millis(500);
+/// How long a leader may take to commit the first entry of its term, and the interval between looks.
+const FIRST_COMMIT: Duration = Duration::from_secs(3);
+const PAUSE: Duration = Duration::from_millis(5);
+
+impl NodeLink {
+    /// Waits while this node has just been elected, and does not know yet what the leaders before it have kept.
+    pub fn wait_for_names(&self) -> Result<(), String> {
+        let until = Instant::now() + FIRST_COMMIT;
+        let is_new = |status: &Status| status.role == Role::Leader && status.applied.term != status.term;
+        while self.get().is_some_and(|node| is_new(&node.status())) {
+            if Instant::now() >= until {
+                return Err(
+                    "this node has been elected, and no majority has confirmed its log yet; try again".to_owned()
+                );
+            }
+            std::thread::sleep(PAUSE);
+        }
+        Ok(())
+    }
+}
 
 impl SharedPositions for NodeLink {
     fn identity(&self) -> Option<String> {

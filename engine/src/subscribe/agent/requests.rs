@@ -226,9 +226,9 @@ impl DeliveryAgent {
         true
     }
 
-    /// Members of shared names go to the node that leads now.
-    pub(super) fn send_away(&mut self, members: Vec<Key>) {
-        for (connection, sub) in members {
+    /// Serves shared names while this node leads. When it stops, their members go to the next leader.
+    pub(super) fn follow_cluster(&mut self) {
+        for (connection, sub) in self.durable.follow_cluster(&self.spec.streams, self.now) {
             if let Some(client) = self.clients.get_mut(&connection) {
                 let message = "this node has stopped leading the cluster, whose leader serves the name";
                 client.say(|out| frames::error(out, Some(sub), &Refusal::new(NOT_LEADER, message.to_owned()), 0, true));
@@ -251,7 +251,10 @@ impl DeliveryAgent {
     }
 
     pub(super) fn obey(&mut self, command: NameCommand) {
-        // Whoever asked may have given up; then nobody misses the answer.
+        // The operator may have seen a change of leader that this agent has not.
+        self.durable.hurry_cluster();
+        self.follow_cluster();
+        // The operator may have given up, and then does not miss the answer.
         match command {
             NameCommand::List(answer) => _ = answer.send(self.durable.list(&self.spec.streams)),
             NameCommand::Delete { kind, name, answer } => _ = answer.send(self.durable.delete(kind, &name)),

@@ -23,8 +23,7 @@ const CYCLE_READS: usize = 4;
 impl DeliveryAgent {
     /// Lets those whose positions are kept have what they have room for. Returns how many records that were.
     pub(super) fn step_durable(&mut self) -> usize {
-        let gone = self.durable.follow_cluster(&self.spec.streams, self.now);
-        self.send_away(gone);
+        self.follow_cluster();
         let mut count = 0;
         if self.now >= self.disk_retry_at {
             let (room, mut touched) = (self.spec.limits.backlog_bytes / 2, Vec::new());

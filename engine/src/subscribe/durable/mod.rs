@@ -329,6 +329,11 @@ impl DurableConsumers {
         let kinds = [NameKind::Durable, NameKind::Group].into_iter();
         let found: Vec<NameKind> = kinds.filter(|found| kind.is_none_or(|kind| kind == *found)).filter(is_it).collect();
         let kind = match found[..] {
+            [] if self.cluster.as_ref().is_some_and(|cluster| !cluster.serves()) => {
+                return Err(format!(
+                    "this node has no durable subscription or group named {name}, and does not lead the cluster: delete names of replicated topics on the leader"
+                ));
+            }
             [] => return Err(format!("there is no durable subscription or group named {name}")),
             [kind] => kind,
             _ => {

@@ -114,6 +114,13 @@ fn kept(consumer: &Consumer) -> Vec<u8> {
 }
 
 impl DurableConsumers {
+    /// Lets the next [`follow_cluster`](Self::follow_cluster) look, however recent its last look was.
+    pub(in crate::subscribe) fn hurry_cluster(&mut self) {
+        if let Some(cluster) = &mut self.cluster {
+            cluster.look_at = 0;
+        }
+    }
+
     /// Begins or ends to serve shared names, as this node begins or ends to lead. Gives members that have to go.
     pub(in crate::subscribe) fn follow_cluster(&mut self, streams: &Streams, now: Nanos) -> Vec<Key> {
         let Some(cluster) = self.cluster.as_mut().filter(|cluster| cluster.look_at <= now) else { return Vec::new() };
