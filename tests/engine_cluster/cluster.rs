@@ -208,6 +208,13 @@ impl Cluster {
         }
     }
 
+    /// Has the first node ask for another leader.
+    pub fn let_lead(&self, node: usize) {
+        let id = (node + 1).to_string();
+        let (_, text) = outcome(self.engine(0).command(&["cluster", "transfer-leader", &id]));
+        assert!(text.contains(&format!("node {id} leads")), "{text}");
+    }
+
     /// Waits until all nodes have what the cluster had when it was asked.
     pub fn wait_until_caught_up(&self) {
         let applied = |status: &Value| status["cluster"]["applied_entry"].as_u64().unwrap_or_default();

@@ -1,8 +1,9 @@
 //! Nodes come and go while events do.
 
 use eventstream_tests::engine_process::Engine;
+use rustix::process::{Signal, kill_process};
 
-use super::cluster::{Cluster, outcome};
+use super::cluster::{Cluster, ELECTION_TIMEOUT, outcome};
 use super::senders::Senders;
 
 fn run(engine: &Engine, arguments: &[&str]) -> (Option<i32>, String) {
@@ -28,7 +29,7 @@ fn a_cluster_grows_restarts_and_shrinks_under_load() {
         cluster.start(node);
         cluster.wait_for_member(node);
     }
-    assert_eq!(cluster.engine(0).ask(&["cluster", "transfer-leader", "5"]), "node 5 leads\n");
+    cluster.let_lead(4);
     for node in (1..5).rev() {
         senders.wait_until_heard(cluster.engine(0));
         cluster.remove(node).assert_balanced();
@@ -44,9 +45,7 @@ fn a_leader_drains_while_other_nodes_keep_bringing_events() {
     let senders = Senders::start(vec![cluster.engine(0).tcp_port(); 3], u64::MAX);
     for _ in 0..4 {
         cluster.wait_until_caught_up();
-        if cluster.leader() != 2 {
-            assert_eq!(cluster.engine(0).ask(&["cluster", "transfer-leader", "3"]), "node 3 leads\n");
-        }
+        cluster.let_lead(2);
         senders.wait_until_heard(cluster.engine(0));
         cluster.drain_one(2).assert_balanced();
         cluster.start(2);
@@ -55,6 +54,28 @@ fn a_leader_drains_while_other_nodes_keep_bringing_events() {
     let sent = senders.finish();
     cluster.wait_until_equal();
     cluster.read(0).assert_each_once(sent);
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
+
+/// Raft gives a transfer up if the next leader has not caught up within an election timeout.
+#[test]
+fn a_node_that_hangs_for_a_moment_still_gets_the_lead() {
+    let cluster = Cluster::of(3);
+    cluster.let_lead(0);
+    let senders = Senders::start(vec![cluster.engine(0).tcp_port()], u64::MAX);
+    let hanging = cluster.engine(2).pid();
+    kill_process(hanging, Signal::STOP).unwrap();
+    senders.wait_until_heard(cluster.engine(0));
+    let sent = senders.finish();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            std::thread::sleep(3 * ELECTION_TIMEOUT);
+            kill_process(hanging, Signal::CONT).unwrap();
+        });
+        assert_eq!(cluster.engine(0).ask(&["cluster", "transfer-leader", "3"]), "node 3 leads\n");
+    });
+    cluster.wait_until_equal();
+    cluster.read(2).assert_each_once(sent);
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }
 

@@ -68,7 +68,7 @@ fn the_last_node_goes_on_with_its_events_ids_and_names_and_refuses_the_old_nodes
 
     // Nodes that come later know both epochs, also when they lead.
     (0..2).for_each(|_| cluster.add());
-    cluster.engine(0).ask(&["cluster", "transfer-leader", "4"]);
+    cluster.let_lead(3);
     assert_eq!(publish(cluster.engine(4), 200..600), 300);
     cluster.drain_one(4).assert_balanced();
     cluster.start(4);

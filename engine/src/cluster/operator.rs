@@ -149,7 +149,9 @@ impl NodeLink {
                 return other.ok_or_else(|| "no other node has taken the lead".to_owned());
             }
             // Events wait during each attempt, so a node that is away gets only one.
-            let is_there = report.members.iter().any(|member| Some(member.node) == to && member.connected);
+            let may_lead = |node| to.map_or(Some(node) != before, |to| to == node);
+            let is_there =
+                report.members.iter().any(|member| member.votes && member.connected && may_lead(member.node));
             if is_there && report.leader.is_some() && asked.elapsed() >= TRANSFER_AGAIN {
                 self.ask_leader(&transfer).map_err(message)?;
                 asked = Instant::now();
