@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write as _};
-use std::net::{Shutdown, TcpListener, TcpStream, UdpSocket};
+use std::net::{Shutdown, TcpStream, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
@@ -16,6 +16,7 @@ use eventstream::frame::Priority;
 use eventstream_tests::acks::{Reader, asking};
 use eventstream_tests::client::{connect, event, publish, read_answers};
 use eventstream_tests::engine_process::{Engine, Setup, count};
+use eventstream_tests::ports;
 use eventstream_tests::skipped;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
@@ -300,7 +301,7 @@ fn a_million_distinct_topics_take_no_memory() {
 /// As after a restart: they are all there before the engine is.
 #[test]
 fn clients_are_served_once_an_operator_gets_through() {
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = ports::reserved();
     let socket = OnceLock::<PathBuf>::new();
     let reconnect = || {
         let mut stream = loop {

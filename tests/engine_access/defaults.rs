@@ -1,7 +1,7 @@
 //! What holds without identities, and what `allow_anonymous` changes.
 
 use std::io::Write as _;
-use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::net::{TcpStream, UdpSocket};
 use std::process::{Command, Output};
 
 use eventstream::frame::Priority;
@@ -11,6 +11,7 @@ use eventstream_tests::certificates::Authority;
 use eventstream_tests::client::event;
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::http;
+use eventstream_tests::ports;
 use eventstream_tests::users::Users;
 
 use super::{code, endpoint, is_allowed, publish, publisher, subscriber};
@@ -41,9 +42,7 @@ fn without_identities_everybody_may_do_everything() {
 #[test]
 fn udp_and_inputs_take_what_comes_with_users_as_without() {
     let users = Users::new();
-    let free = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = free.local_addr().unwrap().port();
-    drop(free);
+    let port = ports::reserved();
     let inputs = format!("inputs: [{{tcp_port: {port}, format: lines, topic: lines}}]\n");
     let engine = Setup::default().config(&(users.section("") + &inputs)).start();
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();

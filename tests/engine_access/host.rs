@@ -2,26 +2,23 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Output};
 
 use eventstream_client::Endpoint;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::{Setup, count};
+use eventstream_tests::ports;
 use eventstream_tests::skipped;
 use eventstream_tests::veth::Veth;
 
 use super::{is_allowed, publisher};
 
-fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-}
-
 #[test]
 fn another_host_reaches_only_ports_that_were_opened_to_it() {
     let Some(link) = Veth::create("another_host_reaches_only_ports_that_were_opened_to_it") else { return };
-    let [local, open] = [free_port(), free_port()];
+    let [local, open] = [ports::reserved(), ports::reserved()];
     let to = link.engine_ip;
     let inputs = format!(
         "inputs: [{{tcp_port: {local}, format: lines, topic: a}}, {{tcp_port: {open}, address: {to}, format: lines, topic: b}}]\n"

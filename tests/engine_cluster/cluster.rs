@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;
 
 use eventstream_tests::binaries;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::{Ended, Engine, Setup};
+use eventstream_tests::ports;
 use eventstream_tests::publisher::payload_of;
 use eventstream_tests::subscriber::{Heard, Subscriber};
 use serde_json::Value;
@@ -63,8 +64,7 @@ pub fn outcome(mut command: Command) -> (Option<i32>, String) {
 
 /// Addresses for as many nodes, which nobody else uses.
 fn free_addresses(count: usize) -> Vec<SocketAddr> {
-    let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port")).collect();
-    listeners.iter().map(|listener| listener.local_addr().expect("bound")).collect()
+    (0..count).map(|_| ([127, 0, 0, 1], ports::reserved()).into()).collect()
 }
 
 impl Cluster {
@@ -186,7 +186,8 @@ impl Cluster {
         let engine = self.engines.iter().flatten().next().expect("a node runs");
         let named = |status: &Value| status["cluster"]["leader"].as_u64().map(|id| id as usize - 1);
         // The node that is asked may still name one that was killed, and has been started again.
-        let status = engine.wait_until("a leader", |status| named(status).and_then(|node| self.lead_of(node)).is_some());
+        let status =
+            engine.wait_until("a leader", |status| named(status).and_then(|node| self.lead_of(node)).is_some());
         named(&status).expect("it has one")
     }
 

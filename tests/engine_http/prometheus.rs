@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write as _;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
@@ -14,6 +13,7 @@ use eventstream_tests::client::{PATIENCE, publish};
 use eventstream_tests::consumer::Consumer;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::ports;
 use eventstream_tests::{http, skipped};
 use serde_json::{Value, json};
 use xtask::process::{bound_to_us, capture, target_directory, terminate, workspace_root};
@@ -121,7 +121,7 @@ struct Prometheus {
 
 impl Prometheus {
     fn start(programs: &Path, folder: &Path, engine: &Engine) -> Self {
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let port = ports::reserved();
         let config = format!(
             "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\nrule_files: ['{}']\n\
              scrape_configs:\n- {{job_name: eventstream, static_configs: [{{targets: ['127.0.0.1:{}']}}]}}\n",

@@ -54,9 +54,7 @@ impl Postgres {
         let mut made = command(&programs.join("initdb"));
         made.args(["--auth", "trust", "--username", "test", "--no-sync", "--no-locale", "--encoding", "UTF8", "-D"]);
         capture(made.arg(folder.join("data")).current_dir(&folder)).map_err(|error| error.to_string())?;
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").map_err(|error| error.to_string())?;
-        let port = listener.local_addr().map_err(|error| error.to_string())?.port();
-        drop(listener);
+        let port = eventstream_tests::ports::reserved();
         let server = serve(&programs, &folder, port);
         let database = Self { programs, folder, port, server };
         database.wait();

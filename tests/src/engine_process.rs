@@ -76,11 +76,9 @@ impl Setup {
         self
     }
 
-    /// Listens for TCP on a port that was free just now, each time it is started: clients come back to it.
-    pub fn same_tcp_port(mut self) -> Self {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-        self.tcp_port = listener.local_addr().expect("bound").port();
-        self
+    /// Listens for TCP on the same port each time it is started: clients come back to it.
+    pub fn same_tcp_port(self) -> Self {
+        self.tcp_port(crate::ports::reserved())
     }
 
     /// Listens for UDP on a port that another has, or had.

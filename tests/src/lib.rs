@@ -15,7 +15,9 @@
 //! forms           texts as people save them
 //! http            what a program answers over HTTP
 //! local           configurations of engines in a test's own process
+//! nats            a real server with JetStream
 //! pipeline        agents stepped by hand on one thread
+//! ports           reserved for servers that start later
 //! random          seeded choices
 //! users           a file of an engine's users
 //! supervisor      the socket on which an engine says how it is
@@ -39,6 +41,7 @@ pub mod http;
 pub mod local;
 pub mod nats;
 pub mod pipeline;
+pub mod ports;
 pub mod publisher;
 pub mod random;
 pub mod subscriber;

@@ -32,7 +32,7 @@ fn serve(program: &Path, folder: &Path, port: u16) -> Child {
 impl NatsServer {
     pub fn start() -> xtask::Result<Self> {
         let (program, folder) = (program()?, DataFolder::new());
-        let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let port = crate::ports::reserved();
         let process = serve(&program, &folder.path(), port);
         Ok(Self { program, folder, port, process })
     }
