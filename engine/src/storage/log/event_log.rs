@@ -269,8 +269,8 @@ impl EventLog {
         let stream = self.options.stream.clone();
         let header = SegmentHeader { name, epoch: self.view.epoch, created_ns, stream };
         let file = Arc::from(self.files.begin(&header)?);
-        let index = Index::new(header.clone(), self.options.segment_bytes);
-        let segment = Arc::new(Segment::begun(header));
+        let index = Index::new(header, self.options.segment_bytes);
+        let segment = Arc::new(Segment::indexed_by(&index));
         let mut segments = self.view.segments().to_vec();
         segments.push(segment.clone());
         self.view.replace_segments(segments);

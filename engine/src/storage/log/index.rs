@@ -21,6 +21,27 @@ pub struct Entry {
     pub time_before_ns: u64,
 }
 
+/// The record that a reader begins with.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Wanted {
+    Offset(u64),
+    /// The first one that is not older.
+    Time(u64),
+}
+
+impl Wanted {
+    /// Where to begin to read in a segment with these entries, and the offset that is there.
+    pub fn among(self, entries: &[Entry], header: &SegmentHeader) -> (u64, u64) {
+        let after = entries.partition_point(|entry| match self {
+            Self::Offset(offset) => entry.offset <= offset,
+            Self::Time(time_ns) => entry.time_before_ns < time_ns,
+        });
+        // The first entry may stand behind damage that a reader is to be told of.
+        let entry = after.checked_sub(1).filter(|index| *index > 0).and_then(|index| entries.get(index));
+        entry.map_or((HEADER_BYTES as u64, header.name.base_offset), |entry| (entry.position, entry.offset))
+    }
+}
+
 /// A part of a segment that is not what was written there. The offsets are those that are missing between the records around
 /// it, from `from` on and before `until`; none where something was put in between.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
@@ -103,21 +124,12 @@ impl Index {
 
     /// Where to begin to read in order to meet the record at `offset`, and the offset that is there.
     pub fn before_offset(&self, offset: u64) -> (u64, u64) {
-        let after = self.entries.partition_point(|entry| entry.offset <= offset);
-        self.place(after)
+        Wanted::Offset(offset).among(&self.entries, &self.header)
     }
 
     /// The same for the first record that is not older than `time_ns`.
     pub fn before_time(&self, time_ns: u64) -> (u64, u64) {
-        let after = self.entries.partition_point(|entry| entry.time_before_ns < time_ns);
-        self.place(after)
-    }
-
-    fn place(&self, after: usize) -> (u64, u64) {
-        let start = (HEADER_BYTES as u64, self.header.name.base_offset);
-        // The first entry may stand behind damage that a reader is to be told of.
-        let entry = after.checked_sub(1).filter(|index| *index > 0).and_then(|index| self.entries.get(index));
-        entry.map_or(start, |entry| (entry.position, entry.offset))
+        Wanted::Time(time_ns).among(&self.entries, &self.header)
     }
 
     pub fn encode(&self) -> Vec<u8> {

@@ -12,7 +12,7 @@ use super::super::disk::DiskFile;
 use super::super::error::StorageError;
 use super::super::format::{HEADER_BYTES, RecordView};
 use super::super::topics::TopicFilter;
-use super::index::Index;
+use super::index::{Index, Wanted};
 use super::scan::{Scan, Step, Window};
 use super::view::{Position, Segment, View};
 use crate::runtime::clock::unix_now;
@@ -250,11 +250,10 @@ impl Reader {
             }
             Err(error) => return Err(StorageError::new(&path, "open", error)),
         };
-        let (position, offset) = match (segment.index(), &self.begins_in) {
-            (Some(index), Some(times)) if self.offset == segment.base_offset() => index.before_time(*times.start()),
-            (Some(index), _) => index.before_offset(self.offset),
-            (None, _) => (HEADER_BYTES as u64, segment.base_offset()),
-        };
+        let (position, offset) = segment.before(match &self.begins_in {
+            Some(times) if self.offset == segment.base_offset() => Wanted::Time(*times.start()),
+            _ => Wanted::Offset(self.offset),
+        });
         self.window.clear();
         self.offset = self.offset.max(offset);
         self.open = Some(Open { segment: segment.clone(), file, position, offset, entry_end: position });

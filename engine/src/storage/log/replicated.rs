@@ -9,7 +9,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use eventstream_cluster::format::{HEAD_BYTES, Head, Kind, Tip, epoch_of};
+use eventstream_cluster::format::{HEAD_BYTES, Head, Kind, Mark, Tip, epoch_of};
 use eventstream_cluster::{EventId, Extent, Log, Records};
 
 use super::super::disk::{Disk, DiskFile};
@@ -126,7 +126,7 @@ impl ReplicatedView {
         let last = log.last_extent(applied);
         match (&last, self.segments.last()) {
             (Some(extent), Some((number, segment))) if extent.number == *number && self.changes == log.changes() => {
-                segment.publish(extent.end, extent.next_offset);
+                publish(segment, extent);
             }
             _ => self.take_segments(log, applied),
         }
@@ -155,7 +155,7 @@ impl ReplicatedView {
         for (at, extent) in extents.iter().enumerate().rev() {
             let segment = &self.segments[at].1;
             if at + 1 == extents.len() {
-                segment.publish(extent.end, extent.next_offset);
+                publish(segment, extent);
             } else if segment.index().is_none() {
                 segment.close(index_of(&segment.header, extent, next_ns));
             }
@@ -181,13 +181,18 @@ impl ReplicatedView {
     }
 }
 
+/// Lets readers go on in the last segment.
+fn publish(segment: &Segment, extent: &Extent<'_>) {
+    segment.publish(extent.end, extent.next_offset);
+    segment.publish_index(extent.marks, entry_of);
+}
+
+/// Which times stand before a mark is not known: a record that is looked for by time is looked for from the segment's start on.
+fn entry_of(mark: &Mark) -> Entry {
+    Entry { offset: mark.offset, position: mark.position, time_before_ns: u64::MAX }
+}
+
 fn index_of(header: &SegmentHeader, extent: &Extent<'_>, next_ns: u64) -> Index {
-    // Which times stand before an entry is not known: one that is looked for by time is looked for from the segment's start on.
-    let entry = |mark: &eventstream_cluster::format::Mark| Entry {
-        offset: mark.offset,
-        position: mark.position,
-        time_before_ns: u64::MAX,
-    };
     Index {
         header: header.clone(),
         end: extent.end,
@@ -196,7 +201,7 @@ fn index_of(header: &SegmentHeader, extent: &Extent<'_>, next_ns: u64) -> Index 
         first_time_ns: header.created_ns,
         // Leaders may have different clocks.
         last_time_ns: next_ns.saturating_add(CLOCK_STEP_NS),
-        entries: extent.marks.iter().map(entry).collect(),
+        entries: extent.marks.iter().map(entry_of).collect(),
         quarantined: Vec::new(),
         topics: TopicSet::of_any(),
     }
@@ -207,6 +212,7 @@ mod tests {
     use super::super::super::disk::RealDisk;
     use super::super::super::format::{checksum_body, encode_unplaced};
     use super::super::super::scratch::{Scratch, frame};
+    use super::super::index::Wanted;
     use super::*;
     use crate::frame::{Class, LENGTH_BYTES};
     use eventstream_cluster::disk::FileDisk;
@@ -237,10 +243,19 @@ mod tests {
     }
 
     impl Cluster {
-        fn open(scratch: &Scratch) -> Self {
+        fn found(scratch: &Scratch, options: NodeOptions) -> Self {
+            let member = Member { votes: true, address: "a:1".into(), directory: 1 };
+            let tip = Tip { index: 1, term: 1, ..Tip::default() };
+            let state = State { tip, members: [(1, member)].into(), ..State::default() };
+            let identity = Identity { cluster: 1, node: 1, epoch: 1, directory: 1 };
+            create(&mut FileDisk::new(scratch.path()).unwrap(), &identity, &state).unwrap();
+            Self::open(scratch, options)
+        }
+
+        fn open(scratch: &Scratch, options: NodeOptions) -> Self {
             let mut disk = FileDisk::new(scratch.path()).unwrap();
             let reader = Box::new(FileDisk::new(scratch.path()).unwrap());
-            let node = Node::open(&mut disk, reader, EventRecords { epoch: 1 }, options()).unwrap();
+            let node = Node::open(&mut disk, reader, EventRecords { epoch: 1 }, options).unwrap();
             let mut this = Self { node, disk, ticks: 0 };
             while !this.node.is_leader() {
                 this.tick();
@@ -288,14 +303,28 @@ mod tests {
     }
 
     #[test]
+    fn readers_begin_near_their_offset_in_the_last_segment() {
+        let scratch = Scratch::new("replicated-near");
+        let log = LogOptions { segment_bytes: 1 << 20, retention_bytes: u64::MAX, ..options().log };
+        let mut cluster = Cluster::found(&scratch, NodeOptions { log, ..options() });
+        let mut views = ReplicatedView::new(Arc::new(RealDisk), scratch.path().to_owned(), "replicated", 1);
+        for first in (0..10_000).step_by(500) {
+            cluster.log(first..first + 500);
+            views.follow(cluster.node.log(), &cluster.node.state().tip);
+        }
+        let view = views.view();
+        let segment = view.segments().last().cloned().unwrap();
+        assert_eq!((segment.base_offset(), segment.index()), (0, None));
+        for offset in [0, 1499, 1500, 5000, 9999] {
+            assert!(offset - segment.before(Wanted::Offset(offset)).1 < 2000, "{offset}");
+            assert_eq!(read(&view, Start::At(view.position(offset))), (offset..10_000).collect::<Vec<_>>());
+        }
+    }
+
+    #[test]
     fn readers_go_through_entries_and_segments_and_find_each_offset() {
         let scratch = Scratch::new("replicated");
-        let member = Member { votes: true, address: "a:1".into(), directory: 1 };
-        let tip = Tip { index: 1, term: 1, ..Tip::default() };
-        let state = State { tip, members: [(1, member)].into(), ..State::default() };
-        let identity = Identity { cluster: 1, node: 1, epoch: 1, directory: 1 };
-        create(&mut FileDisk::new(scratch.path()).unwrap(), &identity, &state).unwrap();
-        let mut cluster = Cluster::open(&scratch);
+        let mut cluster = Cluster::found(&scratch, options());
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
         let mut views = ReplicatedView::new(disk.clone(), scratch.path().to_owned(), "replicated", 1);
         let (mut next, mut tail) = (0, views.view().reader(Start::Latest, None).unwrap());
@@ -319,7 +348,7 @@ mod tests {
         drop(cluster);
 
         // After a start the same can be read, also once the oldest segments are gone.
-        let mut cluster = Cluster::open(&scratch);
+        let mut cluster = Cluster::open(&scratch, options());
         let mut views = ReplicatedView::new(disk, scratch.path().to_owned(), "replicated", 1);
         views.follow(cluster.node.log(), &cluster.node.state().tip);
         assert_eq!(read(&views.view(), Start::Earliest), (0..next).collect::<Vec<_>>());

@@ -127,6 +127,7 @@ impl EventLog {
         self.failures = 0;
         if let Some(active) = &mut self.active {
             active.segment.publish(written.confirmed.end, written.confirmed.next_offset);
+            active.segment.publish_index(&active.index.entries, |entry| *entry);
             active.confirmed = written.confirmed;
         }
         self.view.publish_end(written.confirmed.next_offset);

@@ -5,13 +5,13 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use arc_swap::ArcSwap;
 
 use super::super::disk::Disk;
 use super::super::format::{HEADER_BYTES, SegmentHeader};
-use super::index::Index;
+use super::index::{Entry, Index, Wanted};
 
 /// A place in a stream: an offset alone could be that of a record that was cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
@@ -29,6 +29,8 @@ pub struct Segment {
     next_offset: AtomicU64,
     /// Once it is closed: `end` does not change any more.
     index: OnceLock<Arc<Index>>,
+    /// Until then: the entries of its index that lie before `end`.
+    open_index: Mutex<Vec<Entry>>,
     /// A write or a sync of it has failed: it is not to be synced.
     abandoned: AtomicBool,
     /// Of the replicated stream.
@@ -51,9 +53,16 @@ impl Segment {
             end: AtomicU64::new(end),
             next_offset: AtomicU64::new(next),
             index: OnceLock::new(),
+            open_index: Mutex::default(),
             abandoned: AtomicBool::new(false),
             entries: None,
         }
+    }
+
+    /// With room for all entries that the index can get, so that publishing them allocates nothing.
+    pub(super) fn indexed_by(index: &Index) -> Self {
+        let open_index = Mutex::new(Vec::with_capacity(index.entries.capacity()));
+        Self { open_index, ..Self::begun(index.header.clone()) }
     }
 
     pub(super) fn of_entries(header: SegmentHeader, entries: Entries) -> Self {
@@ -77,9 +86,25 @@ impl Segment {
         self.end.store(end, Ordering::Release);
     }
 
+    /// Shows readers the entries of its index, as far as records are published. The writer never waits for a reader that looks at them:
+    /// the next call makes up for this one.
+    pub(super) fn publish_index<T>(&self, all: &[T], entry: impl Fn(&T) -> Entry) {
+        let Ok(mut shown) = self.open_index.try_lock() else { return };
+        let (new, end) = (all.get(shown.len()..).unwrap_or_default(), self.end());
+        shown.extend(new.iter().map(entry).take_while(|entry| entry.position < end));
+    }
+
+    /// Where to begin to read in order to meet a record, and the offset that is there.
+    pub(super) fn before(&self, wanted: Wanted) -> (u64, u64) {
+        let shown = self.open_index.lock().unwrap_or_else(PoisonError::into_inner);
+        wanted.among(self.index().map_or(&shown[..], |index| &index.entries), &self.header)
+    }
+
     pub(super) fn close(&self, index: Index) {
         self.publish(index.end, index.next_offset);
         let _ = self.index.set(Arc::new(index));
+        // Only frees memory.
+        let _ = self.open_index.try_lock().map(|mut shown| *shown = Vec::new());
     }
 
     pub(super) fn abandon(&self, index: Index) {

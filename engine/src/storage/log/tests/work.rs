@@ -1,4 +1,4 @@
-//! How much is read to find out what is damaged: in proportion to the bytes there are, whatever is in them.
+//! How much is read: to find a record, little; to find out what is damaged, in proportion to the bytes there are, whatever is in them.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,6 +43,71 @@ impl DiskFile for Counting {
 
     fn length(&self) -> io::Result<u64> {
         self.file.length()
+    }
+}
+
+/// The real disk, which counts what readers read.
+struct CountingDisk(Arc<AtomicU64>);
+
+impl Disk for CountingDisk {
+    fn create_directory(&self, directory: &Path) -> io::Result<()> {
+        RealDisk.create_directory(directory)
+    }
+
+    fn list(&self, directory: &Path) -> io::Result<Vec<String>> {
+        RealDisk.list(directory)
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        RealDisk.create(path)
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        RealDisk.open(path)
+    }
+
+    fn open_to_read(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        Ok(Box::new(Counting { file: RealDisk.open_to_read(path)?, read: self.0.clone() }))
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        RealDisk.remove(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        RealDisk.rename(from, to)
+    }
+
+    fn sync_directory(&self, directory: &Path) -> io::Result<()> {
+        RealDisk.sync_directory(directory)
+    }
+}
+
+/// Each redelivery and each subscriber that comes back looks for a record, mostly in the last segment.
+#[test]
+fn a_record_of_the_open_segment_is_found_without_reading_those_before_it() {
+    const RECORDS: u64 = 50_000;
+    let (place, read) = (Place::new("open-segment"), Arc::new(AtomicU64::new(0)));
+    let options = LogOptions { segment_bytes: 16 << 20, buffer_bytes: 4 << 20, ..options(Fsync::Always) };
+    let (mut log, _) = EventLog::open(Arc::new(CountingDisk(read.clone())), &place.directory(), options).unwrap();
+    for number in 0..RECORDS + 1000 {
+        append(&mut log, number, "t", &number.to_be_bytes().repeat(25)).unwrap();
+        if number % 1000 == 999 {
+            log.write(0).unwrap();
+            // The last records stay written and not durable.
+            (number < RECORDS).then(|| log.sync(0).unwrap());
+        }
+    }
+    let view = log.view();
+    assert_eq!((view.segments().len(), view.end_offset()), (1, RECORDS));
+    for number in [0, 1, 300, 25_000, RECORDS - 1, RECORDS] {
+        for start in [Start::At(view.position(number)), Start::Time(number)] {
+            read.store(0, Ordering::Relaxed);
+            let mut reader = view.reader(start, None).unwrap();
+            let first = reader.read().unwrap().map(|item| matches!(item, Item::Record(one) if one.offset == number));
+            assert_eq!(first, (number < RECORDS).then_some(true), "{start:?}");
+            assert!(read.load(Ordering::Relaxed) <= 8 * INDEX_INTERVAL_BYTES, "{start:?}: {read:?} bytes");
+        }
     }
 }
 
