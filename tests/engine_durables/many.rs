@@ -1,4 +1,4 @@
-//! Many names read one stream at different speeds.
+//! Many names on one stream, and many requests about them.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -7,8 +7,8 @@ use eventstream::frame::Priority;
 use eventstream_tests::client::{connect, event};
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::Setup;
-use eventstream_tests::subscriber::Subscriber;
-use serde_json::json;
+use eventstream_tests::subscriber::{Heard, Subscriber};
+use serde_json::{Value, json};
 
 const TOPICS: u64 = 8;
 const EVENTS: u64 = 8000;
@@ -45,4 +45,35 @@ fn each_of_many_names_gets_its_own_events_once_and_in_order() {
     let ended = engine.drain();
     ended.assert_balanced();
     assert_eq!(ended.processed(), EVENTS);
+}
+
+/// New names keep the delivery thread at the disk, while several times as many requests come as may wait for it.
+#[test]
+fn requests_that_find_no_room_wait_and_are_not_refused() {
+    const NAMES: u32 = 300;
+    const REQUESTS: usize = 50_000;
+    let folder = DataFolder::new();
+    let engine = Setup::default().config(&folder.storage("")).start();
+    let request = |topic, payload: Value| event(Priority::Medium, topic, payload.to_string().as_bytes());
+    let names = |client: u32| {
+        let subscribe = |sub| json!({"sub": sub, "filter": "a", "group": format!("group-{client}-{sub}")});
+        (1..=NAMES / 2).flat_map(|sub| request("$esc/subscribe", subscribe(sub))).collect()
+    };
+    let ask = |client| {
+        let working = request("$esc/working", json!({"sub": 1, "offset": 0})).repeat(REQUESTS);
+        let mut subscriber = Subscriber::connect(engine.tcp_port());
+        subscriber.send(&[names(client), working, request("$esc/unsubscribe", json!({"sub": 1}))].concat());
+        for sub in (1..=NAMES / 2).chain([1]) {
+            let answer = subscriber.hear();
+            let is_ok = matches!(&answer, Some(Heard::Said(topic, said)) if topic == "$esc/ok" && said["sub"] == sub);
+            assert!(is_ok, "{sub}: {answer:?}");
+        }
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| ask(1));
+        ask(2);
+    });
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!(ended.report["counters"]["tcp_frames_control"], NAMES as usize + 2 * (REQUESTS + 1));
 }

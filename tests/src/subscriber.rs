@@ -98,7 +98,12 @@ impl Subscriber {
                 encode(&mut frames, &FrameHeader::new(Priority::Medium), b"$esc/done", &payload);
             }
         }
-        self.stream.write_all(&frames).expect("the engine reads");
+        self.send(&frames);
+    }
+
+    /// Sends frames as they are.
+    pub fn send(&mut self, frames: &[u8]) {
+        self.stream.write_all(frames).expect("the engine reads");
     }
 
     /// The code with which a subscription is refused.

@@ -1,6 +1,7 @@
 //! From the readers of connections to the delivery agent: who subscribes, asks and goes.
 //!
-//! Off the path of events: a request may allocate, and waits in a bounded channel. When that is full the client is told so.
+//! Off the path of events: a request may allocate, and waits in a bounded channel. While that is full, a connection is not read beyond
+//! its next request.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -112,12 +113,25 @@ pub fn link(waker: Waker) -> (SubscriptionLink, Receiver<Message>) {
     (SubscriptionLink { messages, waker }, received)
 }
 
+/// Why a message does not reach the delivery agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NotSent {
+    /// Too many wait already.
+    Full,
+    /// Waiting would not help.
+    Failed,
+}
+
 impl SubscriptionLink {
-    /// False: too much waits already, or nobody takes anything any more.
+    /// False: too much waits already, or the delivery agent has ended.
     pub fn send(&self, message: Message) -> bool {
-        let is_sent = self.messages.try_send(message).is_ok();
+        self.try_send(message).is_ok()
+    }
+
+    pub(crate) fn try_send(&self, message: Message) -> Result<(), NotSent> {
+        let sent = self.messages.try_send(message);
         self.waker.wake();
-        is_sent
+        sent.map_err(|error| if matches!(error, TrySendError::Full(_)) { NotSent::Full } else { NotSent::Failed })
     }
 
     /// The same of what must not be lost. Waits for the delivery agent, which waits for nobody but the disk.

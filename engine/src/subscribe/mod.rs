@@ -36,6 +36,7 @@ pub use agent::{DeliveryAgent, DeliveryLimits, DeliverySpec};
 pub use durable::{DurableSpec, Listed, NameKind, Positions, Saving, SharedPositions, Store};
 pub use frames::Refusal;
 pub use interest::Interest;
+pub(crate) use link::NotSent;
 pub use link::{Message, NameCommand, NameControl, SubscriptionLink, link};
 pub use live::{LiveConsumer, LiveProducer, live_link, live_link_bytes};
 pub(crate) use local::subscribe;

@@ -38,8 +38,9 @@ const CLASS_RETRY_NS: Nanos = 100_000;
 const LARGE_RETRY_NS: Nanos = 1_000_000;
 /// Interval between checks of connections' deadlines.
 const SWEEP_RETRY_NS: Nanos = 10_000_000;
-/// Interval between checks whether users may publish again. Their allowance adds up meanwhile, so that it costs them nothing.
-const RATE_RETRY_NS: Nanos = 1_000_000;
+/// Interval between checks whether users may publish again, and whether the delivery agent takes requests. Both cost nothing: a user's
+/// allowance adds up meanwhile, and the delivery agent has requests for longer than that.
+const RETRY_NS: Nanos = 1_000_000;
 /// Free reassembly memory from which on connections are read again that had found none.
 const REASSEMBLY_RETRY_BYTES: usize = 64 << 10;
 
@@ -73,7 +74,9 @@ impl TcpBackend {
             }
             Outcome::LaneFull(lane) => self.lists.push(List::Full(lane), index),
             Outcome::NoAckRoom => self.lists.push(List::AckRoom, index),
-            Outcome::RateUsedUp => self.lists.push(List::Rate, index),
+            // In front, so that one client with many requests does not take all the room that becomes free.
+            Outcome::NoRequestRoom if bytes == 0 => self.lists.push_front(List::Retry, index),
+            Outcome::RateUsedUp | Outcome::NoRequestRoom => self.lists.push(List::Retry, index),
             Outcome::Close => self.close(index, intake),
         }
         (outcome, bytes)
@@ -148,14 +151,14 @@ impl TcpBackend {
         }
     }
 
-    /// Puts connections whose users had used up a rate on the ready list, now and then: they are held back again if it still is.
-    fn resume_rates(&mut self) {
-        if self.lists.is_empty(List::Rate) || self.now < self.rates_due {
+    /// Puts connections that wait to be retried on the ready list, now and then. They are held back again if nothing has changed.
+    fn resume_retries(&mut self) {
+        if self.lists.is_empty(List::Retry) || self.now < self.retries_due {
             return;
         }
-        self.rates_due = self.now + RATE_RETRY_NS;
-        for _ in 0..self.lists.len(List::Rate) {
-            let Some(index) = self.lists.pop(List::Rate) else { break };
+        self.retries_due = self.now + RETRY_NS;
+        for _ in 0..self.lists.len(List::Retry) {
+            let Some(index) = self.lists.pop(List::Retry) else { break };
             self.lists.push(List::Ready, index);
         }
     }
@@ -300,7 +303,7 @@ impl TcpBackend {
         }
         // A connection that waits for the engine is not idle.
         let waits = has_turn
-            || self.lists.has(List::Rate, index)
+            || self.lists.has(List::Retry, index)
             || connection.write_lock.is_some()
             || connection.large_deadline.is_some()
             || connection.waits_for.is_some()
@@ -377,7 +380,7 @@ impl Backend for TcpBackend {
         }
         work += self.accept(intake);
         self.resume_classes();
-        self.resume_rates();
+        self.resume_retries();
         work += self.serve_waiting(intake);
         work += self.serve_ready(intake);
         if self.reader.take_published() {
@@ -448,8 +451,8 @@ impl Backend for TcpBackend {
         if !self.lists.is_empty(List::WriteLock) {
             return until(CLASS_RETRY_NS);
         }
-        if !self.lists.is_empty(List::Rate) {
-            return until(RATE_RETRY_NS);
+        if !self.lists.is_empty(List::Retry) {
+            return until(RETRY_NS);
         }
         if Lane::all().any(|lane| !self.lists.is_empty(List::Full(lane))) {
             return until(CLASS_RETRY_NS);

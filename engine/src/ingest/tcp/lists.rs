@@ -21,8 +21,8 @@ pub(super) enum List {
     AckRoom,
     /// Has something to write, while the delivery agent is writing an event to it.
     WriteLock,
-    /// Waits until its user may publish again, at the rate that it has.
-    Rate,
+    /// Waits for what nothing announces: its user's rate, or room for its request to the delivery agent.
+    Retry,
     /// Waits for a large slot for a frame of a class, by deadline.
     Large(Class),
     /// Waits until a class, or the cluster, is no longer full.
@@ -39,7 +39,7 @@ impl List {
             Self::AcksToSend => 2,
             Self::AckRoom => 3,
             Self::WriteLock => 4,
-            Self::Rate => 5,
+            Self::Retry => 5,
             Self::Large(class) => 6 + class as usize,
             Self::Full(lane) => 6 + Class::ALL.len() + lane.index(),
         }

@@ -212,8 +212,8 @@ pub struct TcpBackend {
     access_version: u32,
     /// Index and number of connections whose clients had no identity, the oldest first.
     strangers: VecDeque<(u32, u32)>,
-    /// When users that have used up a rate are looked at again.
-    rates_due: Nanos,
+    /// When the connections that wait to be retried are served again.
+    retries_due: Nanos,
 }
 
 impl TcpBackend {
@@ -253,7 +253,7 @@ impl TcpBackend {
             access: None,
             access_version: 0,
             strangers: VecDeque::new(),
-            rates_due: 0,
+            retries_due: 0,
         })
     }
 

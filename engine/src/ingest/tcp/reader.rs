@@ -67,6 +67,8 @@ pub(super) enum Outcome {
     NoAckRoom,
     /// Its user has used up a rate.
     RateUsedUp,
+    /// It waits until the delivery agent takes its next request.
+    NoRequestRoom,
     Close,
 }
 

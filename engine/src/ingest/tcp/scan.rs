@@ -3,7 +3,7 @@
 //! - **Thread**: the ingest agent's. **In**: bytes of one connection, from the start of a frame. **Out**: the places of
 //!   frames, answers in the connection's buffer, and how far the bytes were used up.
 //! - **Overload**: stops before the first frame that has no credit, whose class is full, or that asks for one acknowledgement
-//!   too many, and before the first request whose answer has no room; what lies behind is looked at again later.
+//!   too many, and before the first request that has no room, for itself or its answer; what lies behind is looked at again later.
 //! - **Invariant**: each frame passed is counted as found, and as one of accepted (by the code that publishes it), control, refused (by
 //!   [`gate`]) or malformed.
 
@@ -21,7 +21,7 @@ use crate::queue::{ClassSet, Lane};
 use crate::runtime::clock::Nanos;
 use crate::subscribe::client_request::ClientRequest;
 use crate::subscribe::request::Refused;
-use crate::subscribe::{Message, SubscriptionLink, WriteLock};
+use crate::subscribe::{Message, NotSent, SubscriptionLink, WriteLock};
 
 #[derive(Debug)]
 pub(super) enum Stop {
@@ -35,6 +35,8 @@ pub(super) enum Stop {
     NoAckRoom,
     /// The client has to read its answers first.
     OutFull,
+    /// The next frame is a request for the delivery agent, which has too many waiting.
+    NoRequestRoom,
     /// The stream ends here.
     Fatal(Fault),
 }
@@ -163,10 +165,10 @@ pub(super) fn find(bytes: &[u8], connection: &mut Connection, context: Context<'
                 let body = rest.get(LENGTH_BYTES..whole).unwrap_or_default();
                 let view = FrameView::new(body, frame.shape);
                 let frame_at = connection.position + at as u64;
-                let fault =
+                let stop =
                     off_data_path(|| control(&view, frame_at, connection, counters, hello_answer, subscriptions));
-                if let Some(fault) = fault {
-                    break Stop::Fatal(fault);
+                if let Some(stop) = stop {
+                    break stop;
                 }
                 at += whole;
                 if connection.gate.as_mut().is_some_and(|gate| gate.take_news()) {
@@ -240,16 +242,14 @@ fn forward_request(
     request: Result<ClientRequest, Refused>,
     at_byte: u64,
     connection: &mut Connection,
-) {
+) -> Result<(), NotSent> {
     let number = connection.number.into();
     if connection.write_lock.is_none() {
         let lock = WriteLock::relayed(connection.origin.clone());
-        let opened = connection
-            .socket
-            .try_clone()
-            .is_ok_and(|socket| link.send(Message::Opened { connection: number, socket, turn: lock.clone() }));
-        connection.write_lock = opened.then_some(lock);
-        if let Some(identity) = connection.gate.as_ref().and_then(|gate| gate.identity()).filter(|_| opened) {
+        let socket = connection.socket.try_clone().map_err(|_| NotSent::Failed)?;
+        link.try_send(Message::Opened { connection: number, socket, turn: lock.clone() })?;
+        connection.write_lock = Some(lock);
+        if let Some(identity) = connection.gate.as_ref().and_then(|gate| gate.identity()) {
             // Without it the client could read everything.
             link.send_surely(Message::Identified { connection: number, identity: identity.clone() });
         }
@@ -257,9 +257,7 @@ fn forward_request(
     }
     // The delivery agent writes its own answers, which must not overtake those to earlier requests, such as the greeting.
     connection.flush();
-    if connection.write_lock.is_none() || !link.send(Message::Requested { connection: number, at_byte, request }) {
-        answer_error(connection, "busy", "too many requests are waiting; try again".to_owned(), at_byte);
-    }
+    link.try_send(Message::Requested { connection: number, at_byte, request })
 }
 
 /// Tells the delivery agent which notices a client understands, if it knows the client.
@@ -270,7 +268,7 @@ fn announce(link: &SubscriptionLink, connection: &Connection) {
     }
 }
 
-/// Answers a request, or says why the stream must end.
+/// Answers a request, or says why the scan stops at it.
 #[cold]
 fn control(
     view: &FrameView<'_>,
@@ -279,14 +277,16 @@ fn control(
     counters: &mut Counters,
     hello_answer: &[u8],
     subscriptions: Option<&SubscriptionLink>,
-) -> Option<Fault> {
+) -> Option<Stop> {
     if let ControlFlow::Break(fault) = gate::control(view, frame_at, connection, hello_answer, subscriptions) {
         counters.add(Counter::TCP_FRAMES_FOUND, 1);
         counters.add(Counter::TCP_FRAMES_CONTROL, 1);
-        return fault;
+        return fault.map(Stop::Fatal);
     }
     match request(view.topic_bytes(), view.payload()) {
-        asked @ (Request::Unknown | Request::Bad(_)) => return refuse(asked, view, frame_at, counters),
+        asked @ (Request::Unknown | Request::Bad(_)) => {
+            return refuse(asked, view, frame_at, counters).map(Stop::Fatal);
+        }
         Request::Hello(notices) => {
             connection.notices = notices;
             if let Some(link) = subscriptions {
@@ -296,10 +296,17 @@ fn control(
                 out.extend_from_slice(hello_answer);
             }
         }
-        Request::Subscription(asked) => match subscriptions {
-            Some(link) => forward_request(link, asked, frame_at, connection),
-            None => answer_error(connection, "unsupported", format!("{} is not served", view.topic()), frame_at),
-        },
+        Request::Subscription(asked) => {
+            match subscriptions.map(|link| forward_request(link, asked, frame_at, connection)) {
+                Some(Ok(())) => {}
+                Some(Err(NotSent::Full)) => return Some(Stop::NoRequestRoom),
+                Some(Err(NotSent::Failed)) => {
+                    let message = "the engine is ending, or has no descriptor left; try again".to_owned();
+                    answer_error(connection, "busy", message, frame_at);
+                }
+                None => answer_error(connection, "unsupported", format!("{} is not served", view.topic()), frame_at),
+            }
+        }
         Request::Unsupported => {
             answer_error(connection, "unsupported", format!("{} is not served", view.topic()), frame_at);
         }

@@ -146,6 +146,10 @@ impl Reader {
         if let Stop::LaneFull(lane) = found.stop {
             self.wait_for_lane(c, intake, lane);
         }
+        if let Stop::NoRequestRoom = found.stop {
+            c.large = Some(large);
+            return Step::Done(Outcome::NoRequestRoom);
+        }
         let has_room = !matches!(found.stop, Stop::OutFull | Stop::NoCredit | Stop::NoAckRoom | Stop::LaneFull(_));
         if found.consumed == 0 && !has_room {
             c.held_by_acks |= matches!(found.stop, Stop::NoAckRoom);

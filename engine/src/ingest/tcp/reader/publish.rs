@@ -111,6 +111,10 @@ impl Reader {
                 self.wait_for_lane(c, intake, lane);
                 (0, 0)
             }
+            Stop::NoRequestRoom => {
+                (c.needed, c.whole) = (0, 0);
+                return Step::Done(Outcome::NoRequestRoom);
+            }
             Stop::Fatal(fault) => return self.close_with_error(c, fault),
         };
         Step::Go
