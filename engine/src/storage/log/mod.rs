@@ -33,7 +33,6 @@ pub use append::{Appended, Refused};
 pub use event_log::{EventLog, LogCounts, Recovery};
 pub use index::{INDEX_INTERVAL_BYTES, Index, Quarantined};
 pub use options::{Fsync, LogOptions};
-pub(crate) use reader::Bookmark;
 pub use reader::{Gap, Item, Reader, Start, Truncated};
 pub(crate) use replicated::{EventRecords, ReplicatedView, entries_of};
 pub use retention::AgeClock;

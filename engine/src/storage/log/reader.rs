@@ -73,13 +73,6 @@ struct Open {
     entry_end: u64,
 }
 
-/// Where a reader is, for another reader of the same stream to go on there.
-pub(crate) struct Bookmark {
-    offset: u64,
-    /// The segment, with `position`, `offset` and `entry_end` as [`Open`] has them.
-    within: Option<(Arc<Segment>, u64, u64, u64)>,
-}
-
 /// What a step within a segment came to.
 enum Found {
     Item(Located),
@@ -155,27 +148,14 @@ impl Reader {
         Self { filter: None, begins_in: None, ..self }
     }
 
-    /// Reads with another filter from here on, and returns the former one.
-    pub(crate) fn replace_filter(&mut self, filter: Option<TopicFilter>) -> Option<TopicFilter> {
-        std::mem::replace(&mut self.filter, filter)
-    }
-
-    pub(crate) fn bookmark(&self) -> Bookmark {
-        let within = self.open.as_ref().map(|open| (open.segment.clone(), open.position, open.offset, open.entry_end));
-        Bookmark { offset: self.offset, within }
-    }
-
-    /// Goes on at a bookmark, without reading the records in between.
-    pub(crate) fn go_to(&mut self, bookmark: &Bookmark) {
-        self.offset = bookmark.offset;
-        let former = self.open.take();
-        let Some((segment, position, offset, entry_end)) = bookmark.within.clone() else { return };
-        let file = former.filter(|open| Arc::ptr_eq(&open.segment, &segment)).map(|open| open.file).or_else(|| {
-            self.window.clear();
-            // After an error the next read looks for the offset, and reports what is wrong.
-            self.view.disk.open_to_read(&self.view.directory.join(segment.file())).ok()
+    /// Another reader of the stream, which begins at `offset`. If this one goes on there, too, the other need not look for it.
+    pub(crate) fn fork(&self, offset: u64, filter: TopicFilter) -> Self {
+        let open = self.open.as_ref().filter(|_| offset == self.offset).and_then(|open| {
+            // After an error the first read looks for the offset, and reports what is wrong.
+            let file = self.view.disk.open_to_read(&self.view.directory.join(open.segment.file())).ok()?;
+            Some(Open { segment: open.segment.clone(), file, ..*open })
         });
-        self.open = file.map(|file| Open { segment, file, position, offset, entry_end });
+        Self { view: self.view.clone(), filter: Some(filter), open, window: Window::default(), offset, begins_in: None }
     }
 
     /// Where it goes on.

@@ -7,6 +7,7 @@ use super::joining::Joining;
 use super::pending::PendingDeliveries;
 use super::store::{NameKind, Saved};
 use super::{Listed, truncated, unreadable};
+use crate::runtime::clock::Nanos;
 use crate::storage::TopicFilter;
 use crate::storage::log::{Gap, Item, Position, Reader, Start, Truncated, View};
 use crate::subscribe::frames::Refusal;
@@ -26,8 +27,14 @@ pub(super) struct Consumer {
     /// Of the stream, when it was seen last.
     pub epoch: u32,
     pub pending: PendingDeliveries,
-    /// Reads records for the first time, while there are members.
+    /// Reads records for the first time, while there are members and no convoy does.
     pub reader: Option<Reader>,
+    /// The id of the convoy that it rides with.
+    pub convoy: Option<u64>,
+    /// It is on the agenda.
+    pub is_awake: bool,
+    /// When the agenda wakes it.
+    pub alarm: Option<Nanos>,
     /// Reads records that are delivered again.
     pub again: Option<Reader>,
     /// What a recovery of the log has cut, and nobody has been told of: the epoch that ended, and the offsets.
@@ -78,6 +85,9 @@ pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64
         epoch: view.last_epoch(),
         pending: PendingDeliveries::new(options.by_topic, next, []),
         reader: None,
+        convoy: None,
+        is_awake: false,
+        alarm: None,
         again: None,
         cut: None,
         rejections: HashMap::new(),
@@ -112,6 +122,9 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
         epoch,
         pending,
         reader,
+        convoy: None,
+        is_awake: false,
+        alarm: None,
         again,
         cut,
         rejections: HashMap::new(),
@@ -134,8 +147,9 @@ pub(super) fn saved(consumer: &Consumer) -> Saved {
     }
 }
 
-pub(super) fn listed(consumer: &Consumer, streams: &Streams) -> Listed {
-    let offset = consumer.pending.position();
+/// `next`: where the consumer reads on.
+pub(super) fn listed(consumer: &Consumer, next: u64, streams: &Streams) -> Listed {
+    let offset = Some(consumer.pending.position()).filter(|open| *open < consumer.pending.next()).unwrap_or(next);
     let view = streams.find(&consumer.stream).and_then(|index| streams.view(index));
     let classes = crate::frame::Class::ALL.into_iter().filter(|class| consumer.classes[*class as usize]);
     Listed {

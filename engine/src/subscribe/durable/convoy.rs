@@ -1,90 +1,173 @@
-//! Consumers that stand at the same offset of a stream read it together, as those at its end do.
+//! Consumers that stand at the same offset of a stream ride with one reader, as those at its end do.
 //!
-//! A consumer that reads alone checks every record against its filter, so a thousand names would cost a thousand reads of each record.
+//! A consumer that reads alone checks every record against its filter, so a thousand names would cost a thousand reads of each record. A
+//! rider costs nothing until a record is for it.
 //!
-//! - **Overload**: a consumer without room stays behind, and reads alone until it has caught up.
-//! - **Invariant**: a convoy lasts one cycle. Afterwards each consumer is as if it had read alone up to its offset.
+//! - **Overload**: a rider without room alights, and reads alone until it meets a convoy again.
+//! - **Invariant**: a rider has no reader, and has been given all its records before the convoy's offset. Its own `pending.next()` may lag
+//!   behind that offset, until it alights or [`Convoys::note_positions`] is called.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use super::agenda::Agenda;
 use super::consumer::Consumer;
 use super::delivery::{CYCLE_RECORDS, DeliveryContext, Stepped, give_new};
 use crate::storage::StorageError;
-use crate::storage::log::{Bookmark, Gap, Item, Reader, View};
+use crate::storage::log::{Gap, Item, Reader, View};
 use crate::subscribe::matcher::Matcher;
 
 /// Fewer consumers read alone: a filter is cheaper than a look-up, and lets a reader skip segments without its topics.
-pub(super) const CONVOY_MIN: usize = 4;
+const CONVOY_MIN: usize = 4;
 
-pub(super) struct Convoy<'c> {
-    /// The consumers that take part, in ascending order.
-    pub ids: &'c [u32],
-    pub consumers: &'c mut HashMap<u32, Consumer>,
-    /// Has at least their filters.
-    pub matcher: &'c mut Matcher,
+#[derive(Default)]
+pub(super) struct Convoys {
+    pub all: Vec<Convoy>,
+    /// The filters of the consumers that have members.
+    pub matcher: Matcher,
+    next_id: u64,
 }
 
-impl Convoy<'_> {
-    /// Gives each consumer its next records before the offset `end`.
-    pub fn read_on(
-        mut self,
-        view: &Arc<View>,
-        end: u64,
-        context: &mut DeliveryContext<'_>,
-    ) -> Result<Stepped, StorageError> {
-        // The first consumer lends its reader.
-        let lender = self.ids.first().and_then(|id| self.consumers.get_mut(id));
-        let Some(mut reader) = lender.and_then(|lender| lender.reader.take()) else { return Ok(Stepped::default()) };
-        let (filter, start) = (reader.replace_filter(None), reader.offset());
-        let mut stops: Vec<Option<Bookmark>> = self.ids.iter().map(|_| None).collect();
-        let read = self.pass(&mut reader, end.min(start + CYCLE_RECORDS), &mut stops, context);
-        reader.replace_filter(filter);
-        let (last, has_more) = (reader.bookmark(), (start + 1..end).contains(&reader.offset()));
-        let mut lent = Some(reader);
-        for (id, stop) in self.ids.iter().zip(&stops) {
-            let Some(consumer) = self.consumers.get_mut(id) else { continue };
-            let Some(mut reader) = lent.take().or_else(|| consumer.reader.take()) else { continue };
-            reader.go_to(stop.as_ref().unwrap_or(&last));
-            consumer.pending.set_next(reader.offset());
-            consumer.is_dirty |= reader.offset() > start;
-            consumer.reader = Some(reader);
-            if let (None, Ok((_, Some(gap)))) = (stop, &read) {
-                consumer.lose(view, *gap, context);
-            }
-        }
-        read.map(|(records, _)| Stepped { records, has_more })
+pub(super) struct Convoy {
+    id: u64,
+    stream: usize,
+    reader: Reader,
+    riders: HashSet<u32>,
+}
+
+/// The consumers, for a convoy that reads.
+pub(super) struct Riders<'r> {
+    pub consumers: &'r mut HashMap<u32, Consumer>,
+    pub matcher: &'r mut Matcher,
+    pub agenda: &'r mut Agenda,
+}
+
+impl Convoys {
+    /// Lets consumers at one offset board the convoy that is there, or a new one if they are enough. False: they have to read alone.
+    pub fn board(
+        &mut self,
+        place: (usize, u64),
+        ids: impl ExactSizeIterator<Item = u32> + Clone,
+        consumers: &mut HashMap<u32, Consumer>,
+    ) -> bool {
+        let found = self.all.iter().position(|convoy| convoy.place() == place);
+        let Some(at) = found.or_else(|| {
+            let first = consumers.get_mut(&ids.clone().next().filter(|_| ids.len() >= CONVOY_MIN)?)?;
+            let (id, reader) = (self.next_id, first.reader.take()?.without_filter());
+            self.next_id += 1;
+            self.all.push(Convoy { id, stream: place.0, reader, riders: HashSet::new() });
+            Some(self.all.len() - 1)
+        }) else {
+            return false;
+        };
+        self.all[at].take_on(ids, consumers);
+        true
     }
 
-    /// Reads up to `end`, or through the first gap, and notes where consumers run out of room. Returns the number of records given, and the gap.
-    fn pass(
+    /// Gives a consumer a reader of its own again, if it rides.
+    pub fn alight(&mut self, id: u32, consumer: &mut Consumer) {
+        if let Some(convoy) = self.all.iter_mut().find(|convoy| Some(convoy.id) == consumer.convoy) {
+            convoy.set_down(id, consumer, convoy.reader.offset());
+        }
+    }
+
+    /// Ends convoys without riders, and joins those that have met.
+    pub fn tidy(&mut self, consumers: &mut HashMap<u32, Consumer>) {
+        self.all.retain(|convoy| !convoy.riders.is_empty());
+        self.all.sort_unstable_by_key(|convoy| (convoy.place(), std::cmp::Reverse(convoy.riders.len())));
+        self.all.dedup_by(|smaller, larger| {
+            let have_met = smaller.place() == larger.place();
+            if have_met {
+                larger.take_on(smaller.riders.drain(), consumers);
+            }
+            have_met
+        });
+    }
+
+    /// Where a consumer reads on.
+    pub fn next_of(&self, consumer: &Consumer) -> u64 {
+        let convoy = self.all.iter().find(|convoy| Some(convoy.id) == consumer.convoy);
+        convoy.map_or(consumer.pending.next(), |convoy| convoy.reader.offset())
+    }
+
+    /// Brings the positions of all riders up to date, so that they can be saved.
+    pub fn note_positions(&self, consumers: &mut HashMap<u32, Consumer>) {
+        for convoy in &self.all {
+            for id in &convoy.riders {
+                consumers.entry(*id).and_modify(|rider| rider.pass_to(convoy.reader.offset()));
+            }
+        }
+    }
+}
+
+impl Convoy {
+    /// Its stream and offset.
+    pub fn place(&self) -> (usize, u64) {
+        (self.stream, self.reader.offset())
+    }
+
+    fn take_on(&mut self, ids: impl Iterator<Item = u32>, consumers: &mut HashMap<u32, Consumer>) {
+        for id in ids {
+            let Some(consumer) = consumers.get_mut(&id) else { continue };
+            (consumer.convoy, consumer.reader) = (Some(self.id), None);
+            self.riders.insert(id);
+        }
+    }
+
+    /// Lets a rider go on alone, with the record at `offset`.
+    fn set_down(&mut self, id: u32, rider: &mut Consumer, offset: u64) {
+        self.riders.remove(&id);
+        (rider.convoy, rider.reader) = (None, Some(self.reader.fork(offset, rider.filter.clone())));
+        rider.pass_to(offset);
+    }
+
+    /// Gives the riders their next records before the offset `end`, and puts those that got one on the agenda.
+    pub fn read_on(
         &mut self,
-        reader: &mut Reader,
+        view: &Arc<View>,
         end: u64,
-        stops: &mut [Option<Bookmark>],
+        riders: &mut Riders<'_>,
         context: &mut DeliveryContext<'_>,
-    ) -> Result<(usize, Option<Gap>), StorageError> {
-        let (mut records, mut with_room, mut filled) = (0, self.ids.len(), Vec::new());
-        while with_room > 0 {
-            let record = match reader.read_before(end)? {
+    ) -> Result<Stepped, StorageError> {
+        let (start, mut records, mut without_room) = (self.reader.offset(), 0, Vec::new());
+        while !self.riders.is_empty() {
+            let record = match self.reader.read_before(end.min(start + CYCLE_RECORDS))? {
                 Some(Item::Record(record)) => record,
-                Some(Item::Gap(gap)) => return Ok((records, Some(gap))),
+                Some(Item::Gap(gap)) => {
+                    self.break_up(view, gap, riders, context);
+                    break;
+                }
                 None => break,
             };
-            for id in self.matcher.find(record.event().topic_bytes()) {
-                if let Ok(index) = self.ids.binary_search(id)
-                    && stops[index].is_none()
-                    && let Some(consumer) = self.consumers.get_mut(id)
-                    && consumer.classes[record.class as usize]
-                {
-                    records += 1;
-                    give_new(&mut consumer.pending, &record, context);
-                    filled.extend((!consumer.pending.may_read()).then_some(index));
+            for &id in riders.matcher.find(record.event().topic_bytes()) {
+                let is_for = |one: &&mut Consumer| one.convoy == Some(self.id) && one.classes[record.class as usize];
+                let Some(rider) = riders.consumers.get_mut(&id).filter(is_for) else { continue };
+                if riders.agenda.wake(id, rider) {
+                    rider.look_at_sockets(context);
+                    if !rider.pending.may_read() {
+                        without_room.push((id, record.offset));
+                        continue;
+                    }
                 }
+                give_new(&mut rider.pending, &record, context);
+                (records, rider.is_dirty) = (records + 1, true);
+                without_room.extend((!rider.pending.may_read()).then_some((id, record.offset + 1)));
             }
-            with_room -= filled.len();
-            filled.drain(..).for_each(|index| stops[index] = Some(reader.bookmark()));
+            for (id, next) in without_room.drain(..) {
+                riders.consumers.entry(id).and_modify(|rider| self.set_down(id, rider, next));
+            }
         }
-        Ok((records, None))
+        Ok(Stepped { records, has_more: (start + 1..end).contains(&self.reader.offset()) })
+    }
+
+    /// Tells every rider of a gap, behind which each goes on alone.
+    #[cold]
+    fn break_up(&mut self, view: &Arc<View>, gap: Gap, riders: &mut Riders<'_>, context: &mut DeliveryContext<'_>) {
+        for id in std::mem::take(&mut self.riders) {
+            let Some(rider) = riders.consumers.get_mut(&id) else { continue };
+            riders.agenda.wake(id, rider);
+            self.set_down(id, rider, gap.until);
+            rider.lose(view, gap, context);
+        }
     }
 }

@@ -1,12 +1,10 @@
-//! One cycle over the active consumers: redeliveries, then new records, then sending.
+//! One cycle over the consumers that are awake: redeliveries, then new records, then sending.
 
-use super::consumer::Consumer;
-use super::convoy::{CONVOY_MIN, Convoy};
+use super::convoy::{Convoys, Riders};
 use super::delivery::{DeliveryContext, Stepped};
 use super::{DurableConsumers, SAVE_AFTER_NS};
 use crate::runtime::clock::Nanos;
 use crate::storage::{ConsumerLetters, StorageError};
-use crate::subscribe::matcher::Matcher;
 use crate::subscribe::reading::Streams;
 
 /// A consumer that has room for new records.
@@ -14,6 +12,7 @@ use crate::subscribe::reading::Streams;
 struct Wish {
     stream: usize,
     offset: u64,
+    may_ride: bool,
     id: u32,
 }
 
@@ -49,63 +48,67 @@ impl DurableConsumers {
         self.has_more = false;
         self.take_buried(context.now);
         self.take_returned(streams, context.now);
-        let mut wishes = self.redeliver(streams, context, &mut tally);
-        wishes.sort_unstable();
-        for of_stream in wishes.chunk_by(|one, other| one.stream == other.stream) {
-            self.read(of_stream, streams, context, &mut tally);
-        }
+        self.agenda.ring(&mut self.consumers, context.now);
+        let wishes = self.redeliver(streams, context, &mut tally);
+        self.read(wishes, streams, context, &mut tally);
         self.send(streams, context, &mut tally);
-        let is_active =
-            |consumer: &Consumer| !consumer.pending.members().is_empty() || consumer.pending.next_condemned().is_some();
-        self.active.retain(|id| self.consumers.get(id).is_some_and(is_active));
+        self.agenda.settle(&mut self.consumers);
         self.has_more |= tally.has_more;
         (tally.records, tally.failed)
     }
 
     fn redeliver(&mut self, streams: &Streams, context: &mut DeliveryContext<'_>, tally: &mut Tally) -> Vec<Wish> {
         let mut wishes = Vec::new();
-        for &id in &self.active {
+        for &id in &self.agenda.awake {
             let Some(consumer) = self.consumers.get_mut(&id) else { continue };
             let Some(stream) = streams.find(&consumer.stream) else { continue };
             let Some(view) = streams.view(stream) else { continue };
             if let Some((epoch, gap)) = consumer.cut.take_if(|_| !consumer.pending.members().is_empty()) {
                 consumer.say_gap(epoch, gap, context);
             }
-            let begun = consumer.begin_cycle(view, context);
-            let wanted = consumer.wanted_offset().filter(|_| begun.is_ok());
-            wishes.extend(wanted.map(|offset| Wish { stream, offset, id }));
-            tally.add(begun);
+            consumer.is_dirty |= consumer.pending.expire(context.now);
+            consumer.look_at_sockets(context);
+            if !consumer.may_ride() {
+                self.convoys.alight(id, consumer);
+            }
+            let given = consumer.give_again(view, context);
+            let wanted = consumer.wanted_offset().filter(|_| given.is_ok());
+            wishes.extend(wanted.map(|offset| Wish { stream, offset, may_ride: consumer.may_ride(), id }));
+            tally.add(given);
         }
         wishes
     }
 
-    /// Reads new records of one stream.
-    fn read(&mut self, wishes: &[Wish], streams: &Streams, context: &mut DeliveryContext<'_>, tally: &mut Tally) {
-        let Some(view) = wishes.first().and_then(|wish| streams.view(wish.stream)) else { return };
-        let Self { consumers, active, matcher, .. } = self;
-        // The same for all, so that consumers which reach it read together in the next cycle.
-        let end = view.end_offset();
-        for together in wishes.chunk_by(|one, other| one.offset == other.offset).filter(|all| all[0].offset < end) {
-            let ids: Vec<u32> = together.iter().map(|wish| wish.id).collect();
-            if ids.len() < CONVOY_MIN {
-                for id in &ids {
-                    let Some(consumer) = consumers.get_mut(id) else { continue };
-                    tally.add(consumer.read_on(view, end, context));
-                }
+    /// Reads new records.
+    fn read(&mut self, mut wishes: Vec<Wish>, streams: &Streams, context: &mut DeliveryContext<'_>, tally: &mut Tally) {
+        // The same for all readers of a stream, so that those which reach it ride together from the next cycle on.
+        let ends: Vec<u64> = (0..streams.len()).filter_map(|index| Some(streams.view(index)?.end_offset())).collect();
+        let Self { consumers, convoys, agenda, save_due, .. } = self;
+        wishes.sort_unstable();
+        for alike in wishes.chunk_by(|one, other| Wish { id: other.id, ..*one } == *other) {
+            let (Wish { stream, offset, may_ride, .. }, ids) = (alike[0], alike.iter().map(|wish| wish.id));
+            if may_ride && convoys.board((stream, offset), ids.clone(), consumers) {
                 continue;
             }
-            let matcher = matcher.get_or_insert_with(|| {
-                let mut matcher = Matcher::default();
-                let known = active.iter().filter_map(|id| consumers.get_key_value(id));
-                known.for_each(|(id, consumer)| matcher.add(&consumer.filter, *id));
-                matcher
-            });
-            tally.add(Convoy { ids: &ids, consumers, matcher }.read_on(view, end, context));
+            for id in ids {
+                let (Some(consumer), Some(view)) = (consumers.get_mut(&id), streams.view(stream)) else { continue };
+                tally.add(consumer.read_on(view, ends[stream], context));
+            }
+        }
+        convoys.tidy(consumers);
+        let Convoys { all, matcher, .. } = convoys;
+        for convoy in all {
+            let before @ (stream, _) = convoy.place();
+            let Some(view) = streams.view(stream) else { continue };
+            tally.add(convoy.read_on(view, ends[stream], &mut Riders { consumers, matcher, agenda }, context));
+            if convoy.place() != before {
+                save_due.get_or_insert(context.now + SAVE_AFTER_NS);
+            }
         }
     }
 
     fn send(&mut self, streams: &Streams, context: &mut DeliveryContext<'_>, tally: &mut Tally) {
-        for id in &self.active {
+        for id in &self.agenda.awake {
             let Some(consumer) = self.consumers.get_mut(id) else { continue };
             let Some(view) = streams.find(&consumer.stream).and_then(|index| streams.view(index)) else { continue };
             tally.has_more |= consumer.send(context);
@@ -125,6 +128,7 @@ impl DurableConsumers {
         while let Some((id, offset)) = self.letters.as_mut().and_then(ConsumerLetters::take_ended) {
             let Some(consumer) = self.consumers.get_mut(&id) else { continue };
             consumer.is_dirty |= consumer.pending.end(offset);
+            self.agenda.wake(id, consumer);
             self.save_due.get_or_insert(now + SAVE_AFTER_NS);
         }
     }

@@ -76,27 +76,32 @@ pub(super) fn fetch<'r>(
 }
 
 impl Consumer {
-    /// Begins a cycle: finds the members that have room, and redelivers what is due.
-    pub fn begin_cycle(
-        &mut self,
-        view: &Arc<View>,
-        context: &mut DeliveryContext<'_>,
-    ) -> Result<Stepped, StorageError> {
-        self.is_dirty |= self.pending.expire(context.now);
+    /// Finds out which members' sockets take something.
+    pub fn look_at_sockets(&mut self, context: &DeliveryContext<'_>) {
         for member in self.pending.members_mut() {
             let client = context.clients.get(&member.key.0);
             member.is_open = client.is_some_and(|client| client.waiting_bytes() == 0 && !client.is_gone());
         }
-        self.give_again(view, context)
     }
 
-    /// The offset from which it wants records now.
+    /// Notes that everything before `offset` has been read.
+    pub fn pass_to(&mut self, offset: u64) {
+        self.is_dirty |= offset > self.pending.next();
+        self.pending.set_next(offset);
+    }
+
+    /// The offset from which it wants to read records now.
     pub fn wanted_offset(&self) -> Option<u64> {
         self.reader.as_ref().filter(|_| self.pending.may_read()).map(Reader::offset)
     }
 
+    /// Whether new records are all that it waits for.
+    pub fn may_ride(&self) -> bool {
+        self.pending.may_read() && !self.pending.has_ready() && self.pending.next_condemned().is_none()
+    }
+
     /// Gives those that were read before.
-    fn give_again(&mut self, view: &Arc<View>, context: &mut DeliveryContext<'_>) -> Result<Stepped, StorageError> {
+    pub fn give_again(&mut self, view: &Arc<View>, context: &mut DeliveryContext<'_>) -> Result<Stepped, StorageError> {
         let (mut from, mut records) = (0, 0);
         while let Some(offset) = self.pending.next_ready(from) {
             if records == CYCLE_AGAIN {

@@ -140,15 +140,16 @@ impl DurableConsumers {
         let log = self.cluster.as_ref().filter(|_| streams.is_replicated(index)).and_then(Cluster::identity);
         let joined = Joined { stream: view.stream.clone(), left_out: others.map(str::to_owned).collect(), log };
         let Some(consumer) = self.consumers.get_mut(&id) else { return Ok(joined) };
-        if consumer.reader.is_none() {
+        if consumer.pending.members().is_empty() {
             let position = view.position(consumer.pending.next());
             consumer.reader = Some(view.reader(Start::At(position), Some(consumer.filter.clone())).map_err(truncated)?);
+            self.convoys.matcher.add(&consumer.filter, id);
         }
         let ack_wait = options.is_group.then_some(options.ack_wait.as_nanos() as Nanos);
         let max_deliveries = options.is_group.then_some(options.max_deliveries);
         consumer.pending.join(Member::new(key, options.max_in_flight, ack_wait, max_deliveries));
         self.members.insert(key, id);
-        self.activate(id);
+        self.agenda.wake(id, consumer);
         Ok(joined)
     }
 }

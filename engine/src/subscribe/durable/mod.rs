@@ -4,7 +4,8 @@
 //!   joining    members that come: by which name, from which stream
 //!   consumer   one durable subscription or group: how it is made, restored and saved
 //!   pending    which records are done, which member has the others, who gets the next: no clock, no disk
-//!   cycle      serves all consumers once
+//!   agenda     which consumers have something to do
+//!   cycle      serves those once
 //!   delivery   reads the log and delivers records to members
 //!   convoy     reads it once for consumers at the same offset
 //!   returning  dead letters that are replayed to their groups
@@ -17,6 +18,7 @@
 //! - **Overload**: a member has a bounded number of records in flight, and gets none while its socket is full; the rest waits in the log.
 //! - **Invariant**: a record that a name was to get is done, in flight, or comes again, also after a crash; or a gap has told of it.
 
+mod agenda;
 mod consumer;
 mod convoy;
 mod cycle;
@@ -31,12 +33,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::frames::Refusal;
-use super::matcher::Matcher;
 use super::reading::Streams;
 use crate::runtime::clock::Nanos;
 use crate::storage::log::{Position, Truncated};
 use crate::storage::{ConsumerLetters, StorageError, TopicFilter};
+use agenda::Agenda;
 use consumer::{Consumer, listed, restored, saved};
+use convoy::Convoys;
 pub(super) use delivery::DeliveryContext;
 pub(super) use joining::{IN_USE, Joined, Joining};
 pub use pending::Key;
@@ -71,10 +74,8 @@ pub struct DurableConsumers {
     consumers: HashMap<u32, Consumer>,
     ids: HashMap<Name, u32>,
     members: HashMap<Key, u32>,
-    /// Those that something is to be done for.
-    active: Vec<u32>,
-    /// The filters of the active ones; made when a convoy needs it.
-    matcher: Option<Matcher>,
+    agenda: Agenda,
+    convoys: Convoys,
     next_id: u32,
     save_due: Option<Nanos>,
     /// A name was deleted, and is still on disk.
@@ -137,8 +138,8 @@ impl DurableConsumers {
             consumers: HashMap::new(),
             ids: HashMap::new(),
             members: HashMap::new(),
-            active: Vec::new(),
-            matcher: None,
+            agenda: Agenda::default(),
+            convoys: Convoys::default(),
             next_id: 0,
             save_due: None,
             is_stale: false,
@@ -172,13 +173,6 @@ impl DurableConsumers {
         }
     }
 
-    fn activate(&mut self, id: u32) {
-        if !self.active.contains(&id) {
-            self.active.push(id);
-            self.matcher = None;
-        }
-    }
-
     /// Makes a name. Unless it is on disk, a crash would let it begin later than it was told.
     fn create(&mut self, consumer: Consumer, now: Nanos) -> Result<u32, Refusal> {
         let is_shared = consumer.is_shared;
@@ -194,17 +188,24 @@ impl DurableConsumers {
     pub fn leave(&mut self, key: Key, now: Nanos) {
         let Some(id) = self.members.remove(&key) else { return };
         let Some(consumer) = self.consumers.get_mut(&id) else { return };
+        self.convoys.alight(id, consumer);
+        self.agenda.wake(id, consumer);
         consumer.pending.leave(key);
         consumer.is_dirty = true;
         if consumer.pending.members().is_empty() {
             (consumer.reader, consumer.again) = (None, None);
+            self.convoys.matcher.remove(&consumer.filter, id);
         }
         self.save_due.get_or_insert(now + SAVE_AFTER_NS);
         self.has_more = true;
     }
 
+    /// The consumer of a member, awake for the next cycle.
     fn consumer_of(&mut self, key: Key) -> Option<&mut Consumer> {
-        self.members.get(&key).and_then(|id| self.consumers.get_mut(id))
+        let id = *self.members.get(&key)?;
+        let consumer = self.consumers.get_mut(&id)?;
+        self.agenda.wake(id, consumer);
+        Some(consumer)
     }
 
     /// What a member is sent.
@@ -252,6 +253,7 @@ impl DurableConsumers {
         if self.save_due.is_none_or(|due| now < due) {
             return;
         }
+        self.convoys.note_positions(&mut self.consumers);
         let was_saving = self.cluster.as_ref().is_some_and(Cluster::is_saving);
         // A replayed letter leaves its queue only when the position with it is safe.
         let shared = if self.returned.is_empty() { self.begin_save_shared() } else { self.save_shared() };
@@ -297,6 +299,7 @@ impl DurableConsumers {
 
     /// Writes positions that have changed since the last write.
     pub fn close(&mut self) {
+        self.convoys.note_positions(&mut self.consumers);
         if self.save_due.is_some()
             && let Err(error) = self.save_own().and(self.save_shared())
         {
@@ -311,13 +314,13 @@ impl DurableConsumers {
 
     /// When the next timer is due.
     pub fn due(&self) -> Option<Nanos> {
-        let timers = self.active.iter().filter_map(|id| self.consumers.get(id)?.pending.next_due());
-        timers.chain(self.save_due).chain(self.cluster.as_ref().map(Cluster::due)).min()
+        [self.agenda.due(), self.save_due, self.cluster.as_ref().map(Cluster::due)].into_iter().flatten().min()
     }
 
     /// All names, in order.
     pub fn list(&self, streams: &Streams) -> Vec<Listed> {
-        let mut all: Vec<Listed> = self.consumers.values().map(|consumer| listed(consumer, streams)).collect();
+        let listed = |consumer| listed(consumer, self.convoys.next_of(consumer), streams);
+        let mut all: Vec<Listed> = self.consumers.values().map(listed).collect();
         all.sort_by(|one, other| (one.kind, &one.name).cmp(&(other.kind, &other.name)));
         all
     }

@@ -302,6 +302,11 @@ impl PendingDeliveries {
         given.min(self.in_flight() as usize + HELD_MAX)
     }
 
+    /// Whether records wait to be given.
+    pub fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
     /// The first record from `from` on that waits to be given, and may be.
     pub fn next_ready(&self, from: u64) -> Option<u64> {
         if !self.has_room() {

@@ -34,12 +34,13 @@ impl DurableConsumers {
         let kinds = [NameKind::Group, NameKind::Durable].into_iter();
         kinds.flat_map(|kind| [(kind, false), (kind, true)]).any(|(kind, is_shared)| {
             let id = self.ids.get(&(kind, is_shared, letter.group.as_str().into()));
-            let Some(consumer) = id.and_then(|id| self.consumers.get_mut(id)) else { return false };
+            let Some((id, consumer)) = id.and_then(|id| Some((*id, self.consumers.get_mut(id)?))) else { return false };
             let Some(view) = streams.find(&consumer.stream).and_then(|index| streams.view(index)) else { return false };
             match find(consumer, letter, view) {
                 Ok(Some(offset)) => {
                     consumer.pending.reopen(offset);
                     consumer.is_dirty = true;
+                    self.agenda.wake(id, consumer);
                     true
                 }
                 Ok(None) => false,

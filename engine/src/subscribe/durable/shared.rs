@@ -131,7 +131,7 @@ impl DurableConsumers {
         (cluster.term, cluster.saving) = (None, None);
         cluster.deleted.clear();
         let loaded = cluster.positions.term().and_then(|_| cluster.positions.load());
-        let gone = self.drop_shared();
+        let gone = self.drop_shared(now);
         if let Some((term, positions)) = loaded {
             for (name, line) in positions {
                 let saved: Option<Saved> = line.strip_suffix(b"\n").and_then(store::decode);
@@ -151,11 +151,11 @@ impl DurableConsumers {
         gone
     }
 
-    fn drop_shared(&mut self) -> Vec<Key> {
+    fn drop_shared(&mut self, now: Nanos) -> Vec<Key> {
         let shared: Vec<u32> = self.consumers.iter().filter(|(_, one)| one.is_shared).map(|(id, _)| *id).collect();
-        self.members.retain(|_, id| !shared.contains(id));
         let members = |id: &u32| self.consumers.get(id).into_iter().flat_map(|one| one.pending.members());
-        let gone = shared.iter().flat_map(members).map(|member| member.key).collect();
+        let gone: Vec<Key> = shared.iter().flat_map(members).map(|member| member.key).collect();
+        gone.iter().for_each(|key| self.leave(*key, now));
         shared.into_iter().for_each(|id| self.remove(id));
         gone
     }

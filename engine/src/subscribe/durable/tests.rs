@@ -1,3 +1,5 @@
+mod riding;
+
 use super::super::client::Client;
 use super::super::link::ConnectionKey;
 use super::super::request::{Request, SUBSCRIBE, read};
@@ -40,18 +42,22 @@ fn saved(next: u64, undone: Vec<(u64, u8)>, epoch: u32) -> Saved {
     }
 }
 
+fn append(log: &mut EventLog, topic: &str, records: u64) {
+    for number in 0..records {
+        let mut frame = Vec::new();
+        encode(&mut frame, &FrameHeader::new(Priority::Medium), topic.as_bytes(), &number.to_be_bytes());
+        log.append(&Record::event(number, Class::Transactional, &frame)).unwrap();
+    }
+    log.write(0).unwrap();
+    log.sync(0).unwrap();
+}
+
 impl World {
     fn new(test: &str, records: u64, kept: Vec<Saved>) -> Self {
         let folder = std::env::temp_dir().join(format!("eventstream-kept-{test}-{}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
         let (mut log, _) = EventLog::open(Arc::new(RealDisk), &folder.join("log"), LogOptions::new("default")).unwrap();
-        for number in 0..records {
-            let mut frame = Vec::new();
-            encode(&mut frame, &FrameHeader::new(Priority::Medium), b"a", &number.to_be_bytes());
-            log.append(&Record::event(number, Class::Transactional, &frame)).unwrap();
-        }
-        log.write(0).unwrap();
-        log.sync(0).unwrap();
+        append(&mut log, "a", records);
         let disk = Arc::new(FaultyDisk::new(&folder.join("journal")).unwrap());
         let streams = Streams::new([log.view()]);
         let (store, _) = Store::open(disk.clone() as Arc<dyn Disk>, &folder.join("names"), None).unwrap();
