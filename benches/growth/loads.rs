@@ -15,7 +15,7 @@ use eventstream_tests::subscriber::{Heard, Subscriber};
 const WRITE_EVENTS: usize = 200;
 /// Events that are published before the subscriber reads them: they fit into its backlog.
 const WINDOW_EVENTS: usize = 2000;
-/// Consecutive events for one durable name. The engine writes once for each name with events, which is then as often for 100 names as for 1000.
+/// Consecutive events for one durable name. The engine writes once for each name with events, which is then as often for few names as for many.
 const RUN_EVENTS: usize = 20;
 /// Requests of a subscriber that may wait for the engine.
 const REQUESTS: usize = 100;
@@ -76,7 +76,8 @@ pub fn subscriptions(count: usize, events: usize) -> Cost {
 
 pub fn durable_names(count: usize, events: usize) -> Cost {
     let folder = DataFolder::new();
-    deliver(Setup::default().config(&folder.storage("")).start(), count, events, true)
+    let setup = Setup::default().config("subscriptions: {per_connection: 10000, names: 10000}\n");
+    deliver(setup.config(&folder.storage("")).start(), count, events, true)
 }
 
 /// An engine that starts with a log of `records`, and appends to it for a durable subscriber.

@@ -25,7 +25,7 @@ const CASES: [Case; 5] = [
     Case { name: "100000_topics", size: 100_000, events: 4_000_000, load: loads::topics },
     Case { name: "10000_connections", size: 10_000, events: 4_000_000, load: loads::connections },
     Case { name: "100000_subscriptions", size: 100_000, events: 400_000, load: loads::subscriptions },
-    Case { name: "1000_durable_names", size: 1_000, events: 200_000, load: loads::durable_names },
+    Case { name: "10000_durable_names", size: 10_000, events: 400_000, load: loads::durable_names },
     Case { name: "10000000_records", size: 10_000_000, events: 400_000, load: loads::log_size },
 ];
 

@@ -78,7 +78,7 @@ pub struct DurableConsumers {
     convoys: Convoys,
     next_id: u32,
     save_due: Option<Nanos>,
-    /// A name was deleted, and is still on disk.
+    /// A name was deleted or refused, and may still be on disk.
     is_stale: bool,
     /// Numbers of dead letters whose records are open again, and to be saved as such.
     returned: Vec<u32>,
@@ -175,10 +175,15 @@ impl DurableConsumers {
 
     /// Makes a name. Unless it is on disk, a crash would let it begin later than it was told.
     fn create(&mut self, consumer: Consumer, now: Nanos) -> Result<u32, Refusal> {
-        let is_shared = consumer.is_shared;
+        let (is_shared, new) = (consumer.is_shared, saved(&consumer));
         let id = self.insert(consumer, now);
-        if let Err(error) = self.save_of(is_shared) {
+        let kept = match &self.store {
+            Some(store) if !is_shared && !self.is_stale => store.add(&new),
+            _ => self.save_of(is_shared),
+        };
+        if let Err(error) = kept {
             self.remove(id);
+            self.is_stale |= !is_shared;
             return Err(Refusal::new("not_kept", format!("the position cannot be kept: {error}")));
         }
         Ok(id)

@@ -3,6 +3,7 @@
 //! ```text
 //!   subscriptions/positions       a checksum and a JSON object to a line; the first says how many follow
 //!   subscriptions/positions.new   while it is written
+//!   subscriptions/added           lines of names made since, so that a new name costs one line and not all of them
 //!   subscriptions/damaged-N       what was there when a line could not be read
 //! ```
 //!
@@ -11,6 +12,8 @@
 //! - **Invariant**: after a crash the file is that of some moment, whole. What it says is undone may have been done since, and comes
 //!   again; nothing that it says is done was not.
 
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -22,6 +25,7 @@ use crate::storage::disk::{Disk, make_directory};
 
 const FILE: &str = "positions";
 const NEW: &str = "positions.new";
+const ADDED: &str = "added";
 
 /// Whether a name is for one at a time, or for many.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -100,11 +104,17 @@ impl Store {
         make_directory(&*disk, folder)?;
         let names = disk.list(folder).map_err(StorageError::at(folder, "list"))?;
         let this = Self { disk, folder: folder.to_owned(), _directory: directory };
-        if !names.iter().any(|name| name == FILE) {
-            return Ok((this, Vec::new()));
+        let read = |file| names.iter().any(|name| name == file).then(|| this.read(file)).transpose();
+        let (mut saved, is_whole) = read(FILE)?.map_or((Vec::new(), true), |bytes| parse(&bytes));
+        if let Some(added) = read(ADDED)? {
+            let damaged = merge_added(&mut saved, &added);
+            if damaged > 0 {
+                tracing::error!(
+                    damaged, file = %folder.join(ADDED).display(),
+                    "lines of new subscriptions cannot be read; these subscriptions start over"
+                );
+            }
         }
-        let bytes = this.read()?;
-        let (saved, is_whole) = parse(&bytes);
         if !is_whole {
             let number = (1u32..).find(|number| !names.contains(&format!("damaged-{number}"))).unwrap_or_default();
             let aside = folder.join(format!("damaged-{number}"));
@@ -121,8 +131,8 @@ impl Store {
         Ok((this, saved))
     }
 
-    fn read(&self) -> Result<Vec<u8>, StorageError> {
-        let path = self.folder.join(FILE);
+    fn read(&self, file: &str) -> Result<Vec<u8>, StorageError> {
+        let path = self.folder.join(file);
         let read = || {
             let file = self.disk.open_to_read(&path)?;
             let mut bytes = vec![0; file.length()? as usize];
@@ -133,7 +143,25 @@ impl Store {
         read().map_err(StorageError::at(&path, "read"))
     }
 
-    /// Replaces everything that is kept by these lines, of so many names. When it comes back, they are on disk.
+    /// Keeps one more name. When it returns, the name is on disk. After an error the next change has to be a [`write`](Self::write): a
+    /// file is not synced again after a failed sync.
+    pub(super) fn add(&self, saved: &Saved) -> Result<(), StorageError> {
+        // A crash may have left a line without its end.
+        let (path, mut line) = (self.folder.join(ADDED), vec![b'\n']);
+        encode(&mut line, saved);
+        let added = || {
+            let file = match self.disk.open(&path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => self.disk.create(&path),
+                opened => opened,
+            }?;
+            let end = file.length()?;
+            let synced = file.pwrite_all(&line, end).and_then(|()| file.fdatasync());
+            synced.and_then(|()| self.disk.sync_directory(&self.folder)).inspect_err(|_| _ = file.truncate(end))
+        };
+        added().map_err(StorageError::at(&path, "append to"))
+    }
+
+    /// Replaces everything that is kept by the lines of `names` names. When it returns, they are on disk.
     pub fn write<'l>(&self, names: usize, lines: impl IntoIterator<Item = &'l [u8]>) -> Result<(), StorageError> {
         let (path, new) = (self.folder.join(FILE), self.folder.join(NEW));
         let mut bytes = Vec::new();
@@ -141,14 +169,19 @@ impl Store {
         lines.into_iter().for_each(|line| bytes.extend_from_slice(line));
         let written = || {
             match self.disk.remove(&new) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
                 _ => {}
             }
             let file = self.disk.create(&new)?;
             file.pwrite_all(&bytes, 0)?;
             file.fdatasync()?;
             self.disk.rename(&new, &path)?;
-            self.disk.sync_directory(&self.folder)
+            self.disk.sync_directory(&self.folder)?;
+            // Only now: until the rename is durable, new names are nowhere else. Left there, it would bring deleted ones back.
+            match self.disk.remove(&self.folder.join(ADDED)) {
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+                removed => removed.and_then(|()| self.disk.sync_directory(&self.folder)),
+            }
         };
         written().map_err(StorageError::at(&path, "write"))
     }
@@ -170,10 +203,22 @@ fn parse(bytes: &[u8]) -> (Vec<Saved>, bool) {
     (saved, is_whole)
 }
 
+/// Adds the names of the file `added` that `saved` lacks. Returns the number of damaged lines. The last line does not count: a crash
+/// tears that one, before its subscriber is answered.
+fn merge_added(saved: &mut Vec<Saved>, bytes: &[u8]) -> usize {
+    let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+    let lines: Vec<Option<Saved>> = lines.map(decode).collect();
+    let damaged = lines.iter().rev().skip(1).filter(|line| line.is_none()).count();
+    let all = lines.into_iter().flatten().chain(saved.drain(..));
+    let by_name: BTreeMap<_, _> = all.map(|one| ((one.kind, one.name.clone()), one)).collect();
+    saved.extend(by_name.into_values());
+    damaged
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::disk::{FaultyDisk, RealDisk};
+    use crate::storage::disk::{FaultyDisk, RealDisk, power_cut};
 
     fn saved(name: &str, next: u64) -> Saved {
         Saved {
@@ -227,6 +272,48 @@ mod tests {
         // It was put in order.
         assert_eq!(open().1, all[..2]);
         std::fs::remove_dir_all(&folder).unwrap();
+    }
+
+    #[test]
+    fn added_names_are_kept_until_a_write_replaces_them() {
+        let folder = folder("added");
+        let open = || Store::open(Arc::new(RealDisk), &folder, None).unwrap();
+        let (store, all) = (open().0, [saved("a", 9), saved("b", 10), saved("c", 11)]);
+        all[..2].iter().for_each(|one| store.add(one).unwrap());
+        let whole = std::fs::read(folder.join(ADDED)).unwrap();
+        for torn in whole.len() / 2..whole.len() - 1 {
+            let mut kept = Vec::new();
+            assert_eq!((merge_added(&mut kept, &whole[..torn]), &kept[..]), (0, &all[..1]), "cut at {torn}");
+        }
+        std::fs::write(folder.join(ADDED), &whole[..whole.len() - 9]).unwrap();
+        store.add(&all[2]).unwrap();
+        assert_eq!(open().1, [saved("a", 9), saved("c", 11)]);
+
+        let moved = [saved("a", 20)];
+        store.write(1, [&lines(&moved)[..]]).unwrap();
+        assert_eq!(open().1, moved, "a deleted name is back");
+        // As after a crash before the file was removed.
+        std::fs::write(folder.join(ADDED), &whole).unwrap();
+        assert_eq!(open().1, [saved("a", 20), saved("b", 10)]);
+        std::fs::remove_dir_all(&folder).unwrap();
+    }
+
+    #[test]
+    fn a_power_cut_keeps_names_that_were_added_and_none_that_was_deleted() {
+        for seed in 0..20 {
+            let root = folder("power");
+            std::fs::create_dir_all(&root).unwrap();
+            let (journal, folder) = (root.join("journal"), root.join("names"));
+            let (store, _) = Store::open(Arc::new(FaultyDisk::new(&journal).unwrap()), &folder, None).unwrap();
+            let all = [saved("a", 9), saved("b", 10)];
+            [&all[0], &saved("deleted", 9)].into_iter().for_each(|one| store.add(one).unwrap());
+            store.write(1, [&lines(&all[..1])[..]]).unwrap();
+            let count = 1 + seed as usize % 2;
+            all[1..count].iter().for_each(|one| store.add(one).unwrap());
+            power_cut(&journal, &folder, seed).unwrap();
+            assert_eq!(Store::open(Arc::new(RealDisk), &folder, None).unwrap().1, all[..count], "seed {seed}");
+            std::fs::remove_dir_all(&root).unwrap();
+        }
     }
 
     #[test]
