@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
@@ -37,6 +37,9 @@ const BUFFER_BYTES: usize = 64 << 10;
 const PAUSE: Duration = Duration::from_millis(100);
 /// For files that are no connections.
 const OTHER_FILES: u64 = 256;
+/// Refused callers that are given time to read their answer, among the other files; and that time.
+const LINGERING_MAX: usize = 64;
+const LINGER: Duration = Duration::from_secs(1);
 
 pub struct Listening {
     pub listener: TcpListener,
@@ -117,7 +120,7 @@ pub async fn stopped(mut is_stopping: watch::Receiver<bool>) {
 impl Listening {
     /// Until it is to stop, and all requests under way are answered.
     pub async fn serve(self, is_stopping: watch::Receiver<bool>) {
-        let room = self.places;
+        let (room, lingering) = (self.places, Arc::new(Semaphore::new(LINGERING_MAX)));
         let builder = Arc::new(builder());
         let mut has_failed = false;
         loop {
@@ -136,7 +139,10 @@ impl Listening {
                 }
             };
             let Ok(place) = room.clone().try_acquire_owned() else {
-                refuse(&stream, address, self.tls.is_some());
+                tracing::debug!(%address, "refused a caller: there are limits.connections already");
+                if self.tls.is_none() {
+                    refuse(stream, &lingering);
+                }
                 continue;
             };
             let (router, builder) = (self.router.clone(), builder.clone());
@@ -172,13 +178,20 @@ fn builder() -> Builder<TokioExecutor> {
     builder
 }
 
-/// Without waiting: one connection too many must cost nothing.
-fn refuse(stream: &TcpStream, address: SocketAddr, is_tls: bool) {
+/// Answers a caller too many, and reads its request: a socket that is closed before that resets the connection, and the caller may never
+/// see the answer. In a flood of callers most are closed at once all the same.
+fn refuse(mut stream: TcpStream, lingering: &Arc<Semaphore>) {
     const ANSWER: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nretry-after: 1\r\nconnection: close\r\n\r\n{\"error\":{\"code\":\"busy\",\"message\":\"there are limits.connections callers already\"}}";
-    tracing::debug!(%address, "refused a caller: there are limits.connections already");
-    if !is_tls {
+    let Ok(place) = lingering.clone().try_acquire_owned() else {
         let _ = stream.try_write(ANSWER);
-    }
+        return;
+    };
+    tokio::spawn(tokio::time::timeout(LINGER, async move {
+        let _place = place;
+        stream.write_all(ANSWER).await?;
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+    }));
 }
 
 async fn converse(
