@@ -10,6 +10,7 @@ use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::skipped;
 use eventstream_tests::users::Users;
+use serde_json::Value;
 use xtask::process::{capture, workspace_root};
 
 /// What `send` and `tail` of one version come to with an engine of another: both are made of the Rust client.
@@ -30,6 +31,11 @@ fn commands_work(client: &Path, engine: &Path) {
     assert_eq!(tail(&["-n", "3", "jobs/#"]), "one\ntwo\nthree\n");
     for name in ["--durable", "--group"] {
         assert_eq!(tail(&["-n", "2", name, "d", "jobs/#"]), "one\ntwo\n");
+        // The first release's `tail` ends before the engine has freed the name, and a durable name has one member only.
+        engine.wait_until("the name to be free", |_| {
+            let names: Value = serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();
+            names.as_array().expect("a list").iter().all(|listed| listed["members"] == 0)
+        });
         assert_eq!(tail(&["-n", "1", name, "d", "jobs/#"]), "three\n");
     }
     engine.drain().assert_balanced();

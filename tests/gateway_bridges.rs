@@ -76,6 +76,18 @@ fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
     }
 }
 
+/// The bridge's group, as the engine lists it.
+fn group(engine: &Engine) -> Value {
+    let names: Value = serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();
+    names[0].clone()
+}
+
+/// The engine's dead letters, once it has one. The gateway counts a rejection before it tells the engine.
+fn dead_letters(engine: &Engine) -> String {
+    wait_until("the dead letter", || !engine.ask(&["dlq", "list"]).is_empty());
+    engine.ask(&["dlq", "list"])
+}
+
 #[test]
 fn postgres_has_each_event_once_when_server_or_gateway_is_killed() {
     let Load { events, kills } = Load::chosen();
@@ -105,6 +117,8 @@ fn postgres_has_each_event_once_when_server_or_gateway_is_killed() {
         }
     }
     wait_until("the last event", || database.count("events") >= events);
+    // The table may be complete while the engine still redelivers what a killed gateway has written.
+    wait_until("the end of redeliveries", || group(&engine)["lag"] == 0);
     wait_until("balance", || gateway.metric("held_events") == 0);
     assert_eq!(
         database.ask("SELECT count(*), count(DISTINCT payload), max(payload::bigint) FROM events"),
@@ -173,8 +187,8 @@ fn a_row_that_the_table_refuses_becomes_a_dead_letter_alone() {
     let gateway =
         Gateway::start(&engine, "lanes: 2", &format!("postgres: {{url: '{}', table: events}}", database.url()));
     wait_until("all that is JSON", || database.count("events") == 199);
-    wait_until("the dead letter", || gateway.metric("events_rejected_total") == 1);
-    let letters = engine.ask(&["dlq", "list"]);
+    wait_until("the rejection", || gateway.metric("events_rejected_total") == 1);
+    let letters = dead_letters(&engine);
     assert_eq!(letters.lines().count(), 1, "{letters}");
     assert!(letters.contains("invalid input syntax for type json"), "{letters}");
     assert_eq!(database.ask("SELECT sum((payload->>'n')::int) FROM events"), (199 * 200 / 2 - 77).to_string());
@@ -194,10 +208,11 @@ fn each_document_has_its_own_fate_in_elasticsearch() {
         }),
     );
     let target = format!("http: {{url: '{}', format: elasticsearch, index: 'events-{{2}}'}}", server.url());
-    // Nobody answers yet, for much longer than the engine waits for a member that says nothing.
-    let gateway = Gateway::start(&engine, "ack_wait_ms: 200", &target);
+    // Nobody answers yet, for more than twice as long as the engine waits for a member that says nothing. The gateway
+    // asks for more time within half of that wait; the other half is for stalls, which must cause no redelivery.
+    let gateway = Gateway::start(&engine, "ack_wait_ms: 2000", &target);
     wait_until("an attempt", || gateway.metric("failed_attempts_total") > 0);
-    std::thread::sleep(Duration::from_secs(2));
+    std::thread::sleep(Duration::from_secs(5));
     assert!(gateway.readiness().contains("the target fails"), "{}", gateway.readiness());
     assert_eq!(engine.ask(&["dlq", "list"]), "", "events wait");
     let mut was_busy = false;
@@ -214,8 +229,8 @@ fn each_document_has_its_own_fate_in_elasticsearch() {
         Answered { status: 200, body: serde_json::json!({"errors": true, "items": items}).to_string() }
     });
     wait_until("the other documents", || gateway.metric("events_delivered_total") == 299);
-    wait_until("the dead letter", || gateway.metric("events_rejected_total") == 1);
-    let letters = engine.ask(&["dlq", "list"]);
+    wait_until("the rejection", || gateway.metric("events_rejected_total") == 1);
+    let letters = dead_letters(&engine);
     assert_eq!(letters.lines().count(), 1, "{letters}");
     assert!(letters.contains("mapper_parsing_exception: no number"), "{letters}");
     let mut sent = BTreeMap::<String, u32>::new();

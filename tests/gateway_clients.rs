@@ -115,12 +115,11 @@ fn a_subscriber_that_does_not_read_is_told_what_it_misses_and_disturbs_nobody() 
     let mut slow = gateway.subscribe(path, &[]);
     let mut quick = gateway.subscribe(path, &[]);
     let payload = "x".repeat(100_000);
-    let reader = std::thread::spawn(move || (0..EVENTS).map(|_| quick.next().unwrap()).collect::<Vec<_>>());
+    // The quick one reads each event before the next is published, so that a stall cannot make it a slow one.
     for _ in 0..EVENTS {
         assert_eq!(gateway.post("/v1/events?topic=orders/new", &payload).status, 200);
+        assert_eq!(quick.next().unwrap().data["topic"], "orders/new", "the quick one misses nothing");
     }
-    let read = reader.join().unwrap();
-    assert!(read.iter().all(|event| event.data["topic"] == "orders/new"), "the quick one misses nothing");
     let (mut events, mut dropped) = (0, 0);
     while events + dropped < EVENTS as u64 {
         let event = slow.next().unwrap();
@@ -146,7 +145,8 @@ fn a_gateway_that_stops_ends_subscriptions_and_answers_requests() {
 
 #[test]
 fn operators_see_whether_the_gateway_works() {
-    let engine = Setup::default().start();
+    // No other test's server may get the port once the engine has ended.
+    let engine = Setup::default().same_tcp_port().start();
     let gateway = Gateway::start(&engine, "status: {address: '127.0.0.1:0'}");
     assert_eq!(gateway.post("/v1/events?topic=a", "").status, 200);
     assert_eq!(gateway.post("/v1/events", "").status, 400);

@@ -34,9 +34,10 @@ pub fn unix_now() -> u64 {
 
 impl Collector {
     pub fn start(manner: Manner) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let collector = Self { port: listener.local_addr().unwrap().port(), manner, spans: Arc::default() };
+        // Reserved, so that no other test's server answers for a collector that is down.
+        let collector = Self { port: eventstream_tests::ports::reserved(), manner, spans: Arc::default() };
         if manner != Manner::IsDown {
+            let listener = TcpListener::bind(("127.0.0.1", collector.port)).unwrap();
             let serving = collector.clone();
             std::thread::spawn(move || {
                 for client in listener.incoming().flatten() {

@@ -12,7 +12,7 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::message::{Headers as _, Message as _};
 use rdkafka::{Offset, TopicPartitionList};
 
-use super::{Load, TOPICS, engine, publish, wait_until};
+use super::{Load, TOPICS, engine, group, publish, wait_until};
 use crate::brokers::{Brokers, PARTITIONS};
 use crate::gateway::Gateway;
 
@@ -120,6 +120,8 @@ fn kafka_has_every_event_in_order_whatever_fails() {
             publish(&engine, part(kill));
             wait_until("progress", || reader.count() > before(kill));
             gateway.kill();
+            // A member that joins beside the dead one gets later events before those that the dead one holds.
+            wait_until("an empty group", || group(&engine)["members"] == 0);
             gateway = start();
         } else {
             brokers.set_up(false);

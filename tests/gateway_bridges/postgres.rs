@@ -56,7 +56,7 @@ impl Postgres {
         capture(made.arg(folder.join("data")).current_dir(&folder)).map_err(|error| error.to_string())?;
         let port = eventstream_tests::ports::reserved();
         let server = serve(&programs, &folder, port);
-        let database = Self { programs, folder, port, server };
+        let mut database = Self { programs, folder, port, server };
         database.wait();
         Ok(database)
     }
@@ -88,29 +88,25 @@ impl Postgres {
         self.wait();
     }
 
-    fn wait(&self) {
+    /// Until the server answers. A killed server leaves processes that end a little later; a new server exits while
+    /// they are there, and is started again.
+    fn wait(&mut self) {
         let deadline = Instant::now() + PATIENCE;
         while let Err(error) = self.try_ask("SELECT 1") {
             assert!(Instant::now() < deadline, "{error}");
             std::thread::sleep(Duration::from_millis(50));
+            if self.server.try_wait().expect("a child of ours").is_some() {
+                self.server = serve(&self.programs, &self.folder, self.port);
+            }
         }
     }
 }
 
-/// A server that was killed leaves processes that end a little later; a new one does not start before.
 fn serve(programs: &Path, folder: &Path, port: u16) -> Child {
     let mut server = command(&programs.join("postgres"));
     server.arg("-D").arg(folder.join("data")).args(["-p", &port.to_string(), "-c", "listen_addresses=127.0.0.1"]);
     server.arg("-k").arg(folder).stdout(Stdio::null()).stderr(Stdio::null()).current_dir(folder);
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let mut started = server.spawn().expect("setpriv is part of every Linux");
-        std::thread::sleep(Duration::from_millis(300));
-        match started.try_wait() {
-            Ok(None) => return started,
-            ended => assert!(Instant::now() < deadline, "the server does not start: {ended:?}"),
-        }
-    }
+    server.spawn().expect("setpriv is part of every Linux")
 }
 
 impl Drop for Postgres {

@@ -27,8 +27,7 @@ pub struct Answered {
 
 impl Server {
     pub fn new() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        Self { address: listener.local_addr().unwrap() }
+        Self { address: SocketAddr::from(([127, 0, 0, 1], eventstream_tests::ports::reserved())) }
     }
 
     pub fn url(&self) -> String {

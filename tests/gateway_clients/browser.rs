@@ -52,9 +52,17 @@ impl Browser {
         // It goes on to talk, and must not wait for a reader.
         std::thread::spawn(move || said.for_each(drop));
         let agent: ureq::Agent = ureq::Agent::config_builder().proxy(None).build().into();
-        let pages = agent.get(format!("http://127.0.0.1:{port}/json/list")).call().unwrap().body_mut().read_to_string();
-        let pages: Value = serde_json::from_str(&pages.unwrap()).unwrap();
-        let page = pages.as_array().unwrap().iter().find(|page| page["type"] == "page").expect("the page");
+        // The browser listens before it has opened its first page.
+        let deadline = Instant::now() + PATIENCE;
+        let page = loop {
+            let mut answer = agent.get(format!("http://127.0.0.1:{port}/json/list")).call().unwrap();
+            let pages: Value = serde_json::from_str(&answer.body_mut().read_to_string().unwrap()).unwrap();
+            if let Some(page) = pages.as_array().unwrap().iter().find(|page| page["type"] == "page") {
+                break page.clone();
+            }
+            assert!(Instant::now() < deadline, "the browser opens no page: {pages}");
+            std::thread::sleep(Duration::from_millis(50));
+        };
         let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
         let (socket, _) = tungstenite::client(page["webSocketDebuggerUrl"].as_str().unwrap(), stream).unwrap();
         Ok(Self { child, profile, socket })

@@ -113,7 +113,9 @@ impl Gateway {
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         // HTTP/1.0: the body is not in chunks.
-        write!(stream, "GET {path} HTTP/1.0\r\n{headers}\r\n").unwrap();
+        let request = format!("GET {path} HTTP/1.0\r\n{headers}\r\n");
+        // Written at once: the gateway may answer and close before it has read all.
+        stream.write_all(request.as_bytes()).unwrap();
         let mut reader = BufReader::new(stream);
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {

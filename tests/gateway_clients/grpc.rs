@@ -8,6 +8,7 @@ use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::skipped;
 use futures_util::stream::{self, Stream, StreamExt as _};
+use serde_json::Value;
 use tokio::runtime::Runtime;
 use tonic::client::Grpc;
 use tonic::transport::Channel;
@@ -143,6 +144,12 @@ fn events_that_are_not_done_come_again_over_grpc() {
                 let names = engine.ask(&["subscriptions", "list"]);
                 // Kind, name, stream, epoch, offset, lag.
                 names.lines().any(|line| line.contains("billing") && line.split_whitespace().nth(5) == Some(left))
+            });
+            // The name is refused to the next call until the engine has seen this one end.
+            drop((say, answers, client));
+            engine.wait_until("the name to be free", |_| {
+                let names: Value = serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();
+                names[0]["members"] == 0
             });
         }
     });

@@ -10,6 +10,8 @@ use crate::gateway::Gateway;
 
 const BUSY: usize = 200;
 const EVENTS: usize = 200;
+/// Events that are published before all subscribers must have read them. The gateway keeps 64 for one that stalls.
+const ROUND: usize = 50;
 
 fn resident_bytes(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
@@ -27,21 +29,22 @@ fn many_wait_while_others_are_busy() {
     let before = resident_bytes(gateway.pid());
     let waiting: Vec<_> = (0..idle).map(|_| gateway.subscribe("/v1/events?filter=idle", &[])).collect();
     let each = (resident_bytes(gateway.pid()) - before) / idle as u64;
-    let busy: Vec<_> = (0..BUSY).map(|_| gateway.subscribe("/v1/events?filter=orders/%23", &[])).collect();
+    let mut busy: Vec<_> = (0..BUSY).map(|_| gateway.subscribe("/v1/events?filter=orders/%23", &[])).collect();
     let begin = Instant::now();
-    let readers: Vec<_> = busy
-        .into_iter()
-        .map(|mut one| {
-            std::thread::spawn(move || {
-                (0..EVENTS).map(|_| one.next().unwrap().data["payload"].clone()).collect::<Vec<_>>()
-            })
-        })
-        .collect();
-    for number in 0..EVENTS {
-        assert_eq!(gateway.post("/v1/events?topic=orders/new", &number.to_string()).status, 200);
+    for first in (0..EVENTS).step_by(ROUND) {
+        std::thread::scope(|scope| {
+            for one in &mut busy {
+                scope.spawn(move || {
+                    for number in first..first + ROUND {
+                        assert_eq!(one.next().unwrap().data["payload"], number.to_string(), "each gets all, in order");
+                    }
+                });
+            }
+            for number in first..first + ROUND {
+                assert_eq!(gateway.post("/v1/events?topic=orders/new", &number.to_string()).status, 200);
+            }
+        });
     }
-    let wanted: Vec<_> = (0..EVENTS).map(|number| serde_json::Value::from(number.to_string())).collect();
-    assert!(readers.into_iter().all(|reader| reader.join().unwrap() == wanted), "each gets all, in order");
     let rate = (BUSY * EVENTS) as f64 / begin.elapsed().as_secs_f64();
     println!(
         "{idle} idle subscribers, {each} bytes of the gateway's memory each; {BUSY} busy ones got {rate:.0} events/s"
