@@ -1,6 +1,6 @@
 //! Events in and out by hand: `eventstream send` and `eventstream tail`, as a person or a script uses them.
 
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::process::{Command, Output, Stdio};
 
 use eventstream_tests::binaries;
@@ -19,7 +19,10 @@ fn run(engine: &Engine, arguments: &[&str], input: &str) -> Output {
     let mut command = eventstream(engine, arguments);
     let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut child = child.expect("the program starts");
-    child.stdin.take().expect("piped").write_all(input.as_bytes()).expect("it reads");
+    if let Err(error) = child.stdin.take().expect("piped").write_all(input.as_bytes()) {
+        // A command that refuses its arguments may end before the input is written.
+        assert_eq!(error.kind(), ErrorKind::BrokenPipe, "{arguments:?}: {error}");
+    }
     child.wait_with_output().expect("it ends")
 }
 
@@ -77,8 +80,8 @@ fn invalid_input_is_refused_with_its_line() {
         let out = run(&engine, arguments, input);
         assert!(code(&out) == 2 && text(&out.stderr).contains(wanted), "{arguments:?}: {out:?}");
     }
-    // Nothing came in time.
-    assert_eq!(code(&run(&engine, &["tail", "a", "--timeout", "0.2"], "")), 1);
+    // Nothing came in time. The timeout includes subscribing: a tail that has not subscribed by then exits with 2.
+    assert_eq!(code(&run(&engine, &["tail", "a", "--timeout", "2"], "")), 1);
     engine.drain().assert_balanced();
 }
 
@@ -131,7 +134,8 @@ fn a_reload_says_what_came_of_it() {
 
 #[test]
 fn a_command_that_waits_says_for_what() {
-    let engine = Setup::default().start();
+    // The port stays reserved, so that no other test's engine answers there after the drain.
+    let engine = Setup::default().same_tcp_port().start();
     let ends = |arguments: &[&str], wanted: &str| {
         let out = run(&engine, arguments, "");
         assert!(code(&out) == 2 && text(&out.stderr).contains(wanted), "{arguments:?}: {out:?}");

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use eventstream_tests::binaries;
 use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::ports;
 use eventstream_tests::skipped;
 use eventstream_tests::veth::Veth;
 use serde_json::Value;
@@ -78,8 +79,9 @@ fn what_is_wrong_with_an_interface_is_found_and_mended_by_the_command_it_names()
 #[test]
 fn missing_rights_taken_ports_and_a_disk_without_room_are_problems() {
     let folder = DataFolder::new();
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let taken = listener.local_addr().unwrap().port();
+    // No other test gets the port when the listener has gone. The doctor does not see the reservation, which never listens.
+    let taken = ports::reserved();
+    let listener = TcpListener::bind(("127.0.0.1", taken)).unwrap();
     let config = folder.path().with_file_name("config.yaml");
     let listen = format!("listen: {{udp_port: 514, tcp_port: {taken}}}\n");
     fs::write(&config, listen + &folder.storage("retention_bytes: 1125899906842624")).unwrap();

@@ -16,6 +16,7 @@ use eventstream_tests::binaries;
 use eventstream_tests::client::PATIENCE;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::local::config;
+use eventstream_tests::ports;
 use xtask::process::capture;
 
 fn publish(control: &Control, topic: &str, payloads: &[&str]) -> Vec<Status> {
@@ -178,7 +179,10 @@ fn the_text_of_a_rejection_is_in_the_dead_letter() {
 
 #[test]
 fn a_publisher_of_the_process_is_told_when_the_engine_has_ended() {
-    let engine = Engine::builder().config(config("")).start().unwrap();
+    // The publisher reconnects after the drain, and must not find another test's engine at the port.
+    let mut config = config("");
+    config.listen.tcp_port = ports::reserved();
+    let engine = Engine::builder().config(config).start().unwrap();
     let publisher = engine.control().publisher().unwrap();
     let urgent = Message::new("t", "1").priority(eventstream::frame::Priority::Critical.into());
     assert_eq!(publisher.publish(urgent).unwrap().wait().unwrap().status, Status::Processed);

@@ -12,21 +12,25 @@ mod senders;
 mod steered;
 
 use std::net::{TcpListener, UdpSocket};
+use std::sync::atomic::{AtomicU16, Ordering};
 
 use eventstream_tests::engine_process::Engine;
 use serde_json::Value;
 
-/// Ports that were free just now, for UDP and TCP alike.
+/// Free ports, for UDP and TCP alike, each handed out once. They are below 32768, where the kernel's ephemeral ports begin, so that no
+/// socket that binds port 0 gets one before the engine does.
 fn free_ports<const N: usize>() -> [u16; N] {
-    let listeners = std::array::from_fn::<_, N, _>(|_| {
-        let free = || {
-            let tcp = TcpListener::bind("[::]:0").or_else(|_| TcpListener::bind("0.0.0.0:0")).ok()?;
-            let address = tcp.local_addr().ok()?;
-            UdpSocket::bind(address).ok().map(|udp| (tcp, udp, address.port()))
-        };
-        std::iter::repeat_with(free).flatten().next().expect("a free port")
-    });
-    listeners.map(|(_, _, port)| port)
+    static TRIED: AtomicU16 = AtomicU16::new(0);
+    // Another run of these tests on the same host most likely begins elsewhere.
+    let first = 20_000 + (std::process::id() % 100) as u16 * 100;
+    let is_free = |port: &u16| {
+        let tcp = TcpListener::bind(("::", *port)).or_else(|_| TcpListener::bind(("0.0.0.0", *port)));
+        tcp.and_then(|tcp| UdpSocket::bind(tcp.local_addr()?)).is_ok()
+    };
+    std::array::from_fn(|_| {
+        let ports = std::iter::repeat_with(|| first + TRIED.fetch_add(1, Ordering::Relaxed));
+        ports.take_while(|port| *port < 32_768).find(is_free).expect("a free port")
+    })
 }
 
 /// What the ledger says of an input: datagrams received, parsed and malformed, events.

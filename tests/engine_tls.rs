@@ -110,29 +110,26 @@ fn raw(engine: &Engine, authority: &Authority) -> StreamOwned<ClientConnection, 
     StreamOwned::new(session, TcpStream::connect(address(engine)).unwrap())
 }
 
-/// The columns that the kernel shows of a connection: that of the client, or the engine's side of it.
-fn kernel_row(client: &TcpStream, side: Side) -> Vec<String> {
-    let port = format!(":{:04X}", client.local_addr().unwrap().port());
-    let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
-    let mut rows = table.lines().map(|line| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>());
-    rows.find(|row| row[side as usize].ends_with(&port)).expect("a connection")
-}
-
-/// The column with the client's address.
-#[derive(Clone, Copy)]
-enum Side {
-    Client = 1,
-    Engine = 2,
+/// Waits until `holds` accepts the kernel's columns for the socket at port `local` that is connected to port `remote`. One port alone
+/// also matches closed connections of other tests, and the table may leave a row out while other sockets come and go.
+fn wait_for_kernel_row(local: u16, remote: u16, what: &str, holds: impl Fn(&[&str]) -> bool) {
+    let (local, remote) = (format!(":{local:04X}"), format!(":{remote:04X}"));
+    let is_wanted = |line: &str| {
+        let row: Vec<&str> = line.split_whitespace().collect();
+        row[1].ends_with(&local) && row[2].ends_with(&remote) && holds(&row)
+    };
+    let started = Instant::now();
+    while !std::fs::read_to_string("/proc/net/tcp").unwrap().lines().any(is_wanted) {
+        assert!(started.elapsed() < PATIENCE, "waited in vain: {what}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
 }
 
 /// Waits until the engine's host has everything that the client has sent.
 fn wait_for_arrival(client: &TcpStream) {
-    let started = Instant::now();
+    let (local, remote) = (client.local_addr().unwrap().port(), client.peer_addr().unwrap().port());
     // Bytes without an ACK come first in their column.
-    while !kernel_row(client, Side::Client)[4].starts_with("00000000:") {
-        assert!(started.elapsed() < PATIENCE, "the engine's host takes no more");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    wait_for_kernel_row(local, remote, "the engine's host takes all", |row| row[4].starts_with("00000000:"));
 }
 
 #[test]
@@ -153,8 +150,9 @@ fn a_drain_takes_in_what_clients_had_sent() {
     };
     send(&mut client, 1);
     engine.wait_until("the first event", |status| count(status, "/events/accepted") == 1);
-    // A keepalive timer runs: clients that vanish are found out.
-    assert!(kernel_row(&client.sock, Side::Engine)[5].starts_with("02:"));
+    // A keepalive timer runs: clients that vanish are found out. The kernel shows it once the engine's last bytes have their ACK.
+    let client_port = client.sock.local_addr().unwrap().port();
+    wait_for_kernel_row(engine.tcp_port(), client_port, "a keepalive timer", |row| row[5].starts_with("02:"));
     engine.set_state("paused");
     send(&mut client, EVENTS - 1);
     let ended = engine.drain();

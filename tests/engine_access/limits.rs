@@ -25,15 +25,17 @@ fn last_words(mut client: TcpStream) -> String {
 fn a_client_has_a_time_to_say_who_it_is() {
     let users = Users::new();
     let token = users.add("press", &["--publish", "a"]);
-    let engine = Setup::default().config(&users.section("auth_timeout_ms: 100")).start();
+    // The limit also holds for the first client's token, which a busy machine delays by up to half a second.
+    let engine = Setup::default().config(&users.section("auth_timeout_ms: 2000")).start();
     let known = publisher(&endpoint(&engine, &token));
     assert!(is_allowed(&known, "a"));
-    assert_eq!(last_words(connect(engine.tcp_port())), "auth_required", "it says nothing");
+    let silent = connect(engine.tcp_port());
     let mut talks = connect(engine.tcp_port());
     talks.write_all(&event(Priority::Critical, "$esc/hello", br#"{"version":1}"#)).unwrap();
-    assert_eq!(last_words(talks), "auth_required", "it says hello, and no more");
     let mut stalls = connect(engine.tcp_port());
     stalls.write_all(&event(Priority::Critical, "$esc/auth", b"{}")[..9]).unwrap();
+    assert_eq!(last_words(silent), "auth_required", "it says nothing");
+    assert_eq!(last_words(talks), "auth_required", "it says hello, and no more");
     assert_eq!(last_words(stalls), "auth_required", "it stops within a frame");
     // The one that the engine knows is under no such limit.
     assert!(is_allowed(&known, "a"));

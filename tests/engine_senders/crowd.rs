@@ -6,9 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use eventstream::topology::confine;
-use eventstream_tests::engine_process::{Engine, sum};
+use eventstream_tests::engine_process::sum;
 use eventstream_tests::veth;
 use rustix::thread::{CpuSet, sched_getaffinity};
+use serde_json::Value;
 
 use super::{INPUT, SENDER, Way, ip, over_each_way, sender, start};
 
@@ -70,8 +71,8 @@ fn flood(socket: &UdpSocket, until: &AtomicBool) -> u64 {
     sent
 }
 
-fn received(engine: &Engine, input: usize) -> u64 {
-    engine.status()["ledger"]["inputs"][input]["datagrams"]["received"].as_u64().unwrap_or(0)
+fn received(report: &Value, input: usize) -> u64 {
+    report["ledger"]["inputs"][input]["datagrams"]["received"].as_u64().unwrap_or(0)
 }
 
 #[test]
@@ -102,9 +103,10 @@ fn a_flood_takes_nothing_from_a_hundred_others() {
             (lasted, flooding.join().unwrap())
         });
         let sent = u64::from(ROUNDS * BATCH) * CROWD as u64;
-        std::thread::sleep(Duration::from_millis(200));
-        let received = [received(&engine, 0), received(&engine, 1)];
+        let what = format!("{way:?}: {sent} datagrams of the crowd, with a flood of {flooded}");
+        engine.wait_until(&what, |report| received(report, 0) >= sent);
         let ended = engine.drain();
+        let received = [received(&ended.report, 0), received(&ended.report, 1)];
         ended.assert_balanced();
         let datagrams = &ended.report["ledger"]["datagrams"];
         println!(

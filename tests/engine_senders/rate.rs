@@ -3,13 +3,15 @@
 use std::time::{Duration, Instant};
 
 use eventstream::frame::Priority;
-use eventstream_tests::client::event;
+use eventstream_tests::client::{PATIENCE, event};
 use eventstream_tests::engine_process::count;
 
 use super::{INPUT, SENDER, Way, ip, over_each_way, sender, start, taken_in};
 
 const RATE: u64 = 1_000;
 const BURST: u64 = 100;
+/// Sending these takes at least 200 ms, also when a stall has used up the sender's half second.
+const DATAGRAMS_MIN: u64 = 6_000;
 
 #[test]
 fn a_source_gets_its_rate_and_another_is_not_touched() {
@@ -27,7 +29,7 @@ fn a_source_gets_its_rate_and_another_is_not_touched() {
                 .map(|(address, port)| sender(link, address, port));
         let start = Instant::now();
         let mut sent = 0;
-        while start.elapsed() < Duration::from_millis(500) {
+        while start.elapsed() < Duration::from_millis(500) || sent < DATAGRAMS_MIN {
             fast.send(&frame).unwrap();
             fast_input.send(&frame).unwrap();
             sent += 2;
@@ -37,7 +39,14 @@ fn a_source_gets_its_rate_and_another_is_not_touched() {
         for _ in 0..BURST {
             slow.send(b"within the burst").unwrap();
         }
-        engine.wait_until("the other source", |report| count(report, "/events/accepted") >= 2 * BURST);
+        // A drain refuses datagrams that are still on the link.
+        let paths = match way {
+            Way::Xdp => ["/datagrams/steered", "/datagrams/source_over_rate"],
+            Way::Socket => ["/datagrams/socket_received", "/datagrams/socket_source_over_rate"],
+        };
+        engine.wait_until("all datagrams", |report| count(report, paths[0]) + count(report, paths[1]) >= sent + BURST);
+        // The control thread names senders at its next look, and a drain does not wait for that.
+        assert!(engine.heard("sends more than udp.rate_per_source", PATIENCE).is_some(), "{:#?}", engine.log());
         let ended = engine.drain();
         ended.assert_balanced();
         let [taken, refused, over_rate] = taken_in(way, &ended);
