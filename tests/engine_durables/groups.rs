@@ -63,19 +63,22 @@ fn events_that_no_member_does_are_redelivered_and_dead_lettered() {
     let folder = DataFolder::new();
     let engine = start(&folder, "");
     let port = engine.tcp_port();
-    let wait = json!({"ack_wait_ms": 100, "max_deliveries": 3});
+    // The good event has to be done within three waits, also on a machine that stalls.
+    let wait = json!({"ack_wait_ms": 500, "max_deliveries": 3});
     let (mut one, mut other) = (Consumer::subscribed(port, group(&wait)), Consumer::subscribed(port, group(&wait)));
     publish(&engine, "work/poison", &[b"drop"]);
     // By turns, though both stay.
     let events = [one.event().unwrap(), other.event().unwrap(), one.event().unwrap()];
     assert_eq!(events.map(|event| event.delivery), [1, 2, 3]);
-    let status = engine.wait_until("a dead letter", |status| count(status, "/dlq/held") == 1);
-    assert_eq!(count(&status, "/subscriptions/dead_lettered"), 1);
+    // Two threads publish these counters, each in its own time.
+    engine.wait_until("a dead letter", |status| {
+        count(status, "/dlq/held") == 1 && count(status, "/subscriptions/dead_lettered") == 1
+    });
     engine.wait_until("nothing left", |_| {
         let listed: Value = serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();
         listed[0]["lag"] == 0
     });
-    assert!(one.is_silent(Duration::from_millis(300)) && other.is_silent(Duration::from_millis(1)));
+    assert!(one.is_silent(Duration::from_millis(1500)) && other.is_silent(Duration::from_millis(1)));
     publish(&engine, "work/good", &[b"good"]);
     let good = other.take(1, 1).pop().unwrap();
     assert_eq!(good.payload, b"good");
@@ -112,6 +115,8 @@ fn a_dead_letter_of_a_group_is_replayed_to_that_group() {
         [b"known".to_vec(), b"unknown".to_vec()]
     );
     engine.wait_until("two dead letters", |status| count(status, "/dlq/held") == 2);
+    // The engine notices a closed connection later, and would give the replayed letters to this member until then.
+    idle.unsubscribe(1);
     drop(idle);
     let mut others = Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "work/#", "group": "others"}));
     let replayed = engine.ask(&["dlq", "replay", "--reason", "consumer:workers"]);

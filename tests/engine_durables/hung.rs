@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use eventstream::frame::Priority;
-use eventstream_tests::client::{connect, event};
+use eventstream_tests::client::{PATIENCE, connect, event};
 use eventstream_tests::consumer::{Consumer, Received};
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::{Engine, count};
@@ -29,7 +29,8 @@ fn events_that_wait_behind_a_hung_member_reach_the_others_uncounted() {
     for key in [json!({}), json!({"key": "topic"})] {
         let folder = DataFolder::new();
         let engine = start(&folder, "");
-        let mut asked = group(&json!({"ack_wait_ms": 500, "max_deliveries": 1}));
+        // The member that works must not time out when the machine stalls.
+        let mut asked = group(&json!({"ack_wait_ms": 2000, "max_deliveries": 1}));
         key.as_object().unwrap().iter().for_each(|(key, value)| asked[key] = value.clone());
         let hung = [(); 2].map(|()| Consumer::subscribed(engine.tcp_port(), &asked));
         let mut works = Consumer::subscribed(engine.tcp_port(), &asked);
@@ -37,20 +38,25 @@ fn events_that_wait_behind_a_hung_member_reach_the_others_uncounted() {
         let jobs: Vec<u8> = (0..EVENTS).flat_map(job).collect();
         connect(engine.tcp_port()).write_all(&jobs).unwrap();
         let mut done = std::collections::HashSet::new();
-        while let Some(received) = works.received_within(Duration::from_secs(3)) {
-            let Received::Event(event) = received else { continue };
-            works.done(1, &[event.offset]).unwrap();
-            done.insert(event.payload);
-        }
-        let status = engine.wait_until("nothing open", |_| {
+        let began = Instant::now();
+        loop {
+            while let Some(received) = works.received_within(Duration::from_millis(100)) {
+                let Received::Event(event) = received else { continue };
+                works.done(1, &[event.offset]).unwrap();
+                done.insert(event.payload);
+            }
             let listed: Value = serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();
-            listed[0]["lag"] == 0 && listed[0]["late_members"] == 2
-        });
-        let dead = count(&status, "/subscriptions/dead_lettered");
+            if listed[0]["lag"] == 0 && listed[0]["late_members"] == 2 {
+                break;
+            }
+            assert!(began.elapsed() < PATIENCE, "events stay open: {listed}");
+        }
+        drop((hung, works));
+        let ended = engine.drain();
+        ended.assert_balanced();
+        let dead = ended.count("/subscriptions/dead_lettered");
         assert!(dead <= 2, "{dead} dead letters, {} done, {asked}", done.len());
         assert_eq!(done.len() as u64 + dead, u64::from(EVENTS));
-        drop((hung, works));
-        engine.drain().assert_balanced();
     }
 }
 

@@ -102,8 +102,8 @@ fn subscriber(port: u16, memory: &mut Memory, random: &mut Random, gone: &Atomic
 }
 
 /// What the engine has on disk of its one name: everything before the first number is done, but for the others.
-fn kept(folder: &DataFolder) -> Option<(u64, HashSet<u64>)> {
-    let text = std::fs::read_to_string(folder.path().join("subscriptions/positions")).ok()?;
+fn kept(folder: &DataFolder, file: &str) -> Option<(u64, HashSet<u64>)> {
+    let text = std::fs::read_to_string(folder.path().join("subscriptions").join(file)).ok()?;
     let line = text.lines().nth(1)?;
     let saved: Value = serde_json::from_str(&line[9..]).expect("JSON behind the checksum");
     let undone = saved["undone"].as_array().expect("a list");
@@ -150,7 +150,7 @@ topics:
                 scope.spawn(move || publisher.publish(port, stop));
             }
             scope.spawn(move || subscriber(port, memory, random, stop));
-            while kept(folder).is_none_or(|(next, _)| next <= before) {
+            while kept(folder, "positions").is_none_or(|(next, _)| next <= before) {
                 assert!(waited.elapsed() < PATIENCE, "no position is written");
                 std::thread::sleep(Duration::from_millis(5));
             }
@@ -167,7 +167,8 @@ topics:
         self.seen = self.memory.seen.keys().map(|(_, offset)| *offset).collect();
         let is_late = |time: &&Instant| killed.saturating_duration_since(**time) <= POSITIONS_AGE;
         self.seen_last = self.memory.times.iter().rev().take_while(is_late).count();
-        self.kept = kept(&self.folder).expect("it was written");
+        // A power cut before the folder is synced can undo the first write of positions. The name is then among the added ones.
+        self.kept = kept(&self.folder, "positions").or_else(|| kept(&self.folder, "added")).expect("it was written");
         assert!(self.kept.1.len() <= MAX_IN_FLIGHT, "{:?}", self.kept.1);
     }
 

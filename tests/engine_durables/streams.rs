@@ -34,6 +34,8 @@ fn a_new_name_reads_the_stream_to_which_its_topics_go() {
         let answer = consumer.ask("$esc/subscribe", &asked(filter, &name)).unwrap();
         assert_eq!((&answer["stream"], &answer["left_out"]), (&json!(stream), &left_out), "{filter}");
         assert_eq!(consumer.take(1, 1)[0].payload, first, "{filter}");
+        // The engine notices a closed connection later, and the name is in use until then.
+        consumer.unsubscribe(1);
         drop(consumer);
         // It is known by its name, whatever the streams are by then.
         Consumer::subscribed(engine.tcp_port(), asked(filter, &name));

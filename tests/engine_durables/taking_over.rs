@@ -25,6 +25,8 @@ fn a_client_can_take_over_a_name_and_the_other_gets_a_notice() {
     publish(&engine, "a/b", &[b"1", b"2"]);
     let mut first = Consumer::subscribed(port, durable(&json!({})));
     assert_eq!(first.take(1, 1)[0].payload, b"1");
+    // `done` has no answer. The answer to a later request shows that the engine has it before the name is taken over.
+    first.ask("$esc/count", &json!({"sub": 1})).unwrap();
 
     let mut second = Consumer::connect(port);
     let announced = json!({"version": 1, "features": ["taken_over"]});

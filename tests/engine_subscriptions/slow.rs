@@ -25,23 +25,22 @@ fn live_events_are_dropped_only_for_the_slow_subscriber_with_a_notice() {
     impatient.subscribe(r##"{"sub":1,"filter":"#","slow":"disconnect"}"##);
     let mut good = Subscriber::connect(port);
     good.subscribe(r##"{"sub":1,"filter":"#"}"##);
-    // At a pace that one who reads can keep.
-    let publisher = std::thread::spawn(move || {
-        let mut stream = connect(port);
-        for batch in 0..EVENTS / 1000 {
-            publish(&mut stream, Priority::High, "slow", batch * 1000..(batch + 1) * 1000);
-            std::thread::sleep(Duration::from_millis(3));
+    // The good subscriber sets the pace: a batch fits its backlog, so it loses nothing however long a thread stalls.
+    let mut publisher = connect(port);
+    publisher.set_nodelay(true).unwrap();
+    for batch in 0..EVENTS / 1000 {
+        let numbers = batch * 1000..(batch + 1) * 1000;
+        publish(&mut publisher, Priority::High, "slow", numbers.clone());
+        for number in numbers {
+            assert_eq!(good.event().number(), number);
         }
-    });
-    for number in 0..EVENTS {
-        assert_eq!(good.event().number(), number);
     }
-    publisher.join().unwrap();
+    drop(publisher);
 
     // It gets what had waited for it, and the word of what it has missed.
     let (mut got, mut missed, mut last) = (0, 0, None);
-    for heard in stopped.heard_within(Duration::from_millis(500)) {
-        match heard {
+    while got + missed < EVENTS {
+        match stopped.hear().expect("an open connection") {
             Heard::Event(event) => {
                 assert!(last.is_none_or(|last| last < event.number()));
                 last = Some(event.number());
@@ -55,6 +54,8 @@ fn live_events_are_dropped_only_for_the_slow_subscriber_with_a_notice() {
     }
     assert!(got > 0 && missed > 0, "{got} {missed}");
     assert_eq!(got + missed, EVENTS);
+    let more = stopped.heard_within(Duration::from_millis(500));
+    assert!(more.is_empty(), "{more:?}");
     let mut until_the_end = 0;
     while impatient.hear().is_some() {
         until_the_end += 1;

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import base64
 import json
 import os
@@ -33,10 +34,17 @@ limits: {{frame_bytes: 65536}}
 """
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port: int = listener.getsockname()[1]
-        return port
+def reserved_port() -> int:
+    """A port that the kernel gives to no other socket while this process lives.
+
+    An engine can listen on it, because the socket that holds it never listens. Without one, connections are refused.
+    """
+    holder = socket.socket()
+    atexit.register(holder.close)
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("127.0.0.1", 0))
+    port: int = holder.getsockname()[1]
+    return port
 
 
 class Engine:
@@ -45,7 +53,7 @@ class Engine:
     def __init__(self, more: str = "") -> None:
         """`more` is further configuration: whole sections."""
         self.folder = Path(tempfile.mkdtemp(prefix="esc-python-test-"))
-        self.port = free_port()
+        self.port = reserved_port()
         (self.folder / "config.yaml").write_text(_CONFIG.format(port=self.port, folder=self.folder) + more)
         self._process: Optional[subprocess.Popen[str]] = None
         self.udp_port = 0

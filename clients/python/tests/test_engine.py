@@ -30,7 +30,7 @@ from eventstream import (
 
 from eventstream.types import Start
 
-from .engine import PATIENCE, Engine, free_port, needs_engine
+from .engine import PATIENCE, Engine, needs_engine, reserved_port
 
 ROUNDS = 3
 
@@ -125,7 +125,7 @@ class Publishing(unittest.TestCase):
                 self.assertLessEqual(sum(not future.done() for future in futures), 3)
 
     def test_callbacks_may_publish_but_not_wait(self) -> None:
-        with Engine() as engine, Client(port=engine.port, max_outstanding=1) as client:
+        with Engine() as engine, Client(port=engine.port, max_outstanding=1, give_up_after=None) as client:
             errors: list[Exception] = []
             told = threading.Event()
 
@@ -136,21 +136,24 @@ class Publishing(unittest.TestCase):
                     errors.append(error)
                 told.set()
 
+            # A callback that is added after the acknowledgement runs in this thread, which may wait.
+            engine.kill()
             client.publish("t", b"x").add_done_callback(call)
+            engine.start()
             self.assertTrue(told.wait(PATIENCE))
             self.assertEqual(len(errors), 1)
 
 
 class WithoutEngine(unittest.TestCase):
     def test_it_gives_up_and_can_begin_anew(self) -> None:
-        with Client(port=free_port(), give_up_after=0.2) as client:
+        with Client(port=reserved_port(), give_up_after=0.2) as client:
             for _ in range(2):
                 with self.assertRaises(Unreachable) as caught:
                     client.publish("t", b"x").result(PATIENCE)
                 self.assertIn("Is the engine running?", str(caught.exception))
 
     def test_closing_fails_what_waits(self) -> None:
-        client = Client(port=free_port(), give_up_after=None, max_outstanding=1)
+        client = Client(port=reserved_port(), give_up_after=None, max_outstanding=1)
         future = client.publish("t", b"x")
         with self.assertRaises(TimeoutError):
             client.flush(0.05)
@@ -173,7 +176,7 @@ class WithoutEngine(unittest.TestCase):
 
     def test_asyncio_closing_fails_what_waits(self) -> None:
         async def run() -> None:
-            client = AsyncClient(port=free_port(), give_up_after=None)
+            client = AsyncClient(port=reserved_port(), give_up_after=None)
             future = await client.publish("t", b"x")
             cancelled = await client.publish("t", b"x")
             cancelled.cancel()
@@ -187,7 +190,7 @@ class WithoutEngine(unittest.TestCase):
 
     def test_asyncio_gives_up(self) -> None:
         async def run() -> None:
-            async with AsyncClient(port=free_port(), give_up_after=0.2) as client:
+            async with AsyncClient(port=reserved_port(), give_up_after=0.2) as client:
                 for _ in range(2):
                     with self.assertRaises(Unreachable):
                         await (await client.publish("t", b"x"))

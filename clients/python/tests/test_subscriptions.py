@@ -24,6 +24,7 @@ from eventstream import (
 )
 
 from . import fake
+from .engine import reserved_port
 from .fake import FakeEngine, Peer
 
 
@@ -170,10 +171,8 @@ class Blocking(unittest.TestCase):
                 Client(port=engine.port).subscribe("a")
 
     def test_without_an_engine_it_gives_up(self) -> None:
-        with FakeEngine() as engine:
-            pass
         with self.assertRaises(Unreachable):
-            Client(port=engine.port, give_up_after=0.2).subscribe("a")
+            Client(port=reserved_port(), give_up_after=0.2).subscribe("a")
 
 
 class Asyncio(unittest.TestCase):
@@ -288,8 +287,6 @@ class Asyncio(unittest.TestCase):
     def test_without_an_engine_it_gives_up(self) -> None:
         async def run() -> None:
             with self.assertRaises(Unreachable):
-                await AsyncClient(port=engine.port, give_up_after=0.2).subscribe("a")
+                await AsyncClient(port=reserved_port(), give_up_after=0.2).subscribe("a")
 
-        with FakeEngine() as engine:
-            pass
         asyncio.run(run())

@@ -57,8 +57,10 @@ class Datagrams(unittest.TestCase):
             self.assertEqual([frame.payload for frame in self.receive()[1]], [b"1"])
         with self.publisher(linger=0.02) as publisher:
             begun = time.monotonic()
-            publisher.publish("t", b"1")
-            publisher.publish("t", b"2")
+            # The lock keeps the timer from sending the first event alone if this thread stalls between the two.
+            with publisher._changed:
+                publisher.publish("t", b"1")
+                publisher.publish("t", b"2")
             self.assertEqual([frame.payload for frame in self.receive()[1]], [b"1", b"2"])
             self.assertGreaterEqual(time.monotonic() - begun, 0.02)
             publisher.publish("t", b"3")

@@ -16,10 +16,19 @@ pub struct Record {
     pub id: u64,
 }
 
+fn open(directory: &Path) -> Log {
+    let disk = || FileDisk::new(directory).unwrap();
+    Log::open(&mut disk(), Box::new(disk()), options(SEGMENT_BYTES).log, 1).unwrap().0
+}
+
+/// The first entry that is kept.
+pub fn first(directory: &Path) -> u64 {
+    open(directory).first()
+}
+
 /// The records behind one entry and up to another.
 pub fn read(directory: &Path, after: u64, last: u64) -> Vec<Record> {
-    let disk = || FileDisk::new(directory).unwrap();
-    let (log, _) = Log::open(&mut disk(), Box::new(disk()), options(SEGMENT_BYTES).log, 1).unwrap();
+    let log = open(directory);
     let (mut records, mut next) = (Vec::new(), after + 1);
     log.walk(next, last, |head, payload, _| {
         assert_eq!(head.tip.index, next, "an entry is missing");

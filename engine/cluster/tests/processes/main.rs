@@ -119,10 +119,13 @@ fn hit(cluster: &mut Cluster, leader: u64, fault: Fault) {
 fn a_node_that_does_not_belong_is_refused_and_both_sides_say_why() {
     let mut cluster = Cluster::new("a_node_that_does_not_belong_is_refused_and_both_sides_say_why");
     [1, 2].into_iter().for_each(|node| cluster.start(node, &Variant::default()));
-    let leader = wait_for("a leader", || cluster.leader().ok_or_else(|| cluster.describe()));
-    wait_for("an answer", || match cluster.ask(leader, "send 1 2 3") {
-        Some(answer) if answer.starts_with("+++") => Ok(()),
-        answer => Err(format!("{answer:?}")),
+    // A stall longer than the election timeout changes the leader, so each attempt looks for it.
+    let leader = wait_for("an answer", || {
+        let leader = cluster.leader().ok_or_else(|| cluster.describe())?;
+        match cluster.ask(leader, "send 1 2 3") {
+            Some(answer) if answer.starts_with("+++") => Ok(leader),
+            answer => Err(format!("{answer:?}")),
+        }
     });
     let variants = [
         (Variant { cluster: 8, ..Variant::default() }, "node 3 belongs to cluster 0000000000000008"),
@@ -168,13 +171,23 @@ fn a_new_node_takes_the_place_of_a_dead_one_though_most_of_the_log_is_gone() {
     cluster.kill(3);
     cluster.make_directory(4, &Variant { directory: 44, ..variant.clone() });
     cluster.start(4, &variant);
-    // Once the removal is refused, all know of it, and the dead node's vote is not needed any more.
+    // Once the removal is refused, the leader has applied it.
     for (step, end) in [("add 4 44", "ok"), ("promote 4", "ok"), ("remove 3", "the node is not a member")] {
         wait_for(step, || {
             let answer = cluster.leader().and_then(|leader| cluster.ask(leader, step)).unwrap_or_default();
             if answer.contains(end) { Ok(()) } else { Err(format!("{answer}\n{}", cluster.describe())) }
         });
     }
+    // The others learn that from a later message. Until then they count the dead node, and two of four elect no leader.
+    let members = [1, 2, 4];
+    let applied = || {
+        let indexes: Option<Vec<u64>> = members.iter().map(|node| Some(cluster.status(*node)?.index)).collect();
+        indexes.ok_or_else(|| cluster.describe())
+    };
+    let removed = wait_for("the status of all members", applied).into_iter().max().unwrap();
+    wait_for("all members to apply the removal", || {
+        if applied()?.iter().all(|index| *index >= removed) { Ok(()) } else { Err(cluster.describe()) }
+    });
     // Without the dead node, and with the new one, there is a majority.
     cluster.kill(1);
     let before = senders.acknowledged();
@@ -183,14 +196,14 @@ fn a_new_node_takes_the_place_of_a_dead_one_though_most_of_the_log_is_gone() {
     });
     cluster.start(1, &variant);
     senders.finish(|| cluster.describe());
-    let members = [1, 2, 4];
     let last = wait_for("equal nodes", || {
         let all = members.map(|node| cluster.status(node));
         let is_equal = all.iter().all(|status| status.is_some() && status.map(|s| s.log()) == all[0].map(|s| s.log()));
         all[0].filter(|_| is_equal).ok_or_else(|| cluster.describe())
     });
-    let first = members.iter().filter_map(|node| cluster.status(*node)).map(|status| status.first).max().unwrap();
     members.into_iter().for_each(|node| cluster.stop(node));
+    // A node deletes old segments for as long as it runs.
+    let first = members.iter().map(|node| logs::first(&cluster.directory(*node))).max().unwrap();
     let logs = members.map(|node| logs::read(&cluster.directory(node), first, last.index));
     assert!(logs[0] == logs[1] && logs[0] == logs[2] && !logs[0].is_empty(), "the nodes have different records");
 }

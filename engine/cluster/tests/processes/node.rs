@@ -114,6 +114,7 @@ fn serve(stream: &TcpStream, handle: &Handle, delivered: &AtomicU64, stop: &Sync
     let mut writer = stream;
     for line in BufReader::new(stream).lines().map_while(Result::ok) {
         let status = handle.status();
+        let member = |words: &str| status.members.get(&words.split(' ').next().unwrap().parse::<u64>().unwrap());
         let answer = match line.split_once(' ').unwrap_or((&line, "")) {
             ("send", ids) => {
                 let ids = ids.split(' ').map(|id| u128::from(id.parse::<u64>().unwrap()).to_be_bytes()).collect();
@@ -144,6 +145,9 @@ fn serve(stream: &TcpStream, handle: &Handle, delivered: &AtomicU64, stop: &Sync
                     .collect::<Vec<_>>()
                     .join(" | ")
             }
+            // A change can succeed though its answer is late or its leader loses the term, and the test then asks again.
+            ("add", new) if member(new).is_some() => "ok".into(),
+            ("promote", node) if member(node).is_some_and(|member| member.votes) => "ok".into(),
             ("add", new) => {
                 let (node, directory) = new.split_once(' ').unwrap();
                 let (network, _) = status.members[&status.node].address.rsplit_once('.').unwrap();
