@@ -134,15 +134,9 @@ fn root_keeps_the_right_to_files_of_another_user_where_they_are_opened() {
     fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o700)).unwrap();
     // Each segment is a new file.
     let engine = Setup::default().config(&folder.storage("segment_bytes: 4194304")).start();
-    // Each thread gives up its rights when it begins, which may be after the engine says that it is ready.
-    engine.wait_until("the log and data threads give up rights", |_| {
-        threads(&engine).iter().all(|(name, thread)| match name.as_str() {
-            "log" => thread.capabilities == CHOWN | DAC_OVERRIDE,
-            name => !name.starts_with("data") || thread.capabilities == 0,
-        })
-    });
     let found = threads(&engine);
     assert_eq!(found["log"].capabilities, CHOWN | DAC_OVERRIDE, "{found:#x?}");
+    assert!(found.iter().all(|(name, thread)| !name.starts_with("data") || thread.capabilities == 0), "{found:#x?}");
     publish(&engine, 200, 60_000);
     engine.drain().assert_balanced();
     let segments: Vec<_> = fs::read_dir(folder.path().join("log/default")).unwrap().flatten().collect();

@@ -138,9 +138,11 @@ impl RunnerSpec {
         };
         // The kernel keeps 15 bytes of a thread's name.
         let thread = std::thread::Builder::new().name(name.chars().take(15).collect()).spawn(move || {
-            let _ = report.send(pin(runner.spec.cpu));
+            let pinned = pin(runner.spec.cpu);
             go_first();
             threads::begin(work);
+            // Only now: the engine must not say that it is ready while a thread has all its rights.
+            let _ = report.send(pinned);
             runner.run();
         })?;
         let pinned = pinned.recv().unwrap_or_else(|_| Err("the thread ended before it was pinned".into()));
