@@ -145,7 +145,9 @@ impl View {
 impl Reader {
     /// From where it is, everything.
     pub fn without_filter(self) -> Self {
-        Self { filter: None, begins_in: None, ..self }
+        // The filter may have skipped the last segment, without moving the reader's offset.
+        let open = self.open.filter(|open| open.offset <= self.offset);
+        Self { filter: None, begins_in: None, open, ..self }
     }
 
     /// Another reader of the stream, which begins at `offset`. If this one goes on there, too, the other need not look for it.

@@ -78,6 +78,17 @@ fn a_filter_lets_its_topics_through_and_spares_the_other_segments() {
 }
 
 #[test]
+fn a_reader_that_drops_its_filter_reads_the_segment_that_the_filter_skipped() {
+    let place = Place::new("unfiltered");
+    let view = filled(&place).view();
+    // As between the end of one segment and the beginning of the next.
+    let first = Arc::new(view.of_segments(view.segments()[..1].to_vec()));
+    let mut reader = first.reader(Start::Earliest, filter("b/#")).unwrap();
+    assert_eq!((drain(&mut reader), reader.offset()), (Vec::new(), 0));
+    assert_eq!(drain(&mut reader.without_filter()), numbered(0..first.end_offset()));
+}
+
+#[test]
 fn a_reader_names_what_damage_has_cost() {
     let place = Place::new("gap");
     let log = filled(&place);
