@@ -365,7 +365,9 @@ impl DurableConsumers {
             if let Some(cluster) = self.cluster.as_mut().filter(|_| consumer.is_shared) {
                 cluster.keep(kind, name);
             }
-            self.consumers.insert(id, consumer);
+            // It may be gone from the disk all the same, so it is written again at once.
+            self.consumers.insert(id, Consumer { is_dirty: true, ..consumer });
+            self.save_due = Some(0);
             return Err(format!("cannot write subscription positions: {error}"));
         }
         self.ids.remove(&name_of(&consumer));
