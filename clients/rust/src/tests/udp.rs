@@ -74,8 +74,11 @@ fn flush_sends_at_once_and_linger_in_time() {
     let begun = Instant::now();
     hasty.publish(Message::new("t", "1")).unwrap();
     hasty.publish(Message::new("t", "2")).unwrap();
-    assert_eq!(receive(&socket).1.len(), 2);
+    let were_together = begun.elapsed() < linger;
+    let first = receive(&socket).1.len();
     assert!(begun.elapsed() >= linger);
+    // A stall between the two events lets the first one go alone.
+    assert!(first == 2 || (!were_together && receive(&socket).1.len() == 1), "{first} events in the first datagram");
     hasty.publish(Message::new("t", "3")).unwrap();
     assert_eq!(receive(&socket).1.len(), 1);
 }

@@ -65,7 +65,9 @@ fn files(entries: &[Entry]) -> BTreeMap<PathBuf, FileState<'_>> {
                 files.remove(path);
             }
             Change::Renamed(to) => {
-                let file = files.remove(path).unwrap_or_else(existing);
+                let mut file = files.remove(path).unwrap_or_else(existing);
+                // A rename over a durable name leaves one of the two files there.
+                file.name_is_synced |= files.get(to).is_some_and(|replaced| replaced.name_is_synced);
                 files.insert(to.clone(), file);
             }
             Change::Changed { .. } => {
