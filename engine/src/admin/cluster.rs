@@ -221,7 +221,10 @@ fn table(overview: &ClusterOverview) -> String {
         ]
     }));
     let trouble = overview.trouble.as_ref().map_or_else(String::new, |why| format!("{why}\n"));
-    trouble + &columns(&rows)
+    let voters = overview.nodes.iter().filter(|node| node.member.votes).count();
+    let warning =
+        if voters == 2 { "two nodes vote: replicated topics stop when either is lost. Add a third\n" } else { "" };
+    trouble + &columns(&rows) + warning
 }
 
 /// Entries that a node lacks of the longest log.
@@ -264,6 +267,16 @@ mod tests {
     fn node(id: u64, checksum: Option<u32>) -> ClusterNodeReport {
         let member = ClusterMember { node: id, ..ClusterMember::default() };
         ClusterNodeReport { member, role: Some("follower".into()), checksum, ..ClusterNodeReport::default() }
+    }
+
+    #[test]
+    fn the_status_warns_of_two_voters() {
+        let warns = |voters: u64| {
+            let mut nodes: Vec<_> = (1..=3).map(|id| node(id, None)).collect();
+            nodes.iter_mut().for_each(|node| node.member.votes = node.member.node <= voters);
+            table(&ClusterOverview { nodes, ..ClusterOverview::default() }).contains("two nodes vote")
+        };
+        assert_eq!([1, 2, 3].map(warns), [false, true, false]);
     }
 
     #[test]

@@ -219,7 +219,14 @@ mod tests {
     fn a_cluster_reads_back() {
         let config = parse(&format!("topics: ['orders/#'], node: 2, {NODES}"), "storage: {directory: /data}").unwrap();
         assert!(config.cluster.is_on() && config.cluster.own_address() == Some("[::1]:7400"));
-        assert_eq!(config.validate(), Ok(()));
+        assert_eq!((config.validate(), config.warnings()), (Ok(()), Vec::new()));
+    }
+
+    #[test]
+    fn a_cluster_of_two_gets_a_warning() {
+        let two = "topics: [a], node: 1, nodes: [{id: 1, address: 'a:1'}, {id: 2, address: 'b:1'}]";
+        let warnings = parse(two, "storage: {directory: /data}").unwrap().warnings();
+        assert!(matches!(&warnings[..], [only] if only.contains("cluster.nodes has two nodes")), "{warnings:?}");
     }
 
     #[test]

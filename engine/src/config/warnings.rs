@@ -6,8 +6,8 @@ use super::access::OpenPort;
 use super::{Config, Storage};
 
 impl Config {
-    /// Settings without effect, ports that are open to everybody, and ports where tokens can be read on their way, each with its place: a
-    /// mistake more often than a wish.
+    /// Settings without effect, ports that are open to everybody, ports where tokens can be read on their way, and a cluster of two, each
+    /// with its place: a mistake more often than a wish.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.in_vain();
         if self.access.allow_anonymous.is_none() {
@@ -21,6 +21,10 @@ impl Config {
             warnings.extend(self.open_ports().into_iter().map(open));
         }
         warnings.extend(self.readable_tokens());
+        if self.cluster.is_on() && self.cluster.nodes.len() == 2 {
+            let place = self.places.of("cluster.nodes");
+            warnings.push(format!("{place} has two nodes: replicated topics stop when either is lost. Add a third"));
+        }
         warnings
     }
 
