@@ -28,7 +28,7 @@ use eventstream_tests::acks::{Reader, asking, wire_id};
 use eventstream_tests::client::connect;
 use eventstream_tests::publisher::{DUPLICATE, DURABLE, PROCESSED, Publisher, payload_of};
 
-use cluster::Cluster;
+use cluster::{Cluster, outcome};
 
 const EVENTS: u64 = 3000;
 
@@ -58,6 +58,21 @@ fn the_same_events_from_all_nodes_are_logged_once_and_read_alike_everywhere() {
     let sum = |path: &str| ended.iter().map(|ended| ended.count(path)).sum::<u64>();
     assert_eq!(sum("/events/forwarded"), sum("/events/accepted"));
     assert!(sum("/events/processed/transactional") >= EVENTS);
+}
+
+#[test]
+fn log_commands_refuse_the_replicated_stream_or_say_that_they_leave_it_out() {
+    let mut cluster = Cluster::of(1);
+    cluster.drain_one(0).assert_balanced();
+    for (arguments, code, words) in [
+        (&["import", "--stream", "replicated"][..], 2, "only the cluster appends to stream replicated"),
+        (&["import", "--stream", "other"], 0, "is not replicated"),
+        (&["export"], 0, "the replicated stream is left out"),
+        (&["verify"], 0, "the replicated stream is left out"),
+    ] {
+        let (ended, text) = outcome(cluster.log_command(0, arguments));
+        assert!(ended == Some(code) && text.contains(words), "{arguments:?}: {ended:?}, {text}");
+    }
 }
 
 /// A datagram's frame.

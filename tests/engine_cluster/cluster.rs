@@ -143,6 +143,13 @@ impl Cluster {
         command
     }
 
+    /// A `log` command on the data directory of a node that does not run.
+    pub fn log_command(&self, node: usize, arguments: &[&str]) -> Command {
+        let mut command = Command::new(binaries::engine());
+        command.arg("log").args(arguments).arg("--directory").arg(self.folders[node].path());
+        command
+    }
+
     /// Where the node's peers reach it.
     pub fn address(&self, node: usize) -> String {
         self.addresses[node].to_string()

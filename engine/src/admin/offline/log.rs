@@ -142,6 +142,7 @@ fn offsets(from: u64, until: u64) -> String {
 
 fn look(of: &Of, trust: Trust, json: bool, command: &str) -> Result<Verdict, String> {
     let directory = locked(&of.directory, command)?;
+    super::note_replicated(&directory);
     let mut summaries = Vec::new();
     let progress = Progress::show(false, |_, seconds| format!("{} MB read in {seconds} s", bytes_read() / 1_000_000));
     for (name, folder) in folders(&directory, of.stream.as_deref())? {

@@ -59,6 +59,7 @@ impl Export {
             return Err("--text is for lines; leave out --format frames".to_owned());
         }
         let directory = locked(&self.directory, "log export")?;
+        super::note_replicated(&directory);
         let folder = directory.stream(&self.stream);
         if !folder.is_dir() {
             return Err(format!("{}: there is no stream {}", self.directory.display(), self.stream));

@@ -10,6 +10,7 @@ use super::unfinished::{Stored, Unfinished};
 use super::{Verdict, printed};
 use crate::admin::EventLine;
 use crate::admin::event_line::{is_notice, shown};
+use crate::config::Cluster;
 use crate::config::FRAME_BYTES_MAX;
 use crate::frame::{Class, LENGTH_BYTES, Limits, Parser, Priority, StreamStep, Transport};
 use crate::runtime::clock::{kernel_now, unix_now};
@@ -51,6 +52,23 @@ const BATCH_BYTES: usize = 4 << 20;
 const READ_BYTES: usize = 1 << 20;
 
 impl Import {
+    /// Records in a folder of the replicated stream's name would be on one node, and no subscriber would get them. The directory does not
+    /// say what the configuration calls that stream, so other new names get a notice.
+    fn check_not_replicated(&self, directory: &DataDirectory) -> Result<(), String> {
+        if !super::is_of_cluster(directory) || directory.stream(&self.stream).is_dir() {
+            return Ok(());
+        }
+        if *self.stream == *Cluster::default().stream {
+            return Err(format!(
+                "{}: only the cluster appends to stream {}; publish the events to a running node with `eventstream send`",
+                directory.path().display(),
+                self.stream
+            ));
+        }
+        eprintln!("eventstream: stream {} is made on this node alone, and is not replicated", self.stream);
+        Ok(())
+    }
+
     pub(super) fn run(&self) -> Result<Verdict, String> {
         if self.format == Format::Frames && (self.text || self.encoding.is_some()) {
             return Err("--text and --encoding are for lines; leave out --format frames".to_owned());
@@ -61,6 +79,7 @@ impl Import {
         if !named || self.stream.is_empty() {
             return Err(format!("`{}` is not a stream name: use letters, digits, - and _", self.stream));
         }
+        self.check_not_replicated(&directory)?;
         let input: Box<dyn Read> = match self.file.as_deref().filter(|file| *file != Path::new("-")) {
             None => Box::new(std::io::stdin()),
             Some(file) => Box::new(std::fs::File::open(file).map_err(|error| format!("{}: {error}", file.display()))?),

@@ -39,6 +39,19 @@ fn locked(directory: &Path, command: &str) -> Result<DataDirectory, String> {
     DataDirectory::lock(directory, Owner::this(format!("eventstream {command}"), "")).map_err(|error| error.to_string())
 }
 
+fn is_of_cluster(directory: &DataDirectory) -> bool {
+    directory.path().join(crate::cluster::NAME).is_dir()
+}
+
+/// Keeps the output of a `log` command from being taken for all that a cluster's node has.
+fn note_replicated(directory: &DataDirectory) {
+    if is_of_cluster(directory) {
+        eprintln!(
+            "eventstream: the replicated stream is left out. While the engine runs, `eventstream tail` reads it and `eventstream cluster verify` checks it"
+        );
+    }
+}
+
 /// A reader that closes early, such as `head`, is no error.
 fn printed(result: std::io::Result<()>) -> Result<(), String> {
     match result {
