@@ -35,41 +35,53 @@ fn json(payload: &[u8]) -> Result<Box<RawValue>, String> {
 /// Events as JSON objects, one a line, with the names that `eventstream tail --json` uses.
 ///
 /// Two thirds of a small event's line are names and values that need no escaping, and are written as they are.
-struct Lines {
+struct Lines<'a> {
     body: Vec<u8>,
     /// What the target calls the time.
     time_field: &'static str,
     is_json: bool,
     /// The last time, with the beginning of its lines: events that the engine logs together have the same.
     beginning: Option<(u64, String)>,
+    /// The last log, stream and epoch, with the fields that name them.
+    origin: Option<(&'a str, &'a str, u32, String)>,
 }
 
-impl Lines {
+impl<'a> Lines<'a> {
     /// Bytes of a usual line besides its payload.
     const FIELDS_BYTES: usize = 280;
 
     fn new(items: &[Arc<Item>], time_field: &'static str, is_json: bool) -> Self {
         let body = Vec::with_capacity(items.iter().map(|item| Self::FIELDS_BYTES + item.event.payload.len()).sum());
-        Self { body, time_field, is_json, beginning: None }
+        // Another thread has written them. In a loop of its own the reads from its cache overlap.
+        let ends = |bytes: &[u8]| bytes.first().unwrap_or(&0) ^ bytes.last().unwrap_or(&0);
+        let read = |all, item: &Arc<Item>| all ^ ends(&item.event.payload) ^ ends(item.event.topic.as_bytes());
+        std::hint::black_box(items.iter().fold(0, read));
+        Self { body, time_field, is_json, beginning: None, origin: None }
     }
 
-    fn append(&mut self, item: &Item) -> Result<(), String> {
+    fn append(&mut self, item: &'a Item) -> Result<(), String> {
         let event = &item.event;
         self.begin(event.received_time_ns);
-        self.field(r#","topic":"#, &event.topic)?;
-        match std::str::from_utf8(&event.payload) {
-            _ if self.is_json => self.field(r#","payload":"#, &json(&event.payload)?),
-            Ok(text) => self.field(r#","payload":"#, text),
-            Err(_) => self.field(r#","payload_base64":"#, &STANDARD.encode(&event.payload)),
-        }?;
+        if is_plain(event.topic.as_bytes()) {
+            self.plain_field(r#","topic":"#, event.topic.as_bytes());
+        } else {
+            self.field(r#","topic":"#, &event.topic)?;
+        }
+        if self.is_json {
+            self.field(r#","payload":"#, &json(&event.payload)?)?;
+        } else if is_plain(&event.payload) {
+            self.plain_field(r#","payload":"#, &event.payload);
+        } else if let Ok(text) = std::str::from_utf8(&event.payload) {
+            self.field(r#","payload":"#, text)?;
+        } else {
+            self.field(r#","payload_base64":"#, &STANDARD.encode(&event.payload))?;
+        }
         self.plain_field(r#","class":"#, event.class.as_str().as_bytes());
         self.plain_field(r#","priority":"#, event.priority.as_str().as_bytes());
         if let Some(id) = event.id {
             self.plain_field(r#","id":"#, id.map(hex_digits).as_flattened());
         }
-        self.field(r#","log":"#, &*item.log)?;
-        self.field(r#","stream":"#, &*item.stream)?;
-        self.field(r#","epoch":"#, &event.epoch)?;
+        self.name_origin(item);
         self.field(r#","offset":"#, &item.offset())?;
         self.body.extend_from_slice(b"}\n");
         Ok(())
@@ -84,17 +96,32 @@ impl Lines {
         self.body.extend_from_slice(text.as_bytes());
     }
 
+    fn name_origin(&mut self, item: &'a Item) {
+        let (log, stream, epoch) = (&*item.log, &*item.stream, item.event.epoch);
+        self.origin.take_if(|last| (last.0, last.1, last.2) != (log, stream, epoch));
+        let (.., text) = self.origin.get_or_insert_with(|| {
+            let [log_text, stream_text] = [log, stream].map(serde_json::Value::from);
+            (log, stream, epoch, format!(r#","log":{log_text},"stream":{stream_text},"epoch":{epoch}"#))
+        });
+        self.body.extend_from_slice(text.as_bytes());
+    }
+
     #[inline]
     fn field(&mut self, before: &str, value: &(impl Serialize + ?Sized)) -> Result<(), String> {
         self.body.extend_from_slice(before.as_bytes());
         serde_json::to_writer(&mut self.body, value).map_err(|error| error.to_string())
     }
 
-    /// A field whose text has only letters and digits.
+    /// A field whose text [`is_plain`].
     #[inline]
     fn plain_field(&mut self, before: &str, text: &[u8]) {
         [before.as_bytes(), b"\"", text, b"\""].iter().for_each(|part| self.body.extend_from_slice(part));
     }
+}
+
+/// Whether bytes are ASCII that JSON does not escape. Without an early end, the compiler uses vector instructions.
+fn is_plain(bytes: &[u8]) -> bool {
+    bytes.iter().fold(true, |all, byte| all & (b' '..0x80).contains(byte) & (*byte != b'"') & (*byte != b'\\'))
 }
 
 /// One object a line.
@@ -231,6 +258,22 @@ mod tests {
         let lines = parsed(&lines(&[item(7, text, text.as_bytes()), later], false).unwrap());
         assert_eq!([&lines[0]["topic"], &lines[0]["payload"]], [text; 2]);
         assert_eq!(lines[1]["time"], "2023-11-14T22:13:20.123456790Z");
+    }
+
+    #[test]
+    fn each_line_has_its_own_epoch_and_every_byte_reads_back() {
+        let items: Vec<_> = (0..=u8::MAX)
+            .map(|byte| {
+                let mut one = item(7, &format!("a{}", char::from(byte)), &[b'a', byte]);
+                Arc::get_mut(&mut one).unwrap().event.epoch = u32::from(byte / 2);
+                one
+            })
+            .collect();
+        for (line, item) in parsed(&lines(&items, false).unwrap()).iter().zip(&items) {
+            let event = &item.event;
+            assert!(line["topic"] == *event.topic && line["epoch"] == event.epoch, "{line}");
+            assert_eq!(line["payload"].as_str(), std::str::from_utf8(&event.payload).ok(), "{line}");
+        }
     }
 
     #[test]
