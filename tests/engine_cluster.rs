@@ -49,7 +49,7 @@ fn the_same_events_from_all_nodes_are_logged_once_and_read_alike_everywhere() {
     for publisher in &publishers {
         assert!(publisher.statuses().keys().all(|status| status & !DUPLICATE == DURABLE), "{:?}", publisher.statuses());
     }
-    cluster.wait_until_equal();
+    cluster.wait_for_all(&publishers[0].ids().collect::<Vec<_>>());
     let stream = cluster.read(0);
     stream.assert_each_once(publishers[0].ids());
     (1..3).for_each(|node| assert_eq!(cluster.read(node), stream));

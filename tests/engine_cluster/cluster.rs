@@ -232,6 +232,16 @@ impl Cluster {
         }
     }
 
+    /// Waits until all nodes show as many events as there are different ids, and the same entries. A node's status may be a tick older
+    /// than its answers.
+    pub fn wait_for_all(&self, ids: &[u64]) {
+        let count = ids.iter().collect::<BTreeSet<_>>().len() as u64;
+        for engine in self.engines.iter().flatten() {
+            engine.wait_until("all events", |status| status["cluster"]["next_offset"].as_u64() >= Some(count));
+        }
+        self.wait_until_equal();
+    }
+
     /// Waits until all nodes have applied the same entries.
     pub fn wait_until_equal(&self) {
         let log = |status: &Value| {

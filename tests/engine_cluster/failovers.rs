@@ -55,7 +55,7 @@ fn what_was_acknowledged_survives_dead_leaders() {
     let mut sent = senders.wait();
     let seconds = began.elapsed().as_secs_f64();
     sent.extend(probes.map(|probe| (2 << 32) + probe));
-    cluster.wait_until_equal();
+    cluster.wait_for_all(&sent);
     let stream = cluster.read(0);
     stream.assert_each_once(sent);
     (1..3).for_each(|node| assert_eq!(cluster.read(node), stream));

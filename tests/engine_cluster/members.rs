@@ -35,6 +35,7 @@ fn a_cluster_grows_restarts_and_shrinks_under_load() {
         cluster.remove(node).assert_balanced();
     }
     let sent = senders.finish();
+    cluster.wait_for_all(&sent);
     cluster.read(0).assert_each_once(sent);
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }
@@ -52,7 +53,7 @@ fn a_leader_drains_while_other_nodes_keep_bringing_events() {
         cluster.wait_for_member(2);
     }
     let sent = senders.finish();
-    cluster.wait_until_equal();
+    cluster.wait_for_all(&sent);
     cluster.read(0).assert_each_once(sent);
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }
@@ -74,7 +75,7 @@ fn a_node_that_hangs_for_a_moment_still_gets_the_lead() {
         });
         assert_eq!(cluster.engine(0).ask(&["cluster", "transfer-leader", "3"]), "node 3 leads\n");
     });
-    cluster.wait_until_equal();
+    cluster.wait_for_all(&sent);
     cluster.read(2).assert_each_once(sent);
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }
@@ -105,7 +106,7 @@ fn a_lost_node_is_named_refused_and_replaced() {
     let (code, text) = run(cluster.engine(0), &["cluster", "add", "3", "127.0.0.1:1"]);
     assert_eq!(code, Some(2), "{text}");
     let sent = senders.finish();
-    cluster.wait_until_equal();
+    cluster.wait_for_all(&sent);
     let stream = cluster.read(new);
     stream.assert_each_once(sent);
     assert_eq!(cluster.read(0), stream);

@@ -72,7 +72,7 @@ fn the_last_node_goes_on_with_its_events_ids_and_names_and_refuses_the_old_nodes
     assert_eq!(publish(cluster.engine(4), 200..600), 300);
     cluster.drain_one(4).assert_balanced();
     cluster.start(4);
-    cluster.wait_until_equal();
+    cluster.wait_for_all(&(0..600).collect::<Vec<_>>());
     for node in [0, 3, 4] {
         assert_eq!(cluster.read_recovered(node, 300).ids, (0..600).collect::<Vec<_>>());
         let first = |epoch, offset| first_event(cluster.engine(node), from(epoch, offset));
