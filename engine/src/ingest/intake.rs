@@ -277,6 +277,15 @@ impl Intake {
         if self.is_blocked() { self.push_pending_slow() } else { 0 }
     }
 
+    /// Makes the next events use the slots and queue cells of the last ones, if those have ended: they are still in the cache.
+    ///
+    /// Returned slots are a linked list. Followed only once a millisecond, it cost a cache miss for each slot, 85 ns a packet.
+    #[inline]
+    pub(super) fn reuse_memory(&mut self) {
+        self.pool.reclaim();
+        self.queue.rewind();
+    }
+
     #[cold]
     fn push_pending_slow(&mut self) -> usize {
         let mut pushed = 0;

@@ -102,19 +102,43 @@ impl Backend for MemoryBackend {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::control::StateCell;
     use crate::frame::{FrameHeader, Limits, Parser, Priority, Transport, encode};
-    use crate::ingest::IntakeSpec;
-    use crate::memory::{FramePool, Frames, PoolSpec, Region, Releaser};
+    use crate::ingest::{IngestAgent, IntakeSpec};
+    use crate::memory::{Event, FramePool, Frames, PoolSpec, Region, Releaser};
     use crate::queue::mpsc;
+    use crate::runtime::agent::Agent;
+
+    /// An intake with four slots, and the other end of its queue.
+    fn intake() -> (Intake, mpsc::Consumer<Event>, Frames) {
+        let pool = FramePool::new(0, Region::map(4 * 256).unwrap(), &PoolSpec { slot_bytes: 256, reliable: false });
+        let frames = Frames::new(&[&pool]);
+        let (mut producers, events) = mpsc::queue(1024, 1);
+        let limits = Limits { frame_bytes: 1 << 20, topic_bytes: 255 };
+        let parser = Parser::new(limits, Transport::Udp, Priority::Critical, 7);
+        (Intake::new(IntakeSpec { pool, queue: producers.remove(0), parser, waker: None }), events, frames)
+    }
+
+    #[test]
+    fn a_slot_whose_events_have_ended_is_the_next_one_used() {
+        let ((intake, mut events, frames), (sender, backend)) = (intake(), MemoryBackend::new());
+        let mut agent = IngestAgent::new("memory".into(), backend, intake, StateCell::new(State::Running));
+        let mut datagram = Vec::new();
+        encode(&mut datagram, &FrameHeader::new(Priority::Low), b"t", b"");
+        let slots = [(); 3].map(|()| {
+            sender.send(&datagram, None);
+            agent.duty_cycle(&Cycle { now: 1, busy: true });
+            let event = events.take().unwrap();
+            let slot = frames.slot(&event).key();
+            Releaser::new(frames.clone()).release(event);
+            slot
+        });
+        assert_eq!(slots, [slots[0]; 3]);
+    }
 
     #[test]
     fn datagrams_come_out_in_order() {
-        let pool = FramePool::new(0, Region::map(4 * 256).unwrap(), &PoolSpec { slot_bytes: 256, reliable: false });
-        let frames = Frames::new(&[&pool]);
-        let (mut producers, mut events) = mpsc::queue(1024, 1);
-        let limits = Limits { frame_bytes: 1 << 20, topic_bytes: 255 };
-        let parser = Parser::new(limits, Transport::Udp, Priority::Critical, 7);
-        let mut intake = Intake::new(IntakeSpec { pool, queue: producers.remove(0), parser, waker: None });
+        let (mut intake, mut events, frames) = intake();
         let (sender, mut backend) = MemoryBackend::new();
         let from: SocketAddr = "[2001:db8::1]:7".parse().unwrap();
         for number in 0..10_u8 {

@@ -131,6 +131,7 @@ impl<B: Backend> Agent for IngestAgent<B> {
             self.backend.state_changed(&mut self.intake, state);
             self.drain.set(false);
         }
+        self.intake.reuse_memory();
         let pushed = self.intake.push_pending();
         if self.intake.is_blocked() {
             return pushed;

@@ -21,20 +21,18 @@ impl<C> Cells<C> {
         self.0.len() as u64
     }
 
+    /// All of them, with position `origin` in the first. A loop over many positions holds its own view, so that nothing it writes makes it look up again where they are.
     #[inline(always)]
-    pub(super) fn at(&self, position: u64) -> &C {
-        self.view().at(position)
-    }
-
-    /// All of them. A loop over many positions holds its own view, so that nothing it writes makes it look up again where they are.
-    #[inline(always)]
-    pub(super) fn view(&self) -> CellsView<'_, C> {
-        CellsView(&self.0)
+    pub(super) fn view(&self, origin: u64) -> CellsView<'_, C> {
+        CellsView { cells: &self.0, origin }
     }
 }
 
 /// The cells, borrowed.
-pub(super) struct CellsView<'a, C>(&'a [C]);
+pub(super) struct CellsView<'a, C> {
+    cells: &'a [C],
+    origin: u64,
+}
 
 impl<C> Clone for CellsView<'_, C> {
     fn clone(&self) -> Self {
@@ -45,11 +43,16 @@ impl<C> Clone for CellsView<'_, C> {
 impl<C> Copy for CellsView<'_, C> {}
 
 impl<'a, C> CellsView<'a, C> {
+    #[inline(always)]
+    fn index(&self, position: u64) -> usize {
+        position.wrapping_sub(self.origin) as usize & (self.cells.len() - 1)
+    }
+
     /// Those of `count` positions from `position` on, as one run, and a second one when they reach over the end. `count` is at most
     /// the count of cells; what is beyond that is left out.
     #[inline(always)]
     pub(super) fn runs(&self, position: u64, count: usize) -> [&'a [C]; 2] {
-        let (before, after) = self.0.split_at(position as usize & (self.0.len() - 1));
+        let (before, after) = self.cells.split_at(self.index(position));
         match after.get(..count) {
             Some(run) => [run, &[]],
             None => [after, &before[..(count - after.len()).min(before.len())]],
@@ -59,10 +62,10 @@ impl<'a, C> CellsView<'a, C> {
     /// The cell that stands for `position`, and for all positions a multiple of the count away.
     #[inline(always)]
     pub(super) fn at(&self, position: u64) -> &'a C {
-        let index = position as usize & (self.0.len() - 1);
+        let index = self.index(position);
         // SAFETY: the length is a power of two (asserted in `Cells::new`, the only source of a view, and nothing changes a box's
         // length), so that the mask leaves an index below it.
-        unsafe { self.0.get_unchecked(index) }
+        unsafe { self.cells.get_unchecked(index) }
     }
 }
 

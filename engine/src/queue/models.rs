@@ -107,6 +107,32 @@ mod single_producer {
         });
     }
 
+    /// Whether a rewind finds the ring empty or not, both ends agree on the cell of each value.
+    #[test]
+    fn values_pass_in_order_through_every_rewind() {
+        model(|| {
+            let (mut producer, mut consumer) = spsc::ring::<Box<u32>>(4);
+            producer.push(Box::new(0)).unwrap();
+            producer.publish();
+            let writer = thread::spawn(move || {
+                for value in 1..3 {
+                    producer.rewind();
+                    producer.push(Box::new(value)).unwrap();
+                    producer.publish();
+                }
+            });
+            let mut taken = Vec::new();
+            let mut take = || {
+                taken.extend(consumer.take().as_deref().copied());
+                consumer.release();
+            };
+            (0..2).for_each(|_| take());
+            writer.join().unwrap();
+            (0..2).for_each(|_| take());
+            assert_eq!(taken, [0, 1, 2]);
+        });
+    }
+
     #[test]
     fn a_full_ring_gets_room_by_a_release_of_several() {
         model(|| {

@@ -65,6 +65,12 @@ impl<T: Send> Producer<T> {
         (self.0.room(count) == count).then(|| Claim { lane: &mut self.0, left: count })
     }
 
+    /// [Rewinds](spsc::Producer::rewind) this producer's lane.
+    #[inline]
+    pub(crate) fn rewind(&mut self) {
+        self.0.rewind();
+    }
+
     /// Of this producer's lane.
     pub fn depth(&self) -> Depth<T> {
         Depth(vec![self.0.depth()])

@@ -25,11 +25,21 @@ use crate::sync::{Arc, AtomicU64, Ordering, UnsafeCell};
 
 struct Ring<T> {
     cells: Cells<UnsafeCell<MaybeUninit<T>>>,
-    /// Next value to be published; written by the producer only.
-    producer: CachePadded<AtomicU64>,
+    producer: CachePadded<Published>,
     /// Next value to be taken; written by the consumer only.
     consumer: CachePadded<AtomicU64>,
 }
+
+/// Written by the producer only.
+struct Published {
+    /// Next value to be published.
+    next: AtomicU64,
+    /// The position in the first cell. It changes only while the ring is empty, see [`Producer::rewind`].
+    origin: AtomicU64,
+}
+
+/// Cells that are used before a [rewind](Producer::rewind) is worth a look at the consumer's index.
+const REWIND_AFTER: u64 = if cfg!(any(test, loom_model, shuttle_model)) { 1 } else { 64 };
 
 // SAFETY: a cell is touched by the producer only while `consumer + capacity > index ≥ producer` and by the consumer
 // only while `consumer ≤ index < producer`; the Release/Acquire pairs on the two indices order the two.
@@ -40,9 +50,10 @@ unsafe impl<T: Send> Send for Ring<T> {}
 impl<T> Drop for Ring<T> {
     fn drop(&mut self) {
         // Both ends are gone (each held an `Arc`), so the indices no longer move.
-        let end = self.producer.load(Ordering::Relaxed);
+        let end = self.producer.next.load(Ordering::Relaxed);
+        let cells = self.cells.view(self.producer.origin.load(Ordering::Relaxed));
         for index in self.consumer.load(Ordering::Relaxed)..end {
-            self.cells.at(index).with_mut(|cell| {
+            cells.at(index).with_mut(|cell| {
                 // SAFETY: `&mut self` excludes every other access to the cell.
                 let value = unsafe { &mut *cell };
                 // SAFETY: cells between consumer and producer hold values nobody has taken.
@@ -59,12 +70,18 @@ impl<T> Drop for Ring<T> {
 pub fn ring<T: Send>(capacity: usize) -> (Producer<T>, Consumer<T>) {
     let ring = Arc::new(Ring {
         cells: Cells::new(capacity, |_| UnsafeCell::new(MaybeUninit::uninit())),
-        producer: CachePadded::new(AtomicU64::new(0)),
+        producer: CachePadded::new(Published { next: AtomicU64::new(0), origin: AtomicU64::new(0) }),
         consumer: CachePadded::new(AtomicU64::new(0)),
     });
-    let producer =
-        Producer { ring: ring.clone(), next: 0, published: 0, cached_consumer: 0, capacity: capacity as u64 };
-    (producer, Consumer { ring, next: 0, released: 0, cached_producer: 0 })
+    let producer = Producer {
+        ring: ring.clone(),
+        next: 0,
+        origin: 0,
+        published: 0,
+        cached_consumer: 0,
+        capacity: capacity as u64,
+    };
+    (producer, Consumer { ring, next: 0, origin: 0, released: 0, cached_producer: 0 })
 }
 
 /// Reads the ring's depth from a third thread; for gauges and the ledger.
@@ -76,7 +93,7 @@ impl<T> Depth<T> {
         // Consumer first: read the other way round, progress between the two loads could make it negative.
         // Acquire on both: paired with `publish` and `release`, so that counters flushed before are seen too.
         let consumer = self.0.consumer.load(Ordering::Acquire);
-        self.0.producer.load(Ordering::Acquire).saturating_sub(consumer)
+        self.0.producer.next.load(Ordering::Acquire).saturating_sub(consumer)
     }
 
     pub fn capacity(&self) -> u64 {
@@ -92,6 +109,7 @@ impl<T> Depth<T> {
 pub struct Producer<T> {
     ring: Arc<Ring<T>>,
     next: u64,
+    origin: u64,
     published: u64,
     cached_consumer: u64,
     capacity: u64,
@@ -132,7 +150,7 @@ impl<T: Send> Producer<T> {
         if self.occupied() >= limit || self.occupied() >= self.capacity {
             return false;
         }
-        self.ring.cells.at(self.next).with_mut(|cell| {
+        self.ring.cells.view(self.origin).at(self.next).with_mut(|cell| {
             // SAFETY: `next < consumer + capacity`, so the consumer has released this cell (Acquire in `refresh`) and
             // will not look at it before `publish`; this is the only producer.
             let slot = unsafe { &mut *cell };
@@ -153,7 +171,7 @@ impl<T: Send> Producer<T> {
         let count = self.room(count);
         let mut cursor = Cursor::new(&mut self.next);
         let start = cursor.at;
-        for run in self.ring.cells.view().runs(start, count) {
+        for run in self.ring.cells.view(self.origin).runs(start, count) {
             for cell in run {
                 let value = make((cursor.at - start) as usize);
                 cell.with_mut(|cell| {
@@ -171,7 +189,7 @@ impl<T: Send> Producer<T> {
     /// the sequence of each value.
     #[inline(always)]
     pub(crate) fn push_while(&mut self, limit: u64, mut make: impl FnMut(u64) -> Option<T>) {
-        let (cells, end) = (self.ring.cells.view(), self.cached_consumer + limit.min(self.capacity));
+        let (cells, end) = (self.ring.cells.view(self.origin), self.cached_consumer + limit.min(self.capacity));
         let mut cursor = Cursor::new(&mut self.next);
         while cursor.at < end
             && let Some(value) = make(cursor.at)
@@ -207,9 +225,20 @@ impl<T: Send> Producer<T> {
         if count > 0 {
             self.published = self.next;
             // Release: paired with the Acquire in `Consumer::available`; the values are written before the index.
-            self.ring.producer.store(self.next, Ordering::Release);
+            self.ring.producer.next.store(self.next, Ordering::Release);
         }
         count
+    }
+
+    /// Goes on in the first cell if the ring is empty. A ring that is emptied often then uses a few cells again and again, which stay in
+    /// the cache, instead of all in turn.
+    #[inline]
+    pub(crate) fn rewind(&mut self) {
+        if self.next - self.origin >= REWIND_AFTER && self.refresh() == self.next {
+            self.origin = self.next;
+            // Relaxed: the Release in `publish` carries it to the consumer, which has no value to look at before that.
+            self.ring.producer.origin.store(self.origin, Ordering::Relaxed);
+        }
     }
 
     /// Count of values ever pushed: the sequence the next one will have.
@@ -241,6 +270,7 @@ impl<T: Send> Producer<T> {
 pub struct Consumer<T> {
     ring: Arc<Ring<T>>,
     next: u64,
+    origin: u64,
     released: u64,
     cached_producer: u64,
 }
@@ -252,7 +282,9 @@ impl<T: Send> Consumer<T> {
         let mut count = self.cached_producer - self.next;
         if count < limit as u64 {
             // Acquire: paired with the Release in `Producer::publish`.
-            self.cached_producer = self.ring.producer.load(Ordering::Acquire);
+            self.cached_producer = self.ring.producer.next.load(Ordering::Acquire);
+            // Relaxed: that Acquire shows the origin of the values published, and it stays until they are released.
+            self.origin = self.ring.producer.origin.load(Ordering::Relaxed);
             count = self.cached_producer - self.next;
         }
         count.min(limit as u64) as usize
@@ -266,7 +298,7 @@ impl<T: Send> Consumer<T> {
     pub fn peek(&self, indices: Range<usize>) -> Peek<'_, T> {
         let (start, end) = (self.next + indices.start as u64, self.next + indices.end as u64);
         assert!(end <= self.cached_producer, "peeked past what is available");
-        Peek { cells: self.ring.cells.view(), next: start, end }
+        Peek { cells: self.ring.cells.view(self.origin), next: start, end }
     }
 
     /// Sequence of the next value to be taken.
@@ -291,7 +323,7 @@ impl<T: Send> Consumer<T> {
     pub fn take_each(&mut self, count: usize, mut each: impl FnMut(T)) {
         let count = (self.cached_producer - self.next).min(count as u64) as usize;
         let mut cursor = Cursor::new(&mut self.next);
-        for run in self.ring.cells.view().runs(cursor.at, count) {
+        for run in self.ring.cells.view(self.origin).runs(cursor.at, count) {
             for cell in run {
                 cursor.at += 1;
                 // SAFETY: as in `take_in_place`.
@@ -306,7 +338,7 @@ impl<T: Send> Consumer<T> {
     #[inline(always)]
     pub(crate) fn take_picks(&mut self, count: usize) -> Picks<'_, T> {
         let count = count.min((self.cached_producer - self.next) as usize).min(Picks::<T>::MAX);
-        let [run, _] = self.ring.cells.view().runs(self.next, count);
+        let [run, _] = self.ring.cells.view(self.origin).runs(self.next, count);
         self.next += run.len() as u64;
         // SAFETY: as in `take_in_place`, for each cell of the run.
         unsafe { Picks::new(run) }
@@ -315,7 +347,7 @@ impl<T: Send> Consumer<T> {
     /// Hands out the next `count` values where they lie, each found by its position.
     #[inline]
     pub fn take_in_place(&mut self, count: usize, mut each: impl FnMut(Taken<'_, T>)) {
-        let cells = self.ring.cells.view();
+        let cells = self.ring.cells.view(self.origin);
         let end = self.cached_producer.min(self.next + count as u64);
         let mut cursor = Cursor::new(&mut self.next);
         while cursor.at < end {
@@ -410,7 +442,7 @@ impl<T> Drop for Consumer<T> {
 impl<T> Drop for Producer<T> {
     fn drop(&mut self) {
         // Values pushed but never published would be forgotten otherwise. Release: as in `publish`.
-        self.ring.producer.store(self.next, Ordering::Release);
+        self.ring.producer.next.store(self.next, Ordering::Release);
     }
 }
 
@@ -456,9 +488,32 @@ mod tests {
     }
 
     #[test]
+    fn only_an_empty_ring_is_rewound_to_its_first_cell() {
+        let (mut producer, mut consumer) = ring::<u32>(8);
+        let mut cells = Vec::new();
+        for (value, releases) in (0..).zip([true, false, true, true]) {
+            producer.rewind();
+            producer.push(value).unwrap();
+            producer.publish();
+            consumer.available(1);
+            cells.extend(consumer.peek(0..1).map(std::ptr::from_ref));
+            assert_eq!(consumer.take(), Some(value));
+            if releases {
+                consumer.release();
+            }
+        }
+        assert_eq!(cells, [0, 0, 1, 0].map(|index| cells[0].wrapping_add(index)));
+    }
+
+    #[test]
     fn dropping_the_ring_drops_each_value_once() {
         let item = Arc::new(());
         let (mut producer, mut consumer) = ring(8);
+        producer.push(item.clone()).unwrap();
+        producer.publish();
+        drop(consumer.take());
+        consumer.release();
+        producer.rewind();
         for _ in 0..6 {
             producer.push(item.clone()).unwrap();
         }
