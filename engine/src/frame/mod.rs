@@ -42,6 +42,14 @@ pub const PRIORITY_MASK: u8 = 0x07;
 /// Prefix of the protocol's own topics.
 pub const RESERVED_PREFIX: &[u8] = b"$esc/";
 
+/// The eight bytes from `at` on; the caller has checked that they are there. With `last_chunk` the compiler tests the address for null.
+#[inline(always)]
+pub(crate) fn word_at(bytes: &[u8], at: usize) -> u64 {
+    let mut word = [0; 8];
+    word.copy_from_slice(&bytes[at..][..8]);
+    u64::from_le_bytes(word)
+}
+
 /// What is shed first, and the class of topics without an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]

@@ -6,6 +6,7 @@
 
 use super::topic_hash::TopicHash;
 use super::{FLAGS_RESERVED, HEADER_BYTES, LENGTH_BYTES, PRIORITY_MASK, Priority, RESERVED_PREFIX, Shape};
+use crate::memory::append_while;
 use crate::metrics::MalformedReason;
 
 /// Why bytes were refused, and where in them.
@@ -18,14 +19,16 @@ pub struct Malformed {
 
 /// Where a frame lies and what its header says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// In the order of an event's fields: a load that spans two recent stores waits until both have reached the cache.
+#[repr(C)]
 pub struct ParsedFrame {
     /// Offset of the byte after the length field.
     pub offset: u32,
+    /// Its priority is capped by the listener.
+    pub shape: Shape,
     /// Bytes after the length field.
     pub length: u32,
     pub topic_hash: u32,
-    /// Its priority is capped by the listener.
-    pub shape: Shape,
 }
 
 /// Upper bounds, from the configuration.
@@ -100,19 +103,35 @@ impl Parser {
 
     /// Appends the [`plain`](Self::plain) frames from `at` on, until `frames` has `most` or is full. Returns where the next frame begins.
     ///
-    /// The loop calls no function, so that its values stay in registers.
+    /// Neighbours mostly have topics of about one length. A loop for those of the first frame's kind has only one way to hash, and so
+    /// keeps its values in registers.
     #[inline(never)]
     pub(crate) fn plain_frames(&self, bytes: &[u8], at: usize, frames: &mut Vec<ParsedFrame>, most: usize) -> usize {
-        let (mut rest, most) = (bytes.get(at..).unwrap_or_default(), most.min(frames.capacity()));
-        while frames.len() < most
-            // Tells the compiler that `push` does not grow.
-            && frames.len() != frames.capacity()
-            && let Some((frame, after)) = self.plain(rest, (bytes.len() - rest.len()) as u32)
-        {
-            frames.push(frame);
-            rest = after;
-        }
-        bytes.len() - rest.len()
+        let at = at.min(bytes.len());
+        let at = match header_at(bytes, at).map(|(_, shape)| shape.topic_length()) {
+            Some(1..=7) => self.plain_frames_of::<1, 7>(bytes, at, frames, most),
+            Some(8..=16) => self.plain_frames_of::<8, 16>(bytes, at, frames, most),
+            Some(17..=32) => self.plain_frames_of::<17, 32>(bytes, at, frames, most),
+            _ => at,
+        };
+        if at == bytes.len() { at } else { self.plain_frames_of::<1, { u16::MAX }>(bytes, at, frames, most) }
+    }
+
+    /// The same, as long as topics have `MIN` to `MAX` bytes.
+    #[inline(always)]
+    fn plain_frames_of<const MIN: u16, const MAX: u16>(
+        &self,
+        bytes: &[u8],
+        mut at: usize,
+        frames: &mut Vec<ParsedFrame>,
+        most: usize,
+    ) -> usize {
+        append_while(frames, most, || {
+            let frame = self.plain::<MIN, MAX>(bytes, at)?;
+            at += LENGTH_BYTES + frame.length as usize;
+            Some(frame)
+        });
+        at
     }
 
     /// Judges the frame at `start` of a datagram, which [`plain`](Self::plain) does not know, and gives what
@@ -141,25 +160,24 @@ impl Parser {
         Ok(after)
     }
 
-    /// The frame that `bytes` begin with, if it is whole, within the limits and of a topic in plain ASCII without the
-    /// characters that may mean something, and the bytes behind it; `at` of the caller's bytes is where they begin.
+    /// The frame at `at`, if it is whole, within the limits and of a topic of `MIN` to `MAX` bytes in plain ASCII without the
+    /// characters that may mean something.
     ///
     /// All but a few frames are such: one load has all the header, and one pass over the topic both hashes and checks it. `None`
     /// says nothing against the frame: [`body`](Self::body) looks at it rule by rule, and names the one that it breaks.
     #[inline(always)]
-    fn plain<'a>(&self, bytes: &'a [u8], at: u32) -> Option<(ParsedFrame, &'a [u8])> {
-        // Length, head and topic length: a frame without one byte of topic is shorter than the word that has them.
-        let front = u64::from_be_bytes(*bytes.first_chunk()?);
-        let (length, shape) = ((front >> 32) as u32, Shape::from_bits((front >> 8) as u32));
-        let usual = !shape.has(FLAGS_RESERVED) && shape.topic_length().wrapping_sub(1) < self.limits.topic_bytes;
-        if !usual || length > self.limits.frame_bytes {
+    fn plain<const MIN: u16, const MAX: u16>(&self, bytes: &[u8], at: usize) -> Option<ParsedFrame> {
+        let (length, shape) = header_at(bytes, at)?;
+        // A reserved flag makes it longer than any limit.
+        let topic_length = shape.bits() & Shape::new(FLAGS_RESERVED, u16::MAX).bits();
+        let longest = self.limits.topic_bytes.min(MAX);
+        if topic_length < MIN.into() || topic_length > longest.into() || length > self.limits.frame_bytes {
             return None;
         }
-        let (frame, after) = bytes.split_at_checked(LENGTH_BYTES + length as usize)?;
-        let front = frame.get(..LENGTH_BYTES + shape.payload_start())?;
-        let (topic_hash, found) = self.hash.of_end(front, shape.topic_length().into())?;
-        let offset = at + LENGTH_BYTES as u32;
-        (!found).then(|| (ParsedFrame { offset, length, topic_hash, shape: self.capped(shape) }, after))
+        let offset = at + LENGTH_BYTES;
+        let (start, end) = (offset + shape.topic_start(), offset + length as usize);
+        let (topic_hash, found) = self.hash.of_end(bytes.get(..end)?.get(..start + topic_length as usize)?, start)?;
+        (!found).then(|| ParsedFrame { offset: offset as u32, length, topic_hash, shape: self.capped(shape) })
     }
 
     /// The shape with its priority capped.
@@ -184,7 +202,7 @@ impl Parser {
     /// Looks at what `stream` begins with. Offsets are relative to `stream`. Never waits for the rest of a frame in
     /// order to refuse its beginning: each field is judged once its own bytes are there.
     pub fn stream(&self, stream: &[u8]) -> Result<StreamStep, Malformed> {
-        if let Some((frame, _)) = self.plain(stream, 0) {
+        if let Some(frame) = self.plain::<1, { u16::MAX }>(stream, 0) {
             return Ok(StreamStep::Frame(frame));
         }
         let Some((length, rest)) = stream.split_first_chunk::<LENGTH_BYTES>() else {
@@ -284,6 +302,13 @@ impl Parser {
         }
         Ok(control)
     }
+}
+
+/// Length and shape of the frame at `at`, in one load: a frame without one byte of topic is shorter than the word that has them.
+#[inline(always)]
+fn header_at(bytes: &[u8], at: usize) -> Option<(u32, Shape)> {
+    let front = u64::from_be_bytes(*bytes.get(at..at + 8)?.first_chunk()?);
+    Some(((front >> 32) as u32, Shape::from_bits((front >> 8) as u32)))
 }
 
 /// A reason, and where.

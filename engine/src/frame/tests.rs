@@ -292,6 +292,20 @@ fn a_listener_caps_the_priority_and_leaves_the_flags() {
 }
 
 #[test]
+fn frames_whose_topics_differ_in_length_are_all_plain() {
+    let parser = Parser::new(Limits { frame_bytes: 99, topic_bytes: 40 }, Transport::Udp, Priority::Critical, 7);
+    for lengths in (1..=40).flat_map(|first| (1..=41).map(move |second| [first, second, first])) {
+        let topics = lengths.map(|length| vec![b'a'; length]);
+        let (bytes, mut found) = (topics.each_ref().map(|topic| frame(topic, b"")).concat(), Vec::with_capacity(3));
+        let end = parser.plain_frames(&bytes, 0, &mut found, usize::MAX);
+        let within_limit = topics.iter().take_while(|topic| topic.len() <= 40);
+        assert_eq!(end, within_limit.clone().map(|topic| frame(topic, b"").len()).sum::<usize>(), "{lengths:?}");
+        let hashes = within_limit.map(|topic| parser.topic_hash(topic));
+        assert!(found.iter().map(|frame| frame.topic_hash).eq(hashes), "{lengths:?}");
+    }
+}
+
+#[test]
 fn the_smallest_frames_fill_no_more_than_was_reserved() {
     let bytes = raw(4, 0, 1, b"t").repeat(8);
     let mut frames = Vec::with_capacity(Parser::max_frames(bytes.len()));

@@ -5,6 +5,7 @@
 //! Twiddling Hacks", S. Anderson). It is coarse: below `,` lie NUL, `#`, `+` and the `$` of the protocol's own topics, and
 //! what else lies there is rare enough in a topic to be looked at twice.
 
+use super::word_at;
 use crate::fold::fold;
 
 /// Eight times the lowest byte that means nothing but itself.
@@ -35,36 +36,40 @@ impl TopicHash {
 
     /// The hash of a topic by itself.
     pub(super) fn of(&self, topic: &[u8]) -> u32 {
-        let hashed = self.of_end(topic, topic.len()).or_else(|| {
+        let hashed = self.of_end(topic, 0).or_else(|| {
             let mut padded = [0; 8];
             padded[8 - topic.len()..].copy_from_slice(topic);
-            self.of_end(&padded, topic.len())
+            self.of_end(&padded, 8 - topic.len())
         });
         hashed.map_or(0, |(hash, _)| hash)
     }
 
-    /// The hash of the topic that is the last `length` of `bytes`, and whether a byte of it is outside `,` to DEL of ASCII. `None`: `bytes` are
-    /// shorter than a word, which a frame never is. Topics of up to 16 bytes take one multiplication and no loop.
+    /// The hash of the topic that begins at `start` and ends with `bytes`, and whether a byte of it is outside `,` to DEL of ASCII. `None`:
+    /// the topic is empty, or `bytes` are shorter than a word, which a frame never is. Topics of up to 32 bytes take no loop.
     #[inline(always)]
-    pub(super) fn of_end(&self, bytes: &[u8], length: usize) -> Option<(u32, bool)> {
-        let topic = bytes.get(bytes.len().checked_sub(length)?..)?;
-        // The last word overlaps the one before instead of being padded.
-        let last = u64::from_le_bytes(*bytes.last_chunk()?);
+    pub(super) fn of_end(&self, bytes: &[u8], start: usize) -> Option<(u32, bool)> {
+        let topic = bytes.get(start..)?;
+        let length = topic.len();
         let mut hash = self.key ^ length as u64;
-        let Some((first, mut rest)) = topic.split_first_chunk::<8>() else {
-            let last = without_before(last, length);
+        if length < 8 {
+            let last = without_before(word_at(bytes, bytes.len().checked_sub(8).filter(|_| length > 0)?), length);
             return Some((fold(hash ^ last, self.multiplier) as u32, suspicious(last) & HIGHS != 0));
-        };
-        let first = u64::from_le_bytes(*first);
-        let mut found = suspicious(first) | suspicious(last);
-        while rest.len() > 8
-            && let Some((word, after)) = rest.split_first_chunk::<8>()
-        {
-            let word = u64::from_le_bytes(*word);
-            hash = fold(hash ^ word, self.multiplier);
-            found |= suspicious(word);
-            rest = after;
         }
+        // Words overlap instead of being padded.
+        let mut found = 0;
+        if length > 16 {
+            let (second, last_but_one) = (word_at(topic, 8), word_at(topic, length - 16));
+            hash = fold(hash ^ last_but_one, self.multiplier ^ second);
+            found = suspicious(second) | suspicious(last_but_one);
+            if length > 32 {
+                for middle in topic[16..length - 9].as_chunks().0.iter().copied().map(u64::from_le_bytes) {
+                    hash = fold(hash ^ middle, self.multiplier);
+                    found |= suspicious(middle);
+                }
+            }
+        }
+        let (first, last) = (word_at(topic, 0), word_at(topic, length - 8));
+        found |= suspicious(first) | suspicious(last);
         Some((fold(hash ^ last, self.multiplier ^ first) as u32, found & HIGHS != 0))
     }
 }
@@ -90,15 +95,28 @@ mod tests {
     #[test]
     fn every_byte_that_may_mean_something_is_found_wherever_it_stands() {
         let hash = TopicHash::new(1);
-        for length in 1..=40 {
+        for length in 1..=57 {
             for at in 0..length {
                 for byte in 0..=255_u8 {
                     let mut topic = vec![b'a'; length];
                     topic[at] = byte;
                     let wanted = !(b','..0x80).contains(&byte);
-                    let (_, found) = hash.of_end(&[&[0; 8], &topic[..]].concat(), length).unwrap();
+                    let (_, found) = hash.of_end(&[&[0; 8], &topic[..]].concat(), 8).unwrap();
                     assert_eq!(found, wanted, "byte {byte:#x} at {at} of {length}");
                 }
+            }
+        }
+    }
+
+    #[test]
+    fn every_byte_of_a_topic_counts_for_its_hash() {
+        let hash = TopicHash::new(1);
+        for length in 1..=57 {
+            let topic = vec![b'a'; length];
+            for at in 0..length {
+                let mut other = topic.clone();
+                other[at] = b'b';
+                assert_ne!(hash.of(&topic), hash.of(&other), "byte {at} of {length}");
             }
         }
     }
@@ -108,7 +126,7 @@ mod tests {
         fn what_stands_before_a_topic_does_not_matter(before: [u8; 8], topic in proptest::collection::vec(1u8.., 1..40)) {
             let hash = TopicHash::new(2);
             let bytes = [&before, &topic[..]].concat();
-            proptest::prop_assert_eq!(hash.of_end(&bytes, topic.len()).unwrap().0, hash.of(&topic));
+            proptest::prop_assert_eq!(hash.of_end(&bytes, 8).unwrap().0, hash.of(&topic));
         }
     }
 

@@ -67,5 +67,5 @@ impl<'a> FrameView<'a> {
 #[inline(always)]
 fn nothing<'a>() -> &'a [u8] {
     std::hint::cold_path();
-    &[]
+    std::hint::black_box(&[])
 }

@@ -14,6 +14,7 @@
 //! detect that.
 
 mod allocations;
+mod append;
 mod crc;
 mod event;
 #[cfg_attr(not(debug_assertions), path = "leak_checker/off.rs")]
@@ -30,6 +31,7 @@ mod slab;
 mod slot;
 
 pub use allocations::{data_path_allocations, off_data_path, on_data_path};
+pub(crate) use append::append_while;
 pub use crc::crc32c_append;
 pub use event::{ArrivalBatch, BYTES_BEFORE_COPY, Event, EventMaker, EventSlot, Frames, Releaser, Route};
 pub use leak_checker::LostSlot;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use super::window_view::WindowView;
 use crate::acks::FORWARDED;
-use crate::frame::{Class, FrameView, Priority};
+use crate::frame::{Class, FrameView, Priority, word_at};
 use crate::memory::{Event, Frames};
 use crate::runtime::clock::Nanos;
 
@@ -144,10 +144,8 @@ impl Handler for CountingHandler {
     #[inline]
     fn handle(&mut self, event: &EventView<'_>, _end_of_batch: bool) -> Outcome {
         let payload = event.payload();
-        let edge = |bytes: Option<&[u8; 8]>| bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes));
-        let (first, last) = (edge(payload.first_chunk()), edge(payload.last_chunk()));
-        // Keeps the optimiser from removing the sum, which is never read.
-        self.checksum = std::hint::black_box(self.checksum.rotate_left(1) ^ first ^ last);
+        let edges = payload.len().checked_sub(8).map_or(0, |last| word_at(payload, 0) ^ word_at(payload, last));
+        self.checksum = self.checksum.rotate_left(1) ^ edges;
         Outcome::Done
     }
 }
