@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::pins::Pins;
 use super::routes::RUN;
 use crate::frame::{Class, Priority};
-use crate::memory::{Event, EventSlot, Frames};
+use crate::memory::{Event, EventSlot, Frames, SlotCounter};
 use crate::queue::picks::Picks;
 use crate::queue::spsc;
 use crate::runtime::clock::Nanos;
@@ -139,8 +139,8 @@ impl Link {
     }
 
     /// Moves events onto the ring with their topic words, up to the first one that would need reserved room, or more slots of its pool than
-    /// `pin_limits` allows.
-    #[inline(never)]
+    /// `pin_limits` allows. It also stops at an event of another pool, and at the ring's last cell.
+    #[inline]
     pub(super) fn push_picks(
         &mut self,
         events: &mut Picks<'_, Event>,
@@ -148,21 +148,18 @@ impl Link {
         frames: &Frames,
         pin_limits: &[u32],
     ) {
-        let Self { spec, pins, limits, .. } = self;
-        spec.producer.push_while(limits[AdmissionPriority::Lossy as usize], |sequence| {
-            let (index, mut event) = events.next_if(|event| {
-                if !pins.newest.has(event) {
-                    std::hint::cold_path();
-                    if pins.count(event.pool()) >= pin_limits[usize::from(event.pool())] {
-                        return false;
-                    }
-                    pins.pin(frames.slot(event), sequence);
-                }
-                true
-            })?;
-            event.set_topic(words[index]);
-            Some(event)
-        });
+        let Some(first) = events.first().filter(|_| self.has_room(AdmissionPriority::Lossy)) else { return };
+        let mut most = pin_limits[usize::from(first.pool())].saturating_sub(self.pins(first.pool()));
+        if !self.pins.newest.is_of_pool(first.pool()) {
+            let Some(further) = most.checked_sub(1) else { return };
+            most = further;
+            self.pin_slot(&frames.slot(first));
+        }
+        let limit = self.limits[AdmissionPriority::Lossy as usize];
+        let (last, left) = push_admitted(&mut self.spec.producer, limit, events, words, &self.pins.newest, most);
+        if left < most {
+            self.pins.pin_several(last, most - left, self.sequence() - 1);
+        }
     }
 
     /// Sequence of the next event: for barriers.
@@ -219,6 +216,28 @@ impl Link {
     }
 }
 
+/// The loop of [`Link::push_picks`]. A function of its own, which calls no other, so that its values stay in registers. It pins
+/// at most `most` slots behind `newest`, and returns the last one, and how many more it could have pinned.
+#[inline(never)]
+fn push_admitted(
+    producer: &mut spsc::Producer<Event>,
+    limit: u64,
+    events: &mut Picks<'_, Event>,
+    words: &[u32; RUN],
+    newest: &EventSlot,
+    most: u32,
+) -> (EventSlot, u32) {
+    let (mut own, mut slots) = (events.split_off(u64::MAX), SlotCounter::new(*newest, most));
+    let admitted = std::iter::from_fn(|| {
+        let (index, mut event) = own.next_if(|event| slots.admits(event))?;
+        event.set_topic(words[index]);
+        Some(event)
+    });
+    producer.push_contiguous(limit, admitted);
+    *events = own;
+    slots.end()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -268,6 +287,22 @@ mod tests {
             self.link.publish();
         }
 
+        /// Offers a run to `push_picks`: for each slot its pool and its number of events. Returns how many events the link took.
+        fn offer(&mut self, slots: &[(usize, u32)], pin_limit: u32) -> u64 {
+            let (mut producer, mut queue) = spsc::ring(RUN);
+            for &(pool, count) in slots {
+                let slot = self.pools[pool].acquire().unwrap();
+                let mut maker = self.pools[pool].seal(slot, count, 0, Peer::NONE);
+                producer.push_each(count as usize, |_| maker.make(0, 4, Route::default()));
+            }
+            producer.publish();
+            let count = queue.available(RUN);
+            let mut events = queue.take_picks(count);
+            self.link.push_picks(&mut events, &std::array::from_fn(|at| at as u32), &self.frames, &[pin_limit; 2]);
+            events.for_each(|(_, event)| self.releaser.release(event));
+            self.link.publish()
+        }
+
         /// The worker ends `count` events.
         fn end(&mut self, count: usize) {
             assert_eq!(self.ring.available(count), count);
@@ -306,6 +341,29 @@ mod tests {
             setup.end(ended);
             setup.refresh(1);
             assert_eq!((setup.pins(), setup.settled), (pins, settled));
+        }
+    }
+
+    #[test]
+    fn a_run_is_taken_up_to_a_slot_too_many_another_pool_or_reserved_room() {
+        let mut setup = Setup::new(16, 4);
+        assert_eq!((setup.offer(&[(0, 2), (0, 1), (0, 3), (0, 1)], 3), setup.pins()), (6, [3, 0]));
+        assert_eq!((setup.offer(&[(0, 1)], 3), setup.offer(&[(1, 1)], 0), setup.pins()), (0, 0, [3, 0]));
+        assert_eq!((setup.offer(&[(1, 2), (0, 1), (1, 1)], 9), setup.pins()), (2, [3, 1]));
+        assert_eq!((setup.offer(&[(1, 2), (1, 2), (1, 2)], 9), setup.pins()), (3, [3, 3]));
+        assert_eq!((setup.offer(&[(0, 1)], 9), setup.pins()), (0, [3, 3]));
+        let count = setup.ring.available(16);
+        assert!(setup.ring.peek(0..count).map(Event::topic).eq([0, 1, 2, 3, 4, 5, 0, 1, 0, 1, 2]));
+    }
+
+    #[test]
+    fn the_slots_of_a_run_are_unpinned_together_and_its_credits_return_one_by_one() {
+        let mut setup = Setup::new(64, 0);
+        assert_eq!(setup.offer(&[(0, 2), (0, 1), (0, 3)], 9), 6);
+        for (ended, pins, settled) in [(3, 3, 3), (2, 1, 5), (1, 0, 6)] {
+            setup.end(ended);
+            setup.refresh(1);
+            assert_eq!((setup.link.pins(0), setup.settled[0], setup.link.held(0)), (pins, settled, 6 - settled));
         }
     }
 

@@ -1,8 +1,8 @@
 //! The slots that the events on one worker's ring pin, and the credits that they hold.
 //!
 //! The worker releases a ring position only when it is done with the event, so the ring's consumer index says exactly which slots the
-//! worker still pins. Each slot is noted when its first event is pushed, and retired when the consumer index has passed its last one. So no
-//! counter is shared.
+//! worker still pins. So no counter is shared. The slots of events that are pushed together, at most a [run](super::routes::RUN), are noted
+//! together, and retired when the consumer index has passed these events.
 //!
 //! Throughout, `pushed` is the sequence of the ring's next event, and `settle` gets a pool and the number of its credits that return.
 
@@ -10,15 +10,16 @@ use std::collections::VecDeque;
 
 use crate::memory::EventSlot;
 
-/// A slot with events on the ring, pushed one behind the other: sequences `start..end`.
+/// Slots of one pool whose events were pushed one behind the other: sequences `start..end`.
 #[derive(Clone, Copy)]
-struct PinnedSlot {
+struct PinnedSlots {
     start: u64,
     end: u64,
+    count: u32,
     pool: u8,
 }
 
-impl PinnedSlot {
+impl PinnedSlots {
     /// Takes off the events before `consumed`, and returns their number.
     fn retire_consumed(&mut self, consumed: u64) -> u64 {
         let start = consumed.clamp(self.start, self.end);
@@ -52,10 +53,10 @@ impl Share {
 pub(super) struct Pins {
     /// The newest pinned slot. Kept apart from the others, because the check for most events needs nothing else.
     pub newest: EventSlot,
-    /// Sequence of its first event; its last is the newest on the ring.
+    /// The events from this sequence on lie in it.
     newest_start: u64,
     /// The slots pinned before it.
-    older: VecDeque<PinnedSlot>,
+    older: VecDeque<PinnedSlots>,
     /// By pool.
     shares: Box<[Share]>,
 }
@@ -82,19 +83,26 @@ impl Pins {
     /// Notes that the next event pushed is the first one of this slot.
     #[inline(always)]
     pub fn pin(&mut self, slot: EventSlot, pushed: u64) {
-        if let Some(finished) = self.newest(pushed) {
+        self.pin_several(slot, 1, pushed);
+    }
+
+    /// Notes `count` further slots, of which only `last` has events from `sequence` on. More than one must be of the newest slot's pool.
+    #[inline(always)]
+    pub fn pin_several(&mut self, last: EventSlot, count: u32, sequence: u64) {
+        if let Some(finished) = self.newest(sequence) {
             self.shares[usize::from(finished.pool)].queued += finished.end - finished.start;
-            self.older.push_back(finished);
+            self.older.push_back(PinnedSlots { count, ..finished });
         }
-        (self.newest, self.newest_start) = (slot, pushed);
-        self.shares[usize::from(slot.pool())].slots += 1;
+        (self.newest, self.newest_start) = (last, sequence);
+        self.shares[usize::from(last.pool())].slots += count;
     }
 
     #[inline]
-    fn newest(&self, pushed: u64) -> Option<PinnedSlot> {
-        (!self.newest.is_none()).then_some(PinnedSlot {
+    fn newest(&self, pushed: u64) -> Option<PinnedSlots> {
+        (!self.newest.is_none()).then_some(PinnedSlots {
             start: self.newest_start,
             end: pushed,
+            count: 1,
             pool: self.newest.pool(),
         })
     }
@@ -116,7 +124,7 @@ impl Pins {
             if !slot.is_over() {
                 return;
             }
-            share.slots -= 1;
+            share.slots -= slot.count;
             self.older.pop_front();
         }
         // Clearing makes the queue start over at the front of its buffer, so that it stays in the cache.

@@ -5,7 +5,7 @@
 //! - **Invariant**: under one table, events of one topic and class go to one worker.
 
 use super::link::Link;
-use super::topic_table::TopicTable;
+use super::topic_table::{Record, TopicTable};
 use super::{UNNAMED_TOPICS, topic_word};
 use crate::frame::{Class, PRIORITY_MASK, Priority};
 use crate::memory::{Event, Frames};
@@ -51,10 +51,10 @@ impl Destinations {
     }
 
     #[inline(always)]
-    fn fill(&mut self, run: &Peek<'_, Event>, mut route: impl FnMut(&Event) -> Destination) {
-        for ((event, link), word) in run.contiguous().zip(&mut self.links).zip(&mut self.words) {
-            let to = route(event);
-            (*link, *word) = (to.link as u16, to.word);
+    fn fill(&mut self, run: &Peek<'_, Event>, mut route: impl FnMut(usize, &Event) -> Destination) {
+        for (index, event) in (0..RUN).zip(run.contiguous()) {
+            let to = route(index, event);
+            (self.links[index], self.words[index]) = (to.link as u16, to.word);
         }
     }
 }
@@ -62,7 +62,8 @@ impl Destinations {
 /// Where events of a topic without entry go.
 #[derive(Clone, Copy)]
 struct Unnamed {
-    class: Class,
+    /// First link and number of links of their class.
+    workers: (usize, usize),
     /// [`topic_word::DEDUP`] if the class asks for it, and which windows it has.
     flags: u32,
 }
@@ -85,7 +86,7 @@ impl Routes {
         let unnamed = std::array::from_fn(|wire| {
             let class = Priority::from_wire(wire as u8).class();
             let dedup = if dedup[class as usize] { topic_word::DEDUP } else { 0 };
-            Unnamed { class, flags: dedup | if class == Class::Batch { window } else { 0 } }
+            Unnamed { workers: workers[class as usize], flags: dedup | if class == Class::Batch { window } else { 0 } }
         });
         Self { frames, unnamed, workers }
     }
@@ -104,22 +105,34 @@ impl Routes {
     #[inline(never)]
     pub fn of_run(&self, table: &TopicTable, events: &Peek<'_, Event>, destinations: &mut Destinations) {
         if table.is_empty() {
-            destinations.fill(events, |event| self.by_priority(event));
-        } else if table.is_large() {
-            let mut ahead = events.contiguous().map(Event::topic);
-            table.fetch(ahead.by_ref().take(TopicTable::FETCHED_AHEAD));
-            destinations.fill(events, |event| {
+            destinations.fill(events, |_, event| self.by_priority(event));
+            return;
+        }
+        // A pass of its own: in the longer one below, few of these loads would be under way at once.
+        let mut likely = [&Record::NONE; RUN];
+        likely.iter_mut().zip(events.contiguous()).for_each(|(likely, event)| *likely = table.likely(event.topic()));
+        if table.is_large() {
+            let mut ahead = events.contiguous().skip(RUN).map(Event::topic);
+            destinations.fill(events, |index, event| {
                 table.fetch(ahead.next().into_iter());
-                self.look_up(table, event)
+                self.look_up(table, likely[index], event)
             });
         } else {
-            destinations.fill(events, |event| self.look_up(table, event));
+            destinations.fill(events, |index, event| self.look_up(table, likely[index], event));
         }
     }
 
     #[inline(always)]
-    fn look_up(&self, table: &TopicTable, event: &Event) -> Destination {
-        match table.first_with(event.topic()) {
+    fn look_up(&self, table: &TopicTable, likely: &Record, event: &Event) -> Destination {
+        let record = if likely.hash == event.topic() {
+            Some(likely)
+        } else if likely.is_empty() {
+            None
+        } else {
+            std::hint::cold_path();
+            table.first_with(event.topic())
+        };
+        match record {
             None => self.by_priority(event),
             Some(record) if table.is_called(record, self.frames.view(event).topic_bytes()) => {
                 self.in_class(event, record.class, record.word)
@@ -131,16 +144,20 @@ impl Routes {
 
     #[inline(always)]
     fn by_priority(&self, event: &Event) -> Destination {
-        let Unnamed { class, flags } = self.unnamed[usize::from(event.shape().head() & PRIORITY_MASK)];
-        self.in_class(event, class, (event.topic() & (UNNAMED_TOPICS - 1)) | flags)
+        let Unnamed { workers, flags } = self.unnamed[usize::from(event.shape().head() & PRIORITY_MASK)];
+        among(workers, event, (event.topic() & (UNNAMED_TOPICS - 1)) | flags)
     }
 
     #[inline(always)]
     fn in_class(&self, event: &Event, class: Class, word: u32) -> Destination {
-        let (first, count) = self.workers[class as usize];
-        // Multiply-shift instead of a division: the high bits of the hash choose the worker.
-        Destination { link: first as u32 + ((u64::from(event.topic()) * count as u64) >> 32) as u32, word }
+        among(self.workers[class as usize], event, word)
     }
+}
+
+/// Chooses one of `count` links by the high bits of the topic's hash: multiply-shift instead of a division.
+#[inline(always)]
+fn among((first, count): (usize, usize), event: &Event, word: u32) -> Destination {
+    Destination { link: first as u32 + ((u64::from(event.topic()) * count as u64) >> 32) as u32, word }
 }
 
 #[cfg(test)]
@@ -180,7 +197,10 @@ mod tests {
         let event = pool.seal(slot, 1, 0, Peer::NONE).make(frame.offset, frame.length, route);
 
         let routes = Routes::new(&[], frames.clone(), [false; 3], 0);
-        let word = |entries| routes.look_up(&TopicTableCell::new(entries, parser.clone()).load().1, &event).word;
+        let word = |entries| {
+            let (_, table) = TopicTableCell::new(entries, parser.clone()).load();
+            routes.look_up(&table, table.likely(event.topic()), &event).word
+        };
         assert_eq!((word(&entries[..1]) & topic_word::NAMED, word(&entries)), (0, topic_word::NAMED | 1));
         Releaser::new(frames).release(event);
     }

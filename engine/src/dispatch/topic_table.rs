@@ -34,7 +34,7 @@ pub struct TopicEntry {
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub(super) struct Record {
-    hash: u32,
+    pub hash: u32,
     /// [`topic_word`] with the flags, of which one is always set: zero is an empty place.
     pub word: u32,
     length: u16,
@@ -44,9 +44,9 @@ pub(super) struct Record {
 }
 
 impl Record {
-    const NONE: Self = Self { hash: 0, word: 0, length: 0, class: Class::Batch, name: [0; NAME_BYTES] };
+    pub const NONE: Self = Self { hash: 0, word: 0, length: 0, class: Class::Batch, name: [0; NAME_BYTES] };
 
-    const fn is_empty(&self) -> bool {
+    pub const fn is_empty(&self) -> bool {
         self.word == 0
     }
 }
@@ -59,6 +59,14 @@ const START_BYTES: usize = NAME_BYTES - size_of::<u32>();
 #[repr(align(64))]
 #[derive(Clone, Copy)]
 struct Bucket([Record; BUCKET]);
+
+impl Bucket {
+    /// The first record if it has the hash, or else the second. Chosen, not branched on: nothing could predict which it is.
+    #[inline(always)]
+    fn pick(&self, hash: u32) -> &Record {
+        &self.0[usize::from(self.0[0].hash != hash)]
+    }
+}
 
 const BUCKET: usize = 2;
 
@@ -86,7 +94,8 @@ pub struct TopicTable {
 }
 
 impl TopicTable {
-    /// The number of events by which the request for a bucket precedes its look-up: about the lines that a core can have on their way.
+    /// About the lines that a core can have on their way.
+    #[deprecated(note = "the dispatcher fetches buckets a run of events ahead")]
     pub const FETCHED_AHEAD: usize = 16;
 
     /// Builds a table; `parser` gives the process's topic hash, `numbers` the topics' lasting numbers.
@@ -186,14 +195,18 @@ impl TopicTable {
         Some(Found { class: record.class, word: record.word })
     }
 
+    /// The record that a topic with this hash most likely has. Without a branch, so that many of these loads are under way at once.
+    #[inline(always)]
+    pub(super) fn likely(&self, hash: u32) -> &Record {
+        self.buckets[self.place(hash)].pick(hash)
+    }
+
     /// The first record with this hash, which nearly always is the topic's. For the hash zero it may be an empty one, which has no topic's name.
     #[inline(always)]
     pub(super) fn first_with(&self, hash: u32) -> Option<&Record> {
         let mut at = self.place(hash);
         loop {
-            let Bucket(records) = &self.buckets[at];
-            // Chosen, not branched on: which of the two it is nothing could predict.
-            let record = &records[usize::from(records[0].hash != hash)];
+            let record = self.buckets[at].pick(hash);
             if record.hash == hash {
                 return Some(record);
             }
@@ -234,7 +247,8 @@ impl TopicTable {
 /// Whether the first and the last `N` bytes of two names are the same.
 #[inline(always)]
 fn have_same_ends<const N: usize>(one: &[u8], other: &[u8]) -> bool {
-    one.first_chunk::<N>() == other.first_chunk() && one.last_chunk::<N>() == other.last_chunk()
+    let last = one.len() - N;
+    one[..N] == other[..N] && one[last..][..N] == other[last..][..N]
 }
 
 /// The newest snapshot for the dispatchers. The control plane keeps old ones until no dispatcher reads them.

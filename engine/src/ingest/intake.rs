@@ -13,7 +13,7 @@ use self::payloads::Split;
 use super::inputs::InputReader;
 use super::pktgen::{self, HEAD_BYTES};
 use crate::fault::{self, Stage};
-use crate::frame::{FLAG_ACK, ParsedFrame, Parser};
+use crate::frame::{FLAG_ACK, ParsedFrame, Parser, Shape};
 use crate::memory::{Event, EventMaker, FramePool, OpenSlot, Peer, Route, Slot};
 use crate::metrics::{Counter, Counters, MalformedReason};
 use crate::queue::mpsc;
@@ -216,34 +216,21 @@ impl Intake {
         self.accept(slot, 0, Arrival { consumed_ns: arrival_ns, waited_ns: 0 }, peer)
     }
 
-    /// Makes events of the validated `frames`, whose offsets count from `offset` in the slot, and publishes them in
-    /// chunks; what the queue has no room for waits in `pending`. Returns their number.
+    /// Makes events of the validated `frames`, whose offsets count from `offset` in the slot, and publishes them. Returns their number.
     #[inline]
     fn accept(&mut self, slot: Slot, offset: usize, arrival: Arrival, peer: Peer) -> usize {
         let Arrival { consumed_ns, waited_ns } = arrival;
         let Self { pool, counters, queue, frames, pending, .. } = self;
         let count = frames.len();
         counters.add(Counter::EVENTS_ACCEPTED, (count as u64).wrapping_add(miscount()));
-        let mut maker = pool.seal(slot, count as u32, consumed_ns.saturating_sub(waited_ns.into()), peer);
+        let maker = pool.seal(slot, count as u32, consumed_ns.saturating_sub(waited_ns.into()), peer);
         let placed = Placed { at: offset as u32, connection: 0, arrival_delta_ns: waited_ns };
-        let mut rest = frames.as_slice();
-        let mut ignored_acks = 0;
-        while !rest.is_empty() {
-            let (chunk, after) = rest.split_at(rest.len().min(CLAIM_EVENTS));
-            let Some(claim) = queue.claim(chunk.len()) else {
-                counters.add(Counter::MPSC_BACKPRESSURED, 1);
-                ignored_acks += rest.iter().filter(|frame| frame.shape.has(FLAG_ACK)).count() as u64;
-                placed.defer(rest, maker, pending);
-                break;
-            };
-            claim.fill_with(|index| {
-                let frame = &chunk[index];
-                ignored_acks += u64::from(frame.shape.has(FLAG_ACK));
-                placed.make(frame, &mut maker)
-            });
-            rest = after;
+        let flags = placed.publish(frames, maker, queue, counters, pending);
+        if flags.has(FLAG_ACK) {
+            std::hint::cold_path();
+            let asking = frames.iter().filter(|frame| frame.shape.has(FLAG_ACK));
+            counters.add(Counter::ACK_FLAG_IGNORED, asking.count() as u64);
         }
-        counters.add(Counter::ACK_FLAG_IGNORED, ignored_acks);
         count
     }
 
@@ -279,7 +266,7 @@ impl Intake {
 
     /// Makes the next events use the slots and queue cells of the last ones, if those have ended: they are still in the cache.
     ///
-    /// Returned slots are a linked list. Followed only once a millisecond, it cost a cache miss for each slot, 85 ns a packet.
+    /// Returned slots are a linked list. Followed only once a millisecond, it would cost a cache miss for each slot.
     #[inline]
     pub(super) fn reuse_memory(&mut self) {
         self.pool.reclaim();
@@ -350,18 +337,8 @@ fn publish(
     let base = open.sealed() as u32;
     // An open slot is closed long before this saturates (4.3 s).
     let delta = now.saturating_sub(pool.arrival_ns(open)).min(u64::from(u32::MAX)) as u32;
-    let mut maker = pool.seal_part(open, bytes, frames.len() as u32);
-    let placed = Placed { at: base, connection, arrival_delta_ns: delta };
-    let mut rest = frames;
-    while !rest.is_empty() {
-        let (chunk, after) = rest.split_at(rest.len().min(CLAIM_EVENTS));
-        let Some(claim) = queue.claim(chunk.len()) else {
-            counters.add(Counter::MPSC_BACKPRESSURED, 1);
-            return placed.defer(rest, maker, pending);
-        };
-        claim.fill_with(|index| placed.make(&chunk[index], &mut maker));
-        rest = after;
-    }
+    let maker = pool.seal_part(open, bytes, frames.len() as u32);
+    Placed { at: base, connection, arrival_delta_ns: delta }.publish(frames, maker, queue, counters, pending);
 }
 
 /// What the events of frames that arrived together have in common.
@@ -374,6 +351,35 @@ struct Placed {
 }
 
 impl Placed {
+    /// Makes events of `frames` and publishes them in chunks; what the queue has no room for waits in `pending`. Returns a shape with
+    /// every flag that any of them has.
+    #[inline(always)]
+    fn publish(
+        self,
+        frames: &[ParsedFrame],
+        mut maker: EventMaker<'_>,
+        queue: &mut mpsc::Producer<Event>,
+        counters: &mut Counters,
+        pending: &mut Vec<Event>,
+    ) -> Shape {
+        let (mut rest, mut flags) = (frames, 0);
+        while !rest.is_empty() {
+            let (chunk, after) = rest.split_at(rest.len().min(CLAIM_EVENTS));
+            let Some(claim) = queue.claim(chunk.len()) else {
+                counters.add(Counter::MPSC_BACKPRESSURED, 1);
+                flags = rest.iter().fold(flags, |flags, frame| flags | frame.shape.bits());
+                self.defer(rest, maker, pending);
+                break;
+            };
+            claim.fill_from(chunk, |frame| {
+                flags |= frame.shape.bits();
+                self.make(frame, &mut maker)
+            });
+            rest = after;
+        }
+        Shape::from_bits(flags)
+    }
+
     #[inline(always)]
     fn make(self, frame: &ParsedFrame, maker: &mut EventMaker<'_>) -> Event {
         let Self { at, connection, arrival_delta_ns } = self;

@@ -33,6 +33,7 @@ mod slot;
 pub use allocations::{data_path_allocations, off_data_path, on_data_path};
 pub(crate) use append::append_while;
 pub use crc::crc32c_append;
+pub(crate) use event::SlotCounter;
 pub use event::{ArrivalBatch, BYTES_BEFORE_COPY, Event, EventMaker, EventSlot, Frames, Releaser, Route};
 pub use leak_checker::LostSlot;
 pub use node::{Placement, Policy, on_node};

@@ -108,14 +108,17 @@ impl Region {
         self.base.as_ptr().addr()
     }
 
+    #[inline]
+    pub(super) fn extent(&self) -> Extent {
+        Extent { base: self.base, bytes: self.bytes }
+    }
+
     /// # Safety
     /// `position..position + length` must lie in the region, and must not be written while the slice lives.
     #[inline]
     pub(super) unsafe fn slice(&self, position: usize, length: usize) -> &[u8] {
-        // SAFETY: the caller keeps the position inside the mapping.
-        let start = unsafe { self.base.as_ptr().add(position) };
-        // SAFETY: the caller keeps writers away; every byte of a mapping is initialised.
-        unsafe { std::slice::from_raw_parts(start, length) }
+        // SAFETY: the slice borrows the region; the rest is the caller's promise.
+        unsafe { self.extent().slice(position, length) }
     }
 
     /// # Safety
@@ -133,6 +136,37 @@ impl Region {
     #[inline]
     pub(super) fn prefetch(&self, position: usize) {
         prefetch_at(self.base.as_ptr().wrapping_add(position));
+    }
+}
+
+/// Where a region lies. It does not keep the region mapped.
+#[derive(Clone, Copy)]
+pub(super) struct Extent {
+    base: NonNull<u8>,
+    bytes: usize,
+}
+
+// SAFETY: as for `Region`.
+unsafe impl Send for Extent {}
+// SAFETY: as for `Region`.
+unsafe impl Sync for Extent {}
+
+impl Extent {
+    pub(super) const NONE: Self = Self { base: NonNull::dangling(), bytes: 0 };
+
+    #[inline]
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// # Safety
+    /// As for [`Region::slice`], and the region must live for `'a`.
+    #[inline]
+    pub(super) unsafe fn slice<'a>(&self, position: usize, length: usize) -> &'a [u8] {
+        // SAFETY: the caller keeps the position inside the mapping.
+        let start = unsafe { self.base.as_ptr().add(position) };
+        // SAFETY: the caller keeps writers away; every byte of a mapping is initialised.
+        unsafe { std::slice::from_raw_parts(start, length) }
     }
 }
 

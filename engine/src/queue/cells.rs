@@ -59,6 +59,13 @@ impl<'a, C> CellsView<'a, C> {
         }
     }
 
+    /// The first of these [runs](Self::runs).
+    #[inline(always)]
+    pub(super) fn run(&self, position: u64, count: usize) -> &'a [C] {
+        let after = &self.cells[self.index(position)..];
+        &after[..count.min(after.len())]
+    }
+
     /// The cell that stands for `position`, and for all positions a multiple of the count away.
     #[inline(always)]
     pub(super) fn at(&self, position: u64) -> &'a C {
@@ -80,6 +87,11 @@ impl<'a> Cursor<'a> {
     #[inline(always)]
     pub(super) fn new(home: &'a mut u64) -> Self {
         Self { at: *home, home }
+    }
+
+    #[inline(always)]
+    pub(super) fn advance(&mut self) {
+        self.at += 1;
     }
 }
 

@@ -101,6 +101,17 @@ impl<T: Send> Claim<'_, T> {
     pub fn fill_with(mut self, make: impl FnMut(usize) -> T) {
         self.left -= self.lane.push_each(self.left, make);
     }
+
+    /// Fills the claim with a value for each of `sources`, which must be as many as it has cells.
+    #[inline(always)]
+    pub(crate) fn fill_from<S>(mut self, sources: &[S], mut make: impl FnMut(&S) -> T) {
+        let mut rest = &sources[..self.left];
+        // Twice where the claim reaches over the end of the cells.
+        while !rest.is_empty() {
+            rest = &rest[self.lane.push_contiguous(u64::MAX, rest.iter().map(&mut make))..];
+        }
+        self.left = 0;
+    }
 }
 
 impl<T: Send> Drop for Claim<'_, T> {

@@ -56,6 +56,7 @@ enum Step {
     Take,
     TakeEach(usize),
     Release,
+    Rewind,
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -67,6 +68,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         4 => Just(Step::Take),
         2 => (1usize..8).prop_map(Step::TakeEach),
         2 => Just(Step::Release),
+        2 => Just(Step::Rewind),
     ];
     vec(step, 0..400)
 }
@@ -107,12 +109,18 @@ proptest! {
                 Step::Take => prop_assert_eq!(consumer.take(), oracle.take()),
                 Step::TakeEach(count) => {
                     let count = consumer.available(count);
-                    consumer.take_each(count, |value| assert_eq!(Some(value), oracle.take()));
+                    let before = oracle.taken;
+                    // At first only some of those that are offered: the others stay.
+                    let offered = consumer.take_contiguous(count);
+                    offered.take(count / 2).for_each(|value| assert_eq!(Some(value), oracle.take()));
+                    consumer.take_each(count + before - oracle.taken, |value| assert_eq!(Some(value), oracle.take()));
+                    prop_assert_eq!(oracle.taken, before + count);
                 }
                 Step::Release => {
                     consumer.release();
                     oracle.taken = 0;
                 }
+                Step::Rewind => producer.rewind(),
             }
             prop_assert_eq!(producer.sequence(), oracle.next);
             prop_assert_eq!(consumer.depth().len() as usize, oracle.shown() + oracle.taken);
@@ -131,7 +139,11 @@ proptest! {
                     let claim = producers[lane].claim(count);
                     prop_assert_eq!(claim.is_some(), count <= room);
                     if let Some(claim) = claim {
-                        claim.fill_with(|_| (lane, oracle.add()));
+                        if lane == 0 {
+                            claim.fill_with(|_| (lane, oracle.add()));
+                        } else {
+                            claim.fill_from(&(0..count).map(|_| oracle.add()).collect::<Vec<_>>(), |value| (lane, *value));
+                        }
                         (oracle.next - count as u64..oracle.next).for_each(|value| oracle.publish(value));
                     }
                 }
@@ -148,6 +160,7 @@ proptest! {
                     oracles.iter_mut().for_each(|oracle| (0..oracle.next).for_each(|value| oracle.publish(value)));
                 }
                 Step::Publish | Step::Look(_) => {}
+                Step::Rewind => producers.iter_mut().for_each(mpsc::Producer::rewind),
                 Step::Take => {
                     let shown = oracles.iter().any(|oracle| oracle.shown() > 0);
                     let taken = consumer.take();

@@ -28,6 +28,17 @@ impl<'a, T> Picks<'a, T> {
         (self.owned != 0).then(|| self.owned.trailing_zeros() as usize)
     }
 
+    /// The first value.
+    #[inline(always)]
+    pub fn first(&self) -> Option<&T> {
+        self.cells[self.first_index()?].with(|value| {
+            // SAFETY: the bit says that the value is ours, and it is moved out only through `&mut self`.
+            let value = unsafe { &*value };
+            // SAFETY: the bit also says that it is whole.
+            Some(unsafe { value.assume_init_ref() })
+        })
+    }
+
     /// Gives away the values whose indices are bits of `indices`.
     #[inline(always)]
     pub fn split_off(&mut self, indices: u64) -> Self {
@@ -85,8 +96,9 @@ mod tests {
             let ((mut producer, mut consumer), alive) = (spsc::ring(128), Arc::new(()));
             for (limit, count, indices) in steps {
                 let (first, before) = (producer.refresh(), producer.occupied());
-                producer.push_while(limit.into(), |sequence| Some((sequence, alive.clone())));
-                prop_assert_eq!(producer.occupied(), before.max(limit.min(128).into()));
+                let next = producer.sequence();
+                let pushed = producer.push_contiguous(limit.into(), (next..).map(|sequence| (sequence, alive.clone())));
+                prop_assert_eq!(pushed as u64, u64::from(limit.min(128)).saturating_sub(before).min(128 - next % 128));
                 producer.publish();
                 let available = consumer.available(count.into());
                 let shown: Vec<u64> = consumer.peek(0..available).contiguous().map(|value| value.0).collect();
@@ -94,6 +106,7 @@ mod tests {
 
                 let mut picks = consumer.take_picks(count.into());
                 prop_assert!(picks.next_if(|_| false).is_none());
+                prop_assert_eq!(picks.first().map(|value| value.0), shown.first().copied());
                 let expected = shown.into_iter().enumerate().take(64).filter(|(index, _)| indices >> index & 1 == 1);
                 prop_assert!(picks.split_off(indices).map(|(index, value)| (index, value.0)).eq(expected));
                 prop_assert_eq!(picks.split_off(indices).count(), 0);

@@ -179,28 +179,28 @@ impl<T: Send> Producer<T> {
                     let slot = unsafe { &mut *cell };
                     slot.write(value);
                 });
-                cursor.at += 1;
+                cursor.advance();
             }
         }
         count
     }
 
-    /// Moves in what `make` gives, until that is `None` or `limit` values are on the ring by the last reading of the consumer. `make` is told
-    /// the sequence of each value.
+    /// Moves in values until `limit` are on the ring by the last reading of the consumer, or the cells that lie behind each other are
+    /// used up. Returns their number. It takes no value for which it has no cell.
     #[inline(always)]
-    pub(crate) fn push_while(&mut self, limit: u64, mut make: impl FnMut(u64) -> Option<T>) {
-        let (cells, end) = (self.ring.cells.view(self.origin), self.cached_consumer + limit.min(self.capacity));
-        let mut cursor = Cursor::new(&mut self.next);
-        while cursor.at < end
-            && let Some(value) = make(cursor.at)
-        {
-            cells.at(cursor.at).with_mut(|cell| {
+    pub(crate) fn push_contiguous(&mut self, limit: u64, values: impl Iterator<Item = T>) -> usize {
+        let room = limit.min(self.capacity).saturating_sub(self.occupied());
+        let run = self.ring.cells.view(self.origin).run(self.next, room as usize);
+        let (start, mut cursor) = (self.next, Cursor::new(&mut self.next));
+        for (cell, value) in run.iter().zip(values) {
+            cell.with_mut(|cell| {
                 // SAFETY: below `consumer + capacity`, so as in `push_below`.
                 let slot = unsafe { &mut *cell };
                 slot.write(value);
             });
-            cursor.at += 1;
+            cursor.advance();
         }
+        (cursor.at - start) as usize
     }
 
     /// How many values there is room for, up to `limit`; reads the shared index only when the cache has less.
@@ -325,7 +325,7 @@ impl<T: Send> Consumer<T> {
         let mut cursor = Cursor::new(&mut self.next);
         for run in self.ring.cells.view(self.origin).runs(cursor.at, count) {
             for cell in run {
-                cursor.at += 1;
+                cursor.advance();
                 // SAFETY: as in `take_in_place`.
                 let value = unsafe { Taken::new(cell) };
                 each(value.take());
@@ -333,12 +333,25 @@ impl<T: Send> Consumer<T> {
         }
     }
 
+    /// Moves out the next `count` values one by one, of those that lie [behind each other](Peek::contiguous). The others stay.
+    #[inline(always)]
+    pub(crate) fn take_contiguous(&mut self, count: usize) -> impl ExactSizeIterator<Item = T> {
+        let run =
+            self.ring.cells.view(self.origin).run(self.next, count.min((self.cached_producer - self.next) as usize));
+        let mut cursor = Cursor::new(&mut self.next);
+        run.iter().map(move |cell| {
+            cursor.advance();
+            // SAFETY: as in `take_in_place`.
+            unsafe { Taken::new(cell) }.take()
+        })
+    }
+
     /// Takes the next `count` values, to be moved out in any order: at most [`Picks::MAX`], of those that lie
     /// [behind each other](Peek::contiguous).
     #[inline(always)]
     pub(crate) fn take_picks(&mut self, count: usize) -> Picks<'_, T> {
         let count = count.min((self.cached_producer - self.next) as usize).min(Picks::<T>::MAX);
-        let [run, _] = self.ring.cells.view(self.origin).runs(self.next, count);
+        let run = self.ring.cells.view(self.origin).run(self.next, count);
         self.next += run.len() as u64;
         // SAFETY: as in `take_in_place`, for each cell of the run.
         unsafe { Picks::new(run) }
@@ -352,7 +365,7 @@ impl<T: Send> Consumer<T> {
         let mut cursor = Cursor::new(&mut self.next);
         while cursor.at < end {
             let cell = cells.at(cursor.at);
-            cursor.at += 1;
+            cursor.advance();
             // SAFETY: published (before `cached_producer`, read with Acquire in `available`) and not yet taken: the cursor has moved
             // past it, so it is handed out once; the producer leaves it before `release`, which needs the consumer borrowed here.
             each(unsafe { Taken::new(cell) });
@@ -398,7 +411,7 @@ impl<'a, T> Peek<'a, T> {
     /// The next values, as far as they lie behind each other in memory: a loop over them computes no positions.
     #[inline(always)]
     pub(crate) fn contiguous(&self) -> impl ExactSizeIterator<Item = &'a T> + Clone + use<'a, T> {
-        let [run, _] = self.cells.runs(self.next, self.count_left() as usize);
+        let run = self.cells.run(self.next, self.count_left() as usize);
         // SAFETY: the run ends at `end` or before.
         run.iter().map(|cell| unsafe { Self::value_in(cell) })
     }
@@ -447,82 +460,4 @@ impl<T> Drop for Producer<T> {
 }
 
 #[cfg(all(test, not(loom_model)))]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn values_appear_at_publish_and_leave_room_at_release() {
-        let (mut producer, mut consumer) = ring::<u32>(2);
-        producer.push(1).unwrap();
-        assert_eq!(consumer.available(8), 0);
-        assert_eq!(producer.publish(), 1);
-        assert_eq!(producer.publish(), 0);
-        producer.push(2).unwrap();
-        producer.publish();
-        assert_eq!(producer.push(3), Err(3));
-        assert_eq!(consumer.available(8), 2);
-        assert_eq!(consumer.peek(0..2).collect::<Vec<_>>(), [&1, &2]);
-        assert_eq!(consumer.take(), Some(1));
-        assert_eq!(producer.push(3), Err(3), "not released yet");
-        consumer.release();
-        producer.push(3).unwrap();
-        assert_eq!(producer.depth().len(), 1, "3 is not published");
-    }
-
-    #[test]
-    fn a_batch_is_cut_to_the_room_there_is_and_goes_round_the_end() {
-        let (mut producer, mut consumer) = ring::<usize>(4);
-        assert_eq!(producer.push_each(3, |index| index), 3);
-        producer.publish();
-        assert_eq!(consumer.available(3), 3);
-        consumer.take_each(3, drop);
-        assert_eq!(producer.push_each(9, |index| 10 + index), 1, "not released yet");
-        consumer.release();
-        assert_eq!(producer.push_each(9, |index| 20 + index), 3);
-        assert_eq!((producer.push_each(2, |_| 0), producer.push_each(1, |_| 0)), (0, 0));
-        producer.publish();
-        let mut taken = Vec::new();
-        let count = consumer.available(9);
-        consumer.take_in_place(count, |value| taken.push(*value));
-        assert_eq!(taken, [10, 20, 21, 22]);
-    }
-
-    #[test]
-    fn only_an_empty_ring_is_rewound_to_its_first_cell() {
-        let (mut producer, mut consumer) = ring::<u32>(8);
-        let mut cells = Vec::new();
-        for (value, releases) in (0..).zip([true, false, true, true]) {
-            producer.rewind();
-            producer.push(value).unwrap();
-            producer.publish();
-            consumer.available(1);
-            cells.extend(consumer.peek(0..1).map(std::ptr::from_ref));
-            assert_eq!(consumer.take(), Some(value));
-            if releases {
-                consumer.release();
-            }
-        }
-        assert_eq!(cells, [0, 0, 1, 0].map(|index| cells[0].wrapping_add(index)));
-    }
-
-    #[test]
-    fn dropping_the_ring_drops_each_value_once() {
-        let item = Arc::new(());
-        let (mut producer, mut consumer) = ring(8);
-        producer.push(item.clone()).unwrap();
-        producer.publish();
-        drop(consumer.take());
-        consumer.release();
-        producer.rewind();
-        for _ in 0..6 {
-            producer.push(item.clone()).unwrap();
-        }
-        producer.publish();
-        consumer.available(8);
-        drop(consumer.take());
-        assert_eq!(Arc::strong_count(&item), 6);
-        producer.push(item.clone()).unwrap();
-        drop((producer, consumer));
-        assert_eq!(Arc::strong_count(&item), 1);
-    }
-}
+mod tests;

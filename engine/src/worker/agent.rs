@@ -270,7 +270,7 @@ impl<H: Handler> Worker<H> {
         if self.outlet.as_ref().is_some_and(LiveProducer::is_wanted) {
             self.offer_all(ring, count);
         }
-        release(&mut self.spec.rings[ring], count, &mut self.releaser, &self.waits, started);
+        release(&mut self.spec.rings[ring], count, &self.spec.frames, &self.waits, started);
         self.counters.add(Counter::processed(self.spec.class), count as u64 - self.burst.duplicates);
         self.counters.add(Counter::DUPLICATE, self.burst.duplicates);
     }
@@ -368,10 +368,17 @@ impl<H: Handler> Worker<H> {
 
 /// Takes a burst off its ring and gives up its frames. A function of its own, so that the compiler knows that its arguments do not overlap.
 #[inline(never)]
-fn release(ring: &mut spsc::Consumer<Event>, count: usize, releaser: &mut Releaser, waits: &Waits, started: Nanos) {
-    let ended = |run| waits.ended(run, started);
-    ring.take_each(count, |event| releaser.release_timed(event, ended));
-    releaser.flush_timed(ended);
+fn release(ring: &mut spsc::Consumer<Event>, count: usize, frames: &Frames, waits: &Waits, started: Nanos) {
+    let mut left = count;
+    // A burst may reach over the end of the cells.
+    for _ in 0..2 {
+        let events = ring.take_contiguous(left);
+        left -= events.len();
+        frames.release_all(events, |batch| waits.ended(batch, started));
+        if left == 0 {
+            return;
+        }
+    }
 }
 
 /// What an outcome means for a class that does, or does not, retry.

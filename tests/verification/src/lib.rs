@@ -14,7 +14,7 @@
 //!
 //! `cargo xtask mutate-orderings` weakens each ordering in turn, and the models have to notice.
 #![allow(unexpected_cfgs)] // features of the engine that are never on here
-#![allow(dead_code)] // what only the engine's other modules call
+#![allow(dead_code, unused_imports)] // what only the engine's other modules call
 
 #[path = "../../../engine/src/dedup/mod.rs"]
 pub mod dedup;

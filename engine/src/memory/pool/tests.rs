@@ -36,6 +36,35 @@ fn a_slot_comes_back_with_its_last_event() {
 }
 
 #[test]
+fn events_released_together_are_batched_by_slot_and_arrival() {
+    let mut pool = pool(2);
+    let frames = Frames::new(&[&pool]);
+    let mut events = Vec::new();
+    for (arrival_ns, deltas) in [(100, &[0, 0, 7][..]), (200, &[7, 7])] {
+        let slot = pool.acquire().unwrap();
+        let mut maker = pool.seal(slot, deltas.len() as u32, arrival_ns, Peer::NONE);
+        events.extend(
+            deltas.iter().map(|&arrival_delta_ns| maker.make(0, 4, Route { arrival_delta_ns, ..Route::default() })),
+        );
+    }
+    let (last, mut batches) = (events.pop(), Vec::new());
+    frames.release_all(events.into_iter(), |batch| batches.push((batch.arrived_ns, batch.count)));
+    assert_eq!((&batches[..], pool.reclaim()), (&[(100, 2), (107, 1), (207, 1)][..], 1));
+    frames.release_all(last.into_iter(), drop);
+    assert_eq!(pool.reclaim(), 1);
+}
+
+#[test]
+#[should_panic(expected = "event outside its region")]
+fn an_event_is_not_read_through_frames_without_its_pool() {
+    let mut pool = pool(1);
+    pool.gauges().defer_leak_check();
+    let slot = pool.acquire().unwrap();
+    let event = pool.seal(slot, 1, 0, Peer::NONE).make(0, 4, Route::default());
+    Frames::new(&[]).bytes(&event);
+}
+
+#[test]
 fn only_frames_that_the_kernel_had_are_accepted_back() {
     let mut pool = pool(2);
     let slot = pool.acquire().unwrap();

@@ -141,7 +141,7 @@ impl<H: Handler> Worker<H> {
         if self.burst.may_ask && self.burst.duplicates > 0 {
             self.answer(ring, count, false);
         }
-        let Self { spec, burst, acks, logged, releaser, waits, .. } = self;
+        let Self { spec, burst, acks, logged, waits, .. } = self;
         let Some(logged) = logged else { return };
         burst.tokens.sort_unstable_by_key(|(index, _)| *index);
         let mut tokens = burst.tokens.drain(..).peekable();
@@ -154,7 +154,7 @@ impl<H: Handler> Worker<H> {
         }
         drop(tokens);
         logged.checksum_bodies();
-        super::release(&mut spec.rings[ring], count, releaser, waits, started);
+        super::release(&mut spec.rings[ring], count, &spec.frames, waits, started);
         self.counters.add(Counter::DUPLICATE, self.burst.duplicates);
     }
 }
