@@ -13,8 +13,11 @@ use super::table::{DedupTable, Glance, Sole};
 use super::types::{ClaimState, ClaimToken, Outcome, PendingClaim, claim_state};
 use crate::memory::prefetch;
 
-/// Ids taken together; the largest burst of a worker. Their buckets lie in L1 until their turn comes.
+/// Ids taken together; the largest burst of a worker.
 const BATCH: usize = 256;
+/// How many claims ahead a bucket is fetched: about the lines that a core can have on their way. Asked for a whole batch at once, it
+/// waits instead of claiming meanwhile. 8 and 40 are no faster.
+const FETCHED_AHEAD: usize = 16;
 
 /// The answer to a claim.
 #[derive(Debug)]
@@ -105,7 +108,11 @@ impl Claimer {
         let Self { table, ring, sole, batch, deferred, .. } = self;
         let table = &**table;
         deferred.clear(); // not empty only if `each` has panicked
+        let mut ahead = batch[FETCHED_AHEAD.min(count)..count].iter();
         for (index, aimed) in batch[..count].iter().enumerate() {
+            if let Some(ahead) = ahead.next() {
+                prefetch(table.bucket(ahead.bucket));
+            }
             let bucket = table.bucket(aimed.bucket);
             let answer = if let Some(sole) = sole {
                 let glance = Glance::alone(bucket, aimed.probe, sole);
@@ -184,13 +191,15 @@ fn aim(table: &DedupTable, id: EventId, tag: u32) -> Aimed {
     Aimed { id, probe, bucket, tag }
 }
 
-/// Fills the batch with the next ids, and asks the cache for their buckets. Returns their number.
+/// Fills the batch with the next ids, and asks the cache for the first ones' buckets. Returns their number.
 #[inline(never)]
 fn aim_batch(table: &DedupTable, ids: &mut impl Iterator<Item = (u32, EventId)>, batch: &mut [Aimed; BATCH]) -> usize {
     for (count, aimed) in batch.iter_mut().enumerate() {
         let Some((tag, id)) = ids.next() else { return count };
         *aimed = aim(table, id, tag);
-        prefetch(table.bucket(aimed.bucket));
+        if count < FETCHED_AHEAD {
+            prefetch(table.bucket(aimed.bucket));
+        }
     }
     BATCH
 }
