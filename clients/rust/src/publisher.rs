@@ -15,7 +15,7 @@ use crate::endpoint::{Endpoint, Token};
 use crate::error::{Error, Failure};
 use crate::message::{EventIds, Message};
 use crate::publishing::Publishing;
-use crate::receipt::{Receipt, Settler};
+use crate::receipt::{Receipt, Receipts};
 use crate::reconnect::{Attempts, random};
 use crate::signal::Signal;
 #[cfg(feature = "tls")]
@@ -80,6 +80,7 @@ struct Shared {
 struct State {
     publishing: Publishing,
     ids: EventIds,
+    receipts: Receipts,
     is_closed: bool,
     /// The current connection, so that closing can shut it down.
     stream: Option<Arc<Connection>>,
@@ -124,6 +125,7 @@ impl Publisher {
         let state = State {
             publishing: Publishing::default(),
             ids: EventIds::new(),
+            receipts: Receipts::default(),
             is_closed: false,
             stream: None,
             failure: None,
@@ -153,7 +155,7 @@ impl Publisher {
             self.shared.wait(has_room, |state| state.publishing.outstanding() >= options.max_outstanding)?;
         let mut frame = state.publishing.spare_buffer();
         let id = message.encode(&mut frame, &mut state.ids, FLAG_ACK)?;
-        let (settler, receipt) = Settler::new(id);
+        let (settler, receipt) = state.receipts.issue(id);
         state.publishing.publish(id, frame, settler);
         has_work.wake(state);
         Ok(receipt)

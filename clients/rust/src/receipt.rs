@@ -1,9 +1,11 @@
 //! Receipts: the result of a published event, once it is known.
 //!
-//! A thread waits for one with [`Receipt::wait`], a task with `.await`.
+//! A thread waits for one with [`Receipt::wait`], a task with `.await`. The receipts of [`BLOCK`] events in a row share their memory: with
+//! an allocation for each, `send --lines` spent a third of its time on allocating and on cache misses.
 //!
 //! Invariant: a [`Settler`] settles its receipt once; one that is dropped instead says [`Error::Closed`].
 
+use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
@@ -15,24 +17,65 @@ use crate::types::Acknowledgement;
 
 type Outcome = Result<Acknowledgement, Error>;
 
+/// Receipts that share a [`Block`].
+const BLOCK: usize = u64::BITS as usize;
+
 #[derive(Debug, Default)]
-struct Slot {
-    result: Mutex<Pending>,
+struct Block {
+    results: Mutex<Results>,
     is_known: Signal,
 }
 
-#[derive(Debug, Default)]
-struct Pending {
-    outcome: Option<Outcome>,
-    /// Of tasks that wait for it.
-    wakers: Vec<Waker>,
+#[derive(Debug)]
+struct Results {
+    /// For each receipt that is settled, its place in `distinct`.
+    places: [Option<u8>; BLOCK],
+    /// Outcomes without their ids. Mostly there is one.
+    distinct: Vec<Outcome>,
+    /// A bit for each receipt that a thread has waited for.
+    awaited: u64,
+    /// Tasks that wait, each with the index of its receipt.
+    wakers: Vec<(usize, Waker)>,
+}
+
+impl Default for Results {
+    fn default() -> Self {
+        Self { places: [None; BLOCK], distinct: Vec::new(), awaited: 0, wakers: Vec::new() }
+    }
+}
+
+impl Block {
+    fn lock(&self) -> MutexGuard<'_, Results> {
+        self.results.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn settle(&self, index: usize, outcome: Outcome) {
+        let outcome = with_id(outcome, [0; 16]);
+        let mut results = self.lock();
+        let place = results.distinct.iter().position(|known| *known == outcome).unwrap_or_else(|| {
+            results.distinct.push(outcome);
+            results.distinct.len() - 1
+        });
+        results.places[index] = Some(place as u8);
+        if results.awaited >> index & 1 == 0 && results.wakers.is_empty() {
+            return;
+        }
+        let wakers: Vec<_> = results.wakers.extract_if(.., |(of, _)| *of == index).collect();
+        self.is_known.wake(results);
+        wakers.into_iter().for_each(|(_, waker)| waker.wake());
+    }
+}
+
+fn with_id(outcome: Outcome, id: [u8; 16]) -> Outcome {
+    outcome.map(|acknowledgement| Acknowledgement { id, ..acknowledgement })
 }
 
 /// Gets the result of one published event, also as a future. Drop it if you do not need the result.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Receipt {
     id: [u8; 16],
-    slot: Arc<Slot>,
+    block: Arc<Block>,
+    index: usize,
 }
 
 impl Receipt {
@@ -43,14 +86,31 @@ impl Receipt {
 
     /// Waits for the acknowledgement.
     pub fn wait(&self) -> Outcome {
-        let pending = self.slot.is_known.wait_while(self.slot.lock(), |pending| pending.outcome.is_none());
-        pending.outcome.clone().unwrap_or(Err(Error::Closed))
+        let results = self.block.is_known.wait_while(self.awaited(), |results| self.is_open(results));
+        self.outcome(&results).unwrap_or(Err(Error::Closed))
     }
 
     /// Waits for at most `patience`. `None`: there is no result yet.
     pub fn wait_for(&self, patience: Duration) -> Option<Outcome> {
-        let is_awaited = |pending: &Pending| pending.outcome.is_none();
-        self.slot.is_known.wait_while_for(self.slot.lock(), patience, is_awaited).outcome.clone()
+        if patience.is_zero() {
+            return self.outcome(&self.block.lock());
+        }
+        self.outcome(&self.block.is_known.wait_while_for(self.awaited(), patience, |results| self.is_open(results)))
+    }
+
+    /// The results, which now know that a thread waits for this one.
+    fn awaited(&self) -> MutexGuard<'_, Results> {
+        let mut results = self.block.lock();
+        results.awaited |= 1 << self.index;
+        results
+    }
+
+    fn is_open(&self, results: &Results) -> bool {
+        results.places[self.index].is_none()
+    }
+
+    fn outcome(&self, results: &Results) -> Option<Outcome> {
+        Some(with_id(results.distinct[usize::from(results.places[self.index]?)].clone(), self.id))
     }
 }
 
@@ -58,51 +118,62 @@ impl Future for Receipt {
     type Output = Outcome;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
-        let mut pending = self.slot.lock();
-        if let Some(outcome) = &pending.outcome {
-            return Poll::Ready(outcome.clone());
+        let mut results = self.block.lock();
+        if let Some(outcome) = self.outcome(&results) {
+            return Poll::Ready(outcome);
         }
-        if !pending.wakers.iter().any(|waker| waker.will_wake(context.waker())) {
-            pending.wakers.push(context.waker().clone());
+        if !results.wakers.iter().any(|(of, waker)| *of == self.index && waker.will_wake(context.waker())) {
+            results.wakers.push((self.index, context.waker().clone()));
         }
         Poll::Pending
     }
 }
 
-impl Slot {
-    fn lock(&self) -> MutexGuard<'_, Pending> {
-        self.result.lock().unwrap_or_else(PoisonError::into_inner)
+impl fmt::Debug for Receipt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Receipt").field("id", &self.id).field("outcome", &self.wait_for(Duration::ZERO)).finish()
     }
 }
 
-/// The end that sets the result. Empty once it has.
+/// The end that sets the result.
 #[derive(Debug)]
-pub(crate) struct Settler(Option<Arc<Slot>>);
+pub(crate) struct Settler {
+    /// `None` once it has.
+    block: Option<Arc<Block>>,
+    index: usize,
+}
 
 impl Settler {
-    pub fn new(id: [u8; 16]) -> (Self, Receipt) {
-        let slot = Arc::<Slot>::default();
-        (Self(Some(slot.clone())), Receipt { id, slot })
-    }
-
     pub fn settle(mut self, outcome: Outcome) {
-        self.set(outcome);
-    }
-
-    fn set(&mut self, outcome: Outcome) {
-        if let Some(slot) = self.0.take() {
-            let mut pending = slot.lock();
-            pending.outcome = Some(outcome);
-            let wakers = std::mem::take(&mut pending.wakers);
-            slot.is_known.wake(pending);
-            wakers.into_iter().for_each(Waker::wake);
+        if let Some(block) = self.block.take() {
+            block.settle(self.index, outcome);
         }
     }
 }
 
 impl Drop for Settler {
     fn drop(&mut self) {
-        self.set(Err(Error::Closed));
+        if let Some(block) = self.block.take() {
+            block.settle(self.index, Err(Error::Closed));
+        }
+    }
+}
+
+/// Makes the receipts of one publisher.
+#[derive(Debug, Default)]
+pub(crate) struct Receipts {
+    block: Arc<Block>,
+    used: usize,
+}
+
+impl Receipts {
+    pub fn issue(&mut self, id: [u8; 16]) -> (Settler, Receipt) {
+        if self.used == BLOCK {
+            *self = Self::default();
+        }
+        let index = self.used;
+        self.used += 1;
+        (Settler { block: Some(self.block.clone()), index }, Receipt { id, block: self.block.clone(), index })
     }
 }
 
@@ -125,7 +196,8 @@ mod tests {
 
     #[test]
     fn each_task_that_waits_is_woken_once() {
-        let (settler, receipt) = Settler::new([7; 16]);
+        let mut receipts = Receipts::default();
+        let ((settler, receipt), (neighbour, _)) = (receipts.issue([7; 16]), receipts.issue([8; 16]));
         let tasks = [Arc::<Wakes>::default(), Arc::default()];
         let poll = |task: &Arc<Wakes>| {
             let waker = Waker::from(task.clone());
@@ -134,9 +206,36 @@ mod tests {
         for task in [&tasks[0], &tasks[0], &tasks[1]] {
             assert!(poll(task).is_pending());
         }
+        drop(neighbour);
+        assert_eq!(tasks.each_ref().map(|task| task.0.load(Ordering::Relaxed)), [0, 0]);
         let answer = Acknowledgement { id: [7; 16], status: Status::Durable, reason: None, is_duplicate: false };
         settler.settle(Ok(answer.clone()));
         assert_eq!(tasks.each_ref().map(|task| task.0.load(Ordering::Relaxed)), [1, 1]);
         assert_eq!((poll(&tasks[0]), receipt.wait()), (Poll::Ready(Ok(answer.clone())), Ok(answer)));
+    }
+
+    fn outcome_of(number: usize) -> Outcome {
+        let (status, reason) = (Status::ALL[number % 5], number.is_multiple_of(3).then(|| number.to_string().into()));
+        let answer = Acknowledgement { id: [number as u8; 16], status, reason, is_duplicate: number % 4 == 1 };
+        if number % 7 == 6 { Err(Error::Unreachable(number.to_string())) } else { Ok(answer) }
+    }
+
+    #[test]
+    fn threads_that_wait_for_neighbours_each_get_their_own_outcome() {
+        let mut issuer = Receipts::default();
+        let (settlers, receipts): (Vec<_>, Vec<_>) =
+            (0..BLOCK + 9).map(|number| issuer.issue([number as u8; 16])).unzip();
+        std::thread::scope(|scope| {
+            for (number, receipt) in receipts.iter().enumerate() {
+                scope.spawn(move || assert_eq!(receipt.wait(), outcome_of(number)));
+                while receipt.block.lock().awaited >> receipt.index & 1 == 0 {
+                    std::thread::yield_now();
+                }
+            }
+            for (number, settler) in settlers.into_iter().enumerate().rev() {
+                assert_eq!(receipts[number].wait_for(Duration::ZERO), None);
+                settler.settle(outcome_of(number));
+            }
+        });
     }
 }

@@ -9,13 +9,14 @@ use crate::endpoint::Secret;
 use crate::error::Error;
 use crate::message::{EventIds, Message};
 use crate::publishing::Publishing;
-use crate::receipt::{Receipt, Settler};
+use crate::receipt::{Receipt, Receipts};
 use crate::types::{Acknowledgement, Priority, Status};
 use crate::wire::{FLAG_ACK, encode_hello};
 
 struct Core {
     state: Publishing,
     ids: EventIds,
+    receipts: Receipts,
 }
 
 struct Published {
@@ -35,14 +36,14 @@ impl Published {
 
 impl Core {
     fn new() -> Self {
-        Self { state: Publishing::default(), ids: EventIds::new() }
+        Self { state: Publishing::default(), ids: EventIds::new(), receipts: Receipts::default() }
     }
 
     fn publish(&mut self, payload: &[u8]) -> Published {
         let mut frame = Vec::new();
         let message = Message::new("t", payload).priority(Priority::Low);
         let id = message.encode(&mut frame, &mut self.ids, FLAG_ACK).unwrap();
-        let (settler, receipt) = Settler::new(id);
+        let (settler, receipt) = self.receipts.issue(id);
         self.state.publish(id, frame.clone(), settler);
         Published { receipt, frame }
     }
