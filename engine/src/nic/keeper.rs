@@ -29,6 +29,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Steered packets of which not one has come to the socket, at two looks, say that none ever will.
 const VANISHED_PACKETS: u64 = 32;
 
+const GONE: &str = "the interface is gone";
+
 /// A queue's socket, as control knows it.
 pub(super) struct Socket {
     pub hold: XskHold,
@@ -129,7 +131,7 @@ impl Keeper {
 
     /// Why the interface cannot be served as it is now, if that is so.
     fn fault(&self, program: &mut SteerProgram, before: &Interface, now: Option<&Interface>) -> Option<&'static str> {
-        let Some(now) = now else { return Some("the interface is gone") };
+        let Some(now) = now else { return Some(GONE) };
         let is_unbound = |queue: &Queue| match &queue.state {
             State::Left => false,
             State::Offered(socket) | State::Served { socket, .. } => !socket.hold.is_bound(),
@@ -176,7 +178,10 @@ impl NicSetup {
         self.keeper.next_look = now + LOOK_INTERVAL;
         let Some(program) = &mut self.program else { return Kept::default() };
         let found = Interface::named(&self.interface.name).ok();
-        if self.keeper.is_serving()
+        // An earlier look may have found the interface on its way out, and given another reason.
+        let has_gone_since =
+            found.is_none() && self.keeper.hook.is_some() && self.modes.iter().any(|mode| mode.reason != GONE);
+        if (self.keeper.is_serving() || has_gone_since)
             && let Some(fault) = self.keeper.fault(program, &self.interface, found.as_ref())
         {
             tracing::warn!(interface = %self.interface.name, "{fault}: the kernel socket takes its datagrams until AF_XDP can again");

@@ -10,11 +10,16 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
+use rustix::io::Errno;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::Interface;
+
+/// Between two checks of the threads' CPUs.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A pinned thread of the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +36,9 @@ pub struct NapiThreads {
     /// Lives as long as this process, and does what a killed one cannot.
     guard: Option<Child>,
     pub pinned: Vec<NapiThread>,
+    /// Of each of them.
+    pids: Vec<Pid>,
+    next_check: Instant,
 }
 
 impl NapiThreads {
@@ -60,17 +68,41 @@ impl NapiThreads {
             })
             .ok();
         // From here on a failure puts the switch back.
-        let mut threads = Self { switch, before, guard, pinned: Vec::new() };
+        let mut threads =
+            Self { switch, before, guard, pinned: Vec::new(), pids: Vec::new(), next_check: Instant::now() };
         fs::write(&threads.switch, "1").map_err(|error| format!("{}: {error}", threads.switch.display()))?;
-        let found = threads_of(&interface.name);
-        if found.is_empty() {
-            return Err(format!("the kernel has made no NAPI threads for {}", interface.name));
-        }
-        for ((_, name, pid), cpu) in found.into_iter().zip(cpus.iter().cycle()) {
-            pin(pid, *cpu).map_err(|error| format!("{name} cannot be pinned to cpu {cpu}: {error}"))?;
-            threads.pinned.push(NapiThread { name, cpu: *cpu });
-        }
+        threads.pin_all(&interface.name, cpus)?;
         Ok(threads)
+    }
+
+    /// Pins the threads again if one has ended or left its CPU. Drivers replace them when the link goes down and up, and a new thread
+    /// resets its own CPUs when it first runs, which may be after it was pinned.
+    pub(crate) fn keep(&mut self, interface: &Interface, cpus: &[u32]) {
+        let now = Instant::now();
+        if now < self.next_check || !interface.is_up {
+            return;
+        }
+        self.next_check = now + CHECK_INTERVAL;
+        let is_in_place = self.pids.iter().zip(&self.pinned).all(|(pid, thread)| is_on(*pid, thread.cpu));
+        if !is_in_place && let Err(error) = self.pin_all(&interface.name, cpus) {
+            tracing::debug!(%error, "cannot pin the NAPI threads again; this is tried each second");
+        }
+    }
+
+    fn pin_all(&mut self, interface: &str, cpus: &[u32]) -> Result<(), String> {
+        let (mut pinned, mut pids) = (Vec::new(), Vec::new());
+        for (_, name, pid) in threads_of(interface) {
+            let Some(&cpu) = cpus.iter().cycle().nth(pinned.len()) else { return Ok(()) };
+            if pin(pid, cpu).map_err(|error| format!("{name} cannot be pinned to cpu {cpu}: {error}"))? {
+                pinned.push(NapiThread { name, cpu });
+                pids.push(pid);
+            }
+        }
+        if pinned.is_empty() {
+            return Err(format!("the kernel has made no NAPI threads for {interface}"));
+        }
+        (self.pinned, self.pids) = (pinned, pids);
+        Ok(())
     }
 }
 
@@ -113,15 +145,22 @@ fn number_in(name: &str, interface: &str) -> Option<u32> {
     name.strip_prefix("napi/")?.strip_prefix(interface)?.strip_prefix('-')?.parse().ok()
 }
 
-fn pin(pid: Pid, cpu: u32) -> Result<(), String> {
+/// False: the thread has ended, as those of a former switch do a moment after it.
+fn pin(pid: Pid, cpu: u32) -> Result<bool, String> {
     let mut wanted = CpuSet::new();
     if cpu as usize >= CpuSet::MAX_CPU {
         return Err("there is no such CPU".to_owned());
     }
     wanted.set(cpu as usize);
-    sched_setaffinity(Some(pid), &wanted).map_err(|error| error.to_string())?;
-    let got = sched_getaffinity(Some(pid)).map_err(|error| error.to_string())?;
-    if got == wanted { Ok(()) } else { Err("the kernel has taken another".to_owned()) }
+    match sched_setaffinity(Some(pid), &wanted) {
+        Ok(()) => Ok(true),
+        Err(Errno::SRCH) => Ok(false),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+fn is_on(pid: Pid, cpu: u32) -> bool {
+    sched_getaffinity(Some(pid)).is_ok_and(|cpus| cpus.count() == 1 && cpus.is_set(cpu as usize))
 }
 
 #[cfg(test)]

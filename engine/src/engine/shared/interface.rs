@@ -69,6 +69,9 @@ impl Shared {
                 }
             }
         }
+        if let Some(napi) = &mut guarded.napi {
+            napi.keep(&nic.interface, &guarded.config.layout.napi_cpus);
+        }
     }
 
     pub(super) fn read_steering(&self, guarded: &mut Guarded) -> Steering {
