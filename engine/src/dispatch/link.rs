@@ -196,7 +196,10 @@ impl Link {
             self.last_progress_ns = now;
             self.stalled = false;
             self.pins.retire(consumed, self.sequence(), settle);
-            self.spec.producer.rewind();
+            // Otherwise `rewind` could read a newer index, and make room for events whose pins are not retired yet.
+            if consumed == self.sequence() {
+                self.spec.producer.rewind();
+            }
         } else if self.spec.producer.occupied() == 0 || self.waits() {
             self.last_progress_ns = now;
         } else if now.saturating_sub(self.last_progress_ns) > self.spec.stall_ns {
