@@ -1,7 +1,7 @@
 //! Receipts: the result of a published event, once it is known.
 //!
-//! A thread waits for one with [`Receipt::wait`], a task with `.await`. The receipts of [`BLOCK`] events in a row share their memory: with
-//! an allocation for each, `send --lines` spent a third of its time on allocating and on cache misses.
+//! A thread waits for one with [`Receipt::wait`], a task with `.await`. The receipts of [`BLOCK`] events in a row share their memory: each
+//! would otherwise cost an allocation, and a cache miss on both threads.
 //!
 //! Invariant: a [`Settler`] settles its receipt once; one that is dropped instead says [`Error::Closed`].
 
@@ -145,6 +145,10 @@ pub(crate) struct Settler {
 
 impl Settler {
     pub fn settle(mut self, outcome: Outcome) {
+        self.set(outcome);
+    }
+
+    fn set(&mut self, outcome: Outcome) {
         if let Some(block) = self.block.take() {
             block.settle(self.index, outcome);
         }
@@ -153,9 +157,7 @@ impl Settler {
 
 impl Drop for Settler {
     fn drop(&mut self) {
-        if let Some(block) = self.block.take() {
-            block.settle(self.index, Err(Error::Closed));
-        }
+        self.set(Err(Error::Closed));
     }
 }
 

@@ -63,7 +63,8 @@ impl<'a> FrameView<'a> {
     }
 }
 
-/// A part that lies beyond the bytes. As a branch that is never taken, the check costs less than as a choice between two slices.
+/// A part that lies beyond the bytes. As a branch that is never taken, the check costs less than as a choice between two slices;
+/// `black_box` keeps the compiler from making it one.
 #[inline(always)]
 fn nothing<'a>() -> &'a [u8] {
     std::hint::cold_path();

@@ -21,7 +21,8 @@ impl<C> Cells<C> {
         self.0.len() as u64
     }
 
-    /// All of them, with position `origin` in the first. A loop over many positions holds its own view, so that nothing it writes makes it look up again where they are.
+    /// All of them, with position `origin` in the first. A loop over many positions holds its own view, so that nothing it writes makes it
+    /// look up again where they are.
     #[inline(always)]
     pub(super) fn view(&self, origin: u64) -> CellsView<'_, C> {
         CellsView { cells: &self.0, origin }
@@ -89,6 +90,7 @@ impl<'a> Cursor<'a> {
         Self { at: *home, home }
     }
 
+    /// A method, so that a closure captures the whole cursor: with `at += 1` it would count in a copy of the field.
     #[inline(always)]
     pub(super) fn advance(&mut self) {
         self.at += 1;
