@@ -37,7 +37,9 @@ impl Reader {
 
     /// Stops reading a connection because the engine drains. The client still gets its acknowledgements.
     pub(super) fn finish_for_drain(&mut self, c: &mut Connection, intake: &mut Intake) -> Step {
-        if !c.acks.is_outstanding() {
+        // Acknowledgements that were written may still be on their way, and the reset that answers further bytes would destroy them.
+        let may_be_unread = c.acks.has_requested() && self.now.saturating_sub(c.last_active) < LINGER_NS;
+        if !c.acks.is_outstanding() && !may_be_unread {
             return self.close_now(c, intake);
         }
         self.count_truncated(c, intake);
@@ -160,7 +162,7 @@ impl Reader {
         if !shut && rustix::net::shutdown(&c.socket, Shutdown::Write).is_err() {
             return Step::Done(Outcome::Close);
         }
-        // A drain waits only for clients with outstanding acknowledgements.
+        // A drain waits only for clients that have requested acknowledgements.
         let outcome = if c.drain_left.is_some() && !c.acks.has_requested() {
             Some(Outcome::Close)
         } else if c.readable {

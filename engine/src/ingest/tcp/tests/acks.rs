@@ -364,6 +364,39 @@ fn a_drain_acknowledges_accepted_events_and_then_closes() {
 }
 
 #[test]
+fn a_drain_does_not_reset_a_client_whose_answers_were_just_written() {
+    let mut bench = Setup::default().start();
+    let mut reading = Reading::new(bench.connect());
+    reading.client.write_all(&asking(0..3)).unwrap();
+    bench.until("the answers", |bench| bench.count(Counter::ACKS_SENT) == 3);
+    bench.set(State::Draining);
+    bench.settle();
+    // A closed socket would answer the first write with a reset, and the second would fail.
+    for number in 3..5 {
+        reading.client.write_all(&asking(number..number + 1)).unwrap();
+        bench.settle();
+    }
+    reading.read();
+    assert_eq!((reading.ordinals(), reading.ended), (vec![0, 1, 2], true));
+    drop(reading);
+    bench.until("the end of the drain", |bench| bench.backend.drained());
+    bench.check();
+}
+
+#[test]
+fn a_drain_does_not_wait_for_a_client_that_was_answered_long_ago() {
+    let mut bench = Setup::default().start();
+    let mut reading = Reading::new(bench.connect());
+    reading.client.write_all(&asking(0..3)).unwrap();
+    until_answered(&mut bench, &mut reading, 3);
+    bench.now += super::super::reader::LINGER_NS;
+    bench.set(State::Draining);
+    bench.settle();
+    assert!(bench.backend.drained());
+    bench.check();
+}
+
+#[test]
 fn a_drain_waits_only_so_long_for_a_client_that_does_not_read() {
     let mut bench = Setup { ack_depth: 1024, ..Setup::default() }.start();
     let mut refuses_writes = bench.connect();
