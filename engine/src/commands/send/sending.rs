@@ -33,6 +33,8 @@ pub(super) struct Sending<'o> {
     failed: u64,
     /// Lines that were left out.
     skipped: u64,
+    /// The client has failed events for lack of a connection.
+    has_given_up: bool,
 }
 
 /// One acknowledgement as a line of output with --json.
@@ -59,7 +61,7 @@ impl<'o> Sending<'o> {
             let publisher = Publisher::connect(&engine, options).map_err(|error| failed(address, &error))?;
             Transport::Tcp { publisher, receipts: VecDeque::new() }
         };
-        Ok(Self { options, transport, waiting, sent: 0, failed: 0, skipped: 0 })
+        Ok(Self { options, transport, waiting, sent: 0, failed: 0, skipped: 0, has_given_up: false })
     }
 
     /// A message about a line of the input.
@@ -99,6 +101,7 @@ impl<'o> Sending<'o> {
             }
             Err(error) => {
                 self.sent -= 1;
+                self.has_given_up |= matches!(error, Error::Unreachable(_));
                 self.not_sent(line, &error)
             }
         }
@@ -132,6 +135,11 @@ impl<'o> Sending<'o> {
         while let Transport::Tcp { receipts, .. } = &mut self.transport
             && let Some((line, receipt)) = receipts.pop_front()
         {
+            // An event that was published after the client gave up would begin the whole wait for a connection again.
+            if self.has_given_up && receipt.wait_for(Duration::ZERO).is_none() {
+                self.sent -= 1;
+                continue;
+            }
             let outcome = self.waiting.during(|| receipt.wait());
             // A connection that is given up fails all events with the same words.
             let error = self.ended(line, outcome).err();
