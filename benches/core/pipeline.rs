@@ -19,6 +19,7 @@ use eventstream::nic::XskQueue;
 use eventstream::queue::{mpsc, spsc};
 use eventstream::runtime::agent::{Agent, Cycle};
 use eventstream::runtime::clock::{Clock, Nanos};
+use eventstream::runtime::waker::Waker;
 use eventstream::storage::{ByteRing, DeadLetterAgent, DeadLetterSender, ShedBudget};
 use eventstream::worker::{CountingHandler, Worker, WorkerSpec};
 
@@ -111,7 +112,8 @@ impl Pipeline {
                 reserved: 8192,
                 reserved_critical: 1024,
                 stall_ns: 1_000_000_000,
-                waker: None,
+                // As in the engine, where it also tells the link that the worker has another thread.
+                waker: matches!(threads, Threads::Two).then(|| Waker::new().expect("an eventfd")),
                 waits: None,
             };
             links.push(Link::new(spec, &frames));

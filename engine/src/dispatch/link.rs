@@ -156,7 +156,9 @@ impl Link {
             self.pin_slot(&frames.slot(first));
         }
         let limit = self.limits[AdmissionPriority::Lossy as usize];
-        let (last, left) = push_admitted(&mut self.spec.producer, limit, events, words, &self.pins.newest, most);
+        let mut slots = SlotCounter::new(self.pins.newest, most);
+        push_admitted(&mut self.spec.producer, limit, events, words, &mut slots);
+        let (last, left) = slots.end();
         if left < most {
             self.pins.pin_several(last, most - left, self.sequence() - 1);
         }
@@ -196,8 +198,8 @@ impl Link {
             self.last_progress_ns = now;
             self.stalled = false;
             self.pins.retire(consumed, self.sequence(), settle);
-            // Otherwise `rewind` could read a newer index, and make room for events whose pins are not retired yet.
-            if consumed == self.sequence() {
+            // Without the second check `rewind` could read a newer index, and make room for events whose pins are not retired yet.
+            if self.spec.waker.is_none() && consumed == self.sequence() {
                 self.spec.producer.rewind();
             }
         } else if self.spec.producer.occupied() == 0 || self.waits() {
@@ -219,18 +221,16 @@ impl Link {
     }
 }
 
-/// The loop of [`Link::push_picks`]. A function of its own, which calls no other, so that its values stay in registers. It pins
-/// at most `most` slots behind `newest`, and returns the last one, and how many more it could have pinned.
+/// The loop of [`Link::push_picks`]. A function of its own, which calls no other, so that its values stay in registers.
 #[inline(never)]
 fn push_admitted(
     producer: &mut spsc::Producer<Event>,
     limit: u64,
     events: &mut Picks<'_, Event>,
     words: &[u32; RUN],
-    newest: &EventSlot,
-    most: u32,
-) -> (EventSlot, u32) {
-    let (mut own, mut slots) = (events.split_off(u64::MAX), SlotCounter::new(*newest, most));
+    slots: &mut SlotCounter,
+) {
+    let mut own = events.split_off(u64::MAX);
     let admitted = std::iter::from_fn(|| {
         let (index, mut event) = own.next_if(|event| slots.admits(event))?;
         event.set_topic(words[index]);
@@ -238,7 +238,6 @@ fn push_admitted(
     });
     producer.push_contiguous(limit, admitted);
     *events = own;
-    slots.end()
 }
 
 #[cfg(test)]

@@ -270,7 +270,9 @@ impl Intake {
     #[inline]
     pub(super) fn reuse_memory(&mut self) {
         self.pool.reclaim();
-        self.queue.rewind();
+        if self.waker.is_none() {
+            self.queue.rewind();
+        }
     }
 
     #[cold]
