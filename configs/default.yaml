@@ -97,7 +97,7 @@ udp:
   # 1..=64 (sockets)
   sockets: 1
 
-  # Datagrams taken with one recvmmsg call.
+  # The most datagrams taken with one recvmmsg call.
   # 1..=1024 (datagrams)
   batch: 64
 

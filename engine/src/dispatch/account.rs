@@ -18,19 +18,30 @@ pub struct SourceAccount {
     pub feedback: Arc<Feedback>,
 }
 
+impl SourceAccount {
+    /// Adds up a count over its pools.
+    #[inline]
+    fn sum(&self, count: impl Fn(u8) -> u64) -> u64 {
+        count(self.pool) + self.large.map_or(0, count)
+    }
+}
+
 impl Router {
     /// How far a source's events have come, and which ways hold their share of its slots or credits.
     pub(super) fn progress(&self, account: &SourceAccount) -> Progress {
-        let pools = || std::iter::once(account.pool).chain(account.large);
-        let settled = pools().map(|pool| self.settled[usize::from(pool)]).sum();
+        let settled = account.sum(|pool| self.settled[usize::from(pool)]);
         let mut progress = Progress { dispatched: settled, settled, full: ClassSet::default() };
+        // A shortcut for an idle source: the events of the others wait for this function in every duty cycle.
+        if self.links.iter().all(|link| account.sum(|pool| link.pins(pool).into()) == 0) {
+            return progress;
+        }
         let classes =
             Class::ALL.into_iter().map(|class| (Lane::Class(class), class, self.routes.workers[class as usize]));
         let replicated = self.replicated.as_ref();
         let replicated = replicated.map(|lane| (Lane::Replicated, Class::Transactional, (lane.link, 1)));
         for (lane, class, (first, count)) in classes.chain(replicated) {
             let links = &self.links[first..first + count];
-            let held: u64 = links.iter().map(|link| pools().map(|pool| link.held(pool)).sum::<u64>()).sum();
+            let held: u64 = links.iter().map(|link| account.sum(|pool| link.held(pool))).sum();
             let limit = self.pin_limits[class as usize][usize::from(account.pool)];
             let pins_its_share = |link: &Link| link.pins(account.pool) >= limit && !link.is_stalled();
             if held >= account.class_credits || links.iter().any(pins_its_share) {

@@ -46,6 +46,11 @@ pub trait Backend: Send {
         false
     }
 
+    /// Of a backend that [asks memory](Self::asks_memory): whether [`receive`](Self::receive) may find something.
+    fn has_input(&self, _intake: &Intake) -> bool {
+        true
+    }
+
     /// While draining: nothing is left that this backend could still take in.
     fn drained(&self) -> bool;
 
@@ -145,6 +150,10 @@ impl<B: Backend> Agent for IngestAgent<B> {
 
     fn asks_memory(&self) -> bool {
         self.backend.asks_memory()
+    }
+
+    fn has_input(&self) -> bool {
+        self.intake.is_blocked() || self.backend.has_input(&self.intake)
     }
 
     fn housekeeping(&mut self, now: Nanos) {

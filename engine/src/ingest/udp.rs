@@ -40,6 +40,8 @@ const SLOT_PAUSE_NS: Nanos = 1_000_000;
 /// Events after which a duty cycle ends, though messages are left: one run of small frames is many thousand, and the
 /// stages behind share this core's L1. As many as 64 datagrams of 1.5 kB with events of 64 bytes.
 const BURST_EVENTS: usize = 2048;
+/// Messages asked for after a call that brought none. Writing the headers of 64 takes as long as the call itself.
+const FIRST_BATCH: usize = 8;
 
 /// Room before an input's datagram, for the head that makes a frame of it. The longest datagram then has 65,248 bytes.
 const HEADROOM: usize = HEAD_BYTES_MAX.next_multiple_of(32);
@@ -100,6 +102,8 @@ pub struct UdpBackend {
     /// Before this a busy runner's cycles do not ask the socket.
     next_poll: Nanos,
     now: Nanos,
+    /// The last call brought no message.
+    was_empty: bool,
     /// The pool had no slot when it was last asked.
     starving: bool,
     /// What the state asks for, and what the kernel has agreed to.
@@ -127,6 +131,7 @@ impl UdpBackend {
             pending: VecDeque::with_capacity(batch),
             next_poll: 0,
             now: 0,
+            was_empty: false,
             starving: false,
             should_refuse: false,
             refuses: false,
@@ -172,8 +177,10 @@ impl UdpBackend {
         if self.starving {
             return 0;
         }
-        let offered = self.slots.len();
-        let received = match self.messages.receive(&self.socket, &intake.pool, &mut self.slots) {
+        let offered = if self.was_empty { self.slots.len().min(FIRST_BATCH) } else { self.slots.len() };
+        let received = self.messages.receive(&self.socket, &intake.pool, &mut self.slots[..offered]);
+        self.was_empty = received.is_err();
+        let received = match received {
             Ok(received) => received,
             Err(error) => {
                 self.found_empty(intake, &error);

@@ -9,8 +9,8 @@ use super::clock::Nanos;
 pub struct Cycle {
     /// Read once a round of the runner, shared by its agents.
     pub now: Nanos,
-    /// Whether the last round found work anywhere on this runner. An agent whose poll costs a system call then
-    /// polls at its bounded interval; on an idle runner it polls at once. A runner that never blocks calls most of its idle
+    /// Whether the last round found work anywhere on this runner, or a ring has in this one. An agent whose poll costs a system call
+    /// then polls at its bounded interval; on an idle runner it polls at once. A runner that never blocks calls most of its idle
     /// rounds busy, too, if it has a source that is [asked without a system call](Agent::asks_memory).
     pub busy: bool,
 }
@@ -43,6 +43,12 @@ pub trait Agent: Send {
     /// Of a source: whether finding nothing costs no system call.
     fn asks_memory(&self) -> bool {
         false
+    }
+
+    /// Of a source that [asks memory](Self::asks_memory): whether a duty cycle may find something. A runner that never blocks asks this
+    /// many times between two idle rounds, so it has to be much cheaper than a round.
+    fn has_input(&self) -> bool {
+        true
     }
 
     /// Publishes counters and gauges; about every millisecond, before blocking, and once at the end.

@@ -23,15 +23,6 @@ impl IdleStrategy {
     }
 }
 
-/// On a runner that never blocks and has an AF_XDP ring, one in this many idle rounds also polls the sockets. Two polls that find
-/// nothing take half a microsecond, in which a packet would wait in its ring. A round without them takes a fifth of that, so the
-/// sockets are still polled every few microseconds.
-pub(super) const ASK_EVERY: u32 = 16;
-/// Replaces [`ASK_EVERY`] while the sockets are quiet, which lowers the median latency of AF_XDP. The first bytes on a socket
-/// then wait some tens of microseconds.
-pub(super) const ASK_QUIET_EVERY: u32 = 128;
-/// Time without work after which the sockets count as quiet.
-pub(super) const QUIET_NS: Nanos = 1_000_000_000;
 /// Idle rounds a backing-off runner spins before it yields. A round takes 100 ns to 3 µs, depending on its system calls, so this
 /// bridges the gaps between packets at 100 k/s. Fewer spins after long gaps halved the rate of some rounds with ten subscribers.
 pub(super) const SPINS: u32 = 100;

@@ -5,6 +5,7 @@ pub mod clock;
 pub mod descriptors;
 mod idle;
 pub mod invoker;
+mod polling;
 mod runner;
 pub mod threads;
 pub mod waker;

@@ -14,7 +14,8 @@ use rustix::event::epoll;
 
 use super::agent::{Agent, Blocking, Cycle};
 use super::clock::{Clock, Nanos};
-use super::idle::{ASK_EVERY, ASK_QUIET_EVERY, IdleStrategy, QUIET_NS, SPIN_NS, SPINS, YIELDS};
+use super::idle::{IdleStrategy, SPIN_NS, SPINS, YIELDS};
+use super::polling::{Polling, RING_LOOKS};
 use super::threads::{self, ThreadWork};
 use super::waker::Waker;
 
@@ -111,10 +112,11 @@ impl RunnerHandle {
 impl RunnerSpec {
     /// Starts the thread. Returns once it is pinned, or has failed to be.
     pub fn spawn(mut self) -> io::Result<RunnerHandle> {
-        // A stable sort: sources come first, and both parts keep their path order.
-        self.agents.sort_by_key(|agent| !agent.is_source());
-        let asks_seldom = self.idle == IdleStrategy::BusySpin && self.agents.iter().any(|agent| agent.asks_memory());
+        // A stable sort: rings come first, then the other sources, and each part keeps its path order.
+        self.agents.sort_by_key(|agent| (!agent.is_source(), agent.is_source() && !agent.asks_memory()));
         let sources = self.agents.iter().take_while(|agent| agent.is_source()).count();
+        let rings = self.agents[..sources].iter().take_while(|agent| agent.asks_memory()).count();
+        let prefers_rings = self.idle == IdleStrategy::BusySpin && rings > 0;
         let opens_files = self.agents.iter().any(|agent| agent.opens_files());
         let work = if opens_files { ThreadWork::Files } else { ThreadWork::Data };
         let (report, pinned) = std::sync::mpsc::channel();
@@ -133,8 +135,9 @@ impl RunnerSpec {
             idle_rounds: 0,
             idle_since: 0,
             sources,
-            asks_seldom,
-            sockets_quiet_at: 0,
+            rings,
+            prefers_rings,
+            polling: Polling::default(),
         };
         // The kernel keeps 15 bytes of a thread's name.
         let thread = std::thread::Builder::new().name(name.chars().take(15).collect()).spawn(move || {
@@ -207,10 +210,11 @@ struct Runner {
     idle_since: Nanos,
     /// How many of the agents, at the front, are sources.
     sources: usize,
-    /// Whether idle rounds only look at memory, except for one in [`ASK_EVERY`].
-    asks_seldom: bool,
-    /// When the sources that need a system call count as quiet, unless they bring more.
-    sockets_quiet_at: Nanos,
+    /// How many of the sources, at the front, [ask memory](Agent::asks_memory).
+    rings: usize,
+    /// Whether `polling` decides what an idle runner looks at.
+    prefers_rings: bool,
+    polling: Polling,
 }
 
 impl Runner {
@@ -223,9 +227,8 @@ impl Runner {
                 self.busy_ns += now.saturating_sub(before);
             }
             before = now;
-            let ask_every = if now < self.sockets_quiet_at { ASK_EVERY } else { ASK_QUIET_EVERY };
-            let looks_only = self.asks_seldom && !self.idle_rounds.is_multiple_of(ask_every);
-            busy = self.step(now, busy || looks_only) > 0;
+            let polls_sockets = if self.prefers_rings { self.polling.polls_sockets(now, busy) } else { !busy };
+            busy = self.step(now, !polls_sockets) > 0;
             if now >= next_housekeeping {
                 self.housekeeping(now);
                 next_housekeeping = now + HOUSEKEEPING_NS;
@@ -249,22 +252,27 @@ impl Runner {
     /// that one burst is through before the next comes in and queues stay short. They are stepped once in any case.
     #[inline]
     fn step(&mut self, now: Nanos, busy: bool) -> usize {
-        let cycle = Cycle { now, busy };
+        let mut cycle = Cycle { now, busy };
         let (sources, stages) = self.spec.agents.split_at_mut(self.sources);
         crate::memory::on_data_path(|| {
             let mut work = 0;
-            for source in sources {
+            for (index, source) in sources.iter_mut().enumerate() {
                 let brought = source.duty_cycle(&cycle);
                 if brought > 0 {
                     work += brought;
                     stages.iter_mut().for_each(|stage| work += stage.duty_cycle(&cycle));
-                    if self.asks_seldom && !source.asks_memory() {
-                        self.sockets_quiet_at = now + QUIET_NS;
+                    if index < self.rings {
+                        cycle.busy = true;
+                    } else {
+                        self.polling.socket_had_work(now);
                     }
                 }
             }
             if work == 0 {
                 stages.iter_mut().for_each(|stage| work += stage.duty_cycle(&cycle));
+                if work > 0 {
+                    self.polling.stage_had_work(now);
+                }
             }
             work
         })
@@ -295,6 +303,7 @@ impl Runner {
         }
         self.idle_rounds = self.idle_rounds.saturating_add(1);
         match self.spec.idle {
+            IdleStrategy::BusySpin if self.prefers_rings && self.polling.are_others_quiet(now) => self.watch_rings(),
             IdleStrategy::BusySpin => std::hint::spin_loop(),
             IdleStrategy::Yield => std::thread::yield_now(),
             IdleStrategy::Backoff if self.idle_rounds <= SPINS && now > self.idle_since + SPIN_NS => {
@@ -304,6 +313,16 @@ impl Runner {
             IdleStrategy::Backoff if self.idle_rounds <= SPINS => std::hint::spin_loop(),
             IdleStrategy::Backoff if self.idle_rounds <= SPINS + YIELDS => std::thread::yield_now(),
             IdleStrategy::Backoff => self.block(),
+        }
+    }
+
+    /// Spins until a ring has input, for at most [`RING_LOOKS`].
+    fn watch_rings(&self) {
+        for _ in 0..RING_LOOKS {
+            if self.spec.agents[..self.rings].iter().any(|ring| ring.has_input()) {
+                return;
+            }
+            std::hint::spin_loop();
         }
     }
 
@@ -337,153 +356,4 @@ impl Runner {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    struct Counting {
-        steps: Arc<AtomicU64>,
-        work: Arc<AtomicU64>,
-    }
-
-    impl Agent for Counting {
-        fn name(&self) -> &str {
-            "counting"
-        }
-
-        fn is_source(&self) -> bool {
-            true
-        }
-
-        fn duty_cycle(&mut self, _cycle: &Cycle) -> usize {
-            self.steps.fetch_add(1, Ordering::Relaxed);
-            self.work.swap(0, Ordering::Relaxed) as usize
-        }
-
-        fn housekeeping(&mut self, _now: Nanos) {}
-    }
-
-    /// Counts its idle rounds and those of them in which it is to ask the kernel.
-    struct Asked {
-        asks_memory: bool,
-        rounds: Arc<AtomicU64>,
-        asked: Arc<AtomicU64>,
-    }
-
-    impl Agent for Asked {
-        fn name(&self) -> &str {
-            "asked"
-        }
-
-        fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
-            self.asked.fetch_add(u64::from(!cycle.busy), Ordering::Relaxed);
-            self.rounds.fetch_add(1, Ordering::Release);
-            0
-        }
-
-        fn asks_memory(&self) -> bool {
-            self.asks_memory
-        }
-
-        fn housekeeping(&mut self, _now: Nanos) {}
-    }
-
-    #[test]
-    fn a_spinning_runner_with_a_ring_asks_the_kernel_in_one_round_of_some() {
-        // The strategy, whether there is a ring, work on a socket in the first round, and the rounds between polls.
-        let cases = [
-            (IdleStrategy::BusySpin, true, 0, ASK_QUIET_EVERY),
-            (IdleStrategy::BusySpin, true, 1, ASK_EVERY),
-            (IdleStrategy::BusySpin, false, 0, 1),
-            (IdleStrategy::Yield, true, 0, 1),
-        ];
-        for (idle, asks_memory, work, every) in cases {
-            let time = Arc::new(AtomicU64::new(0));
-            let socket = Counting { steps: Arc::default(), work: Arc::new(AtomicU64::new(work)) };
-            let (rounds, asked) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-            let agent = Asked { asks_memory, rounds: rounds.clone(), asked: asked.clone() };
-            let (waker, shutdown) = (Waker::new().unwrap(), Shutdown::default());
-            let spec = RunnerSpec {
-                name: "test".into(),
-                cpu: None,
-                idle,
-                agents: vec![Box::new(agent), Box::new(socket)],
-                waker,
-                clock: Clock::manual(time.clone()),
-                shutdown: shutdown.clone(),
-            };
-            let handle = spec.spawn().unwrap();
-            while rounds.load(Ordering::Acquire) < 1_000 {
-                std::thread::yield_now();
-            }
-            shutdown.request();
-            time.store(HOUSEKEEPING_NS, Ordering::Release);
-            assert!(handle.join());
-            let (rounds, asked) = (rounds.load(Ordering::Relaxed), asked.load(Ordering::Relaxed));
-            let expected = (rounds - work).div_ceil(every.into());
-            assert_eq!(asked, expected, "{idle:?}, {asks_memory}: of {rounds}");
-        }
-    }
-
-    /// Takes long to find nothing, and ends its runner when that is about to block.
-    struct Slow(Arc<AtomicU64>, Shutdown);
-
-    impl Agent for Slow {
-        fn name(&self) -> &str {
-            "slow"
-        }
-
-        fn duty_cycle(&mut self, _cycle: &Cycle) -> usize {
-            self.0.fetch_add(HOUSEKEEPING_NS, Ordering::Relaxed);
-            0
-        }
-
-        fn housekeeping(&mut self, _now: Nanos) {}
-
-        fn blocking(&self) -> Blocking {
-            self.1.request();
-            Blocking::Allowed
-        }
-    }
-
-    #[test]
-    fn a_runner_with_long_rounds_spins_few_of_them() {
-        let (time, shutdown) = (Arc::new(AtomicU64::new(0)), Shutdown::default());
-        let agents: Vec<Box<dyn Agent>> = vec![Box::new(Slow(time.clone(), shutdown.clone()))];
-        let (idle, waker, clock) = (IdleStrategy::Backoff, Waker::new().unwrap(), Clock::manual(time.clone()));
-        let spec = RunnerSpec { name: "test".into(), cpu: None, idle, agents, waker, clock, shutdown };
-        assert!(spec.spawn().unwrap().join());
-        // Two spins, the look before it blocks, and the round in which it ends.
-        assert_eq!(time.load(Ordering::Relaxed) / HOUSEKEEPING_NS, 4);
-    }
-
-    #[test]
-    fn an_idle_runner_blocks_and_a_wake_up_steps_it() {
-        let (steps, work) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-        let agent = Counting { steps: steps.clone(), work: work.clone() };
-        let (waker, shutdown) = (Waker::new().unwrap(), Shutdown::default());
-        let spec = RunnerSpec {
-            name: "test".into(),
-            cpu: None,
-            idle: IdleStrategy::Backoff,
-            agents: vec![Box::new(agent)],
-            waker: waker.clone(),
-            clock: Clock::calibrated(),
-            shutdown: shutdown.clone(),
-        };
-        let handle = spec.spawn().unwrap();
-        for _ in 0..100 {
-            work.store(1, Ordering::Release);
-            waker.wake();
-            while work.load(Ordering::Acquire) != 0 {
-                std::thread::yield_now();
-            }
-        }
-        shutdown.request();
-        handle.wake();
-        let load = handle.load();
-        assert!(handle.join());
-        let (elapsed, busy) = load.get(0);
-        assert!(busy > 0 && busy < elapsed, "{busy} of {elapsed}");
-        assert_eq!(load.get(Nanos::MAX), (elapsed, busy), "it ran until its end and no longer");
-    }
-}
+mod tests;

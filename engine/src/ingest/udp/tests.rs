@@ -420,3 +420,12 @@ fn a_port_is_shared_only_if_every_socket_allows_it() {
     let error = UdpSocket::bind(&elsewhere).unwrap_err();
     assert!(error.starts_with("UDP socket on 192.0.2.1:0: bind: "), "{error}");
 }
+
+#[test]
+fn a_socket_that_was_empty_is_asked_for_a_few_datagrams_and_at_once_for_the_rest() {
+    let mut bench = bench(&PLAIN);
+    let sender = bench.sender("127.0.0.1");
+    assert_eq!(bench.step(false), 0);
+    send_each(&sender, 0..50, frame);
+    assert_eq!([bench.step(false), bench.step(true)], [FIRST_BATCH, 50 - FIRST_BATCH]);
+}

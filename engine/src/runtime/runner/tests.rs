@@ -1,0 +1,185 @@
+//! Runners with agents that do what the test says.
+
+use super::*;
+
+struct Counting {
+    steps: Arc<AtomicU64>,
+    work: Arc<AtomicU64>,
+}
+
+impl Agent for Counting {
+    fn name(&self) -> &str {
+        "counting"
+    }
+
+    fn is_source(&self) -> bool {
+        true
+    }
+
+    fn duty_cycle(&mut self, _cycle: &Cycle) -> usize {
+        self.steps.fetch_add(1, Ordering::Relaxed);
+        self.work.swap(0, Ordering::Relaxed) as usize
+    }
+
+    fn housekeeping(&mut self, _now: Nanos) {}
+}
+
+/// What a runner did in the rounds of its first millisecond.
+#[derive(Default)]
+struct Tally {
+    rounds: AtomicU64,
+    /// Rounds in which the socket was to ask the kernel.
+    polls: AtomicU64,
+    /// Looks at the ring between rounds.
+    looks: AtomicU64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Part {
+    Ring,
+    Socket,
+    Stage,
+}
+
+/// Finds work in one round. The socket's cycle takes a microsecond.
+struct Scripted {
+    part: Part,
+    works_at: Option<Nanos>,
+    tally: Arc<Tally>,
+    time: Arc<AtomicU64>,
+    shutdown: Shutdown,
+}
+
+impl Agent for Scripted {
+    fn name(&self) -> &str {
+        "scripted"
+    }
+
+    fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
+        if self.part == Part::Socket {
+            self.tally.rounds.fetch_add(1, Ordering::Relaxed);
+            self.tally.polls.fetch_add(u64::from(!cycle.busy), Ordering::Relaxed);
+            self.time.fetch_add(1_000, Ordering::Relaxed);
+        }
+        usize::from(self.works_at == Some(cycle.now))
+    }
+
+    fn is_source(&self) -> bool {
+        self.part != Part::Stage
+    }
+
+    fn asks_memory(&self) -> bool {
+        self.part == Part::Ring
+    }
+
+    fn has_input(&self) -> bool {
+        self.tally.looks.fetch_add(1, Ordering::Relaxed);
+        false
+    }
+
+    fn housekeeping(&mut self, now: Nanos) {
+        if now > 0 {
+            self.shutdown.request();
+        }
+    }
+}
+
+/// Runs 1001 rounds, with work for one part in the second. Returns the polls of the socket, and the rounds followed by looks at the ring.
+fn polls_and_watches(idle: IdleStrategy, parts: &[Part], works: Option<Part>) -> (u64, u64) {
+    let (tally, time, shutdown) = (Arc::<Tally>::default(), Arc::<AtomicU64>::default(), Shutdown::default());
+    let agents = parts.iter().map(|&part| -> Box<dyn Agent> {
+        let works_at = (works == Some(part)).then_some(1_000);
+        Box::new(Scripted { part, works_at, tally: tally.clone(), time: time.clone(), shutdown: shutdown.clone() })
+    });
+    let (agents, waker, clock) = (agents.collect(), Waker::new().unwrap(), Clock::manual(time.clone()));
+    let spec = RunnerSpec { name: "test".into(), cpu: None, idle, agents, waker, clock, shutdown };
+    assert!(spec.spawn().unwrap().join());
+    assert_eq!(tally.rounds.load(Ordering::Relaxed), 1_001);
+    (tally.polls.load(Ordering::Relaxed), tally.looks.load(Ordering::Relaxed) / u64::from(RING_LOOKS))
+}
+
+const ALL: [Part; 3] = [Part::Stage, Part::Socket, Part::Ring];
+
+#[test]
+fn a_spinning_runner_watches_its_ring_while_nothing_else_has_work() {
+    let spin = |works| polls_and_watches(IdleStrategy::BusySpin, &ALL, works);
+    assert_eq!(spin(None), (50, 1_000));
+    assert_eq!(spin(Some(Part::Ring)), (49, 999));
+    assert_eq!(spin(Some(Part::Stage)), (49, 1));
+    assert_eq!(spin(Some(Part::Socket)), (332, 1));
+}
+
+#[test]
+fn other_runners_poll_their_sockets_in_each_idle_round() {
+    assert_eq!(polls_and_watches(IdleStrategy::BusySpin, &ALL[..2], None), (1_001, 0));
+    assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, None), (1_001, 0));
+}
+
+#[test]
+fn work_of_a_ring_spares_the_poll_of_its_own_round_too() {
+    assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, Some(Part::Socket)), (1_000, 0));
+    assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, Some(Part::Ring)), (999, 0));
+}
+
+/// Takes long to find nothing, and ends its runner when that is about to block.
+struct Slow(Arc<AtomicU64>, Shutdown);
+
+impl Agent for Slow {
+    fn name(&self) -> &str {
+        "slow"
+    }
+
+    fn duty_cycle(&mut self, _cycle: &Cycle) -> usize {
+        self.0.fetch_add(HOUSEKEEPING_NS, Ordering::Relaxed);
+        0
+    }
+
+    fn housekeeping(&mut self, _now: Nanos) {}
+
+    fn blocking(&self) -> Blocking {
+        self.1.request();
+        Blocking::Allowed
+    }
+}
+
+#[test]
+fn a_runner_with_long_rounds_spins_few_of_them() {
+    let (time, shutdown) = (Arc::new(AtomicU64::new(0)), Shutdown::default());
+    let agents: Vec<Box<dyn Agent>> = vec![Box::new(Slow(time.clone(), shutdown.clone()))];
+    let (idle, waker, clock) = (IdleStrategy::Backoff, Waker::new().unwrap(), Clock::manual(time.clone()));
+    let spec = RunnerSpec { name: "test".into(), cpu: None, idle, agents, waker, clock, shutdown };
+    assert!(spec.spawn().unwrap().join());
+    // Two spins, the look before it blocks, and the round in which it ends.
+    assert_eq!(time.load(Ordering::Relaxed) / HOUSEKEEPING_NS, 4);
+}
+
+#[test]
+fn an_idle_runner_blocks_and_a_wake_up_steps_it() {
+    let (steps, work) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+    let agent = Counting { steps: steps.clone(), work: work.clone() };
+    let (waker, shutdown) = (Waker::new().unwrap(), Shutdown::default());
+    let spec = RunnerSpec {
+        name: "test".into(),
+        cpu: None,
+        idle: IdleStrategy::Backoff,
+        agents: vec![Box::new(agent)],
+        waker: waker.clone(),
+        clock: Clock::calibrated(),
+        shutdown: shutdown.clone(),
+    };
+    let handle = spec.spawn().unwrap();
+    for _ in 0..100 {
+        work.store(1, Ordering::Release);
+        waker.wake();
+        while work.load(Ordering::Acquire) != 0 {
+            std::thread::yield_now();
+        }
+    }
+    shutdown.request();
+    handle.wake();
+    let load = handle.load();
+    assert!(handle.join());
+    let (elapsed, busy) = load.get(0);
+    assert!(busy > 0 && busy < elapsed, "{busy} of {elapsed}");
+    assert_eq!(load.get(Nanos::MAX), (elapsed, busy), "it ran until its end and no longer");
+}
