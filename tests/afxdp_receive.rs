@@ -101,6 +101,42 @@ fn both_queues_receive_and_every_datagram_is_counted() {
     });
 }
 
+#[test]
+fn a_look_ahead_finds_the_packets_of_the_next_batch_and_leaves_them() {
+    const TEST: &str = "a_look_ahead_finds_the_packets_of_the_next_batch_and_leaves_them";
+    let body = |link: Link| {
+        let mut setup = nic::open(&XdpOptions::new(ENGINE, PORT)).expect("the interface exists");
+        let Some(nic::XskReady { rings: queue, pool, .. }) = setup.queues.first_mut() else {
+            return skipped(TEST, &setup.modes[0].reason);
+        };
+        queue.fill(pool);
+        assert!(!queue.has_packets(pool));
+        link.at_sender(|| send("198.18.0.1:8082", 0, 2 * nic::BURST as u64));
+        let (mut batch, mut foreseen, mut hits) = (nic::Batch::new(), 0..0, 0);
+        let (mut left, end) = (2 * nic::BURST, Instant::now() + Duration::from_secs(30));
+        while left > 0 {
+            assert!(Instant::now() < end, "{left} packets are missing");
+            if !queue.has_packets(pool) {
+                continue;
+            }
+            left -= queue.receive(pool, &mut batch).packets;
+            let start = pool.position(&batch[0].slot) + batch[0].offset;
+            assert_eq!(queue.ahead(pool, &batch, 0), start..start + batch[0].length);
+            if !foreseen.is_empty() {
+                assert_eq!(foreseen, queue.ahead(pool, &batch, 0));
+                hits += 1;
+            }
+            foreseen = queue.ahead(pool, &batch, batch.len());
+            batch.drain(..).for_each(|received| pool.give_back(received.slot));
+        }
+        assert!(foreseen.is_empty() && !queue.has_packets(pool));
+        assert!(hits > 0, "the ring never had more than a batch");
+    };
+    if let Err(reason) = with_link(1, body) {
+        skipped(TEST, &reason);
+    }
+}
+
 /// Metadata reaches the socket in copy mode: one datagram in so many tells how long it was in the rx ring.
 #[test]
 fn stamps_say_how_long_packets_were_in_the_ring() {

@@ -34,6 +34,11 @@ impl MemoryRings {
         let packet_bytes = traffic.packet_bytes() as u64;
         Self { slots: [0; SLOTS], given: 0, received: 0, taken: [0; TAKEN], left, packet_bytes }
     }
+
+    fn packet_in(&self, slot: u32) -> Descriptor {
+        let address = slot as usize * SLOT_BYTES + HEADROOM;
+        Descriptor { address: address as u64, length: self.packet_bytes, continues: false }
+    }
 }
 
 impl Rings for MemoryRings {
@@ -70,8 +75,12 @@ impl Rings for MemoryRings {
     }
 
     fn descriptor(&self, index: usize) -> Descriptor {
-        let address = self.taken[index] as usize * SLOT_BYTES + HEADROOM;
-        Descriptor { address: address as u64, length: self.packet_bytes, continues: false }
+        self.packet_in(self.taken[index])
+    }
+
+    fn waiting(&self, index: usize) -> Option<Descriptor> {
+        let count = (self.given - self.received).min(self.left.load(Ordering::Relaxed));
+        (index < count).then(|| self.packet_in(self.slots[(self.received + index) % SLOTS]))
     }
 
     fn statistics(&self) -> io::Result<XskStatistics> {

@@ -3,16 +3,13 @@
 //! The rings, the steering program and the prefetching are the engine's, so that what differs is the pipeline.
 
 use eventstream::memory::FramePool;
-use eventstream::nic::{NicSetup, Received, Require, XdpOptions, XskQueue, XskReady, XskRings, open};
+use eventstream::nic::{NicSetup, PREFETCH_AHEAD, Received, Require, XdpOptions, XskQueue, XskReady, XskRings, open};
 use eventstream::runtime::clock::unix_now;
 use eventstream_steer::Datagram;
 
 use super::ages::Ages;
 use super::{Report, Seen, Watch, wait_for};
 use crate::stop;
-
-/// As far as the engine looks ahead.
-const PREFETCH_AHEAD: usize = 4;
 
 /// What is done with a packet.
 #[derive(Debug)]
@@ -60,9 +57,7 @@ fn serve(queue: &mut XskQueue<XskRings>, pool: &mut FramePool, work: &mut Work) 
             if let Work::Count = work {
                 seen.datagrams += 1;
             } else {
-                if let Some(ahead) = batch.get(PREFETCH_AHEAD - 1) {
-                    pool.prefetch_range(&ahead.slot, ahead.offset, ahead.length);
-                }
+                pool.prefetch_positions(queue.ahead(pool, &batch, PREFETCH_AHEAD - 1));
                 match payload(pool, &received) {
                     Some(payload) => {
                         seen.datagram(payload);

@@ -11,6 +11,7 @@
 //! While the engine is paused or draining this goes on as ever: the program refuses what is new, and what was steered
 //! before is taken in, so that rx rings are empty and fill rings full when steering begins again.
 
+use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
 use eventstream_steer::stamp::STAMP_BYTES;
@@ -20,7 +21,7 @@ use super::{Arrival, Backend, Intake};
 use crate::control::State;
 use crate::memory::{CACHE_LINE_BYTES, FramePool, Peer, Slot};
 use crate::metrics::{Counter, Histogram, MalformedReason, Span, Spans};
-use crate::nic::{Batch, Received, Rings, StampReader, XskQueue, XskRings};
+use crate::nic::{Batch, PREFETCH_AHEAD, Received, Rings, StampReader, XskQueue, XskRings};
 use crate::runtime::agent::{Blocking, Cycle};
 use crate::runtime::clock::{Clock, Nanos};
 
@@ -33,10 +34,6 @@ const REFILL_PAUSE_NS: Nanos = 1_000_000;
 /// The least time between two wake-ups on an empty rx ring: each is a system call, and a driver that wants one
 /// for every poll must not make a spinning agent live in the kernel.
 const WAKE_INTERVAL_NS: Nanos = 50_000;
-
-/// How many packets ahead their bytes are asked for. Two did as well; with eight they had left the first-level cache again
-/// when their turn came, which cost 7 %.
-const PREFETCH_AHEAD: usize = 4;
 
 /// How far a drain is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,8 +91,8 @@ impl<R: Rings> XdpBackend<R> {
             return;
         }
         self.drain = Drain::Open;
-        // No packet is ahead of the first ones to prefetch them. Below full load most batches have few others.
-        for first in (0..PREFETCH_AHEAD).map_while(|index| self.batch.get(index)) {
+        // Unless the ring had them during the last batch, nothing has prefetched the first packets.
+        for first in self.batch.iter().take(PREFETCH_AHEAD) {
             intake.pool.prefetch_state(&first.slot);
             intake.pool.prefetch_range(&first.slot, first.offset, first.length);
         }
@@ -140,17 +137,15 @@ impl<R: Rings> XdpBackend<R> {
     /// Turns a packet into events. The XDP program has checked the headers already; they are read again because frame contents are
     /// input, and only the headers say where the payload is.
     ///
-    /// Meanwhile the packet `ahead` is prefetched. Parsing walks a chain of length fields, so without the prefetch each frame waits for
+    /// Meanwhile the packet at `ahead` is prefetched. Parsing walks a chain of length fields, so without the prefetch each frame waits for
     /// its own cache line: a third of the whole pipeline's time. Half of the lines are requested before parsing and half after it: a core
     /// can have ten to sixteen requests outstanding, and stalls on further ones.
     #[inline]
-    fn ingest_packet(intake: &mut Intake, received: Received, ahead: Option<&Received>, arrival: Arrival) {
+    fn ingest_packet(intake: &mut Intake, received: Received, ahead: Range<usize>, arrival: Arrival) {
         let Received { slot, offset, length } = received;
-        let half = ahead.map_or(0, |ahead| ahead.length / 2).next_multiple_of(CACHE_LINE_BYTES);
-        if let Some(ahead) = ahead {
-            intake.pool.prefetch_state(&ahead.slot);
-            intake.pool.prefetch_range(&ahead.slot, ahead.offset, half);
-        }
+        let middle = ahead.start + (ahead.len() / 2).next_multiple_of(CACHE_LINE_BYTES);
+        intake.pool.prefetch_state_at(ahead.start);
+        intake.pool.prefetch_positions(ahead.start..middle);
         let Some(found) = datagram_in(&intake.pool, &slot, offset, length) else {
             intake.counters.add(Counter::datagram_malformed(MalformedReason::PacketHeaders), 1);
             intake.pool.give_back(slot);
@@ -158,11 +153,7 @@ impl<R: Rings> XdpBackend<R> {
         };
         let FoundDatagram { payload_at, payload_bytes, peer, port } = found;
         let at = offset + payload_at;
-        let prefetch_next = |pool: &FramePool| {
-            if let Some(ahead) = ahead {
-                pool.prefetch_range(&ahead.slot, ahead.offset + half, ahead.length.saturating_sub(half));
-            }
-        };
+        let prefetch_next = |pool: &FramePool| pool.prefetch_positions(middle..ahead.end);
         if intake.is_for_frames(port) {
             intake.datagram_with_prefetch(slot, at, payload_bytes, arrival, peer, prefetch_next);
         } else {
@@ -204,9 +195,9 @@ impl<R: Rings> Backend for XdpBackend<R> {
         let mut ingested = 0;
         while let Some(received) = self.batch.pop_front() {
             let arrival = self.arrival(&intake.pool, &received);
-            let ahead = self.batch.get(PREFETCH_AHEAD - 1);
-            if let Some(ahead) = ahead.filter(|_| self.stamps.is_due_within(PREFETCH_AHEAD)) {
-                intake.pool.prefetch_range(&ahead.slot, ahead.offset.saturating_sub(STAMP_BYTES), 1);
+            let ahead = self.queue.ahead(&intake.pool, &self.batch, PREFETCH_AHEAD - 1);
+            if self.stamps.is_due_within(PREFETCH_AHEAD) {
+                intake.pool.prefetch(ahead.start.saturating_sub(STAMP_BYTES));
             }
             Self::ingest_packet(intake, received, ahead, arrival);
             ingested += 1;
@@ -222,6 +213,10 @@ impl<R: Rings> Backend for XdpBackend<R> {
 
     fn asks_memory(&self) -> bool {
         true
+    }
+
+    fn has_input(&self, intake: &Intake) -> bool {
+        !self.batch.is_empty() || self.queue.has_packets(&intake.pool)
     }
 
     fn state_changed(&mut self, _intake: &mut Intake, state: State) {

@@ -9,6 +9,7 @@
 //! The return path is Treiber's stack with "take all" as its only pop. That has no ABA problem, because no thread unlinks a single node by
 //! comparing the head with an earlier value.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64; // of the gauges, which order nothing: models need not watch them
 
@@ -361,14 +362,26 @@ impl FramePool {
     #[inline]
     pub fn prefetch_range(&self, slot: &Slot, offset: usize, length: usize) {
         let start = self.position(slot) + offset;
-        (start..start + length).step_by(64).for_each(|position| self.prefetch(position));
+        self.prefetch_positions(start..start + length);
+    }
+
+    /// The same for positions in the region. Any are allowed.
+    #[inline(always)]
+    pub fn prefetch_positions(&self, positions: Range<usize>) {
+        self.shared.region.prefetch_lines(positions);
     }
 
     /// Hints the cache that a slot will be [sealed](Self::seal) soon. With many slots what is written then has left the cache since
     /// the last time, and the events behind it wait for it in the core's store buffer until that is full.
     #[inline]
     pub fn prefetch_state(&self, slot: &Slot) {
-        prefetch(&self.shared.states[slot.index as usize]);
+        self.prefetch_state_at(self.position(slot));
+    }
+
+    /// The same for the slot that holds a position, if there is one.
+    #[inline(always)]
+    pub(crate) fn prefetch_state_at(&self, position: usize) {
+        self.shared.states.get(position >> self.shared.slot_shift).into_iter().for_each(prefetch);
     }
 
     /// Turns a filled slot into `events` events. With no events the slot goes back at once.

@@ -3,11 +3,12 @@
 
 use std::any::Any;
 use std::io;
+use std::ops::Range;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::node::{Placement, on_node};
-use super::prefetch::prefetch_at;
+use super::prefetch::{CACHE_LINE_BYTES, prefetch_at};
 use super::slab::{HUGE_PAGE_BYTES, populate};
 
 /// What a region got from the kernel; printed at start.
@@ -136,6 +137,15 @@ impl Region {
     #[inline]
     pub(super) fn prefetch(&self, position: usize) {
         prefetch_at(self.base.as_ptr().wrapping_add(position));
+    }
+
+    /// The same for a line's length at a time, from the start of `positions` on.
+    #[inline(always)]
+    pub(super) fn prefetch_lines(&self, positions: Range<usize>) {
+        let first = self.base.as_ptr().wrapping_add(positions.start);
+        for line in 0..positions.len().div_ceil(CACHE_LINE_BYTES) {
+            prefetch_at(first.wrapping_add(line * CACHE_LINE_BYTES));
+        }
     }
 }
 

@@ -60,7 +60,7 @@ pub use open::{NicSetup, QueueMode, XskReady, open};
 pub use options::{Attach, ChecksumPolicy, Mode, Require, XdpOptions};
 pub use port_holder::{PortKind, holder_of, port_holder};
 pub use program::{QueueVerdicts, SteerProgram, Switch, program_in_the_way};
-pub use queue::{BURST, Batch, Receipt, Received, XskQueue};
+pub use queue::{BURST, Batch, PREFETCH_AHEAD, Receipt, Received, XskQueue};
 pub use rights::missing_rights;
 #[cfg(test)]
 pub(crate) use rings::fake;

@@ -7,11 +7,14 @@
 //! - **Invariant**: a slot is in the kernel's hands from [`fill`](XskQueue::fill) until a descriptor names it, and a
 //!   descriptor is believed only as far as the pool knows the kernel has that slot and the packet lies inside it.
 
+mod ahead;
+
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
+pub use self::ahead::PREFETCH_AHEAD;
 use super::renewal::Renewal;
 use super::rings::{Descriptor, Rings, XskStatistics};
 use crate::memory::{FramePool, Slot};
@@ -185,6 +188,9 @@ impl<R: Rings> XskQueue<R> {
     pub fn receive(&mut self, pool: &mut FramePool, batch: &mut Batch) -> Receipt {
         let count = self.rings.receive(BURST);
         self.is_dry = count == 0;
+        if self.is_dry {
+            self.prefetch_next(pool);
+        }
         let mut receipt = Receipt::default();
         for index in 0..count {
             let descriptor = self.rings.descriptor(index);
@@ -199,10 +205,7 @@ impl<R: Rings> XskQueue<R> {
                 self.in_packet = descriptor.continues;
                 continue;
             }
-            // Both lines of a datagram's headers and first frame: the kernel wrote them, possibly on another core.
-            let position = pool.position(&received.slot) + received.offset;
-            pool.prefetch(position);
-            pool.prefetch(position + 64);
+            ahead::prefetch_headers(pool, pool.position(&received.slot) + received.offset);
             batch.push_back(received);
             receipt.packets += 1;
         }

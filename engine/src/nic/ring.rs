@@ -161,10 +161,10 @@ impl<T: Entry> Ring<T> {
         unsafe { self.entries.add((index & self.mask) as usize) }
     }
 
-    /// The entry at an index that the other side has produced and we have not given back.
+    /// The entry at an index that the other side has produced and we have not given back. At any other index it is only a hint.
     #[inline]
     pub fn read(&self, index: u32) -> T {
-        // SAFETY: in the mapping, aligned, plain integers. Were the index wrong, this would read an entry that the kernel is
+        // SAFETY: in the mapping, aligned, plain integers. At another index this may read an entry that the kernel is
         // writing: nonsense, and what an entry says is believed no further than the pool knows.
         unsafe { self.entry(index).read_volatile() }
     }

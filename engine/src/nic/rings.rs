@@ -64,6 +64,22 @@ pub trait Rings: Send {
     /// When `index` is beyond what `receive` answered.
     fn descriptor(&self, index: usize) -> Descriptor;
 
+    /// The descriptor that comes `index` behind those of the last [`receive`](Self::receive), if it is known to be there. It stays
+    /// in the ring.
+    fn waiting(&self, _index: usize) -> Option<Descriptor> {
+        None
+    }
+
+    /// Whether [`receive`](Self::receive) may find a descriptor.
+    fn has_packets(&self) -> bool {
+        true
+    }
+
+    /// Two guesses at the position of the next packet, while the rx ring is empty.
+    fn likely_next(&self) -> Option<[u64; 2]> {
+        None
+    }
+
     fn statistics(&self) -> io::Result<XskStatistics>;
 
     /// Readable when the rx ring is not empty.

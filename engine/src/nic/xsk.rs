@@ -30,6 +30,8 @@ use crate::memory::PoolMemory;
 
 /// In an rx entry's options: the packet goes on in the next entry.
 const PACKET_CONTINUES: u32 = 1;
+/// `XDP_PACKET_HEADROOM`: bytes that the kernel leaves free before a packet.
+const PACKET_HEADROOM: u64 = 256;
 /// Nothing is ever sent; the kernel binds no socket without a completion ring all the same.
 const COMPLETION_RING: u32 = 2;
 
@@ -175,6 +177,13 @@ impl XskRings {
         let (filled, fill_consumed, first, received, rx_produced) = (0, 0, 0, 0, 0);
         Ok((Self { socket, fill, rx, filled, fill_consumed, first, received, rx_produced, slot_shift }, hold))
     }
+
+    #[inline]
+    fn descriptor_at(&self, index: u32) -> Descriptor {
+        let entry = self.rx.read(index);
+        let continues = entry.options & PACKET_CONTINUES != 0;
+        Descriptor { address: entry.address, length: u64::from(entry.length), continues }
+    }
 }
 
 fn rings(socket: BorrowedFd<'_>, spec: &XskSpec) -> io::Result<(Ring<u64>, Ring<RxEntry>)> {
@@ -268,9 +277,25 @@ impl Rings for XskRings {
     fn descriptor(&self, index: usize) -> Descriptor {
         let count = self.received.wrapping_sub(self.first) as usize;
         assert!(index < count, "descriptor {index} of {count}");
-        let entry = self.rx.read(self.first.wrapping_add(index as u32));
-        let continues = entry.options & PACKET_CONTINUES != 0;
-        Descriptor { address: entry.address, length: u64::from(entry.length), continues }
+        self.descriptor_at(self.first.wrapping_add(index as u32))
+    }
+
+    #[inline]
+    fn waiting(&self, index: usize) -> Option<Descriptor> {
+        let count = self.rx_produced.wrapping_sub(self.received) as usize;
+        (index < count).then(|| self.descriptor_at(self.received.wrapping_add(index as u32)))
+    }
+
+    #[inline]
+    fn has_packets(&self) -> bool {
+        // Relaxed: `receive` reads the index again before any entry is believed.
+        self.rx.producer().load(Ordering::Relaxed) != self.received
+    }
+
+    /// The frame that is next in the fill ring, which a driver may pass over, and what the next descriptor says so far.
+    #[inline]
+    fn likely_next(&self) -> Option<[u64; 2]> {
+        Some([self.fill.read(self.received).wrapping_add(PACKET_HEADROOM), self.rx.read(self.received).address])
     }
 
     fn statistics(&self) -> io::Result<XskStatistics> {
