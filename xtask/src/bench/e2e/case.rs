@@ -245,7 +245,11 @@ pub const CASES: &[Case] = &[
     in_kernel("input_1ev", 1, false, &FORMATS),
     messages("syslog", false),
     messages("syslog_lossless", true),
-    Case { load: Load::Datagrams { kind: Kind::Gso, ids: false }, ..in_kernel("gso_23ev", 23, false, FROM_SOCKET) },
+    Case {
+        load: Load::Datagrams { kind: Kind::Gso, ids: false },
+        rounds_min: MANY_ROUNDS,
+        ..in_kernel("gso_23ev", 23, false, FROM_SOCKET)
+    },
     stream("tcp_1conn", Load::Stream { write_bytes: 64 << 10, payload_bytes: 44, events_per_s: None }, SERVERS),
     // At a pace that the engine keeps with ease, so that it reads every write by itself and no two at once.
     stream("tcp_10k", Load::Stream { write_bytes: 16 << 10, payload_bytes: 44, events_per_s: Some(2e6) }, CONNECTIONS),
@@ -258,10 +262,13 @@ pub const CASES: &[Case] = &[
     logged("log_always", 46, SYNCED),
     stream("client_rust", Load::Stream { write_bytes: 64 << 10, payload_bytes: 46, events_per_s: None }, CLIENTS),
     timed("latency_10k", 10_000, 1),
-    timed("latency_100k", 100_000, 1),
+    Case { rounds_min: MANY_ROUNDS, ..timed("latency_100k", 100_000, 1) },
     // One event a datagram would be more packets than one CPU can send.
     timed("latency_1m", 1_000_000, 23),
 ];
+
+/// For cases whose baseline varies so much between rounds that the median of a few says little.
+const MANY_ROUNDS: usize = 21;
 
 const fn in_kernel(
     name: &'static str,
