@@ -7,7 +7,7 @@ use std::mem::{align_of, size_of};
 
 use eventstream::memory::Event;
 
-#[repr(C)]
+#[repr(C, align(8))]
 #[derive(Clone, Copy, Default)]
 pub struct Descriptor {
     position: u32,
@@ -22,7 +22,7 @@ pub struct Descriptor {
 
 // In debug builds, which are not measured, an event also has a reference for the leak checker.
 const _: () = assert!(size_of::<Descriptor>() == size_of::<Event>() || cfg!(debug_assertions));
-const _: () = assert!(align_of::<Descriptor>() == align_of::<Event>() || cfg!(debug_assertions));
+const _: () = assert!(align_of::<Descriptor>() == align_of::<Event>());
 
 impl Descriptor {
     #[inline(always)]
