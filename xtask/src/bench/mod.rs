@@ -21,7 +21,7 @@ pub enum Bench {
     Micro(Arguments),
     /// Measure the engine's stages on one thread, fed from memory, beside a plain loop for the same work. Takes about a minute.
     Core(Arguments),
-    /// Measure the whole engine on a veth link, beside bare receivers and the kernel's sockets. Takes about fifteen minutes.
+    /// Measure the whole engine on a veth link, beside bare receivers and the kernel's sockets. Takes about twenty minutes.
     E2e(Arguments),
     /// Measure the client libraries and commands, beside the clients of NATS JetStream. Takes about three minutes.
     Clients(Arguments),
