@@ -264,7 +264,8 @@ impl Intake {
         if self.is_blocked() { self.push_pending_slow() } else { 0 }
     }
 
-    /// Makes the next events use the slots and queue cells of the last ones, if those have ended: they are still in the cache.
+    /// Makes the next events use the slots and queue cells of the last ones, if those have ended: they are still in the cache. The
+    /// cells only if the dispatcher shares this thread.
     ///
     /// Returned slots are a linked list. Followed only once a millisecond, it would cost a cache miss for each slot.
     #[inline]

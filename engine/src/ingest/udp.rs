@@ -40,7 +40,7 @@ const SLOT_PAUSE_NS: Nanos = 1_000_000;
 /// Events after which a duty cycle ends, though messages are left: one run of small frames is many thousand, and the
 /// stages behind share this core's L1. As many as 64 datagrams of 1.5 kB with events of 64 bytes.
 const BURST_EVENTS: usize = 2048;
-/// Messages asked for after a call that brought none. Writing the headers of 64 takes as long as the call itself.
+/// Messages asked for after a call that brought none. Each needs its header written, also for a call that finds nothing.
 const FIRST_BATCH: usize = 8;
 
 /// Room before an input's datagram, for the head that makes a frame of it. The longest datagram then has 65,248 bytes.

@@ -231,7 +231,7 @@ impl<T: Send> Producer<T> {
     }
 
     /// Goes on in the first cell if the ring is empty. A ring that is emptied often then uses a few cells again and again, which stay in
-    /// the cache, instead of all in turn. That pays only if both ends share a thread: between two cores it costs a fifth of the rate.
+    /// the cache, instead of all in turn. That pays only if both ends share a thread: between two cores it is slower.
     #[inline]
     pub(crate) fn rewind(&mut self) {
         if self.next - self.origin >= REWIND_AFTER && self.refresh() == self.next {

@@ -1,6 +1,6 @@
 //! Decides how often a runner that never blocks and has AF_XDP rings looks at its other inputs.
 //!
-//! A packet waits in its ring while the runner looks elsewhere: about 0.2 µs in an idle round, and a microsecond in one that polls the
+//! A packet waits in its ring while the runner looks elsewhere: for an idle round, and longer for one that polls the
 //! sockets. So inputs that have been quiet are looked at less often.
 
 use super::clock::Nanos;
