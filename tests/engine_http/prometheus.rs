@@ -16,7 +16,7 @@ use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::ports;
 use eventstream_tests::{http, skipped};
 use serde_json::{Value, json};
-use xtask::process::{bound_to_us, capture, target_directory, terminate, workspace_root};
+use xtask::process::{bound_to_us, capture, terminate, workspace_root};
 use xtask::vm::packages::Suite;
 
 const ALERTS: &str = "configs/prometheus/alerts.yaml";
@@ -36,7 +36,7 @@ const IRREGULAR: &[&str] = &[
 /// The folder with Prometheus' programs, or why there is none.
 fn programs() -> Result<&'static Path, &'static str> {
     static FOLDER: LazyLock<Result<PathBuf, String>> = LazyLock::new(|| {
-        let unpack = || Suite::open(&target_directory()?.join("vm"), "bookworm")?.package("prometheus");
+        let unpack = || Suite::open("bookworm")?.package("prometheus");
         unpack().map(|folder| folder.join("usr/bin")).map_err(|error| error.to_string())
     });
     FOLDER.as_deref().map_err(String::as_str)

@@ -14,7 +14,7 @@ use eventstream_tests::engine_process::Setup;
 use eventstream_tests::skipped;
 use eventstream_tests::subscriber::{Delivered, Subscriber};
 use eventstream_tests::veth::Veth;
-use xtask::process::{capture, find_program, target_directory, terminate};
+use xtask::process::{capture, find_program, terminate};
 use xtask::vm::packages::Suite;
 
 use super::free_ports;
@@ -29,7 +29,7 @@ struct Programs(PathBuf);
 
 impl Programs {
     fn unpack() -> xtask::Result<Self> {
-        let suite = Suite::open(&target_directory()?.join("vm"), "bookworm")?;
+        let suite = Suite::open("bookworm")?;
         suite.programs("senders", &["rsyslog", "softflowd", "python3-statsd"]).map(Self)
     }
 

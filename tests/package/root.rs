@@ -85,8 +85,8 @@ fn archive() -> Result<PathBuf> {
     let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
     let codename = release.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME="));
     let codename = codename.ok_or_else(|| Error::Prerequisites("the host names no release of Debian".into()))?;
-    let suite = Suite::open(&target_directory()?.join("vm"), codename)?;
-    let archive = target_directory()?.join("vm").join(format!("root-{codename}-{DEPENDENCIES}.tar"));
+    let suite = Suite::open(codename)?;
+    let archive = target_directory()?.join("debian").join(format!("root-{codename}-{DEPENDENCIES}.tar"));
     if !archive.exists() {
         let new = archive.with_extension(format!("{}.tar", std::process::id()));
         let mut make = Command::new(suite.package("mmdebstrap")?.join("usr/bin/mmdebstrap"));

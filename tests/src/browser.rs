@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 
-use xtask::process::{bound_to_us, target_directory};
+use xtask::process::bound_to_us;
 use xtask::vm::packages::Suite;
 
 /// The folder with the browser, or why there is none.
 fn folder() -> Result<&'static Path, &'static str> {
     static FOLDER: LazyLock<Result<PathBuf, String>> = LazyLock::new(|| {
-        let unpack = || Suite::open(&target_directory()?.join("vm"), "bookworm")?.programs("browser", &["chromium"]);
+        let unpack = || Suite::open("bookworm")?.programs("browser", &["chromium"]);
         unpack().map_err(|error| error.to_string())
     });
     FOLDER.as_deref().map_err(String::as_str)

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Child;
 
-use xtask::process::{bound_to_us, find_program, target_directory};
+use xtask::process::{bound_to_us, find_program};
 use xtask::vm::packages::Suite;
 
 use crate::data_folder::DataFolder;
@@ -19,7 +19,7 @@ fn program() -> xtask::Result<PathBuf> {
     if let Some(installed) = find_program("nats-server") {
         return Ok(installed);
     }
-    let suite = Suite::open(&target_directory()?.join("vm"), "bookworm")?;
+    let suite = Suite::open("bookworm")?;
     Ok(suite.programs("nats", &["nats-server"])?.join("usr/sbin/nats-server"))
 }
 

@@ -52,8 +52,8 @@ impl Release {
         })
     }
 
-    pub fn fetch(self, cache: &Path) -> Result<Kernel> {
-        let folder = Suite::open(cache, self.suite)?.kernel("linux-image-cloud-amd64")?;
+    pub fn fetch(self) -> Result<Kernel> {
+        let folder = Suite::open(self.suite)?.kernel("linux-image-cloud-amd64")?;
         let modules = ["usr/lib/modules", "lib/modules"].iter().find_map(|place| only_entry(&folder.join(place)));
         let modules = modules.ok_or_else(|| Error::failed(format!("{} has no modules", folder.display())))?;
         let image = [modules.join("vmlinuz")].into_iter().chain(entries(&folder.join("boot")));

@@ -86,7 +86,7 @@ pub fn check() -> Result<Outcome> {
     };
     let run = |release: Release| {
         let scenarios: Vec<_> = SCENARIOS.iter().filter(|scenario| scenario.runs_on(release)).collect();
-        match release.fetch(&host.cache) {
+        match release.fetch() {
             Ok(kernel) => host.run_on(release, &kernel, &scenarios),
             Err(error) => Ok(Outcome::skip(format!("vm: Linux {}: {error}", release.name))),
         }
@@ -114,14 +114,15 @@ struct Host {
 impl Host {
     fn prepare() -> Result<Self> {
         let cache = target_directory()?.join("vm");
-        let suite = Suite::open(&cache, SUITE_OF_THE_EMULATOR)?;
+        std::fs::create_dir_all(&cache).map_err(|error| Error::of_io(&cache.to_string_lossy(), &error))?;
+        let suite = Suite::open(SUITE_OF_THE_EMULATOR)?;
         let emulator = Emulator::find(&suite)?;
         let busybox = suite.package("busybox-static")?.join("bin/busybox");
         Ok(Self { emulator, busybox, programs: Programs::build(&cache)?, cache })
     }
 
     fn run(&self, release: Release, scenarios: &[&Scenario]) -> Result<Outcome> {
-        self.run_on(release, &release.fetch(&self.cache)?, scenarios)
+        self.run_on(release, &release.fetch()?, scenarios)
     }
 
     fn run_on(&self, release: Release, kernel: &Kernel, scenarios: &[&Scenario]) -> Result<Outcome> {
@@ -179,7 +180,7 @@ impl Host {
 
     /// A shell in the machine, until it ends.
     fn shell(&self, release: Release) -> Result<()> {
-        let kernel = release.fetch(&self.cache)?;
+        let kernel = release.fetch()?;
         let guest = self.emulator.boot(&self.cache, &kernel.image, &self.image(&kernel, &[])?, Console::Joined)?;
         guest.relay().map_err(|error| Error::of_io("the guest's console", &error))
     }

@@ -1,96 +1,98 @@
-//! Programs of others as Debian packages, in a folder of the project's own: nothing is installed on the host.
+//! Downloads Debian packages and unpacks them below the target directory. Nothing is installed on the host.
 //!
-//! apt does the fetching and the checking of signatures, with lists, cache and state of its own, from the mirror that the host's
-//! sources name.
+//! apt downloads the packages and checks their signatures. It uses the host's mirror, but its own lists, cache and state.
 
-use std::fs;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::process::{capture, find_program, tool};
+use crate::process::{capture, find_program, target_directory, tool};
 use crate::{Error, Result};
 
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
-/// What the emulator lacks on this host is worked out against what is installed.
 const HOST_STATUS: &str = "/var/lib/dpkg/status";
+/// Marks a directory whose download has finished.
+const COMPLETE: &str = "complete";
 
-/// A view of one suite.
+/// One Debian suite, such as `bookworm`. Holds a lock, so that parallel tests download each package once.
 pub struct Suite {
-    folder: PathBuf,
-    configuration: PathBuf,
+    directory: PathBuf,
+    _lock: File,
 }
 
 impl Suite {
-    /// Reads the suite's lists, unless they are there from an earlier run.
-    pub fn open(cache: &Path, name: &str) -> Result<Self> {
+    /// Downloads the suite's package lists, unless an earlier run did.
+    pub fn open(name: &str) -> Result<Self> {
         for needed in ["apt-get", "dpkg-deb"] {
             find_program(needed)
-                .ok_or_else(|| Error::Prerequisites(format!("{needed} is not here: the packages are Debian's")))?;
+                .ok_or_else(|| Error::Prerequisites(format!("{needed} is needed to download Debian packages")))?;
         }
         if !Path::new(KEYRING).exists() {
-            return Err(Error::Prerequisites(format!("{KEYRING} is not here: package debian-archive-keyring")));
+            return Err(Error::Prerequisites(format!("{KEYRING} is missing; install debian-archive-keyring")));
         }
-        let folder = cache.join("apt").join(name);
-        let suite = Self { configuration: folder.join("apt.conf"), folder };
-        let complete = suite.folder.join("complete");
-        if complete.exists() {
-            return Ok(suite);
-        }
+        let directory = target_directory()?.join("debian").join(name);
         for inner in ["lists/partial", "archives/partial", "none"] {
-            write_folder(&suite.folder.join(inner))?;
+            create_directory(&directory.join(inner))?;
         }
-        let sources = format!("deb [signed-by={KEYRING}] {} {name} main\n", mirror()?);
-        write(&suite.sources(), &sources)?;
-        write(&suite.configuration, &suite.settings())?;
-        capture(&mut suite.apt("apt-get", &["--quiet", "update"]))?;
-        write(&complete, "")?;
+        let lock = File::create(directory.join("suite.lock")).and_then(|file| file.lock().map(|()| file));
+        let lock = lock.map_err(|error| Error::of_io(&format!("locking {}", directory.display()), &error))?;
+        let suite = Self { directory, _lock: lock };
+        write(&suite.directory.join("apt.conf"), &suite.settings())?;
+        if !suite.directory.join(COMPLETE).exists() {
+            write(&suite.sources(), &format!("deb [signed-by={KEYRING}] {} {name} main\n", mirror()?))?;
+            write(&suite.status(), "")?;
+            capture(&mut suite.apt("apt-get", &["--quiet", "update"]))?;
+            write(&suite.directory.join(COMPLETE), "")?;
+        }
         Ok(suite)
     }
 
-    /// The mirror as a list of sources, for other programs of Debian's.
+    /// Path of the suite's `sources.list`, for other Debian tools.
     pub fn sources(&self) -> PathBuf {
-        self.folder.join("sources.list")
+        self.directory.join("sources.list")
     }
 
-    /// Everything that apt would otherwise take from the host, its hooks among it.
+    /// Path of the list of packages that apt treats as installed.
+    fn status(&self) -> PathBuf {
+        self.directory.join("status")
+    }
+
+    /// Overrides everything that apt would otherwise read from the host, including its hooks.
     fn settings(&self) -> String {
-        let folder = self.folder.display();
+        let (root, status) = (self.directory.display(), self.status());
         format!(
-            "Dir::Etc::sourcelist \"{folder}/sources.list\"; Dir::Etc::sourceparts \"{folder}/none\";\n\
-             Dir::Etc::parts \"{folder}/none\"; Dir::Etc::main \"{folder}/none/conf\";\n\
-             Dir::Etc::preferences \"{folder}/none/preferences\"; Dir::Etc::preferencesparts \"{folder}/none\";\n\
-             Dir::State \"{folder}\"; Dir::State::lists \"{folder}/lists\"; Dir::State::status \"{HOST_STATUS}\";\n\
-             Dir::Cache \"{folder}\"; Dir::Cache::archives \"{folder}/archives\";\n\
-             APT::Sandbox::User \"root\"; Acquire::Languages \"none\"; Acquire::Retries \"3\";\n"
+            "Dir::Etc::sourcelist \"{root}/sources.list\"; Dir::Etc::sourceparts \"{root}/none\";\n\
+             Dir::Etc::parts \"{root}/none\"; Dir::Etc::main \"{root}/none/conf\";\n\
+             Dir::Etc::preferences \"{root}/none/preferences\"; Dir::Etc::preferencesparts \"{root}/none\";\n\
+             Dir::State \"{root}\"; Dir::State::lists \"{root}/lists\"; Dir::State::status \"{}\";\n\
+             Dir::Cache \"{root}\"; Dir::Cache::archives \"{root}/archives\";\n\
+             APT::Sandbox::User \"root\"; Acquire::Languages \"none\"; Acquire::Retries \"3\";\n",
+            status.display()
         )
     }
 
     fn apt(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = tool(program);
-        command.args(arguments).env("APT_CONFIG", &self.configuration).current_dir(self.folder.join("archives"));
+        command.args(arguments).env("APT_CONFIG", self.directory.join("apt.conf")).current_dir(self.archives());
         command
     }
 
-    /// Unpacks the kernel that a package such as `linux-image-amd64` stands for; returns its folder.
-    pub fn kernel(&self, package: &str) -> Result<PathBuf> {
-        let unpacked = self.folder.join(package);
-        if unpacked.join("complete").exists() {
-            return Ok(unpacked);
-        }
-        let image = self.parts(package)?;
-        let image = image.first().ok_or_else(|| Error::failed(format!("{package} names no kernel")))?;
-        // Newer kernels come in several packages.
-        let mut packages = self.parts(image)?;
-        packages.push(image.clone());
-        for package in &packages {
-            self.unpack(package, &unpacked)?;
-        }
-        write(&unpacked.join("complete"), image)?;
-        Ok(unpacked)
+    fn archives(&self) -> PathBuf {
+        self.directory.join("archives")
     }
 
-    /// Packages of a kernel that a package depends on.
-    fn parts(&self, package: &str) -> Result<Vec<String>> {
+    /// Unpacks the kernel that a metapackage such as `linux-image-amd64` depends on. Returns its directory.
+    pub fn kernel(&self, package: &str) -> Result<PathBuf> {
+        self.unpack(package, || {
+            let image = self.kernel_parts(package)?.into_iter().next();
+            let image = image.ok_or_else(|| Error::failed(format!("{package} does not depend on a kernel")))?;
+            // Newer kernels are split into several packages.
+            let parts = self.kernel_parts(&image)?;
+            capture(self.apt("apt-get", &["--quiet", "download", &image]).args(parts))
+        })
+    }
+
+    fn kernel_parts(&self, package: &str) -> Result<Vec<String>> {
         let text = capture(&mut self.apt("apt-cache", &["depends", "--important", package]))?;
         let is_part = |name: &&str| {
             ["linux-image-", "linux-binary-", "linux-modules-"].iter().any(|start| {
@@ -101,46 +103,79 @@ impl Suite {
         Ok(names.filter(is_part).map(ToOwned::to_owned).collect())
     }
 
-    /// Unpacks one package without its dependencies; returns its folder.
+    /// Unpacks one package without its dependencies. Returns its directory.
     pub fn package(&self, package: &str) -> Result<PathBuf> {
-        let unpacked = self.folder.join(package);
-        if !unpacked.join("complete").exists() {
-            self.unpack(package, &unpacked)?;
-            write(&unpacked.join("complete"), "")?;
-        }
-        Ok(unpacked)
+        self.unpack(package, || capture(&mut self.apt("apt-get", &["--quiet", "download", package])))
     }
 
-    fn unpack(&self, package: &str, into: &Path) -> Result<()> {
-        let archives = self.folder.join("archives");
-        let before = archives_in(&archives)?;
-        capture(&mut self.apt("apt-get", &["--quiet", "download", package]))?;
-        for archive in archives_in(&archives)?.iter().filter(|archive| !before.contains(archive)) {
-            extract(archive, into)?;
-            // Unpacked it is all that is needed.
-            let _ = fs::remove_file(archive);
-        }
-        Ok(())
-    }
-
-    /// Unpacks packages, and whatever of their dependencies the host has not; returns the folder.
+    /// Unpacks packages, and those of their dependencies that the host lacks. Returns the directory.
+    ///
+    /// The packages are unpacked even if the host has them installed, in whatever version.
     pub fn programs(&self, name: &str, packages: &[&str]) -> Result<PathBuf> {
-        let unpacked = self.folder.join(name);
-        if unpacked.join("complete").exists() {
+        self.unpack(name, || {
+            let host = fs::read(HOST_STATUS).map_err(|error| Error::of_io(HOST_STATUS, &error))?;
+            write(&self.status(), &status_without(&String::from_utf8_lossy(&host), packages))?;
+            let install = ["--quiet", "--yes", "--no-install-recommends", "--download-only", "install"];
+            capture(self.apt("apt-get", &install).args(packages))
+        })
+    }
+
+    /// Extracts the archives that `download` fetches into the directory `name`, unless an earlier run did.
+    fn unpack(&self, name: &str, download: impl FnOnce() -> Result<String>) -> Result<PathBuf> {
+        let unpacked = self.directory.join("unpacked").join(name);
+        if unpacked.join(COMPLETE).exists() {
             return Ok(unpacked);
         }
-        let install = ["--quiet", "--yes", "--no-install-recommends", "--download-only", "--reinstall", "install"];
-        capture(&mut self.apt("apt-get", &[&install, packages].concat()))?;
-        for archive in archives_in(&self.folder.join("archives"))? {
-            extract(&archive, &unpacked)?;
+        // An interrupted run may have left archives of other packages.
+        self.downloaded()?.iter().for_each(|archive| drop(fs::remove_file(archive)));
+        download()?;
+        let archives = self.downloaded()?;
+        if archives.is_empty() {
+            return Err(Error::failed(format!("apt downloaded nothing for {name}")));
+        }
+        create_directory(&unpacked)?;
+        for archive in archives {
+            capture(tool("dpkg-deb").arg("-x").arg(&archive).arg(&unpacked))?;
             let _ = fs::remove_file(archive);
         }
-        write(&unpacked.join("complete"), "")?;
+        write(&unpacked.join(COMPLETE), "")?;
         Ok(unpacked)
+    }
+
+    fn downloaded(&self) -> Result<Vec<PathBuf>> {
+        let archives = self.archives();
+        let entries = fs::read_dir(&archives).map_err(|error| Error::of_io(&archives.to_string_lossy(), &error))?;
+        let paths = entries.flatten().map(|entry| entry.path());
+        Ok(paths.filter(|path| path.extension().is_some_and(|extension| extension == "deb")).collect())
     }
 }
 
-/// Where the host gets its own packages from.
+/// Returns a dpkg status file in which `packages` are not installed.
+///
+/// apt downloads nothing for a package that is installed in a newer version than the suite has. Packages built from the same
+/// source are removed too, because they hold the program's data and plugins and must match its version. The dependencies of
+/// the remaining packages are dropped, so that apt does not try to repair the host.
+fn status_without(status: &str, packages: &[&str]) -> String {
+    const KEPT_FIELDS: [&str; 6] = ["Package:", "Status:", "Architecture:", "Multi-Arch:", "Version:", "Provides:"];
+    fn field<'a>(entry: &'a str, name: &str) -> Option<&'a str> {
+        entry.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next())
+    }
+    fn source(entry: &str) -> Option<&str> {
+        field(entry, "Source:").or_else(|| field(entry, "Package:"))
+    }
+    let is_wanted = |entry: &&str| field(entry, "Package:").is_some_and(|name| packages.contains(&name));
+    let sources: Vec<&str> = status.split("\n\n").filter(is_wanted).filter_map(source).collect();
+    let mut kept = String::new();
+    for entry in status.split("\n\n").filter(|entry| source(entry).is_some_and(|name| !sources.contains(&name))) {
+        for line in entry.lines().filter(|line| KEPT_FIELDS.iter().any(|name| line.starts_with(name))) {
+            kept.extend([line, "\n"]);
+        }
+        kept.push('\n');
+    }
+    kept
+}
+
+/// Returns the mirror that the host installs its own packages from.
 fn mirror() -> Result<String> {
     let listing =
         capture(tool("apt-get").args(["indextargets", "--format", "$(REPO_URI) $(CODENAME)", "Created-By: Packages"]))?;
@@ -150,21 +185,24 @@ fn mirror() -> Result<String> {
     Ok(mirror.to_owned())
 }
 
-fn archives_in(folder: &Path) -> Result<Vec<PathBuf>> {
-    let entries = fs::read_dir(folder).map_err(|error| Error::of_io(&folder.display().to_string(), &error))?;
-    let paths = entries.flatten().map(|entry| entry.path());
-    Ok(paths.filter(|path| path.extension().is_some_and(|ending| ending == "deb")).collect())
-}
-
-fn extract(archive: &Path, into: &Path) -> Result<()> {
-    write_folder(into)?;
-    capture(tool("dpkg-deb").arg("-x").arg(archive).arg(into)).map(drop)
-}
-
-fn write_folder(path: &Path) -> Result<()> {
-    fs::create_dir_all(path).map_err(|error| Error::of_io(&path.display().to_string(), &error))
+fn create_directory(path: &Path) -> Result<()> {
+    fs::create_dir_all(path).map_err(|error| Error::of_io(&path.to_string_lossy(), &error))
 }
 
 fn write(path: &Path, text: &str) -> Result<()> {
-    fs::write(path, text).map_err(|error| Error::of_io(&path.display().to_string(), &error))
+    fs::write(path, text).map_err(|error| Error::of_io(&path.to_string_lossy(), &error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requested_packages_and_their_siblings_count_as_not_installed() {
+        let host = "Package: chromium\nVersion: 9\nDepends: chromium-common (= 9)\n\n\
+                    Package: chromium-common\nSource: chromium (9)\nVersion: 9\n\n\
+                    Package: kiosk\nVersion: 1\nDepends: chromium (>= 9)\nDescription: a\n Version: b\n\n";
+        assert_eq!(status_without(host, &["chromium", "absent"]), "Package: kiosk\nVersion: 1\n\n");
+        assert_eq!(status_without(host, &["absent"]).matches("Package:").count(), 3);
+    }
 }
