@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use super::LOG_EVERY;
 
+const LOG_TARGET: &str = "eventstream::access::failures";
+
 const WINDOW: Duration = Duration::from_secs(60);
 /// Addresses that are remembered. A client with more of them is not held up by a limit for each.
 const ADDRESSES_MAX: usize = 4096;
@@ -66,7 +68,7 @@ impl Failures {
         self.logged_at = Some(Instant::now());
         let client = client.map_or_else(|| "unknown".to_owned(), |client| client.to_canonical().to_string());
         let since_last_message = std::mem::take(&mut self.unlogged);
-        tracing::warn!(%client, since_last_message, "refused a client: {why}");
+        tracing::warn!(target: LOG_TARGET, %client, since_last_message, "refused a client: {why}");
     }
 }
 

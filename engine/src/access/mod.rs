@@ -32,6 +32,8 @@ use failures::Failures;
 pub use identity::Identity;
 pub use token::{TOKEN_PREFIX, Token, hash_of};
 
+const LOG_TARGET: &str = "eventstream::access";
+
 /// The least time between two messages about refused clients, or refused events.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
@@ -102,7 +104,10 @@ impl Directory {
 
     fn announce(&self) {
         let (tokens, certificates) = (self.by_token.len(), self.by_certificate.len());
-        tracing::info!(tokens, certificates, allow_anonymous = self.anonymous.is_some(), "clients need an identity");
+        tracing::info!(
+            target: LOG_TARGET, tokens, certificates, allow_anonymous = self.anonymous.is_some(),
+            "clients need an identity"
+        );
     }
 }
 
@@ -231,6 +236,7 @@ impl AccessControl {
         off_data_path(|| {
             let topic = String::from_utf8_lossy(topic);
             tracing::warn!(
+                target: LOG_TARGET,
                 user = identity.name(),
                 ?topic,
                 "refused an event: its publisher may not publish to this topic. `tcp_frames_refused` counts them"

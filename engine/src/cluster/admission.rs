@@ -28,6 +28,8 @@ use crate::runtime::agent::{Agent, Blocking, Cycle};
 use crate::runtime::clock::Nanos;
 use crate::runtime::waker::Waker;
 
+const LOG_TARGET: &str = "eventstream::cluster::admission";
+
 /// Batches that are open at a time: two of the largest that hold a slot each, and some that wait for claims.
 const OPEN_MAX: usize = 32;
 /// How soon to ask again about an event whose first copy is under way, or to look again for room.
@@ -163,6 +165,7 @@ impl Admission {
             if !fits || self.spec.parser.datagram(&forwarded.events, &mut frames).is_err() {
                 let bytes = forwarded.events.len();
                 tracing::error!(
+                    target: LOG_TARGET,
                     bytes,
                     "a node has sent events that this one does not understand; they are lost. This is a defect, please report it"
                 );

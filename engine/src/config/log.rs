@@ -7,7 +7,9 @@ use super::document::{Value, shown};
 use super::reader::Section;
 use super::words::{LogFormat, LogLevel, Word};
 
-/// Modules that log something.
+/// First segments of the log targets.
+///
+/// Targets are a released interface. A file whose module path differs from its target names the target in `LOG_TARGET`.
 const MODULES: &[&str] = &[
     "access",
     "cluster",
@@ -108,30 +110,45 @@ mod tests {
 
     use super::*;
 
-    /// The modules below a folder in whose files one of the macros stands.
-    fn modules_with_messages(sources: &Path) -> BTreeSet<String> {
-        let logs = |path: &Path| std::fs::read_to_string(path).unwrap().contains("tracing::");
-        let mut found = BTreeSet::new();
-        let mut entries: Vec<_> = std::fs::read_dir(sources).unwrap().map(|entry| entry.unwrap().path()).collect();
-        while let Some(path) = entries.pop() {
+    /// Returns the log targets of the files below `directory`, without the leading `eventstream::`.
+    ///
+    /// A file logs under its module path, `module`, unless it sets `LOG_TARGET`.
+    fn log_targets(directory: &Path, module: &str) -> BTreeSet<String> {
+        let mut targets = BTreeSet::new();
+        for path in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
+            let module = match path.file_stem().unwrap().to_str().unwrap() {
+                "mod" | "lib" | "main" | "bin" | "eventstream" => module.to_owned(),
+                name => format!("{module}::{name}"),
+            };
             if path.is_dir() {
-                entries.extend(std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
-            } else if path.extension().is_some_and(|ending| ending == "rs") && logs(&path) {
-                let module = path.strip_prefix(sources).unwrap().iter().next().unwrap().to_str().unwrap();
-                found.insert(module.trim_end_matches(".rs").to_owned());
+                targets.extend(log_targets(&path, &module));
+                continue;
             }
+            let text = std::fs::read_to_string(&path).unwrap();
+            let levels = ["error", "warn", "info", "debug", "trace"];
+            let calls: usize = levels.iter().map(|level| text.matches(&format!("tracing::{level}!(")).count()).sum();
+            if calls == 0 {
+                continue;
+            }
+            let pinned = text.lines().find_map(|line| line.strip_prefix("const LOG_TARGET: &str = \""));
+            if pinned.is_some() {
+                assert_eq!(text.matches("target: LOG_TARGET").count(), calls, "{}", path.display());
+            }
+            let target = pinned.map_or(&*module, |rest| rest.trim_end_matches("\";"));
+            targets.insert(target.strip_prefix("eventstream::").unwrap_or(target).to_owned());
         }
-        found
+        targets
     }
 
+    /// Operators select messages by these names, so moving a file must not change them.
     #[test]
-    fn every_module_that_logs_can_have_a_level() {
-        let mut found = modules_with_messages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
-        // What only names the library.
-        for name in ["config", "messages"] {
-            assert!(found.remove(name));
-        }
-        assert_eq!(found.iter().map(String::as_str).collect::<Vec<_>>(), MODULES);
+    fn log_targets_are_stable_and_each_can_have_a_level() {
+        let engine = Path::new(env!("CARGO_MANIFEST_DIR"));
+        let targets = log_targets(&engine.join("src"), "eventstream");
+        let released: BTreeSet<String> = include_str!("tests/log_targets.txt").lines().map(Into::into).collect();
+        assert_eq!(targets, released, "a moved file must set LOG_TARGET; a new target goes into log_targets.txt");
+        let modules: BTreeSet<&str> = targets.iter().filter_map(|target| target.split("::").next()).collect();
+        assert_eq!(Vec::from_iter(modules), MODULES);
     }
 
     #[test]

@@ -40,6 +40,8 @@ use crate::topology::{AgentPlan, Plan, REPLAY, Role};
 use crate::trace::{Exporter, Mark, Probe, Trace};
 use crate::worker::{HandlerFactory, RetryPolicy, RetryQueue, Windows, WindowsSpec, Worker, WorkerSpec};
 
+const LOG_TARGET: &str = "eventstream::engine::build";
+
 /// What the parts of a build share.
 pub(super) struct Context<'a> {
     pub config: &'a Config,
@@ -480,7 +482,10 @@ fn spawn(
         let handle =
             spec.spawn().map_err(|error| EngineError(format!("cannot start thread {}: {error}", plan.name)))?;
         if let Err(error) = &handle.pinned {
-            tracing::warn!(runner = %plan.name, %error, "cannot pin the thread to its CPU; the kernel chooses one");
+            tracing::warn!(
+                target: LOG_TARGET, runner = %plan.name, %error,
+                "cannot pin the thread to its CPU; the kernel chooses one"
+            );
         }
         runners.push(handle);
     }

@@ -41,6 +41,8 @@ use crate::tls;
 use crate::topology::{ADMISSION, CLUSTER_RETRY, DEAD_LETTER, FORWARDING, Role, cluster_spill};
 use crate::worker::{HandlerFactory, RetryPolicy, RetryQueue, Worker, WorkerSpec};
 
+const LOG_TARGET: &str = "eventstream::engine::cluster";
+
 /// The lane's worker, as reports name it.
 const WORKER: &str = "replicated";
 /// Events between admission and the worker: more than the largest batch has.
@@ -397,7 +399,8 @@ fn run(
     ended: &Receiver<()>,
     is_wanted: &AtomicBool,
 ) {
-    let mut say = |why: &str| tracing::info!("the cluster is not founded yet; replicated topics wait. {why}");
+    let mut say =
+        |why: &str| tracing::info!(target: LOG_TARGET, "the cluster is not founded yet; replicated topics wait. {why}");
     let start = || -> Result<_, Box<dyn Error>> {
         found(founding, &|| is_wanted.load(Ordering::Relaxed), &mut say)?;
         let epoch = read_identity(&FileDisk::new(&options.directory)?)?.epoch;
@@ -406,7 +409,10 @@ fn run(
     match start() {
         Ok((driver, events)) => {
             let status = driver.handle().status();
-            tracing::info!(node = status.node, members = status.members.len(), "this node is a member of the cluster");
+            tracing::info!(
+                target: LOG_TARGET, node = status.node, members = status.members.len(),
+                "this node is a member of the cluster"
+            );
             link.connect(driver.handle().clone());
             let _ = forwarded.send(events);
             // Nothing comes. Its other end goes when the engine ends.
@@ -415,7 +421,10 @@ fn run(
         }
         Err(_) if !is_wanted.load(Ordering::Relaxed) => {}
         Err(error) => {
-            tracing::error!(%error, "this node takes no part in the cluster; events of replicated topics are not accepted")
+            tracing::error!(
+                target: LOG_TARGET, %error,
+                "this node takes no part in the cluster; events of replicated topics are not accepted"
+            )
         }
     }
 }

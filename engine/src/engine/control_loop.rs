@@ -11,16 +11,22 @@ use crate::runtime::clock::Pacer;
 use crate::runtime::threads::{self, ThreadWork};
 use crate::topology;
 
+const LOG_TARGET: &str = "eventstream::engine::control_loop";
+
 pub(super) fn spawn(shared: Arc<Shared>, errands: Receiver<Errand>) -> Result<JoinHandle<()>, EngineError> {
     let run = move || {
         if let Err(error) = topology::confine(shared.control_cpus()) {
-            tracing::warn!(%error, "cannot keep the control thread off the data threads' CPUs; latency may suffer");
+            tracing::warn!(
+                target: LOG_TARGET, %error,
+                "cannot keep the control thread off the data threads' CPUs; latency may suffer"
+            );
         }
         threads::begin(ThreadWork::Control);
         let mut pacer = Pacer::new(shared.clock().clone());
         while !shared.is_control_ended() {
             if let Some(lost_ns_per_s) = pacer.look() {
                 tracing::warn!(
+                    target: LOG_TARGET,
                     lost_ns_per_s,
                     "the processor's time-stamp counter drifts from the kernel's clock; correcting it regularly, but event times may be off \
                      by this much"

@@ -34,6 +34,8 @@ use crate::subscribe;
 use crate::subscribe::durable::{Saved, Store};
 use crate::topology::{DEAD_LETTER, LOG, REPLAY, Role};
 
+const LOG_TARGET: &str = "eventstream::engine::logging";
+
 /// The open event log and dead letter queues, and the links to their writers.
 pub(super) struct Logging {
     streams: Streams,
@@ -71,7 +73,10 @@ impl Logging {
         let directory = DataDirectory::lock_or_make(path, Owner::this("the engine", &*context.run_id))?;
         context.log_id = directory.identity().map_or_else(
             |error| {
-                tracing::warn!(%error, "the event log has no identity; `eventstream-gateway` cannot bridge it");
+                tracing::warn!(
+                    target: LOG_TARGET, %error,
+                    "the event log has no identity; `eventstream-gateway` cannot bridge it"
+                );
                 None
             },
             Some,
@@ -86,13 +91,19 @@ impl Logging {
         let disk = disk::for_process().map_err(EngineError)?;
         let last = directory.begin_run()?;
         if let LastEnd::Unclean { run_id } = &last {
-            tracing::warn!(run = %run_id, "the last run did not end in order; checking the event log");
+            tracing::warn!(
+                target: LOG_TARGET, run = %run_id,
+                "the last run did not end in order; checking the event log"
+            );
         }
         let (streams, recoveries) = Streams::open(&disk, &directory, storage, last.is_crash())?;
         let names = streams.logs().iter().map(|log| log.view().stream.clone());
         names.zip(&recoveries).for_each(|(stream, recovery)| log_recovery(&stream, recovery));
         let former = streams.former(&disk, &directory).unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read a stream that is no longer configured; its events stay on disk");
+            tracing::warn!(
+                target: LOG_TARGET, %error,
+                "cannot read a stream that is no longer configured; its events stay on disk"
+            );
             Vec::new()
         });
         former.iter().for_each(|view| warn_of_former(view));
@@ -106,7 +117,7 @@ impl Logging {
         let mut shed = letters(LetterQueue::Shed, context.config.dlq.shed_disk_bytes)?;
         if last.is_crash() {
             let removed = remove_replayed(&streams, &mut Queues { failed: &mut failed, shed: &mut shed })?;
-            tracing::info!(removed, "removed dead letters that were replayed before the crash");
+            tracing::info!(target: LOG_TARGET, removed, "removed dead letters that were replayed before the crash");
         }
         let policies = storage.streams.iter().map(|stream| &stream.policy).chain([&storage.policy]);
         let never = policies.into_iter().any(|policy| policy.fsync == FsyncPolicy::Never);
@@ -264,7 +275,7 @@ impl Logging {
         while let Some(letter) = reader.read()? {
             dead_lettered += u64::from(remembered.insert(&letter, Outcome::DeadLettered));
         }
-        tracing::info!(processed, dead_lettered, "loaded event ids for deduplication");
+        tracing::info!(target: LOG_TARGET, processed, dead_lettered, "loaded event ids for deduplication");
         Ok(())
     }
 
@@ -295,7 +306,10 @@ impl Logging {
             context.observers.spans.push((Span::LogSync, log.sync_took_ns()));
             if let Err(error) = log.sync_beside(Some(waker.clone())) {
                 let stream = log.stream();
-                tracing::warn!(%stream, %error, "cannot start a sync thread; event log writes wait for each sync");
+                tracing::warn!(
+                    target: LOG_TARGET, %stream, %error,
+                    "cannot start a sync thread; event log writes wait for each sync"
+                );
             }
         }
         let replays = Replays::default();
@@ -346,9 +360,12 @@ impl Logging {
 fn log_recovery(stream: &str, recovery: &Recovery) {
     let Recovery { clean, epoch, next_offset, findings } = recovery;
     if *clean {
-        tracing::info!(%stream, epoch, next_offset, "opened the event log");
+        tracing::info!(target: LOG_TARGET, %stream, epoch, next_offset, "opened the event log");
     } else {
-        tracing::warn!(%stream, epoch, next_offset, %findings, "recovered the event log after a crash; a new epoch begins");
+        tracing::warn!(
+            target: LOG_TARGET, %stream, epoch, next_offset, %findings,
+            "recovered the event log after a crash; a new epoch begins"
+        );
     }
 }
 
@@ -356,6 +373,7 @@ fn log_recovery(stream: &str, recovery: &Recovery) {
 fn warn_of_former(view: &View) {
     let (stream, records) = (&view.stream, view.end_offset() - view.earliest().offset);
     tracing::warn!(
+        target: LOG_TARGET,
         %stream, records, folder = %view.directory.display(),
         "storage.streams no longer has this stream; its records stay readable and are never deleted. Configure it again, or delete its folder"
     );
@@ -365,9 +383,12 @@ fn warn_of_former(view: &View) {
 fn log_letters_recovery(queue: LetterQueue, letters: &Letters, recovery: &Recovery) {
     let (queue, held) = (queue.as_str(), letters.held());
     if recovery.clean {
-        tracing::info!(%queue, held, "opened a dead letter queue");
+        tracing::info!(target: LOG_TARGET, %queue, held, "opened a dead letter queue");
     } else {
-        tracing::warn!(%queue, held, findings = %recovery.findings, "recovered a dead letter queue after a crash");
+        tracing::warn!(
+            target: LOG_TARGET, %queue, held, findings = %recovery.findings,
+            "recovered a dead letter queue after a crash"
+        );
     }
 }
 

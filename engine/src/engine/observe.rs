@@ -16,6 +16,8 @@ use crate::metrics::{
 use crate::runtime::clock::Nanos;
 use crate::storage::{DeadLetterGauges, DiskTroubles};
 
+const LOG_TARGET: &str = "eventstream::engine::observe";
+
 /// Slots that are named one by one when they have not come back: what was lost once is mostly lost often.
 const SLOTS_NAMED: usize = 16;
 
@@ -131,13 +133,16 @@ impl Observers {
         let lost: Vec<_> = self.pools.iter().flat_map(|(_, gauges)| gauges.lost()).collect();
         for slot in lost.iter().take(SLOTS_NAMED) {
             if all_ended {
-                tracing::error!(%slot, "a frame slot leaked. This is a defect, please report it");
+                tracing::error!(target: LOG_TARGET, %slot, "a frame slot leaked. This is a defect, please report it");
             } else {
-                tracing::warn!(%slot, "a frame slot is still in use");
+                tracing::warn!(target: LOG_TARGET, %slot, "a frame slot is still in use");
             }
         }
         if lost.len() > SLOTS_NAMED {
-            tracing::warn!(slots = lost.len() - SLOTS_NAMED, "further frame slots are still in use");
+            tracing::warn!(
+                target: LOG_TARGET, slots = lost.len() - SLOTS_NAMED,
+                "further frame slots are still in use"
+            );
         }
         if all_ended { lost.len() } else { 0 }
     }
@@ -145,7 +150,10 @@ impl Observers {
     /// Notes the NUMA nodes that hold a frame pool's memory.
     pub fn memory(&mut self, owner: &str, bytes: u64, huge_pages: bool, placement: Placement) {
         if !placement.is_as_wanted() {
-            tracing::warn!(%owner, %placement, "a frame pool's memory is not on its NUMA node; access is slower");
+            tracing::warn!(
+                target: LOG_TARGET, %owner, %placement,
+                "a frame pool's memory is not on its NUMA node; access is slower"
+            );
         }
         let policy = match placement.policy {
             Policy::Bound => "bound".to_owned(),

@@ -7,6 +7,8 @@ use std::net::IpAddr;
 use super::unknown_senders::Named;
 use crate::nic::SourceRefusal;
 
+const LOG_TARGET: &str = "eventstream::engine::refused_senders";
+
 #[derive(Default)]
 pub(super) struct RefusedSenders(Named<(SourceRefusal, IpAddr)>);
 
@@ -19,10 +21,12 @@ impl RefusedSenders {
             }
             match why {
                 SourceRefusal::Network => tracing::warn!(
+                    target: LOG_TARGET,
                     %sender,
                     "datagrams are dropped, because their sender's network may not send to the port; if it may, add it to `allow`"
                 ),
                 SourceRefusal::Rate => tracing::warn!(
+                    target: LOG_TARGET,
                     %sender,
                     "datagrams are dropped, because their sender sends more than udp.rate_per_source allows"
                 ),

@@ -30,6 +30,8 @@ use crate::runtime::waker::Waker;
 use crate::storage::REPLAYED_MAX;
 use crate::topology::{AgentPlan, DEAD_LETTER, Role, ack_link_depth};
 
+const LOG_TARGET: &str = "eventstream::engine::sources";
+
 /// The ports that were really bound: a configured 0 asks for any free one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ports {
@@ -99,10 +101,16 @@ pub(super) fn open_nic(config: &Config, memory_node: Option<u32>) -> Result<Opti
     };
     let setup = nic::open(&options).map_err(|error| EngineError(error.to_string()))?;
     if !setup.stale_removed.is_empty() {
-        tracing::warn!(%interface, programs = ?setup.stale_removed, "replaced XDP programs that a killed run had left attached");
+        tracing::warn!(
+            target: LOG_TARGET, %interface, programs = ?setup.stale_removed,
+            "replaced XDP programs that a killed run had left attached"
+        );
     }
     if let Some(reason) = setup.program.as_ref().and_then(SteerProgram::without_stamps) {
-        tracing::info!(%interface, %reason, "the XDP program cannot stamp packets; rx_to_handler starts at the ingest agent");
+        tracing::info!(
+            target: LOG_TARGET, %interface, %reason,
+            "the XDP program cannot stamp packets; rx_to_handler starts at the ingest agent"
+        );
     }
     Ok(Some(setup))
 }

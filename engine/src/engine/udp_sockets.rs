@@ -4,6 +4,8 @@ use super::EngineError;
 use crate::config::{self, Config, Input};
 use crate::nic::{self, Memberships, UdpSocket, UdpSocketOptions};
 
+const LOG_TARGET: &str = "eventstream::engine::udp_sockets";
+
 /// A port that was free just now.
 pub(super) fn free_port(config: &Config) -> Result<u16, EngineError> {
     let socket = UdpSocket::bind(&UdpSocketOptions { port: 0, ..options(config) }).map_err(EngineError)?;
@@ -34,12 +36,13 @@ pub(super) fn bind(
     let sockets = UdpSocket::bind_port(&options, count).map_err(EngineError)?;
     let Some(first) = sockets.first() else { return Ok((sockets, Memberships::default())) };
     if let Some(reason) = first.without_ipv6() {
-        tracing::warn!(%reason, "the host has no IPv6; receiving UDP events over IPv4 only");
+        tracing::warn!(target: LOG_TARGET, %reason, "the host has no IPv6; receiving UDP events over IPv4 only");
     }
     // The kernel doubles what it grants, for its own overhead.
     let (wanted, granted) = (options.receive_buffer_bytes as usize, first.receive_buffer_bytes() / 2);
     if granted < wanted {
         tracing::warn!(
+            target: LOG_TARGET,
             wanted,
             granted,
             "the kernel grants less than udp.receive_buffer_bytes, so long bursts may be lost; grant CAP_NET_ADMIN or raise \

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use crate::ingest::inputs::{UnknownDatagram, UnknownDatagrams};
 
+const LOG_TARGET: &str = "eventstream::engine::unknown_senders";
+
 /// A sender is named this often, however many agents it reaches.
 const SENDER_INTERVAL: Duration = Duration::from_secs(60);
 const LINES_A_MINUTE: usize = 10;
@@ -51,6 +53,7 @@ impl UnknownSenders {
             if self.named.is_due(sender) {
                 let (likely, input) = guess(&datagram);
                 tracing::warn!(
+                    target: LOG_TARGET,
                     %sender, port, likely,
                     "datagrams on the port for frames are not frames; send them to a port of their own and configure `inputs: [{input}]`"
                 );

@@ -20,6 +20,8 @@ use super::renewal::Renewal;
 use super::xsk::{Binding, XskHold, XskRings};
 use crate::memory::PoolMemory;
 
+const LOG_TARGET: &str = "eventstream::nic::keeper";
+
 /// Between two looks at the interface: some ten system calls each.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 /// An agent whose rounds stand still for so long is stuck in a handler. An idle one turns ten times a second.
@@ -99,7 +101,10 @@ impl Queue {
         if let State::Offered(socket) | State::Served { socket, .. } = std::mem::replace(&mut self.state, State::Left) {
             self.renewal.withdraw();
             if let Err(error) = socket.hold.close() {
-                tracing::error!(queue = self.number, %error, "cannot close an AF_XDP socket; its queue stays taken");
+                tracing::error!(
+                    target: LOG_TARGET, queue = self.number, %error,
+                    "cannot close an AF_XDP socket; its queue stays taken"
+                );
             }
         }
     }
@@ -184,7 +189,10 @@ impl NicSetup {
         if (self.keeper.is_serving() || has_gone_since)
             && let Some(fault) = self.keeper.fault(program, &self.interface, found.as_ref())
         {
-            tracing::warn!(interface = %self.interface.name, "{fault}: the kernel socket takes its datagrams until AF_XDP can again");
+            tracing::warn!(
+                target: LOG_TARGET, interface = %self.interface.name,
+                "{fault}: the kernel socket takes its datagrams until AF_XDP can again"
+            );
             self.keeper.release(program);
             self.modes.iter_mut().for_each(|mode| leave(mode, fault));
         }
@@ -192,7 +200,7 @@ impl NicSetup {
         if found.index != self.interface.index {
             match NetWatch::new(found.index) {
                 Ok(watch) => self.watch = watch,
-                Err(error) => tracing::error!(%error, "cannot follow the host's addresses"),
+                Err(error) => tracing::error!(target: LOG_TARGET, %error, "cannot follow the host's addresses"),
             }
         }
         if found.queue_count > self.interface.queue_count {
@@ -212,7 +220,10 @@ impl NicSetup {
         if new.is_empty() || self.keeper.options.queues.is_some() {
             return;
         }
-        tracing::warn!(interface = %found.name, queues = ?new, "new receive queues: the kernel socket serves them until the engine is restarted");
+        tracing::warn!(
+            target: LOG_TARGET, interface = %found.name, queues = ?new,
+            "new receive queues: the kernel socket serves them until the engine is restarted"
+        );
         let reason = "the interface did not have it when the engine started";
         self.modes.extend(new.into_iter().map(|queue| QueueMode {
             interface: found.name.clone(),
@@ -229,7 +240,10 @@ impl NicSetup {
             let is_shared = matches!(&queue.state, State::Served { socket, .. } if socket.binding == Binding::Zerocopy);
             if is_shared && queue.is_stuck(now) {
                 let interface = &self.interface.name;
-                tracing::error!(%interface, queue = queue.number, "a data thread stands still: its zero-copy queue goes back to the kernel until it turns again");
+                tracing::error!(
+                    target: LOG_TARGET, %interface, queue = queue.number,
+                    "a data thread stands still: its zero-copy queue goes back to the kernel until it turns again"
+                );
                 program.clear_socket(queue.number);
                 queue.close();
                 say_mode(&mut self.modes, queue.number, Mode::Socket, "its data thread stands still");
@@ -249,7 +263,10 @@ impl NicSetup {
         let is_native =
             self.keeper.hook == Some(Hook::Native) && hooks(&self.keeper.options, &self.interface).0.len() > 1;
         let next = if is_native { "generic XDP" } else { "the kernel socket" };
-        tracing::error!(%interface, "steered packets do not reach their sockets: going on with {next}");
+        tracing::error!(
+            target: LOG_TARGET, %interface,
+            "steered packets do not reach their sockets: going on with {next}"
+        );
         program.detach();
         for (queue, is_lost) in self.keeper.queues.iter_mut().zip(lost) {
             if let State::Served { steered_before, .. } = &queue.state
@@ -320,7 +337,7 @@ impl NicSetup {
             .and_then(|_| program.attach(interface.index, hook));
         match attached {
             Ok(()) => {
-                tracing::info!(interface = %name, "AF_XDP serves the interface again");
+                tracing::info!(target: LOG_TARGET, interface = %name, "AF_XDP serves the interface again");
                 true
             }
             Err(reason) => {
@@ -328,7 +345,10 @@ impl NicSetup {
                 if hook == Hook::Native && hooks(&keeper.options, interface).0.contains(&Hook::Generic) {
                     keeper.hook = Some(Hook::Generic);
                 } else {
-                    tracing::warn!(interface = %name, %reason, "cannot steer: the kernel socket goes on, and this is tried again");
+                    tracing::warn!(
+                        target: LOG_TARGET, interface = %name, %reason,
+                        "cannot steer: the kernel socket goes on, and this is tried again"
+                    );
                     keeper.next_attempt = now + RETRY_INTERVAL;
                 }
                 modes.iter_mut().for_each(|mode| leave(mode, &reason));

@@ -15,6 +15,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::error::describe;
 
+const LOG_TARGET: &str = "eventstream::nic::load";
+
 /// The steering object in the kernel.
 pub(super) struct Loaded {
     pub ebpf: Ebpf,
@@ -73,7 +75,7 @@ pub(super) fn steer(ebpf: &mut Ebpf) -> Result<&mut Xdp, String> {
 fn refusal(error: &ProgramError) -> String {
     let ProgramError::LoadError { io_error, verifier_log } = error else { return describe(error) };
     let log = verifier_log.to_string();
-    tracing::debug!(%log, "the verifier refused the steering program");
+    tracing::debug!(target: LOG_TARGET, %log, "the verifier refused the steering program");
     match verifier_cause(&log) {
         Some(cause) => format!("{}: {cause}", describe(io_error)),
         None => describe(io_error),

@@ -18,6 +18,8 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::Interface;
 
+const LOG_TARGET: &str = "eventstream::nic::napi";
+
 /// Between two checks of the threads' CPUs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -64,7 +66,10 @@ impl NapiThreads {
         let guard = guard(&switch, &before, program)
             .inspect_err(|error| {
                 let interface = &interface.name;
-                tracing::warn!(%interface, %error, "cannot start sh: if the engine is killed, the interface keeps its NAPI threads");
+                tracing::warn!(
+                    target: LOG_TARGET, %interface, %error,
+                    "cannot start sh: if the engine is killed, the interface keeps its NAPI threads"
+                );
             })
             .ok();
         // From here on a failure puts the switch back.
@@ -85,7 +90,7 @@ impl NapiThreads {
         self.next_check = now + CHECK_INTERVAL;
         let is_in_place = self.pids.iter().zip(&self.pinned).all(|(pid, thread)| is_on(*pid, thread.cpu));
         if !is_in_place && let Err(error) = self.pin_all(&interface.name, cpus) {
-            tracing::debug!(%error, "cannot pin the NAPI threads again; this is tried each second");
+            tracing::debug!(target: LOG_TARGET, %error, "cannot pin the NAPI threads again; this is tried each second");
         }
     }
 

@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 use super::error::describe;
 use super::netlink::{self, Message, Request};
 
+const LOG_TARGET: &str = "eventstream::nic::other_sockets";
+
 /// How long a service that has just started may miss datagrams. An answer takes the kernel less than a millisecond.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -64,7 +66,10 @@ impl OtherSockets {
             Err(error) if !self.is_refused => {
                 self.is_refused = true;
                 let error = describe(&error);
-                tracing::warn!(%error, "cannot list UDP sockets: other services on the engine's UDP port lose their datagrams");
+                tracing::warn!(
+                    target: LOG_TARGET, %error,
+                    "cannot list UDP sockets: other services on the engine's UDP port lose their datagrams"
+                );
             }
             Err(_) => {}
         }
@@ -72,7 +77,10 @@ impl OtherSockets {
         let left: BTreeSet<IpAddr> = host.iter().filter(is_left).copied().collect();
         if left != self.left {
             let ports = &self.ports;
-            tracing::info!(addresses = ?left, ?ports, "addresses left to the kernel: other sockets have the UDP port there");
+            tracing::info!(
+                target: LOG_TARGET, addresses = ?left, ?ports,
+                "addresses left to the kernel: other sockets have the UDP port there"
+            );
             self.left = left;
         }
     }

@@ -30,6 +30,8 @@ use super::other_sockets::OtherSockets;
 use super::rights;
 use super::senders::{PortSenders, RefusedSources, SenderMap, SourceRefusal};
 
+const LOG_TARGET: &str = "eventstream::nic::program";
+
 /// What the kernel keeps of each frame for itself (linux/bpf.h).
 const XDP_PACKET_HEADROOM: u32 = 256;
 
@@ -135,7 +137,10 @@ impl SteerProgram {
         };
         if options.udp_address.is_loopback() {
             let (interface, address) = (&options.interface, options.udp_address);
-            tracing::info!(%interface, %address, "the UDP address is the kernel socket's alone: datagrams to all others are steered");
+            tracing::info!(
+                target: LOG_TARGET, %interface, %address,
+                "the UDP address is the kernel socket's alone: datagrams to all others are steered"
+            );
         }
         let mut program = Self {
             attachment: None,
@@ -291,6 +296,7 @@ impl SteerProgram {
         let without_room = links.without_room + addresses.without_room;
         if without_room > self.without_room {
             tracing::warn!(
+                target: LOG_TARGET,
                 ?addresses,
                 ?links,
                 "the XDP program has no room for all addresses: the kernel serves the others"
@@ -299,7 +305,7 @@ impl SteerProgram {
         self.without_room = without_room;
         let has_changed = |change: AddressChange| change.added + change.removed > 0;
         if self.is_attached() && (has_changed(addresses) || has_changed(links)) {
-            tracing::info!(?addresses, ?links, "the XDP program follows the host's addresses");
+            tracing::info!(target: LOG_TARGET, ?addresses, ?links, "the XDP program follows the host's addresses");
         }
         Ok(())
     }

@@ -19,6 +19,8 @@ use super::polling::{Polling, RING_LOOKS};
 use super::threads::{self, ThreadWork};
 use super::waker::Waker;
 
+const LOG_TARGET: &str = "eventstream::runtime::runner";
+
 /// How often counters and gauges are published while there is work.
 const HOUSEKEEPING_NS: Nanos = 1_000_000;
 /// The longest a runner blocks: gauges of an idle engine are at most this old.
@@ -289,7 +291,10 @@ impl Runner {
             match EpollSet::new(&self.spec.waker, &self.spec.agents) {
                 Ok(set) => self.poll = set,
                 Err(error) => {
-                    tracing::warn!(runner = %self.spec.name, %error, "cannot watch new descriptors; the thread may see their events up to 100 ms late")
+                    tracing::warn!(
+                        target: LOG_TARGET, runner = %self.spec.name, %error,
+                        "cannot watch new descriptors; the thread may see their events up to 100 ms late"
+                    )
                 }
             }
         }

@@ -36,6 +36,8 @@ use crate::queue::spsc;
 use crate::runtime::agent::{Agent, Blocking, Cycle};
 use crate::runtime::clock::{Nanos, unix_now};
 
+const LOG_TARGET: &str = "eventstream::storage::letter_agent";
+
 /// Letters taken from one link in a duty cycle.
 const BURST: usize = 256;
 /// The least memory of a queue for letters that are not durable yet: a tenth of a second at the default budget of what is shed.
@@ -263,11 +265,14 @@ impl LetterAgent {
         if let Some(error) = failure
             && self.troubles.failed("dead letters", &error) == Change::Fails
         {
-            tracing::error!(%error, "dead letter write failed; keeping letters in memory until that is full, and retrying");
+            tracing::error!(
+                target: LOG_TARGET, %error,
+                "dead letter write failed; keeping letters in memory until that is full, and retrying"
+            );
         }
         if writable && !self.writable {
             self.troubles.works("dead letters");
-            tracing::info!("dead letter writes work again");
+            tracing::info!(target: LOG_TARGET, "dead letter writes work again");
         }
         if let Some(consumers) = &mut self.spec.consumers {
             consumers.tell(self.spec.failed.log().durable_offset());
@@ -291,7 +296,10 @@ impl LetterAgent {
             let queue = queue.as_str();
             let change = self.troubles.note(&format!("room for {queue} dead letters"), &retained);
             if let (Err(error), Change::Fails) = (&retained, change) {
-                tracing::warn!(%queue, %error, "cannot reserve room for dead letters, or delete the oldest; retrying every second");
+                tracing::warn!(
+                    target: LOG_TARGET, %queue, %error,
+                    "cannot reserve room for dead letters, or delete the oldest; retrying every second"
+                );
             }
         }
     }
@@ -414,7 +422,10 @@ impl Agent for LetterAgent {
             let waiting = letters.log().next_offset() - letters.log().durable_offset();
             if let Err(error) = letters.close(now) {
                 in_order = false;
-                tracing::error!(%error, records = waiting, "cannot close the dead letter queue in order; records that are not on disk are lost");
+                tracing::error!(
+                    target: LOG_TARGET, %error, records = waiting,
+                    "cannot close the dead letter queue in order; records that are not on disk are lost"
+                );
             }
         }
         if !in_order {

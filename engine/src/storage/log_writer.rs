@@ -27,6 +27,8 @@ use crate::metrics::{Counter, Counters};
 use crate::runtime::agent::{Agent, Blocking, Cycle};
 use crate::runtime::clock::{Nanos, unix_now};
 
+const LOG_TARGET: &str = "eventstream::storage::log_writer";
+
 /// Interval between checks for segments to delete by retention.
 const RETENTION_INTERVAL_NS: Nanos = 1_000_000_000;
 
@@ -222,13 +224,16 @@ impl LogWriter {
                 Err(error) if *health != Health::GivenUp => {
                     *health = Health::Fails;
                     if self.troubles.failed(&trouble(), &error) == Change::Fails {
-                        tracing::error!(%stream, %error, "event log write failed; pausing logged classes and retrying");
+                        tracing::error!(
+                            target: LOG_TARGET, %stream, %error,
+                            "event log write failed; pausing logged classes and retrying"
+                        );
                     }
                 }
                 _ if *health != Health::Works && log.writable() => {
                     *health = Health::Works;
                     self.troubles.works(&trouble());
-                    tracing::info!(%stream, "event log writes work again; resuming logged classes");
+                    tracing::info!(target: LOG_TARGET, %stream, "event log writes work again; resuming logged classes");
                 }
                 _ => {}
             }
@@ -257,7 +262,10 @@ impl LogWriter {
             if given_up > 0 && *health != Health::GivenUp {
                 *health = Health::GivenUp;
                 let stream = log.stream();
-                tracing::error!(%stream, "event log writes still fail at the end of the drain; events that are not on disk are lost");
+                tracing::error!(
+                    target: LOG_TARGET, %stream,
+                    "event log writes still fail at the end of the drain; events that are not on disk are lost"
+                );
             }
         }
         lost
@@ -318,11 +326,14 @@ impl LogWriter {
             let stream = log.stream();
             if let Deleted { segments: 1.., bytes, from, until } = deleted {
                 let segments = deleted.segments;
-                tracing::info!(%stream, segments, bytes, from, until, "retention deleted the oldest events, by storage.retention_bytes or storage.retention_age_ms");
+                tracing::info!(
+                    target: LOG_TARGET, %stream, segments, bytes, from, until,
+                    "retention deleted the oldest events, by storage.retention_bytes or storage.retention_age_ms"
+                );
             }
             let change = self.troubles.note(&format!("retention of event log {stream}"), &retained);
             if let (Err(error), Change::Fails) = (&retained, change) {
-                tracing::warn!(%stream, %error, "retention failed; retrying every second");
+                tracing::warn!(target: LOG_TARGET, %stream, %error, "retention failed; retrying every second");
             }
         }
     }
@@ -430,11 +441,17 @@ impl Agent for LogWriter {
         for log in self.streams.logs_mut() {
             if let Err(error) = log.close(self.now) {
                 in_order = false;
-                tracing::error!(%error, "cannot close the event log in order; the next start checks all of it");
+                tracing::error!(
+                    target: LOG_TARGET, %error,
+                    "cannot close the event log in order; the next start checks all of it"
+                );
             }
         }
         if in_order && let Err(error) = self.directory.end_run() {
-            tracing::error!(%error, "cannot mark this run as ended in order; the next start checks the event log as after a crash");
+            tracing::error!(
+                target: LOG_TARGET, %error,
+                "cannot mark this run as ended in order; the next start checks the event log as after a crash"
+            );
         }
     }
 }

@@ -28,6 +28,8 @@ use crate::queue::{mpsc, spsc};
 use crate::runtime::clock::Nanos;
 use crate::runtime::waker::Waker;
 
+const LOG_TARGET: &str = "eventstream::storage::replay";
+
 /// How many may be under way at once.
 pub const REPLAYED_MAX: usize = 1024;
 /// Into one slot and one claim of the dispatcher's queue.
@@ -297,7 +299,7 @@ impl Replayer {
         if self.status.running && self.running.is_none() && self.under_way() == 0 {
             self.status.running = false;
             self.source.wanted.end();
-            tracing::info!(status = ?self.status, "replay of dead letters ended");
+            tracing::info!(target: LOG_TARGET, status = ?self.status, "replay of dead letters ended");
         }
         work
     }
@@ -483,7 +485,10 @@ const RETRY_NS: Nanos = 500_000;
 
 fn say(queue: LetterQueue, error: Option<StorageError>) {
     if let Some(error) = error {
-        tracing::error!(queue = queue.as_str(), %error, "replay of dead letters failed; the rest stays in the queue");
+        tracing::error!(
+            target: LOG_TARGET, queue = queue.as_str(), %error,
+            "replay of dead letters failed; the rest stays in the queue"
+        );
     }
 }
 

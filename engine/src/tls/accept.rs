@@ -23,6 +23,8 @@ use crate::metrics::Counter;
 use crate::nic::TcpOrigin;
 use crate::runtime::descriptors;
 
+const LOG_TARGET: &str = "eventstream::tls::accept";
+
 /// How often a thread looks whether the engine admits clients, and how long it waits when it is out of descriptors or memory.
 const CLOSED_PAUSE: Duration = Duration::from_millis(5);
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
@@ -97,7 +99,7 @@ async fn accept<S: Server>(
     let Port { listener, admission, to } = port;
     let listener = match TcpListener::from_std(listener) {
         Ok(listener) => listener,
-        Err(error) => return tracing::error!(%error, "cannot watch the TLS port: it is not served"),
+        Err(error) => return tracing::error!(target: LOG_TARGET, %error, "cannot watch the TLS port: it is not served"),
     };
     while admission.as_ref().is_some_and(|admission| !admission.is_open()) {
         tokio::time::sleep(CLOSED_PAUSE).await;

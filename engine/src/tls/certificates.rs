@@ -15,6 +15,8 @@ use x509_parser::extensions::GeneralName;
 
 use crate::config::{Places, Tls, TlsVersion};
 
+const LOG_TARGET: &str = "eventstream::tls::certificates";
+
 /// The engine warns of a certificate that expires within this time.
 const EXPIRES_SOON: Duration = Duration::from_secs(14 * 86_400);
 /// Far above what a chain or a list of authorities takes.
@@ -39,9 +41,10 @@ impl Settings {
         let client_certificates = if self.asks_clients { "required" } else { "not asked for" };
         let section = self.section;
         let clients = if section == "tls" { "TCP clients" } else { "clients of the admin port" };
-        tracing::info!(expires_in_days = days, client_certificates, "{clients} need TLS");
+        tracing::info!(target: LOG_TARGET, expires_in_days = days, client_certificates, "{clients} need TLS");
         if left < EXPIRES_SOON {
             tracing::warn!(
+                target: LOG_TARGET,
                 days,
                 "the certificate of {section}.cert_file expires soon, and clients will refuse it: replace the file, then `eventstream reload`"
             );

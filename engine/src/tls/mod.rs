@@ -38,6 +38,8 @@ pub use certificates::provider;
 pub use peers::load as load_peers;
 use troubles::Troubles;
 
+const LOG_TARGET: &str = "eventstream::tls";
+
 /// How far the engine's end has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
@@ -131,7 +133,10 @@ impl TlsThreads {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
             let run = move || {
                 if let Err(error) = topology::confine(&cpus) {
-                    tracing::warn!(%error, "cannot keep a TLS thread off the data threads' CPUs; latency may suffer");
+                    tracing::warn!(
+                        target: LOG_TARGET, %error,
+                        "cannot keep a TLS thread off the data threads' CPUs; latency may suffer"
+                    );
                 }
                 threads::begin(ThreadWork::Data);
                 let RelayedPort { listener, admission, to } = port;

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use rustls::{AlertDescription, CertificateError, Error};
 
+const LOG_TARGET: &str = "eventstream::tls::troubles";
+
 /// The least time between two messages of one kind.
 const EVERY: Duration = Duration::from_secs(60);
 
@@ -51,18 +53,23 @@ impl Troubles {
         drop(logged);
         match refused {
             Refused::Plain => tracing::warn!(
+                target: LOG_TARGET,
                 %client,
                 since_last_message = more,
                 "refused a TCP client without TLS: `{section}` is configured, so clients need TLS options"
             ),
             Refused::NoDescriptors => tracing::warn!(
+                target: LOG_TARGET,
                 since_last_message = more,
                 "refusing TLS clients: the last file descriptors are reserved for the event log and operators. Each TLS client takes three; \
                  raise the limit (ulimit -n, LimitNOFILE) to serve more"
             ),
             refused => {
                 let reason = reason(refused, section);
-                tracing::warn!(%client, since_last_message = more, "refused a TCP client: {reason}");
+                tracing::warn!(
+                    target: LOG_TARGET, %client, since_last_message = more,
+                    "refused a TCP client: {reason}"
+                );
             }
         }
     }

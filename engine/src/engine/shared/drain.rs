@@ -11,6 +11,8 @@ use crate::runtime::RunnerHandle;
 use crate::tls::TlsThreads;
 use crate::topology::LOG;
 
+const LOG_TARGET: &str = "eventstream::engine::shared::drain";
+
 /// How long a disk may take to write and sync the last records.
 const LOG_PATIENCE: Duration = Duration::from_secs(30);
 
@@ -46,7 +48,10 @@ impl Shared {
         let taken_in = wait_until(left(), || self.observers.drains.iter().all(|(_, drain)| drain.is_drained()));
         if !taken_in {
             for (agent, _) in self.observers.drains.iter().filter(|(_, drain)| !drain.is_drained()) {
-                tracing::warn!(%agent, "agent has not drained within drain.timeout_ms; datagrams and streams that it has not read are lost");
+                tracing::warn!(
+                    target: LOG_TARGET, %agent,
+                    "agent has not drained within drain.timeout_ms; datagrams and streams that it has not read are lost"
+                );
             }
         }
         // Stages empty in path order. An agent's gauges lag behind its rings, so empty counts only if it holds after all have published.
@@ -67,7 +72,10 @@ impl Shared {
         let all_ended = taken_in && ended && self.is_quiescent();
         let lost = self.observers.sum(Counter::lost(LostReason::LogDisk));
         if lost > 0 {
-            tracing::error!(events = lost, "events were lost because event log writes failed until the engine ended");
+            tracing::error!(
+                target: LOG_TARGET, events = lost,
+                "events were lost because event log writes failed until the engine ended"
+            );
         }
         Drained { report: self.report_with(&mut guarded), lost_slots: self.observers.log_lost_slots(all_ended) }
     }
@@ -99,12 +107,18 @@ impl Shared {
             // A log is closed in order: written, synced, its index too.
             let patience = if runner.name == LOG { LOG_PATIENCE } else { Duration::from_millis(500) };
             if !wait_until(patience, || runner.is_finished()) {
-                tracing::error!(runner = %runner.name, "a handler has not returned; ending the engine without its thread");
+                tracing::error!(
+                    target: LOG_TARGET, runner = %runner.name,
+                    "a handler has not returned; ending the engine without its thread"
+                );
                 continue;
             }
             let name = runner.name.clone();
             if !runner.join() {
-                tracing::error!(runner = %name, "a data thread panicked; its events are missing from the ledger. This is a defect, please report it");
+                tracing::error!(
+                    target: LOG_TARGET, runner = %name,
+                    "a data thread panicked; its events are missing from the ledger. This is a defect, please report it"
+                );
             }
         }
         // Until now it has answered for what was in flight.

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use super::{Guarded, Shared, program};
 use crate::nic::{NapiThreads, NetEvent, Switch};
 
+const LOG_TARGET: &str = "eventstream::engine::shared::interface";
+
 /// The XDP program's counters, summed over the queues.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Steering {
@@ -22,7 +24,7 @@ impl Shared {
         if let Some(program) = program(guarded)
             && let Err(error) = program.set_switch(switch)
         {
-            tracing::error!(%error, "cannot switch the XDP program's steering; it stays as it was");
+            tracing::error!(target: LOG_TARGET, %error, "cannot switch the XDP program's steering; it stays as it was");
         }
     }
 
@@ -32,7 +34,7 @@ impl Shared {
         let events = match nic.watch.poll() {
             Ok(events) => events,
             Err(error) => {
-                return tracing::error!(%error, "cannot read netlink; changes of addresses and links go unnoticed");
+                return tracing::error!(target: LOG_TARGET, %error, "cannot read netlink; changes of addresses and links go unnoticed");
             }
         };
         for event in events {
@@ -40,19 +42,25 @@ impl Shared {
             match event {
                 // `follow` below handles these.
                 NetEvent::AddressesChanged => {}
-                NetEvent::LinkDown => tracing::warn!(interface = %name, "the interface is down"),
-                NetEvent::LinkUp => tracing::info!(interface = %name, "the interface is up"),
+                NetEvent::LinkDown => tracing::warn!(target: LOG_TARGET, interface = %name, "the interface is down"),
+                NetEvent::LinkUp => tracing::info!(target: LOG_TARGET, interface = %name, "the interface is up"),
                 // `keep` below handles this, and the interface's return.
                 NetEvent::LinkRemoved => {}
             }
         }
         if let Some(Err(error)) = nic.program.as_mut().map(|program| program.follow(&nic.watch)) {
-            tracing::error!(%error, "cannot tell the XDP program the host's new addresses; it steers by the old ones");
+            tracing::error!(
+                target: LOG_TARGET, %error,
+                "cannot tell the XDP program the host's new addresses; it steers by the old ones"
+            );
         }
         if nic.keep().is_back {
             let index = nic.interface.index;
             if let Err(error) = guarded.memberships.join_again(index).and_then(|()| guarded.inputs.join_again(index)) {
-                tracing::error!(%error, "cannot join the multicast groups on the new interface; their events are not received until a restart");
+                tracing::error!(
+                    target: LOG_TARGET, %error,
+                    "cannot join the multicast groups on the new interface; their events are not received until a restart"
+                );
             }
             guarded.has_other_napi = guarded.napi.is_some();
         }
@@ -65,7 +73,10 @@ impl Shared {
             match NapiThreads::pin_while_attached(&nic.interface, &guarded.config.layout.napi_cpus, link) {
                 Ok(threads) => guarded.napi = Some(threads),
                 Err(error) => {
-                    tracing::warn!(%error, "cannot pin the NAPI threads to layout.napi_cpus; the kernel chooses their CPUs")
+                    tracing::warn!(
+                        target: LOG_TARGET, %error,
+                        "cannot pin the NAPI threads to layout.napi_cpus; the kernel chooses their CPUs"
+                    )
                 }
             }
         }

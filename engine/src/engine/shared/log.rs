@@ -5,6 +5,8 @@ use std::sync::OnceLock;
 use super::Control;
 use crate::config::Log;
 
+const LOG_TARGET: &str = "eventstream::engine::shared::log";
+
 /// Puts levels and format into force.
 type Apply = Box<dyn Fn(&Log) + Send + Sync>;
 
@@ -33,7 +35,7 @@ impl Control {
         let mut guarded = self.lock_unless_draining().ok_or("the engine is draining")?;
         let log = guarded.config.log.with_levels(text)?;
         let levels = log.levels();
-        tracing::info!(%levels, "the log has these levels until the next reload");
+        tracing::info!(target: LOG_TARGET, %levels, "the log has these levels until the next reload");
         self.0.log.apply(&log);
         guarded.config.log = log;
         Ok(levels)

@@ -47,6 +47,8 @@ use crate::trace::Exporter;
 
 pub(super) use errands::Errand;
 
+const LOG_TARGET: &str = "eventstream::engine::shared";
+
 /// What an engine is made of once its threads run.
 pub(super) struct Parts {
     pub config: Config,
@@ -374,6 +376,7 @@ impl Shared {
         let shed_there = shed - guarded.shed_at_entry;
         guarded.shed_at_entry = shed;
         tracing::info!(
+            target: LOG_TARGET,
             from = transition.from.name(),
             to = transition.to.name(),
             cause = %transition.cause,
@@ -415,7 +418,10 @@ impl Shared {
             self.apply(&mut guarded, &transition);
         }
         for runner in guarded.runners.iter().filter(|runner| runner.is_finished()) {
-            tracing::error!(runner = %runner.name, "a data thread ended unexpectedly; its events are stuck until a restart. This is a defect, please report it");
+            tracing::error!(
+                target: LOG_TARGET, runner = %runner.name,
+                "a data thread ended unexpectedly; its events are stuck until a restart. This is a defect, please report it"
+            );
         }
     }
 }

@@ -9,6 +9,8 @@ use crate::config::{self, Config, diff_reload, refused_move};
 use crate::frame::Class;
 use crate::tls::Prepared;
 
+const LOG_TARGET: &str = "eventstream::engine::shared::reload";
+
 /// What the files that a configuration names say now: they may be others under the same names.
 struct Files {
     certificates: Option<Prepared>,
@@ -62,7 +64,10 @@ impl Shared {
             self.log.apply(&config.log);
             guarded.config.log = config.log;
         }
-        tracing::info!(topics = count, live = ?diff.live, restart = ?diff.restart, "configuration reloaded");
+        tracing::info!(
+            target: LOG_TARGET, topics = count, live = ?diff.live, restart = ?diff.restart,
+            "configuration reloaded"
+        );
         Ok(diff.restart.iter().map(ToString::to_string).collect())
     }
 

@@ -16,6 +16,8 @@ use crate::config::Input;
 use crate::ingest::inputs::InputEntry;
 use crate::memory::Peer;
 
+const LOG_TARGET: &str = "eventstream::ingest::tcp::line_ports";
+
 /// What control wants of an agent's listeners.
 pub enum TcpChange {
     /// Accepts connections to this one too.
@@ -61,7 +63,7 @@ impl TcpBackend {
                 let flags = epoll::EventFlags::IN | epoll::EventFlags::ET;
                 if let Err(error) = epoll::add(&self.epoll, new.listener.as_fd(), data, flags) {
                     let port = new.listener.port();
-                    return tracing::error!(port, %error, "the port of an input cannot be watched: it is not served");
+                    return tracing::error!(target: LOG_TARGET, port, %error, "the port of an input cannot be watched: it is not served");
                 }
                 if place == self.line_listeners.len() {
                     self.line_listeners.push(None);

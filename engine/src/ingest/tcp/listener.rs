@@ -17,6 +17,8 @@ use crate::memory::off_data_path;
 use crate::nic::{PortKind, port_holder};
 use crate::runtime::clock::Nanos;
 
+const LOG_TARGET: &str = "eventstream::ingest::tcp::listener";
+
 /// Connections that the kernel queues between two duty cycles. It caps this at `net.core.somaxconn` (4096 by default).
 const BACKLOG: i32 = 4096;
 /// How long accepting pauses after the process or the host ran out of descriptors or memory.
@@ -70,7 +72,7 @@ impl Listener {
         match Self::try_bind(address, port, agent, agents) {
             Err(Errno::AFNOSUPPORT | Errno::ADDRNOTAVAIL) if address == Ipv6Addr::UNSPECIFIED => {
                 if agent == 0 {
-                    tracing::warn!("the host has no IPv6: TCP clients are served over IPv4 only");
+                    tracing::warn!(target: LOG_TARGET, "the host has no IPv6: TCP clients are served over IPv4 only");
                 }
                 Self::bind(Ipv4Addr::UNSPECIFIED.into(), port, agent, agents)
             }

@@ -69,6 +69,8 @@ use crate::runtime::clock::Nanos;
 use crate::runtime::descriptors;
 use crate::subscribe::SubscriptionLink;
 
+const LOG_TARGET: &str = "eventstream::ingest::tcp";
+
 /// Readiness events taken from the kernel at once.
 const HARVEST_EVENTS: usize = 128;
 /// Connections accepted in one duty cycle.
@@ -400,6 +402,7 @@ impl TcpBackend {
         static WARNED: Once = Once::new();
         WARNED.call_once(|| {
             tracing::warn!(
+                target: LOG_TARGET,
                 connections = self.connections.len(),
                 descriptor_limit = descriptors::limit(),
                 "refusing TCP clients: the last file descriptors are reserved for the event log and operators; raise the limit \
