@@ -178,6 +178,7 @@ fn the_text_of_a_rejection_is_in_the_dead_letter() {
 }
 
 #[test]
+#[allow(clippy::useless_conversion, reason = "released programs convert between the two paths of `Priority`")]
 fn a_publisher_of_the_process_is_told_when_the_engine_has_ended() {
     // The publisher reconnects after the drain, and must not find another test's engine at the port.
     let mut config = config("");

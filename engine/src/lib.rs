@@ -50,36 +50,24 @@
 #![deny(unsafe_code)]
 
 mod access;
-pub mod acks;
 pub mod admin;
 mod cluster;
 pub mod config;
 pub mod control;
-#[allow(unsafe_code)]
-pub mod dedup;
 pub mod dispatch;
 pub mod engine;
-pub mod fault;
-mod fold;
-pub mod frame;
 #[cfg(test)]
 mod fuzz;
 pub mod ingest;
-#[allow(unsafe_code)]
-pub mod memory;
 pub mod metrics;
-#[allow(unsafe_code)]
-pub mod nic;
 pub mod publish;
-#[allow(unsafe_code)]
-pub mod queue;
-#[allow(unsafe_code)]
-pub mod runtime;
 pub mod storage;
 pub mod subscribe;
-mod sync;
-pub use eventstream_text as text;
 mod tls;
 pub mod topology;
 mod trace;
 pub mod worker;
+
+pub use eventstream_core::{acks, dedup, fault, frame, memory, queue, runtime};
+pub use eventstream_nic as nic;
+pub use eventstream_text as text;

@@ -24,17 +24,10 @@ pub use eventstream_client::{Acknowledgement, Message, Priority, Publisher, Rece
 use eventstream_client::Endpoint;
 
 use crate::access::Token;
-use crate::frame;
 use crate::ingest::tcp::{Accepted, Handover};
 
 /// How long it takes at most to find out that the engine has ended.
 const GIVE_UP_AFTER: Duration = Duration::from_millis(500);
-
-impl From<frame::Priority> for Priority {
-    fn from(priority: frame::Priority) -> Self {
-        Self::ALL[priority as usize]
-    }
-}
 
 /// Where a port of this process is reached from within.
 pub(crate) fn own_address(listening: IpAddr, port: u16) -> SocketAddr {

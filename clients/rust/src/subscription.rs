@@ -58,7 +58,7 @@ impl Subscription {
             start: Start::Live,
             classes: Vec::new(),
             keeper: Keeper::Client,
-            resume_stream: "default".to_owned(),
+            resume_stream: eventstream_protocol::DEFAULT_STREAM.to_owned(),
             stream: None,
             takes_over: false,
             max_in_flight: None,

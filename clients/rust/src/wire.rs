@@ -3,28 +3,23 @@
 //! Invariants: the engine's parser accepts what [`encode`] writes, and [`Decoder`] gives the same frames however a stream is cut into
 //! pieces.
 
+use eventstream_protocol::control::{self, DONE};
+pub(crate) use eventstream_protocol::control::{ACK, DROPPED, ERROR, GAP, OK, TAKEN_OVER};
+use eventstream_protocol::{FLAG_DELIVERY, FLAGS_RESERVED, HEADER_BYTES, LENGTH_BYTES, STATUS_DUPLICATE, VERSION};
 use serde_json::{Map, Value, json};
 
 use crate::error::Error;
 use crate::types::{Acknowledgement, Class, Event, Priority, Status};
 
-pub const FLAG_ID: u8 = 0x80;
-pub const FLAG_TIME: u8 = 0x40;
-/// Asks for an acknowledgement.
-pub const FLAG_ACK: u8 = 0x20;
-const FLAG_DELIVERY: u8 = 0x10;
-const FLAG_RESERVED: u8 = 0x08;
-const PRIORITY_MASK: u8 = 0x07;
+pub use eventstream_protocol::{FLAG_ACK, FLAG_ID, FLAG_TIME};
 
-const LENGTH_BYTES: usize = 4;
-const HEADER_BYTES: usize = 3;
+const FLAG_RESERVED: u8 = FLAGS_RESERVED & !FLAG_DELIVERY;
+
 /// The largest frame that an engine can be configured for.
-pub const FRAME_BYTES_MAX: usize = 16 << 20;
+pub const FRAME_BYTES_MAX: usize = eventstream_protocol::FRAME_BYTES_MAX as usize;
 /// A delivered frame has 28 bytes more than the published one.
 const RECEIVED_BYTES_MAX: usize = FRAME_BYTES_MAX + 1024;
 const ACK_BYTES: usize = 1 + 1 + 8 + 16;
-const DUPLICATE: u8 = 0x80;
-const VERSION: u32 = 1;
 
 /// Offsets in one frame at most: 32 KiB.
 const FRAME_OFFSETS: usize = 4096;
@@ -33,14 +28,6 @@ const DONE_BYTES: usize = HEADER_BYTES + DONE.len() + 4;
 
 /// Longest reason that the engine keeps.
 const REASON_CHARS_MAX: usize = 200;
-const RESERVED_PREFIX: &str = "$esc/";
-pub(crate) const OK: &str = "$esc/ok";
-pub(crate) const ERROR: &str = "$esc/error";
-pub(crate) const ACK: &str = "$esc/ack";
-const DONE: &str = "$esc/done";
-pub(crate) const GAP: &str = "$esc/gap";
-pub(crate) const DROPPED: &str = "$esc/dropped";
-pub(crate) const TAKEN_OVER: &str = "$esc/taken_over";
 
 /// What goes before topic and payload.
 #[derive(Clone, Copy, Debug)]
@@ -81,8 +68,8 @@ pub fn check_topic(topic: &str) -> Result<(), Error> {
         format!("a topic must have 1 to 65535 bytes, not {}", topic.len())
     } else if topic.contains('\0') {
         "a topic must not contain a NUL".into()
-    } else if topic.starts_with(RESERVED_PREFIX) {
-        format!("topics that start with {RESERVED_PREFIX} are reserved for the protocol")
+    } else if topic.starts_with(control::PREFIX) {
+        format!("topics that start with {} are reserved for the protocol", control::PREFIX)
     } else if topic.contains(['+', '#']) && topic.split('/').any(|level| level == "+" || level == "#") {
         "a topic must not have `+` or `#` as a level; those are for filters".into()
     } else {
@@ -130,38 +117,38 @@ fn encode_control(out: &mut Vec<u8>, topic: &str, payload: &[u8]) -> Result<(), 
 /// The greeting that each connection starts with.
 pub(crate) fn encode_hello(out: &mut Vec<u8>) -> Result<(), Error> {
     let payload = json!({"version": VERSION, "client": "eventstream-rust"});
-    encode_control(out, "$esc/hello", payload.to_string().as_bytes())
+    encode_control(out, control::HELLO, payload.to_string().as_bytes())
 }
 
 /// A further greeting, for engines that list `announce` among their features: the notices that this client understands.
 pub(crate) fn encode_announcement(out: &mut Vec<u8>) -> Result<(), Error> {
     let payload = json!({"version": VERSION, "client": "eventstream-rust", "features": ["taken_over"]});
-    encode_control(out, "$esc/hello", payload.to_string().as_bytes())
+    encode_control(out, control::HELLO, payload.to_string().as_bytes())
 }
 
 /// Shows the token to an engine that lists `auth` among its features.
 pub(crate) fn encode_auth(out: &mut Vec<u8>, token: &str) -> Result<(), Error> {
-    encode_control(out, "$esc/auth", json!({"token": token}).to_string().as_bytes())
+    encode_control(out, control::AUTH, json!({"token": token}).to_string().as_bytes())
 }
 
 /// Whether a frame belongs to the protocol. A client skips unknown ones, because the engine may be newer.
 pub(crate) fn is_notice(frame: &Frame) -> bool {
-    frame.place.is_none() && frame.topic.starts_with(RESERVED_PREFIX)
+    frame.place.is_none() && frame.topic.starts_with(control::PREFIX)
 }
 
 /// Rejects one record, which becomes a dead letter.
 pub(crate) fn encode_reject(out: &mut Vec<u8>, sub: u32, offset: u64, reason: &str) -> Result<(), Error> {
     let reason: String = reason.chars().take(REASON_CHARS_MAX).collect();
-    encode_control(out, "$esc/reject", json!({"sub": sub, "offset": offset, "reason": reason}).to_string().as_bytes())
+    encode_control(out, control::REJECT, json!({"sub": sub, "offset": offset, "reason": reason}).to_string().as_bytes())
 }
 
 /// Asks for more time for one record.
 pub(crate) fn encode_working(out: &mut Vec<u8>, sub: u32, offset: u64) -> Result<(), Error> {
-    encode_control(out, "$esc/working", json!({"sub": sub, "offset": offset}).to_string().as_bytes())
+    encode_control(out, control::WORKING, json!({"sub": sub, "offset": offset}).to_string().as_bytes())
 }
 
 pub(crate) fn encode_subscribe(out: &mut Vec<u8>, payload: &Value) -> Result<(), Error> {
-    encode_control(out, "$esc/subscribe", payload.to_string().as_bytes())
+    encode_control(out, control::SUBSCRIBE, payload.to_string().as_bytes())
 }
 
 /// Marks records of a subscription as done, in as many frames as it takes for an engine that takes frames of `frame_bytes`.
@@ -185,10 +172,10 @@ pub(crate) fn decode_acks(payload: &[u8]) -> Result<Vec<(u64, Acknowledgement)>,
         let [head, reason] = fields.take().ok_or_else(wrong)?;
         let ordinal = u64::from_be_bytes(fields.take().ok_or_else(wrong)?);
         let id = fields.take().ok_or_else(wrong)?;
-        let status = Status::from_wire(head & !DUPLICATE);
+        let status = Status::from_wire(head & !STATUS_DUPLICATE);
         let status =
             status.ok_or_else(|| Error::Protocol(format!("an acknowledgement with the unknown status {head:#x}")))?;
-        let is_duplicate = head & DUPLICATE != 0;
+        let is_duplicate = head & STATUS_DUPLICATE != 0;
         Ok((ordinal, Acknowledgement { id, status, reason: status.reason(reason), is_duplicate }))
     };
     payload.chunks_exact(ACK_BYTES).map(decode).collect()
@@ -277,7 +264,7 @@ fn parse(body: &[u8]) -> Option<Frame> {
     let place = if head & FLAG_DELIVERY != 0 { Some(place(&mut fields)?) } else { None };
     let topic = fields.bytes(u16::from_be_bytes([high, low]).into()).filter(|topic| !topic.is_empty())?;
     let topic = std::str::from_utf8(topic).ok()?.to_owned();
-    let priority = Priority::from_wire(head & PRIORITY_MASK);
+    let priority = Priority::from_wire(head);
     Some(Frame { topic, payload: fields.0.to_vec(), priority, id, sent_time_ns, place })
 }
 

@@ -1,10 +1,11 @@
 //! One user's rights, as the data path asks for them.
 
+use eventstream_protocol::TopicFilter;
+
 use super::rate::Rate;
 use crate::config::{AdminAction, User};
 use crate::frame::Priority;
 use crate::runtime::clock::Nanos;
-use crate::storage::TopicFilter;
 
 /// What a client may do. All connections of a user share it, and so its rates.
 #[derive(Debug)]

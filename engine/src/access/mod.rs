@@ -27,10 +27,9 @@ use crate::config::{self, Config, TokenHash, User};
 use crate::memory::off_data_path;
 use crate::metrics::{Counter, CounterBlock, Counters};
 use crate::runtime::clock::Nanos;
-
 use failures::Failures;
 pub use identity::Identity;
-pub use token::{TOKEN_PREFIX, Token, hash_of};
+pub use token::{Token, hash_of};
 
 const LOG_TARGET: &str = "eventstream::access";
 

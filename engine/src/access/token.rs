@@ -1,12 +1,10 @@
 //! Tokens: 256 random bits as text, of which the engine keeps only the SHA-256.
 
+use eventstream_protocol::TOKEN_PREFIX;
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use crate::config::{TokenHash, hex_of};
-
-/// Tells a token from its hash, for people and for programs that look for secrets in files.
-pub const TOKEN_PREFIX: &str = "esc_";
 
 /// A token in the clear. It is shown once and stored nowhere.
 pub struct Token(String);

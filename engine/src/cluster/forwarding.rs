@@ -15,7 +15,6 @@ use super::batch::{BATCH_BYTES, Statuses, frame_bytes, push_frame};
 use super::link::{Lane, NodeLink};
 use super::promise::Answers;
 use crate::acks::{AckRequest, AckSender, AckStatus};
-use crate::control::{State, StateCell};
 use crate::frame::{Class, FLAG_ACK, LENGTH_BYTES, ParsedFrame, Parser, Shape};
 use crate::memory::{Event, FramePool, Frames, Peer, Releaser, Route, off_data_path};
 use crate::metrics::{Counter, Counters, DeadLetterReason};
@@ -23,6 +22,7 @@ use crate::queue::spsc;
 use crate::runtime::agent::{Agent, Blocking, Cycle};
 use crate::runtime::clock::Nanos;
 use crate::runtime::waker::Waker;
+use crate::runtime::{State, StateCell};
 use crate::storage::{DeadLetterSender, Sent};
 
 /// Events taken from a ring in one go.

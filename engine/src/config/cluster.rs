@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use eventstream_protocol::TopicFilter;
 use serde::Serialize;
 
 use super::document::{Value, shown};
@@ -13,7 +14,6 @@ use super::reader::Section;
 use super::storage::{check_name, read_filters};
 use super::tls::file;
 use super::{Config, TopicOrder, millis};
-use crate::storage::topics::TopicFilter;
 
 /// More would make each event wait for more disks, and survive hardly anything else.
 const NODES_MAX: usize = 7;

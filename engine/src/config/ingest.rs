@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
+use eventstream_protocol::FRAME_BYTES_MAX;
 use eventstream_steer::senders::SourceRate;
 use serde::{Serialize, Serializer};
 
@@ -15,9 +16,6 @@ use super::words::{ChecksumPolicy, Gro, Priority, XdpMode, XdpRequire};
 
 /// Bytes of one slot in a socket's frame pool: room for the largest UDP datagram.
 pub const SOCKET_SLOT_BYTES: u32 = 64 * 1024;
-
-/// The most that `limits.frame_bytes` may be.
-pub const FRAME_BYTES_MAX: u32 = 16 << 20;
 
 /// 0 takes any free port; the engine prints it at the start.
 const PORT: Limit = range(0, 65_535, "port, 0: any free one");

@@ -144,7 +144,10 @@ mod tests {
     #[test]
     fn log_targets_are_stable_and_each_can_have_a_level() {
         let engine = Path::new(env!("CARGO_MANIFEST_DIR"));
-        let targets = log_targets(&engine.join("src"), "eventstream");
+        let mut targets = log_targets(&engine.join("src"), "eventstream");
+        for name in ["core", "nic", "storage"] {
+            targets.extend(log_targets(&engine.join(name).join("src"), &format!("eventstream_{name}")));
+        }
         let released: BTreeSet<String> = include_str!("tests/log_targets.txt").lines().map(Into::into).collect();
         assert_eq!(targets, released, "a moved file must set LOG_TARGET; a new target goes into log_targets.txt");
         let modules: BTreeSet<&str> = targets.iter().filter_map(|target| target.split("::").next()).collect();

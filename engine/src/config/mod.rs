@@ -45,17 +45,17 @@ use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
+use crate::text;
 use findings::Findings;
 use limit::range;
 use reader::Section;
-
-use crate::text;
 
 pub use access::Access;
 pub use batch::{Batch, Window, WindowMemory};
 pub use cluster::{Cluster, ClusterNode, ClusterTls};
 pub use error::{ConfigError, ConfigErrors, Position};
-pub use ingest::{FRAME_BYTES_MAX, Limits, Listen, SOCKET_SLOT_BYTES, Tcp, Udp, Xdp, XdpQueues};
+pub use eventstream_protocol::FRAME_BYTES_MAX;
+pub use ingest::{Limits, Listen, SOCKET_SLOT_BYTES, Tcp, Udp, Xdp, XdpQueues};
 pub use inputs::{INPUT_TOPIC_BYTES_MAX, INPUTS_MAX, Input, InputId, InputTopics, TopicPattern};
 pub use layout::{AgentPattern, Layout, Runner};
 pub use log::{Log, ModuleLevel};

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use eventstream_protocol::{DEFAULT_STREAM, TopicFilter};
 use serde::Serialize;
 
 use super::document::{Value, shown};
@@ -10,8 +11,6 @@ use super::limit::{Limit, range};
 use super::reader::{Item, Section};
 use super::words::FsyncPolicy;
 use super::{millis, optional_millis};
-use crate::storage::DEFAULT_STREAM;
-use crate::storage::topics::TopicFilter;
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Storage {

@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
+use eventstream_protocol::TopicFilter;
 use serde::{Serialize, Serializer};
 
 use super::document::{self, Value, shown};
@@ -13,7 +14,6 @@ use super::findings::Findings;
 use super::limit::range;
 use super::reader::{self, Section, word};
 use super::words::{AdminAction, Priority, Word};
-use crate::storage::TopicFilter;
 
 const USERS_MAX: usize = 100_000;
 /// Filters of one user. Each is looked at when a client changes its topic.
@@ -181,7 +181,7 @@ pub fn check_name(name: &str) -> Result<(), String> {
 fn token_hash(text: &str) -> Result<TokenHash, String> {
     let wrong = || {
         // What stands here may be the token itself: it is not repeated.
-        let what = if text.starts_with(crate::access::TOKEN_PREFIX) {
+        let what = if text.starts_with(eventstream_protocol::TOKEN_PREFIX) {
             "this is a token, not its SHA-256"
         } else {
             "this is no SHA-256"

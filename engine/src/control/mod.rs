@@ -1,7 +1,6 @@
 //! The engine's states, and the controller that switches between them.
 
 mod controller;
-mod state;
 
+pub use crate::runtime::{State, StateCell};
 pub use controller::{Controller, Inputs, Transition};
-pub use state::{State, StateCell};

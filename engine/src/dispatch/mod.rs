@@ -15,6 +15,7 @@ mod transition;
 mod waits;
 mod windows;
 
+pub use crate::frame::UNNAMED_TOPICS;
 pub use account::SourceAccount;
 pub use dispatcher::{Dispatcher, DispatcherSpec};
 pub use link::{Link, LinkSpec};
@@ -45,6 +46,3 @@ pub mod topic_word {
         (word & STRICT != 0).then_some(word & NUMBER)
     }
 }
-
-/// Buckets that topics without entry share; a power of two.
-pub const UNNAMED_TOPICS: u32 = 1 << 12;

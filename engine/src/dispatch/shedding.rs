@@ -1,9 +1,9 @@
 //! Which events a state of the engine sends to the dead letter queue instead of to a worker.
 
-use crate::control::State;
 use crate::frame::Priority;
 use crate::memory::Event;
 use crate::metrics::DeadLetterReason;
+use crate::runtime::State;
 
 /// What a state sheds.
 #[derive(Clone, Copy)]

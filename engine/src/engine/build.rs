@@ -17,7 +17,6 @@ use super::topics::{claiming, limits, topic_entries};
 use crate::acks::{AckSender, AckStatus};
 use crate::cluster::{NodeLink, Topics};
 use crate::config::{Config, Window};
-use crate::control::StateCell;
 use crate::dedup::{Claimer, DedupConfig, DedupTable, GapTable};
 use crate::dispatch::{
     Dispatcher, DispatcherSpec, Link, LinkSpec, ReplicatedRoute, Sampler, SourceAccount, SpillPool, TopicTableCell,
@@ -33,7 +32,7 @@ use crate::queue::{mpsc, spsc};
 use crate::runtime::agent::Agent;
 use crate::runtime::clock::{Clock, Nanos};
 use crate::runtime::waker::Waker;
-use crate::runtime::{RunnerHandle, RunnerSpec, Shutdown};
+use crate::runtime::{RunnerHandle, RunnerSpec, Shutdown, StateCell};
 use crate::storage::{DeadLetterSender, LetterControl, StreamAnswers, is_logged};
 use crate::subscribe::SubscriptionLink;
 use crate::topology::{AgentPlan, Plan, REPLAY, Role};
@@ -113,7 +112,7 @@ impl<'a> Context<'a> {
         Ok(Self {
             config,
             plan,
-            state: StateCell::new(crate::control::State::Running),
+            state: StateCell::new(crate::runtime::State::Running),
             admission: Admission::default(),
             clock,
             inputs: InputCell::new(&config.inputs),

@@ -36,15 +36,14 @@ use std::time::{Duration, Instant};
 
 use crate::access::Directory;
 use crate::config::Config;
-use crate::control::State;
 use crate::frame::Class;
 use crate::memory::are_huge_pages_forbidden;
 use crate::metrics::Report;
+use crate::runtime::State;
 use crate::runtime::clock::Clock;
 use crate::tls::{Prepared, TlsTasks, TlsThreads};
 use crate::topology::{Machine, Nic, Plan, PlanError};
 use crate::worker::{CountingHandler, HandlerFactory};
-
 use shared::Shared;
 pub use shared::{Control, ReloadError};
 pub use sources::Ports;

@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::control::Inputs;
 use crate::dedup::DedupTable;
 use crate::frame::Class;
-use crate::ingest::DrainStatus;
 use crate::memory::{FramePool, Placement, Policy, PoolGauges};
 use crate::metrics::{
     Counter, CounterBlock, DeadLetterReason, DedupLevels, FrameLevels, IngestReport, Latencies, Ledger, LostReason,
     MemoryReport, PoolLevels, Processed, Spans, Totals, WorkerReport,
 };
+use crate::runtime::DrainStatus;
 use crate::runtime::clock::Nanos;
 use crate::storage::{DeadLetterGauges, DiskTroubles};
 

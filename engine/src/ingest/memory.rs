@@ -15,9 +15,9 @@ use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::{Backend, Intake};
-use crate::control::State;
 use crate::memory::Peer;
 use crate::metrics::Counter;
+use crate::runtime::State;
 use crate::runtime::agent::{Blocking, Cycle};
 
 /// Datagrams taken in by one duty cycle, as from a socket.
@@ -102,11 +102,11 @@ impl Backend for MemoryBackend {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::StateCell;
     use crate::frame::{FrameHeader, Limits, Parser, Priority, Transport, encode};
     use crate::ingest::{IngestAgent, IntakeSpec};
     use crate::memory::{Event, FramePool, Frames, PoolSpec, Region, Releaser};
     use crate::queue::mpsc;
+    use crate::runtime::StateCell;
     use crate::runtime::agent::Agent;
 
     /// An intake with four slots, and the other end of its queue.

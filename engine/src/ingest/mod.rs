@@ -13,17 +13,16 @@ pub mod tcp;
 pub mod udp;
 pub mod xdp;
 
+pub use crate::runtime::DrainStatus;
 pub use changes::Changes;
 pub use intake::{Arrival, Intake, IntakeSpec};
 
 use std::os::fd::BorrowedFd;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::control::{State, StateCell};
 use crate::metrics::Spans;
 use crate::runtime::agent::{Agent, Blocking, Cycle};
 use crate::runtime::clock::Nanos;
+use crate::runtime::{State, StateCell};
 
 /// Where bytes come from.
 pub trait Backend: Send {
@@ -74,21 +73,6 @@ pub trait Backend: Send {
     /// Whether the descriptors are others than when this was last asked.
     fn has_new_descriptors(&mut self) -> bool {
         false
-    }
-}
-
-/// Tells the control thread how far an agent is with a drain.
-#[derive(Clone, Debug, Default)]
-pub struct DrainStatus(Arc<AtomicBool>);
-
-impl DrainStatus {
-    pub fn is_drained(&self) -> bool {
-        // Acquire: paired with the Release in `set`; counters flushed before are seen.
-        self.0.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn set(&self, drained: bool) {
-        self.0.store(drained, Ordering::Release);
     }
 }
 

@@ -25,10 +25,10 @@ pub use self::ports::{UdpChange, UdpPorts};
 use super::inputs::HEAD_BYTES_MAX;
 use super::senders::Gate;
 use super::{Backend, Intake};
-use crate::control::State;
 use crate::memory::{Peer, Slot};
 use crate::metrics::Counter;
 use crate::nic::{Messages, UdpSocket};
+use crate::runtime::State;
 use crate::runtime::agent::{Blocking, Cycle};
 use crate::runtime::clock::Nanos;
 

@@ -18,10 +18,10 @@ use eventstream_steer::stamp::STAMP_BYTES;
 use eventstream_steer::{Datagram, Packet};
 
 use super::{Arrival, Backend, Intake};
-use crate::control::State;
 use crate::memory::{CACHE_LINE_BYTES, FramePool, Peer, Slot};
 use crate::metrics::{Counter, Histogram, MalformedReason, Span, Spans};
 use crate::nic::{Batch, PREFETCH_AHEAD, Received, Rings, StampReader, XskQueue, XskRings};
+use crate::runtime::State;
 use crate::runtime::agent::{Blocking, Cycle};
 use crate::runtime::clock::{Clock, Nanos};
 

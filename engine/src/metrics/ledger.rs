@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Counter, CounterBlock, DeadLetterReason, LostReason, MalformedReason};
+use super::{Counter, CounterBlock, DeadLetterReason, LostReason, MalformedReason, NO_QUORUM};
 use crate::frame::Class;
 
 /// Counts by reason; reasons that never occurred are left out.
@@ -17,9 +17,6 @@ pub type ByReason = BTreeMap<&'static str, u64>;
 /// Why an event was dropped for a subscription: its client did not read in time, or had gone.
 const SUBSCRIPTION_DROPS: [(&str, Counter); 2] =
     [("slow", Counter::SUBSCRIPTION_DROPPED_SLOW), ("gone", Counter::SUBSCRIPTION_DROPPED_GONE)];
-
-/// The reason of an event of a replicated topic that was dead-lettered because the cluster had no leader.
-pub const NO_QUORUM: &str = "no_quorum";
 
 /// Reads counts by reason. Those of a newer engine that this version cannot name are `other`.
 fn by_known_reason<'de, D: Deserializer<'de>>(from: D) -> Result<ByReason, D::Error> {

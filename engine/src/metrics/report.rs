@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Latencies, Ledger};
+use super::{DiskTrouble, Latencies, Ledger};
 
 /// The mode that a receive queue got, and why it got no better one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,15 +143,6 @@ pub struct Traffic {
 pub struct NapiReport {
     pub name: String,
     pub cpu: u32,
-}
-
-/// One thing that the disk does not take.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiskTrouble {
-    /// `event log STREAM`, or `dead letters`.
-    pub what: String,
-    pub disk_full: bool,
-    pub error: String,
 }
 
 /// The cluster as this host's node sees it, which takes no answer of another node.

@@ -1,14 +1,15 @@
 //! All that a client may ask of its subscriptions: the [released requests](super::request), and those that an engine lists among its
 //! `features`.
 
+use eventstream_protocol::control;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::request::{self, Refused, Request, SUBSCRIBE, Subscribe, sub_of};
 use crate::storage::format::rejection_text;
 
-pub const REJECT: &[u8] = b"$esc/reject";
-pub const WORKING: &[u8] = b"$esc/working";
+pub const REJECT: &[u8] = control::REJECT.as_bytes();
+pub const WORKING: &[u8] = control::WORKING.as_bytes();
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientRequest {

@@ -1,11 +1,10 @@
 //! What a subscriber is sent: events with the 28 bytes that say where they come from, and notices.
 
+use eventstream_protocol::{FLAG_DELIVERY, control};
 use serde::Serialize;
 
 use crate::frame::{Class, FLAG_ACK, FrameHeader, HEADER_BYTES, LENGTH_BYTES, Priority, Shape, encode};
 
-/// Announces the delivery's own bytes; only towards subscribers.
-pub const FLAG_DELIVERY: u8 = 0x10;
 /// u32 sub, u8 class, u8 delivery count, u16 node, u32 epoch, u64 offset, u64 receive time.
 pub const DELIVERY_BYTES: usize = 28;
 /// Of an event that is in no log.
@@ -97,7 +96,7 @@ pub fn ok(out: &mut Vec<u8>, sub: u32) {
     struct Ok {
         sub: u32,
     }
-    control(out, b"$esc/ok", &Ok { sub });
+    control(out, control::OK.as_bytes(), &Ok { sub });
 }
 
 /// A durable subscription or a member of a group was taken: which stream it reads, and which others its filter would match.
@@ -112,7 +111,7 @@ pub fn joined(out: &mut Vec<u8>, sub: u32, joined: &super::durable::Joined) {
         log: Option<&'a str>,
     }
     let super::durable::Joined { stream, left_out, log } = joined;
-    control(out, b"$esc/ok", &Joined { sub, stream, left_out, log: log.as_deref() });
+    control(out, control::OK.as_bytes(), &Joined { sub, stream, left_out, log: log.as_deref() });
 }
 
 /// The last notice to a connection whose durable name another client has taken.
@@ -122,7 +121,7 @@ pub fn taken_over(out: &mut Vec<u8>, sub: u32, name: &str) {
         sub: u32,
         name: &'a str,
     }
-    control(out, b"$esc/taken_over", &TakenOver { sub, name });
+    control(out, control::TAKEN_OVER.as_bytes(), &TakenOver { sub, name });
 }
 
 /// What a subscription has come to.
@@ -135,7 +134,7 @@ pub struct Count {
 }
 
 pub fn count(out: &mut Vec<u8>, count: &Count) {
-    control(out, b"$esc/ok", count);
+    control(out, control::OK.as_bytes(), count);
 }
 
 /// A request that was not.
@@ -164,7 +163,7 @@ pub fn error(out: &mut Vec<u8>, sub: Option<u32>, refusal: &Refusal, at_byte: u6
         first_valid: Option<crate::storage::Position>,
     }
     let Refusal { code, message, first_valid } = refusal;
-    control(out, b"$esc/error", &Error { code, message, at_byte, sub, fatal, first_valid: *first_valid });
+    control(out, control::ERROR.as_bytes(), &Error { code, message, at_byte, sub, fatal, first_valid: *first_valid });
 }
 
 /// Records that are not kept any more.
@@ -179,7 +178,7 @@ pub struct GapNotice<'a> {
 }
 
 pub fn gap(out: &mut Vec<u8>, gap: &GapNotice<'_>) {
-    control(out, b"$esc/gap", gap);
+    control(out, control::GAP.as_bytes(), gap);
 }
 
 /// Events that a subscriber missed because it, or the engine, did not keep up. `at_most`: some of them may not have been for it.
@@ -191,7 +190,7 @@ pub fn dropped(out: &mut Vec<u8>, sub: u32, count: u64, at_most: bool) {
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         at_most: bool,
     }
-    control(out, b"$esc/dropped", &Dropped { sub, count, at_most });
+    control(out, control::DROPPED.as_bytes(), &Dropped { sub, count, at_most });
 }
 
 #[cfg(test)]

@@ -181,11 +181,11 @@ impl Interest {
         let mut hash = self.seed ^ kind ^ bytes.len() as u64;
         let (words, rest) = bytes.as_chunks::<8>();
         for word in words {
-            hash = crate::fold::fold(hash ^ u64::from_le_bytes(*word), 0x9e37_79b9_7f4a_7c15 | self.seed);
+            hash = eventstream_core::fold::fold(hash ^ u64::from_le_bytes(*word), 0x9e37_79b9_7f4a_7c15 | self.seed);
         }
         let mut last = [0; 8];
         last[..rest.len()].copy_from_slice(rest);
-        hash = crate::fold::fold(hash ^ u64::from_le_bytes(last), 0xbf58_476d_1ce4_e5b9);
+        hash = eventstream_core::fold::fold(hash ^ u64::from_le_bytes(last), 0xbf58_476d_1ce4_e5b9);
         (0..PROBES).map(move |probe| &self.counters[(hash >> (32 * probe)) as usize % COUNTERS])
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use eventstream_protocol::control;
 use serde::Deserialize;
 
 use super::frames::Refusal;
@@ -11,10 +12,10 @@ use crate::storage::{Position, TopicFilter};
 /// Of the names of durable subscriptions and groups: they are names of files.
 const NAME_BYTES_MAX: usize = 64;
 
-pub const SUBSCRIBE: &[u8] = b"$esc/subscribe";
-pub const UNSUBSCRIBE: &[u8] = b"$esc/unsubscribe";
-pub const COUNT: &[u8] = b"$esc/count";
-pub const DONE: &[u8] = b"$esc/done";
+pub const SUBSCRIBE: &[u8] = control::SUBSCRIBE.as_bytes();
+pub const UNSUBSCRIBE: &[u8] = control::UNSUBSCRIBE.as_bytes();
+pub const COUNT: &[u8] = control::COUNT.as_bytes();
+pub const DONE: &[u8] = control::DONE.as_bytes();
 
 /// Where a subscription begins.
 #[derive(Clone, Debug, PartialEq, Eq)]

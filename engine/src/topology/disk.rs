@@ -36,11 +36,11 @@ fn interrupted_cpu(root: &Path, (major, minor): (u32, u32)) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::scratch::Scratch;
+    use tempfile::TempDir;
 
     /// A disk on the PCI bus with so many queues, whose second interrupt comes to this CPU.
     fn disk(queues: u32, effective: &str) -> Option<u32> {
-        let scratch = Scratch::new("disk");
+        let scratch = TempDir::new().unwrap();
         let root = scratch.path();
         let file = |path: &str, content: &str| {
             fs::create_dir_all(root.join(path).parent().unwrap()).unwrap();

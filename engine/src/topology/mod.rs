@@ -9,7 +9,6 @@
 //! [`Plan`] is pure arithmetic over these three: `--check-config` and `eventstream topology` print it. The engine builds
 //! exactly what the plan says; a plan that cannot work is refused before anything is opened.
 
-mod affinity;
 mod agents;
 mod check;
 mod discover;
@@ -23,7 +22,7 @@ mod show;
 #[cfg(test)]
 mod tests;
 
-pub use affinity::confine;
+pub use crate::runtime::confine;
 pub use agents::{AgentPlan, DEAD_LETTER, DEAD_LETTER_LINK_DEPTH, LOG, LinkPlan, Role, SUBSCRIBERS, ack_link_depth};
 pub use machine::{Cache, Cpu, Machine, Node};
 pub use nic::Nic;

@@ -14,8 +14,6 @@ mod retrying;
 mod traced;
 mod windowed;
 
-use logged::Logged;
-
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,7 +26,6 @@ use super::retry::RetryQueue;
 use super::waits::Waits;
 use super::windows::Windows;
 use crate::acks::{AckSender, AckStatus};
-use crate::control::StateCell;
 use crate::dedup::Claimer;
 use crate::dispatch::topic_word;
 use crate::fault::{self, Stage};
@@ -36,11 +33,13 @@ use crate::frame::{Class, FLAG_TIME};
 use crate::memory::{Event, Frames, Releaser};
 use crate::metrics::{Counter, Counters, DeadLetterReason, Spans};
 use crate::queue::spsc;
+use crate::runtime::StateCell;
 use crate::runtime::agent::{Agent, Blocking, Cycle};
 use crate::runtime::clock::{Clock, Nanos};
 use crate::storage::{DeadLetterSender, LogProducer, StreamAnswers};
 use crate::subscribe::LiveProducer;
 use crate::trace::Probe;
+use logged::Logged;
 
 /// Bursts of one ring in a duty cycle: together what a dispatcher pushes in one of its own.
 const BURSTS: usize = 8;

@@ -4,12 +4,10 @@
 //! at the limits and with each part there is, after the byte that chooses the cap. What is found is kept in `corpus`.
 #![no_main]
 
-use eventstream_verification::frame::{
-    FrameView, LENGTH_BYTES, Limits, Malformed, ParsedFrame, Parser, Priority, StreamStep, Transport,
-};
+use eventstream_core::frame::{FrameView, LENGTH_BYTES, Limits, Malformed, ParsedFrame, Parser, Priority, StreamStep, Transport};
 use libfuzzer_sys::fuzz_target;
 
-#[path = "../../../engine/src/frame/tests/reference.rs"]
+#[path = "../../../engine/core/src/frame/tests/reference.rs"]
 mod reference;
 
 use reference::{Frame, Refusal, Rules, Step};

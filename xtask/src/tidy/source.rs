@@ -1,15 +1,16 @@
 //! Rules for source files.
 
-/// Where unsafe code is allowed: the kernel boundary, memory, the lock-free structures and the system calls of topology.
+/// Where unsafe code is allowed: the kernel boundary, memory, the lock-free structures and the clock.
 /// Tests, benchmarks and the XDP program are other programs than the engine.
 const UNSAFE_ALLOWED: &[&str] = &[
-    "engine/src/nic/",
-    "engine/src/queue/",
-    "engine/src/memory/",
-    "engine/src/topology/",
-    "engine/src/runtime/clock.rs",
-    "engine/src/dedup/table/",
-    "engine/tests/",
+    "engine/nic/",
+    "engine/core/src/clock.rs",
+    "engine/core/src/dedup/table/",
+    "engine/core/src/frame/append.rs",
+    "engine/core/src/memory/",
+    "engine/core/src/queue/",
+    "engine/core/examples/",
+    "engine/core/tests/",
     "tests/",
     "benches/",
     "ebpf/program/",
@@ -192,12 +193,15 @@ mod tests {
             unsafe_code("engine/src/worker/mod.rs", text),
             ["engine/src/worker/mod.rs:5: unsafe code outside the modules that allow it"]
         );
-        for name in
-            ["engine/src/queue/mpsc.rs", "engine/src/runtime/clock.rs", "tests/src/lib.rs", "ebpf/program/src/main.rs"]
-        {
+        for name in [
+            "engine/core/src/queue/mpsc.rs",
+            "engine/core/src/clock.rs",
+            "tests/src/lib.rs",
+            "ebpf/program/src/main.rs",
+        ] {
             assert!(unsafe_code(name, text).is_empty(), "{name}");
         }
-        assert_eq!(unsafe_code("engine/src/runtime/idle.rs", text).len(), 1);
+        assert_eq!(unsafe_code("engine/core/src/runtime/idle.rs", text).len(), 1);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The lock-free parts under the tools that check them: how the package `verification` is built for each.
+//! The lock-free parts under the tools that check them: how `eventstream-core` is built for each.
 
 pub mod orderings;
 
@@ -8,7 +8,7 @@ use crate::outcome::Outcome;
 use crate::process::{cargo, nightly, shown, target_directory, workspace_root};
 use crate::{Error, Result};
 
-const PACKAGE: &str = "eventstream-verification";
+const PACKAGE: &str = "eventstream-core";
 /// A profile of the workspace: optimised, with the assertions of debug builds.
 const PROFILE: &str = "models";
 /// What the modules of the loom models are called.
@@ -32,7 +32,7 @@ pub fn schedules() -> Command {
 }
 
 /// A sanitizer of the nightly compiler. Its standard library is not built with it, which would need that library's
-/// sources: `tests/verification/stress.rs` says what follows for the tests.
+/// sources: `engine/core/tests/stress.rs` says what follows for the tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sanitizer {
     Thread,
@@ -61,7 +61,7 @@ impl Sanitizer {
         command.args([verb, "--package", PACKAGE, "--profile", PROFILE, "--target", host]);
         let flags = format!("-Zsanitizer={} -Cunsafe-allow-abi-mismatch=sanitizer", self.name());
         command.env("RUSTFLAGS", flags).env("CARGO_TARGET_DIR", target_directory()?.join("sanitizer"));
-        let suppressions = workspace_root().join("tests/verification/tsan.supp");
+        let suppressions = workspace_root().join("engine/core/tests/tsan.supp");
         command.env("TSAN_OPTIONS", format!("suppressions={}", suppressions.display()));
         Ok(command)
     }

@@ -1,18 +1,17 @@
 //! `cargo xtask mutate-orderings`: checks that every memory ordering of the lock-free parts is needed, and that a model notices if it is too
 //! weak.
 //!
-//! The models are built once, of atomics that weaken one ordering chosen by the environment (`engine/src/sync/mutation.rs`).
+//! The models are built once, of atomics that weaken one ordering chosen by the environment (`engine/core/src/sync/mutation.rs`).
 //! A first run weakens nothing and lists the places; then each place gets each weaker ordering in turn, and some model
 //! must fail. If none fails, the ordering is not needed, or a model is missing.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
+use std::{fmt, fs};
 
 use clap::Args;
 
@@ -23,7 +22,7 @@ use crate::{Error, Result};
 
 /// Longest run of one part's models with one ordering weakened. All parts take some seconds with none, on an idle machine.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Folders and files of `engine/src` whose orderings have to be caught, and the models that have to do it.
+/// Folders and files of `engine/core/src` whose orderings have to be caught, and the models that have to do it.
 const PARTS: &[&str] = &["queue", "memory", "dedup", "runtime/waker.rs"];
 const STRONG: &[&str] = &["Acquire", "Release", "AcqRel", "SeqCst"];
 
@@ -41,7 +40,7 @@ pub struct Arguments {
 /// An operation with an ordering, as the run that lists them names it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Place {
-    /// Relative to `engine/src`.
+    /// Relative to `engine/core/src`.
     file: String,
     line: u32,
     operation: String,
@@ -93,13 +92,13 @@ impl fmt::Display for Verdict {
 }
 
 impl Place {
-    /// Reads `tests/verification/src/../../../engine/src/queue/spsc.rs:127:32:store Release`.
+    /// Reads `engine/core/src/queue/spsc.rs:127:32:store Release`.
     fn parse(line: &str) -> Option<Self> {
         let (name, ordering) = line.split_once(' ')?;
         let mut parts = name.rsplitn(4, ':');
         let operation = parts.next()?.to_owned();
         let line = parts.nth(1)?.parse().ok()?;
-        let file = parts.next()?.rsplit_once("engine/src/")?.1.to_owned();
+        let file = parts.next()?.rsplit_once("engine/core/src/")?.1.to_owned();
         Some(Self { file, line, operation, ordering: ordering.to_owned(), name: name.to_owned() })
     }
 
@@ -155,7 +154,7 @@ fn list(program: &Path) -> Result<Vec<Place>> {
 fn unreached(places: &[Place]) -> Result<Vec<String>> {
     let mut reached = BTreeMap::<&str, usize>::new();
     places.iter().for_each(|place| *reached.entry(&place.file).or_default() += 1);
-    let source = workspace_root().join("engine/src");
+    let source = workspace_root().join("engine/core/src");
     let mut lines = Vec::new();
     for file in files(&source)? {
         let text = fs::read_to_string(source.join(&file)).map_err(|error| Error::of_io(&file, &error))?;
@@ -247,8 +246,7 @@ mod tests {
 
     #[test]
     fn places_are_read_as_the_models_write_them() {
-        let place =
-            Place::parse("tests/verification/src/../../../engine/src/queue/spsc.rs:127:32:store Release").unwrap();
+        let place = Place::parse("engine/core/src/queue/spsc.rs:127:32:store Release").unwrap();
         assert_eq!((place.label().as_str(), place.models().as_str()), ("queue/spsc.rs:127", "queue::models::"));
         assert_eq!((place.operation.as_str(), place.ordering.as_str()), ("store", "Release"));
         assert!(Place::parse("nonsense").is_none());

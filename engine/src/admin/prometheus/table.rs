@@ -6,10 +6,10 @@
 use eventstream_steer::Verdict;
 
 use super::{Readings, Samples};
-use crate::control::State;
 use crate::metrics::{
     ByReason, Counter, DeadLetterReason, InputDatagrams, InputFlow, LatencySummary, LostReason, MalformedReason,
 };
+use crate::runtime::State;
 
 /// Prometheus' type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,10 +4,9 @@ use std::time::{Duration, Instant};
 
 use super::super::wait_until;
 use super::{Guarded, Shared, program};
-use crate::control::State;
 use crate::metrics::{Counter, LostReason, Report};
 use crate::nic::Switch;
-use crate::runtime::RunnerHandle;
+use crate::runtime::{RunnerHandle, State};
 use crate::tls::TlsThreads;
 use crate::topology::LOG;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::super::sources::required;
 use super::{Control, Guarded};
-use crate::control::State;
+use crate::runtime::State;
 
 /// A reason why it should not.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]

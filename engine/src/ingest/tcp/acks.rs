@@ -23,7 +23,7 @@ use crate::metrics::{Counter, Counters};
 use crate::queue::spsc;
 use crate::runtime::clock::Nanos;
 
-const TOPIC: &[u8] = b"$esc/ack";
+const TOPIC: &[u8] = eventstream_protocol::control::ACK.as_bytes();
 /// Status, reason, ordinal and id.
 const ACK_BYTES: usize = 1 + 1 + 8 + 16;
 /// Acknowledgements in one frame at most: 13 KiB, which a writable socket mostly takes whole.

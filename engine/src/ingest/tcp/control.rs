@@ -7,6 +7,7 @@
 
 use std::borrow::Cow;
 
+use eventstream_protocol::{VERSION as PROTOCOL_VERSION, control};
 use serde::{Deserialize, Serialize};
 
 use super::TcpOptions;
@@ -25,7 +26,6 @@ pub(super) const ANSWER_BYTES_MAX: usize = 1024;
 const DETAIL_BYTES_MAX: usize = 200;
 /// A payload above this is refused unread: no request needs it, and JSON is parsed on the data path's thread.
 pub(super) const PAYLOAD_BYTES_MAX: usize = 4096;
-const PROTOCOL_VERSION: u32 = 1;
 
 /// Features that clients may use. The first release had the first two.
 ///
@@ -36,9 +36,9 @@ const FEATURES: [&str; 6] = ["ack", "subscribe", "announce", "reject", "working"
 /// The request `$esc/auth`, of engines whose clients need an identity.
 const AUTH_FEATURE: &str = "auth";
 
-pub(super) const HELLO: &[u8] = b"$esc/hello";
+pub(super) const HELLO: &[u8] = control::HELLO.as_bytes();
 /// The first one is served where clients need an identity; see [`gate`](super::gate).
-const UNSUPPORTED: [&[u8]; 2] = [AUTH, b"$esc/ack"];
+const UNSUPPORTED: [&[u8]; 2] = [AUTH, control::ACK.as_bytes()];
 /// Requests on subscriptions whose payload is JSON.
 const SUBSCRIPTION: [&[u8]; 5] = [SUBSCRIBE, UNSUBSCRIBE, COUNT, REJECT, WORKING];
 
@@ -71,7 +71,7 @@ impl Fault {
             fatal: bool,
         }
         let payload = Payload { code: self.code, message: &self.message, at_byte: self.at_byte, sub: None, fatal };
-        append(out, b"$esc/error", &payload);
+        append(out, control::ERROR.as_bytes(), &payload);
     }
 }
 
@@ -103,7 +103,7 @@ pub(super) fn hello_answer(options: &TcpOptions, has_auth: bool) -> Vec<u8> {
         log: options.log_id.as_deref(),
     };
     let mut answer = Vec::new();
-    append(&mut answer, b"$esc/ok", &payload);
+    append(&mut answer, control::OK.as_bytes(), &payload);
     answer
 }
 
@@ -114,7 +114,7 @@ pub(super) fn greeting_of_strangers(out: &mut Vec<u8>) {
         version: u32,
         features: [&'static str; 1],
     }
-    append(out, b"$esc/ok", &Payload { version: PROTOCOL_VERSION, features: [AUTH_FEATURE] });
+    append(out, control::OK.as_bytes(), &Payload { version: PROTOCOL_VERSION, features: [AUTH_FEATURE] });
 }
 
 /// What a control frame asks for.

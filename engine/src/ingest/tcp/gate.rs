@@ -29,7 +29,7 @@ use crate::metrics::Counter;
 use crate::runtime::clock::Nanos;
 use crate::subscribe::{Message, SubscriptionLink};
 
-pub(super) const AUTH: &[u8] = b"$esc/auth";
+pub(super) const AUTH: &[u8] = eventstream_protocol::control::AUTH.as_bytes();
 /// The longest frame of a client without an identity: a request with the longest payload, and room for its head.
 const STRANGER_FRAME_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + 256;
 /// Topics up to this length are remembered.

@@ -14,11 +14,11 @@ use rustix::event::{Timespec, epoll};
 
 use super::{UdpBackend, UdpOptions};
 use crate::config::INPUTS_MAX;
-use crate::control::State;
 use crate::ingest::senders::SenderRules;
 use crate::ingest::{Backend, Changes, Intake};
 use crate::memory::off_data_path;
 use crate::nic::UdpSocket;
+use crate::runtime::State;
 use crate::runtime::agent::{Blocking, Cycle};
 use crate::runtime::clock::Nanos;
 

@@ -5,9 +5,11 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use super::{Delivered, SubscribeError};
+use eventstream_protocol::FLAG_DELIVERY;
+
 use crate::frame::{Class, FLAG_ID, FLAG_TIME, HEADER_BYTES, LENGTH_BYTES, Shape};
 use crate::storage::Position;
-use crate::subscribe::frames::{DELIVERY_BYTES, FLAG_DELIVERY, NO_OFFSET};
+use crate::subscribe::frames::{DELIVERY_BYTES, NO_OFFSET};
 
 const READ_BYTES: usize = 64 << 10;
 

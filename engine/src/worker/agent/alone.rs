@@ -5,11 +5,11 @@ use std::sync::atomic::AtomicU64;
 
 use super::{Worker, WorkerSpec};
 use crate::acks::{AckSender, AckStatus};
-use crate::control::{State, StateCell};
 use crate::frame::Class;
 use crate::memory::{Event, FramePool, Frames, PoolSpec, Region};
 use crate::queue::spsc;
 use crate::runtime::clock::Clock;
+use crate::runtime::{State, StateCell};
 use crate::storage::{DeadLetter, DeadLetterSender, ShedBudget};
 use crate::worker::{CountingHandler, Windows};
 

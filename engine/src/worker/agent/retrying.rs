@@ -3,10 +3,10 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::{Worker, verdict_of};
-use crate::control::State;
 use crate::dedup::ClaimToken;
 use crate::memory::Event;
 use crate::metrics::{Counter, DeadLetterReason};
+use crate::runtime::State;
 use crate::runtime::clock::Nanos;
 use crate::worker::backlog::Place;
 use crate::worker::burst::{BURST, Verdict};

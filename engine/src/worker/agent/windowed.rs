@@ -3,11 +3,11 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::{BURSTS, Worker};
-use crate::control::State;
 use crate::dedup::ClaimToken;
 use crate::fault::{self, Stage};
 use crate::memory::Event;
 use crate::metrics::{Counter, DeadLetterReason};
+use crate::runtime::State;
 use crate::runtime::clock::Nanos;
 use crate::worker::backlog::Place;
 use crate::worker::burst::{BURST, Verdict};

@@ -19,12 +19,12 @@ use super::lists::List;
 use super::{AckInlet, Credits, TcpBackend, TcpOptions};
 use crate::access::AccessControl;
 use crate::acks::{AckLink, AckRequest, AckSender, AckStatus, AcksWanted};
-use crate::control::State;
 use crate::frame::{Class, FrameHeader, FrameView, Limits, Parser, Priority, Shape, Transport, encode};
 use crate::ingest::{Backend, Intake, IntakeSpec};
 use crate::memory::{Event, FramePool, Frames, PoolSpec, Region, Releaser};
 use crate::metrics::{Counter, MalformedReason};
 use crate::queue::{ClassSet, Feedback, Progress, mpsc, spsc};
+use crate::runtime::State;
 use crate::runtime::agent::Cycle;
 
 /// Small, so that tests meet its end often.

@@ -1,12 +1,10 @@
 //! The backend under a real runner that sleeps when it can: no wake-up is missed.
 
 use super::*;
-use crate::control::StateCell;
-use crate::ingest::{DrainStatus, IngestAgent};
+use crate::ingest::IngestAgent;
 use crate::runtime::clock::Clock;
-
 use crate::runtime::waker::Waker;
-use crate::runtime::{IdleStrategy, RunnerHandle, RunnerSpec, Shutdown};
+use crate::runtime::{DrainStatus, IdleStrategy, RunnerHandle, RunnerSpec, Shutdown, StateCell};
 
 struct Running {
     handle: RunnerHandle,

@@ -1,0 +1,196 @@
+//! The sending end: an agent that ends events has a ring to each TCP agent.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use crossbeam_utils::CachePadded;
+
+use super::{Ack, AckRequest, AckStatus, FORWARDED, is_replay};
+use crate::frame::FLAG_ACK;
+use crate::memory::{Event, Frames};
+use crate::queue::spsc;
+use crate::runtime::waker::Waker;
+
+/// The number of TCP agents with outstanding acknowledgements. Cheap to clone.
+///
+/// An agent adds itself before it publishes the first event that requests one, and takes itself off after the last acknowledgement
+/// has come.
+#[derive(Clone, Debug, Default)]
+pub struct AcksWanted(Arc<CachePadded<AtomicU32>>);
+
+impl AcksWanted {
+    /// Called by an agent before its first request.
+    pub fn begin(&self) {
+        // Relaxed: taking an event off a queue acquires everything stored before the event was put there, including this
+        // addition.
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Called by the same agent after its last acknowledgement.
+    pub fn end(&self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    #[inline]
+    fn any(&self) -> bool {
+        self.0.load(Ordering::Relaxed) != 0
+    }
+}
+
+/// The ring to one agent with connections.
+pub struct AckLink {
+    pub ring: spsc::Producer<Ack>,
+    /// Wakes that agent's runner; `None` when it is the sender's own.
+    pub waker: Option<Waker>,
+}
+
+/// Owned by one agent that ends events.
+pub struct AckSender {
+    /// The connection numbers of an agent leave its place here when divided by the number of these.
+    links: Vec<AckLink>,
+    /// To the agent that replays dead letters.
+    replay: Option<AckLink>,
+    /// To the agent that admits events of the cluster's nodes.
+    forwarded: Option<AckLink>,
+    wanted: AcksWanted,
+    /// Something was pushed and is not visible yet.
+    pushed: bool,
+}
+
+impl AckSender {
+    /// `links` in the order of the agents with connections.
+    pub fn new(links: Vec<AckLink>, wanted: AcksWanted) -> Self {
+        Self { links, replay: None, forwarded: None, wanted, pushed: false }
+    }
+
+    /// With a ring to the agent that replays dead letters.
+    pub fn with_replay(self, replay: Option<AckLink>) -> Self {
+        Self { replay, ..self }
+    }
+
+    /// With a ring to the agent that admits events of the cluster's nodes.
+    pub fn with_forwarded(self, forwarded: Option<AckLink>) -> Self {
+        Self { forwarded, ..self }
+    }
+
+    fn all_links(&mut self) -> impl Iterator<Item = &mut AckLink> {
+        self.links.iter_mut().chain(&mut self.replay).chain(&mut self.forwarded)
+    }
+
+    /// A sender for an engine without connections.
+    pub fn none() -> Self {
+        Self::new(Vec::new(), AcksWanted::default())
+    }
+
+    /// The largest number of outstanding acknowledgements.
+    pub fn bound(&self) -> usize {
+        self.links.iter().chain(&self.replay).map(|link| link.ring.capacity() as usize).sum()
+    }
+
+    /// Whether any event at hand may request an acknowledgement. Call it after the events have become visible.
+    #[inline]
+    pub fn are_wanted(&self) -> bool {
+        self.wanted.any()
+    }
+
+    /// The request for an acknowledgement that came with the event, if any.
+    #[inline]
+    pub fn request(&self, event: &Event, frames: &Frames) -> Option<AckRequest> {
+        // Over UDP the flag means nothing, and there is no connection.
+        let has_link = !self.links.is_empty() || self.replay.is_some() || self.forwarded.is_some();
+        let is_requested = event.shape().has(FLAG_ACK) && event.connection() != 0 && has_link;
+        is_requested.then(|| AckRequest {
+            connection: event.connection(),
+            ordinal: frames.ordinal(event),
+            id: frames.view(event).id().unwrap_or_default(),
+        })
+    }
+
+    #[deprecated(note = "use `request`")]
+    pub fn asked(&self, event: &Event, frames: &Frames) -> Option<AckRequest> {
+        self.request(event, frames)
+    }
+
+    #[deprecated(note = "use `acknowledge`")]
+    pub fn tell(&mut self, request: AckRequest, status: AckStatus) {
+        self.acknowledge(request, status);
+    }
+
+    /// Queues an acknowledgement; the client's agent sees it once [`publish`](Self::publish) is called.
+    pub fn acknowledge(&mut self, request: AckRequest, status: AckStatus) {
+        let AckRequest { connection, ordinal, id } = request;
+        let link = match (&mut self.replay, &mut self.forwarded) {
+            (Some(replay), _) if is_replay(connection) => replay,
+            (_, Some(forwarded)) if connection == FORWARDED => forwarded,
+            _ => {
+                let place = connection as usize % self.links.len().max(1);
+                let Some(link) = self.links.get_mut(place) else { return };
+                link
+            }
+        };
+        let pushed = link.ring.push(Ack { connection, ordinal, id, told: status });
+        debug_assert!(pushed.is_ok(), "more acknowledgements are outstanding than the ring has room for");
+        self.pushed = true;
+    }
+
+    /// Publishes the acknowledgements, once a batch.
+    #[inline]
+    pub fn publish(&mut self) {
+        if self.pushed {
+            self.publish_links();
+        }
+    }
+
+    #[cold]
+    fn publish_links(&mut self) {
+        self.pushed = false;
+        for link in self.all_links() {
+            if link.ring.publish() > 0
+                && let Some(waker) = &link.waker
+            {
+                waker.wake();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frame::Shape;
+    use crate::memory::{FramePool, Peer, PoolSpec, Region, Releaser, Route};
+
+    #[test]
+    fn an_acknowledgement_takes_the_ring_of_its_connections_agent() {
+        let (links, mut ends): (Vec<_>, Vec<_>) =
+            (0..3).map(|_| spsc::ring(4)).map(|(ring, end)| (AckLink { ring, waker: None }, end)).unzip();
+        let mut sender = AckSender::new(links, AcksWanted::default());
+        assert_eq!(sender.bound(), 12);
+        for connection in [7, 9, 10] {
+            sender.acknowledge(AckRequest { connection, ordinal: 1, id: [0; 16] }, AckStatus::PROCESSED);
+        }
+        assert!(ends.iter_mut().all(|end| end.take().is_none()), "not published yet");
+        sender.publish();
+        let mut taken =
+            |end: usize| std::iter::from_fn(|| ends[end].take().map(|ack| ack.connection)).collect::<Vec<_>>();
+        assert_eq!((taken(0), taken(1), taken(2)), (vec![9], vec![7, 10], vec![]));
+    }
+
+    #[test]
+    fn only_tcp_frames_with_the_ack_flag_request_an_acknowledgement() {
+        let mut pool = FramePool::new(0, Region::map(64).unwrap(), &PoolSpec { slot_bytes: 64, reliable: true });
+        let frames = Frames::new(&[&pool]);
+        let (ring, _end) = spsc::ring(4);
+        let sender = AckSender::new(vec![AckLink { ring, waker: None }], AcksWanted::default());
+        let mut slot = pool.acquire().unwrap();
+        pool.bytes_mut(&mut slot)[..4].copy_from_slice(&77_u32.to_be_bytes());
+        let mut maker = pool.seal(slot, 3, 0, Peer::NONE);
+        let mut releaser = Releaser::new(frames.clone());
+        for (head, connection, expected) in [(0, 5, None), (FLAG_ACK, 0, None), (FLAG_ACK, 5, Some(77))] {
+            let event = maker.make(4, 8, Route { shape: Shape::new(head, 1), connection, ..Route::default() });
+            assert_eq!(sender.request(&event, &frames).map(|request| request.ordinal), expected);
+            assert_eq!(AckSender::none().request(&event, &frames), None);
+            releaser.release(event);
+        }
+    }
+}

@@ -1,0 +1,364 @@
+//! A pinned thread that steps its agents, in the given order, until it is stopped.
+//!
+//! Agents that share a runner are stepped one after another in path order and in bursts small enough that what one wrote
+//! is still in L1 when the next reads it. Only the runner blocks: on one epoll set of its agents' descriptors and its
+//! wake-up eventfd, until the earliest deadline.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use rustix::event::epoll;
+
+use super::agent::{Agent, Blocking, Cycle};
+use super::idle::{IdleStrategy, SPIN_NS, SPINS, YIELDS};
+use super::polling::{Polling, RING_LOOKS};
+use super::threads::{self, ThreadWork};
+use super::waker::Waker;
+use crate::clock::{Clock, Nanos};
+
+const LOG_TARGET: &str = "eventstream_core::runtime::runner";
+
+/// How often counters and gauges are published while there is work.
+const HOUSEKEEPING_NS: Nanos = 1_000_000;
+/// The longest a runner blocks: gauges of an idle engine are at most this old.
+const BLOCK_MAX_NS: Nanos = 100_000_000;
+
+/// What a runner is made of.
+pub struct RunnerSpec {
+    pub name: String,
+    /// Core to be pinned to.
+    pub cpu: Option<u32>,
+    pub idle: IdleStrategy,
+    pub agents: Vec<Box<dyn Agent>>,
+    pub waker: Waker,
+    pub clock: Clock,
+    pub shutdown: Shutdown,
+}
+
+/// Ends all runners that share it.
+#[derive(Clone, Debug, Default)]
+pub struct Shutdown(Arc<AtomicBool>);
+
+impl Shutdown {
+    pub fn request(&self) {
+        self.0.store(true, Ordering::Release);
+    }
+
+    fn is_requested(&self) -> bool {
+        self.0.load(Ordering::Acquire)
+    }
+}
+
+/// How much of a runner's time goes into rounds that find work. Written by its thread, read by anybody.
+#[derive(Debug)]
+pub struct RunnerLoad {
+    started_ns: Nanos,
+    /// Zero as long as the thread runs.
+    ended_ns: AtomicU64,
+    busy_ns: AtomicU64,
+}
+
+impl RunnerLoad {
+    /// Time from the thread's start to `now` or to its end, and the busy part of it as last published, about a millisecond
+    /// ago or before the thread blocked. By the engine's clock: what interrupted the thread is in it.
+    pub fn get(&self, now: Nanos) -> (Nanos, Nanos) {
+        // Relaxed: figures for a report, that order nothing.
+        let ended = self.ended_ns.load(Ordering::Relaxed);
+        let elapsed = if ended == 0 { now } else { ended }.saturating_sub(self.started_ns);
+        (elapsed, self.busy_ns.load(Ordering::Relaxed).min(elapsed))
+    }
+}
+
+/// A running runner.
+pub struct RunnerHandle {
+    pub name: String,
+    thread: JoinHandle<()>,
+    waker: Waker,
+    /// Rounds of housekeeping done: two more than at some moment mean that everything counted by then is published.
+    rounds: Arc<AtomicU64>,
+    load: Arc<RunnerLoad>,
+    pub pinned: Result<Option<u32>, String>,
+}
+
+impl RunnerHandle {
+    pub fn wake(&self) {
+        self.waker.wake();
+    }
+
+    pub fn housekeeping_rounds(&self) -> u64 {
+        self.rounds.load(Ordering::Acquire)
+    }
+
+    /// The count behind [`housekeeping_rounds`](Self::housekeeping_rounds), for those without the handle.
+    pub fn rounds(&self) -> Arc<AtomicU64> {
+        self.rounds.clone()
+    }
+
+    pub fn load(&self) -> Arc<RunnerLoad> {
+        self.load.clone()
+    }
+
+    pub fn is_finished(&self) -> bool {
+        self.thread.is_finished()
+    }
+
+    /// Waits for the thread's end; false if it panicked.
+    pub fn join(self) -> bool {
+        self.thread.join().is_ok()
+    }
+}
+
+impl RunnerSpec {
+    /// Starts the thread. Returns once it is pinned, or has failed to be.
+    pub fn spawn(mut self) -> io::Result<RunnerHandle> {
+        // A stable sort: rings come first, then the other sources, and each part keeps its path order.
+        self.agents.sort_by_key(|agent| (!agent.is_source(), agent.is_source() && !agent.asks_memory()));
+        let sources = self.agents.iter().take_while(|agent| agent.is_source()).count();
+        let rings = self.agents[..sources].iter().take_while(|agent| agent.asks_memory()).count();
+        let prefers_rings = self.idle == IdleStrategy::BusySpin && rings > 0;
+        let opens_files = self.agents.iter().any(|agent| agent.opens_files());
+        let work = if opens_files { ThreadWork::Files } else { ThreadWork::Data };
+        let (report, pinned) = std::sync::mpsc::channel();
+        let rounds = Arc::new(AtomicU64::new(0));
+        let (name, waker) = (self.name.clone(), self.waker.clone());
+        let poll = EpollSet::new(&self.waker, &self.agents)?;
+        let started_ns = self.clock.now();
+        let load = Arc::new(RunnerLoad { started_ns, ended_ns: AtomicU64::new(0), busy_ns: AtomicU64::new(0) });
+        let (counted, told) = (rounds.clone(), load.clone());
+        let runner = Runner {
+            spec: self,
+            poll,
+            rounds: counted,
+            load: told,
+            busy_ns: 0,
+            idle_rounds: 0,
+            idle_since: 0,
+            sources,
+            rings,
+            prefers_rings,
+            polling: Polling::default(),
+        };
+        // The kernel keeps 15 bytes of a thread's name.
+        let thread = std::thread::Builder::new().name(name.chars().take(15).collect()).spawn(move || {
+            let pinned = pin(runner.spec.cpu);
+            go_first();
+            threads::begin(work);
+            // Only now: the engine must not say that it is ready while a thread has all its rights.
+            let _ = report.send(pinned);
+            runner.run();
+        })?;
+        let pinned = pinned.recv().unwrap_or_else(|_| Err("the thread ended before it was pinned".into()));
+        Ok(RunnerHandle { name, thread, waker, rounds, load, pinned })
+    }
+}
+
+fn pin(cpu: Option<u32>) -> Result<Option<u32>, String> {
+    let Some(cpu) = cpu else { return Ok(None) };
+    let mut set = rustix::thread::CpuSet::new();
+    set.set(cpu as usize);
+    rustix::thread::sched_setaffinity(None, &set)
+        .map(|()| Some(cpu))
+        .map_err(|error| format!("cannot pin the thread to CPU {cpu}: {error}"))
+}
+
+/// How much the data threads are preferred on their cores, as `nice` has it.
+const NICENESS: i32 = -10;
+
+/// Raises the thread's priority over ordinary work on the same core: an rx ring holds some milliseconds of packets, which is as long as
+/// another thread's time slice. Without the right to do so the thread keeps ordinary priority.
+fn go_first() {
+    // Pid 0 means the calling thread to Linux, whatever POSIX says of processes (setpriority(2)).
+    let _ = rustix::process::setpriority_process(None, NICENESS);
+}
+
+/// Owned by the runner's thread.
+struct EpollSet(std::os::fd::OwnedFd);
+
+impl EpollSet {
+    fn new(waker: &Waker, agents: &[Box<dyn Agent>]) -> io::Result<Self> {
+        let set = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        let event = |index| epoll::EventData::new_u64(index);
+        epoll::add(&set, waker.descriptor(), event(0), epoll::EventFlags::IN)?;
+        for agent in agents {
+            for descriptor in agent.descriptors() {
+                epoll::add(&set, descriptor, event(1), epoll::EventFlags::IN)?;
+            }
+        }
+        Ok(Self(set))
+    }
+
+    /// Blocks until a descriptor is ready or `timeout` is over. Which one does not matter: every agent is stepped anyway.
+    fn wait(&self, timeout: Duration) {
+        let mut events = [epoll::Event { flags: epoll::EventFlags::empty(), data: epoll::EventData::new_u64(0) }; 4];
+        let timeout =
+            rustix::event::Timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: i64::from(timeout.subsec_nanos()) };
+        // EINTR and spurious returns only mean another idle round.
+        let _ = epoll::wait(&self.0, &mut events[..], Some(&timeout));
+    }
+}
+
+struct Runner {
+    spec: RunnerSpec,
+    poll: EpollSet,
+    rounds: Arc<AtomicU64>,
+    load: Arc<RunnerLoad>,
+    /// Spent in rounds that found work, from one reading of the clock to the next.
+    busy_ns: Nanos,
+    idle_rounds: u32,
+    /// When the first of them began.
+    idle_since: Nanos,
+    /// How many of the agents, at the front, are sources.
+    sources: usize,
+    /// How many of the sources, at the front, [ask memory](Agent::asks_memory).
+    rings: usize,
+    /// Whether `polling` decides what an idle runner looks at.
+    prefers_rings: bool,
+    polling: Polling,
+}
+
+impl Runner {
+    fn run(mut self) {
+        self.spec.agents.iter_mut().for_each(|agent| agent.start());
+        let (mut busy, mut before, mut next_housekeeping) = (false, 0, 0);
+        loop {
+            let now = self.spec.clock.now();
+            if busy {
+                self.busy_ns += now.saturating_sub(before);
+            }
+            before = now;
+            let polls_sockets = if self.prefers_rings { self.polling.polls_sockets(now, busy) } else { !busy };
+            busy = self.step(now, !polls_sockets) > 0;
+            if now >= next_housekeeping {
+                self.housekeeping(now);
+                next_housekeeping = now + HOUSEKEEPING_NS;
+                if self.spec.shutdown.is_requested() {
+                    break;
+                }
+            }
+            if busy {
+                self.idle_rounds = 0;
+            } else {
+                self.idle(now);
+            }
+        }
+        self.spec.agents.iter_mut().for_each(|agent| agent.close());
+        let now = self.spec.clock.now();
+        self.housekeeping(now);
+        self.load.ended_ns.store(now, Ordering::Relaxed);
+    }
+
+    /// One round, depth first: the agents behind the sources are stepped after each source that brought something, so
+    /// that one burst is through before the next comes in and queues stay short. They are stepped once in any case.
+    #[inline]
+    fn step(&mut self, now: Nanos, busy: bool) -> usize {
+        let mut cycle = Cycle { now, busy };
+        let (sources, stages) = self.spec.agents.split_at_mut(self.sources);
+        crate::memory::on_data_path(|| {
+            let mut work = 0;
+            for (index, source) in sources.iter_mut().enumerate() {
+                let brought = source.duty_cycle(&cycle);
+                if brought > 0 {
+                    work += brought;
+                    stages.iter_mut().for_each(|stage| work += stage.duty_cycle(&cycle));
+                    if index < self.rings {
+                        cycle.busy = true;
+                    } else {
+                        self.polling.socket_had_work(now);
+                    }
+                }
+            }
+            if work == 0 {
+                stages.iter_mut().for_each(|stage| work += stage.duty_cycle(&cycle));
+                if work > 0 {
+                    self.polling.stage_had_work(now);
+                }
+            }
+            work
+        })
+    }
+
+    fn housekeeping(&mut self, now: Nanos) {
+        let mut has_new_descriptors = false;
+        for agent in &mut self.spec.agents {
+            agent.housekeeping(now);
+            has_new_descriptors |= agent.has_new_descriptors();
+        }
+        if has_new_descriptors {
+            // Without a new set the runner still finds its work, a tenth of a second later.
+            match EpollSet::new(&self.spec.waker, &self.spec.agents) {
+                Ok(set) => self.poll = set,
+                Err(error) => {
+                    tracing::warn!(
+                        target: LOG_TARGET, runner = %self.spec.name, %error,
+                        "cannot watch new descriptors; the thread may see their events up to 100 ms late"
+                    )
+                }
+            }
+        }
+        self.load.busy_ns.store(self.busy_ns, Ordering::Relaxed);
+        self.rounds.fetch_add(1, Ordering::Release);
+    }
+
+    fn idle(&mut self, now: Nanos) {
+        if self.idle_rounds == 0 {
+            self.idle_since = now;
+        }
+        self.idle_rounds = self.idle_rounds.saturating_add(1);
+        match self.spec.idle {
+            IdleStrategy::BusySpin if self.prefers_rings && self.polling.are_others_quiet(now) => self.watch_rings(),
+            IdleStrategy::BusySpin => std::hint::spin_loop(),
+            IdleStrategy::Yield => std::thread::yield_now(),
+            IdleStrategy::Backoff if self.idle_rounds <= SPINS && now > self.idle_since + SPIN_NS => {
+                self.idle_rounds = SPINS + YIELDS;
+                self.block();
+            }
+            IdleStrategy::Backoff if self.idle_rounds <= SPINS => std::hint::spin_loop(),
+            IdleStrategy::Backoff if self.idle_rounds <= SPINS + YIELDS => std::thread::yield_now(),
+            IdleStrategy::Backoff => self.block(),
+        }
+    }
+
+    /// Spins until a ring has input, for at most [`RING_LOOKS`].
+    fn watch_rings(&self) {
+        for _ in 0..RING_LOOKS {
+            if self.spec.agents[..self.rings].iter().any(|ring| ring.has_input()) {
+                return;
+            }
+            std::hint::spin_loop();
+        }
+    }
+
+    #[cold]
+    fn block(&mut self) {
+        self.spec.waker.park();
+        let now = self.spec.clock.now();
+        // Whatever was published before the flag was seen is found here.
+        if self.step(now, false) > 0 {
+            self.spec.waker.unpark();
+            self.idle_rounds = 0;
+            self.busy_ns += self.spec.clock.now().saturating_sub(now);
+            return;
+        }
+        self.housekeeping(now);
+        let mut until = now + BLOCK_MAX_NS;
+        for agent in &self.spec.agents {
+            match agent.blocking() {
+                Blocking::Allowed => {}
+                Blocking::Until(deadline) => until = until.min(deadline),
+                Blocking::Forbidden => until = now,
+            }
+        }
+        if until > now && !self.spec.shutdown.is_requested() {
+            self.poll.wait(Duration::from_nanos(until - now));
+        } else {
+            std::thread::yield_now();
+        }
+        self.spec.waker.unpark();
+    }
+}
+
+#[cfg(test)]
+mod tests;

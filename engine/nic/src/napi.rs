@@ -1,0 +1,192 @@
+//! NAPI threads: the kernel polls an interface in threads of their own instead of softirqs, and those can be pinned.
+//!
+//! - **Thread**: control, once the program is attached: a driver that makes its NAPI contexts only then, as veth does,
+//!   ignores the switch before that without a word.
+//! - **Invariant**: the interface's switch is what it was when this is dropped, which has to be before the program is
+//!   detached. It is also after a kill: a shell beside the engine waits for its end, and sets the switch back.
+
+use std::fs;
+use std::os::fd::BorrowedFd;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::io::Errno;
+use rustix::process::Pid;
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+
+use super::Interface;
+
+const LOG_TARGET: &str = "eventstream::nic::napi";
+
+/// Between two checks of the threads' CPUs.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A pinned thread of the kernel.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NapiThread {
+    pub name: String,
+    pub cpu: u32,
+}
+
+/// The NAPI threads of an interface.
+#[derive(Debug)]
+pub struct NapiThreads {
+    switch: PathBuf,
+    before: String,
+    /// Lives as long as this process, and does what a killed one cannot.
+    guard: Option<Child>,
+    pub pinned: Vec<NapiThread>,
+    /// Of each of them.
+    pids: Vec<Pid>,
+    next_check: Instant,
+}
+
+impl NapiThreads {
+    /// Makes the kernel poll the interface in threads, and pins them to `cpus` in the order of the queues.
+    pub fn pin(interface: &Interface, cpus: &[u32]) -> Result<Self, String> {
+        Self::pin_while_attached(interface, cpus, None)
+    }
+
+    /// The same for an interface whose driver heeds the switch only while a program is attached: `program` keeps it so.
+    pub fn pin_while_attached(
+        interface: &Interface,
+        cpus: &[u32],
+        program: Option<BorrowedFd<'_>>,
+    ) -> Result<Self, String> {
+        let folder = PathBuf::from("/sys/class/net").join(&interface.name);
+        let index = fs::read_to_string(folder.join("ifindex")).unwrap_or_default();
+        if index.trim().parse() != Ok(interface.index) {
+            return Err(format!("sysfs shows another network namespace than that of {}", interface.name));
+        }
+        let switch = folder.join("threaded");
+        let before = fs::read_to_string(&switch).map_err(|error| format!("{}: {error}", switch.display()))?;
+        let before = before.trim().to_owned();
+        let guard = guard(&switch, &before, program)
+            .inspect_err(|error| {
+                let interface = &interface.name;
+                tracing::warn!(
+                    target: LOG_TARGET, %interface, %error,
+                    "cannot start sh: if the engine is killed, the interface keeps its NAPI threads"
+                );
+            })
+            .ok();
+        // From here on a failure puts the switch back.
+        let mut threads =
+            Self { switch, before, guard, pinned: Vec::new(), pids: Vec::new(), next_check: Instant::now() };
+        fs::write(&threads.switch, "1").map_err(|error| format!("{}: {error}", threads.switch.display()))?;
+        threads.pin_all(&interface.name, cpus)?;
+        Ok(threads)
+    }
+
+    /// Pins the threads again if one has ended or left its CPU. Drivers replace them when the link goes down and up, and a new thread
+    /// resets its own CPUs when it first runs, which may be after it was pinned.
+    pub fn keep(&mut self, interface: &Interface, cpus: &[u32]) {
+        let now = Instant::now();
+        if now < self.next_check || !interface.is_up {
+            return;
+        }
+        self.next_check = now + CHECK_INTERVAL;
+        let is_in_place = self.pids.iter().zip(&self.pinned).all(|(pid, thread)| is_on(*pid, thread.cpu));
+        if !is_in_place && let Err(error) = self.pin_all(&interface.name, cpus) {
+            tracing::debug!(target: LOG_TARGET, %error, "cannot pin the NAPI threads again; this is tried each second");
+        }
+    }
+
+    fn pin_all(&mut self, interface: &str, cpus: &[u32]) -> Result<(), String> {
+        let (mut pinned, mut pids) = (Vec::new(), Vec::new());
+        for (_, name, pid) in threads_of(interface) {
+            let Some(&cpu) = cpus.iter().cycle().nth(pinned.len()) else { return Ok(()) };
+            if pin(pid, cpu).map_err(|error| format!("{name} cannot be pinned to cpu {cpu}: {error}"))? {
+                pinned.push(NapiThread { name, cpu });
+                pids.push(pid);
+            }
+        }
+        if pinned.is_empty() {
+            return Err(format!("the kernel has made no NAPI threads for {interface}"));
+        }
+        (self.pinned, self.pids) = (pinned, pids);
+        Ok(())
+    }
+}
+
+impl Drop for NapiThreads {
+    fn drop(&mut self) {
+        // An interface that has gone needs no switch.
+        let _ = fs::write(&self.switch, &self.before);
+        if let Some(mut guard) = self.guard.take() {
+            // Fails only for one that has ended.
+            let _ = guard.kill();
+            let _ = guard.wait();
+        }
+    }
+}
+
+/// Starts a shell that sets the switch back once this process has ended in any way: its end closes the shell's input. Until then the
+/// shell keeps `program` attached by having it open.
+fn guard(switch: &Path, before: &str, program: Option<BorrowedFd<'_>>) -> std::io::Result<Child> {
+    const SCRIPT: &str = r#"trap "" HUP INT TERM; read -r _; echo "$1" > "$2""#;
+    let mut command = Command::new("sh");
+    command.args(["-c", SCRIPT, "eventstream-napi-guard", before]).arg(switch).process_group(0);
+    let kept_open = program.map(|program| program.try_clone_to_owned()).transpose()?;
+    command.stdin(Stdio::piped()).stdout(kept_open.map_or_else(Stdio::null, Stdio::from)).stderr(Stdio::null()).spawn()
+}
+
+/// Number, name and process of each, by number: the kernel numbers NAPI contexts in the order of the queues.
+fn threads_of(interface: &str) -> Vec<(u32, String, Pid)> {
+    let thread = |entry: fs::DirEntry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let name = fs::read_to_string(entry.path().join("comm")).ok()?.trim().to_owned();
+        Some((number_in(&name, interface)?, name, pid))
+    };
+    let mut found: Vec<_> = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(thread).collect();
+    found.sort_unstable_by_key(|(number, ..)| *number);
+    found
+}
+
+/// `napi/eth0-8193` is one of eth0's.
+fn number_in(name: &str, interface: &str) -> Option<u32> {
+    name.strip_prefix("napi/")?.strip_prefix(interface)?.strip_prefix('-')?.parse().ok()
+}
+
+/// False: the thread has ended, as those of a former switch do a moment after it.
+fn pin(pid: Pid, cpu: u32) -> Result<bool, String> {
+    let mut wanted = CpuSet::new();
+    if cpu as usize >= CpuSet::MAX_CPU {
+        return Err("there is no such CPU".to_owned());
+    }
+    wanted.set(cpu as usize);
+    match sched_setaffinity(Some(pid), &wanted) {
+        Ok(()) => Ok(true),
+        Err(Errno::SRCH) => Ok(false),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+fn is_on(pid: Pid, cpu: u32) -> bool {
+    sched_getaffinity(Some(pid)).is_ok_and(|cpus| cpus.count() == 1 && cpus.is_set(cpu as usize))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn threads_are_told_by_their_names() {
+        assert_eq!(number_in("napi/eth0-8193", "eth0"), Some(8193));
+        for (name, interface) in
+            [("napi/eth01-8193", "eth0"), ("napi/eth0-8193", "eth"), ("napi/eth0-", "eth0"), ("eth0-1", "eth0")]
+        {
+            assert_eq!(number_in(name, interface), None, "{name} {interface}");
+        }
+    }
+
+    #[test]
+    fn an_interface_that_sysfs_does_not_show_is_named() {
+        let mut loopback = Interface::named("lo").unwrap();
+        loopback.index += 1000;
+        let error = NapiThreads::pin(&loopback, &[0]).unwrap_err();
+        assert_eq!(error, "sysfs shows another network namespace than that of lo");
+    }
+}

@@ -1,0 +1,155 @@
+//! The map that tells the steering program which networks may send to a port.
+//!
+//! - **Thread**: control. **In**: the lists of all steered ports. **Invariant**: while a change is made, a sender that may send before
+//!   and after it is never refused: what is new is added first, and what is old removed last.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use aya::Ebpf;
+use aya::maps::lpm_trie::{Key, LpmTrie};
+use aya::maps::{MapData, MapError, PerCpuArray, PerCpuValues};
+use eventstream_core::memory::Peer;
+use eventstream_steer::maps::{self, AddressKey, v4_mapped};
+use eventstream_steer::senders::{NetworkKey, PORT_BITS, network_key};
+
+use super::error::describe;
+
+/// Bits that stand before an IPv4 address where the maps have it as an IPv6 one.
+const V4_MAPPED_BITS: u32 = 96;
+const ADMITTED: u32 = 1;
+const REFUSED: u32 = 0;
+
+/// The networks that may send to a port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PortSenders {
+    pub port: u16,
+    /// First address and prefix length of each network; none given: everybody.
+    pub networks: Option<Vec<(IpAddr, u8)>>,
+}
+
+/// Why a sender's datagrams are dropped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum SourceRefusal {
+    /// Its network may not send to the port.
+    Network,
+    /// It sends faster than it may.
+    Rate,
+}
+
+/// By prefix length and key.
+type Entries = BTreeMap<(u32, NetworkKey), u32>;
+
+pub(super) struct SenderMap {
+    /// None in objects of earlier versions, which refuse nobody.
+    map: Option<LpmTrie<MapData, NetworkKey, u32>>,
+    installed: Entries,
+    wanted: Entries,
+}
+
+impl SenderMap {
+    pub fn take(ebpf: &mut Ebpf) -> Result<Self, String> {
+        let map = ebpf.take_map(maps::NETWORKS).map(LpmTrie::try_from).transpose().map_err(|error| failed(&error))?;
+        Ok(Self { map, installed: Entries::new(), wanted: Entries::new() })
+    }
+
+    /// Admits these senders besides those of before, until [`finish`](Self::finish). Returns whether senders have to be looked up.
+    pub fn begin(&mut self, senders: &[PortSenders]) -> Result<bool, String> {
+        // Where everybody may send everywhere the program does not look.
+        let has_lists = senders.iter().any(|port| port.networks.is_some());
+        let wanted: Entries = if has_lists { senders.iter().flat_map(entries).collect() } else { Entries::new() };
+        let Some(map) = &mut self.map else {
+            let missing =
+                || format!("steering object has no map {}, which networks that may send need", maps::NETWORKS);
+            return if has_lists { Err(missing()) } else { Ok(false) };
+        };
+        for (entry, value) in &wanted {
+            if self.installed.get(entry) != Some(value) {
+                map.insert(&Key::new(entry.0, entry.1), value, 0).map_err(|error| failed(&error))?;
+                self.installed.insert(*entry, *value);
+            }
+        }
+        self.wanted = wanted;
+        Ok(has_lists)
+    }
+
+    /// Refuses senders that the last beginning has not named.
+    pub fn finish(&mut self) -> Result<(), String> {
+        let Some(map) = &mut self.map else { return Ok(()) };
+        let gone: Vec<_> = self.installed.keys().filter(|entry| !self.wanted.contains_key(entry)).copied().collect();
+        for entry in gone {
+            map.remove(&Key::new(entry.0, entry.1)).map_err(|error| failed(&error))?;
+            self.installed.remove(&entry);
+        }
+        Ok(())
+    }
+}
+
+/// The senders that the program has refused last.
+pub(super) struct RefusedSources {
+    /// None in objects of earlier versions.
+    map: Option<PerCpuArray<MapData, AddressKey>>,
+}
+
+impl RefusedSources {
+    pub fn take_map(ebpf: &mut Ebpf) -> Result<Self, String> {
+        let map = ebpf.take_map(maps::REFUSED_SOURCES).map(PerCpuArray::try_from).transpose();
+        Ok(Self { map: map.map_err(|error| failed(&error))? })
+    }
+
+    /// One of each kind for each CPU, since the last call.
+    pub fn take(&mut self) -> Vec<(SourceRefusal, IpAddr)> {
+        let mut refused = Vec::new();
+        let Some(map) = &mut self.map else { return refused };
+        for (place, why) in [(maps::NOT_ADMITTED, SourceRefusal::Network), (maps::OVER_RATE, SourceRefusal::Rate)] {
+            let Ok(addresses) = map.get(&place, 0) else { continue };
+            let before = refused.len();
+            let found = addresses.iter().filter(|address| **address != [0; 16]);
+            refused.extend(found.map(|address| (why, Peer { address: *address, port: 0 }.socket_address().ip())));
+            if refused.len() > before
+                && let Ok(none) = PerCpuValues::try_from(vec![[0; 16]; addresses.len()])
+            {
+                // What is refused meanwhile will be again.
+                let _ = map.set(place, none, 0);
+            }
+        }
+        refused
+    }
+}
+
+fn failed(error: &MapError) -> String {
+    format!("map of networks: {}", describe(error))
+}
+
+fn entries(PortSenders { port, networks }: &PortSenders) -> Entries {
+    let entry = |address: [u8; 16], bits: u32| (PORT_BITS + bits, network_key(*port, &address));
+    let Some(networks) = networks else { return Entries::from([(entry([0; 16], 0), ADMITTED)]) };
+    // A short IPv6 prefix, such as ::/0, has the IPv4 addresses in it as the maps write them: they are not meant. Where IPv4 is
+    // allowed as a whole, the second line replaces the first.
+    let no_v4 = (entry(v4_mapped([0; 4]), V4_MAPPED_BITS), REFUSED);
+    let admitted = networks.iter().map(|(address, bits)| match address {
+        IpAddr::V4(v4) => entry(v4_mapped(v4.octets()), V4_MAPPED_BITS + u32::from(*bits)),
+        IpAddr::V6(v6) => entry(v6.octets(), u32::from(*bits)),
+    });
+    std::iter::once(no_v4).chain(admitted.map(|entry| (entry, ADMITTED))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ipv6_networks_do_not_admit_ipv4() {
+        let of = |networks: &[(&str, u8)]| {
+            let networks = networks.iter().map(|(address, bits)| (address.parse().unwrap(), *bits)).collect();
+            entries(&PortSenders { port: 8082, networks: Some(networks) })
+        };
+        let whole_v4 = (PORT_BITS + V4_MAPPED_BITS, network_key(8082, &v4_mapped([0; 4])));
+        assert_eq!(of(&[("::", 0)]).get(&whole_v4), Some(&REFUSED));
+        assert_eq!(of(&[("::", 0), ("0.0.0.0", 0)]).get(&whole_v4), Some(&ADMITTED));
+        let ten = of(&[("10.0.0.0", 8)]);
+        assert_eq!(ten.get(&(PORT_BITS + 104, network_key(8082, &v4_mapped([10, 0, 0, 0])))), Some(&ADMITTED));
+        let everybody = entries(&PortSenders { port: 8082, networks: None });
+        assert_eq!(everybody, Entries::from([((PORT_BITS, network_key(8082, &[0; 16])), ADMITTED)]));
+    }
+}

@@ -1,0 +1,180 @@
+//! One UDP port for several sockets, so that several threads can read it (SO_REUSEPORT).
+//!
+//! - **Thread**: as for [`UdpSocket`]. **Invariant**: the port is this engine's alone, and each datagram is handled once.
+//!
+//! The kernel gives a unicast datagram to one of the sockets, by the hash of its addresses, but a copy of every broadcast and multicast
+//! datagram to each. So only the first socket is made for those. The others leave multicast groups to it, which the kernel can do.
+//! Broadcasts it cannot leave out, and what a filter rejects it counts among the datagrams that found no room. So their filter cuts the
+//! copy of a broadcast down to nothing: an empty message is a copy, counted and forgotten. An empty datagram that was sent to one of
+//! them is rejected.
+
+use std::io;
+use std::os::fd::AsFd;
+
+use super::error::describe;
+use super::udp_socket::{UdpSocket, UdpSocketOptions, set_int, set_option};
+
+/// How much of a datagram a socket filter keeps, the header included.
+const ALL: u32 = u32::MAX;
+const ONLY_THE_HEADER: u32 = 8;
+const NOTHING: u32 = 0;
+
+/// `PACKET_HOST` of linux/if_packet.h: sent to this host's own link address.
+const TO_THIS_HOST: u32 = 0;
+
+const fn step(code: u32, when_true: u8, when_false: u8, operand: u32) -> libc::sock_filter {
+    libc::sock_filter { code: code as u16, jt: when_true, jf: when_false, k: operand }
+}
+
+const fn keep(bytes: u32) -> libc::sock_filter {
+    step(libc::BPF_RET | libc::BPF_K, 0, 0, bytes)
+}
+
+const fn packet_type() -> libc::sock_filter {
+    step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32)
+}
+
+/// For a socket that takes everything: what it does when it refuses.
+const REFUSE: [libc::sock_filter; 1] = [keep(NOTHING)];
+/// The same for one that leaves copies to the first.
+const REFUSE_BUT_COPIES: [libc::sock_filter; 4] = [
+    packet_type(),
+    step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 1, TO_THIS_HOST),
+    keep(NOTHING),
+    keep(ONLY_THE_HEADER),
+];
+/// And when it does not.
+const LEAVE_COPIES: [libc::sock_filter; 7] = [
+    packet_type(),
+    step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 3, TO_THIS_HOST),
+    step(libc::BPF_LD | libc::BPF_W | libc::BPF_LEN, 0, 0, 0),
+    step(libc::BPF_JMP | libc::BPF_JGT | libc::BPF_K, 2, 0, ONLY_THE_HEADER),
+    keep(NOTHING),
+    keep(ONLY_THE_HEADER),
+    keep(ALL),
+];
+
+impl UdpSocket {
+    /// Binds so many sockets to one port that no other process has. The first one gets what is not unicast.
+    pub fn bind_port(options: &UdpSocketOptions, count: usize) -> Result<Vec<Self>, String> {
+        // Shared only once it is bound: with SO_REUSEPORT from the start it would share the port with another engine.
+        let first = Self::bind(&UdpSocketOptions { reuse_port: false, ..options.clone() })?;
+        let port = first.local_port();
+        let mut sockets = vec![first];
+        if count > 1 {
+            let failed = |error: io::Error| format!("UDP port {port}: it cannot be shared: {}", describe(&error));
+            set_int(sockets[0].as_fd(), libc::SOL_SOCKET, libc::SO_REUSEPORT, 1).map_err(failed)?;
+            let options = UdpSocketOptions { port, reuse_port: true, ..options.clone() };
+            for _ in 1..count {
+                let mut socket = Self::bind(&options)?;
+                socket.leave_copies().map_err(failed)?;
+                sockets.push(socket);
+            }
+        }
+        Ok(sockets)
+    }
+
+    fn leave_copies(&mut self) -> io::Result<()> {
+        set_int(self.as_fd(), libc::SOL_IP, libc::IP_MULTICAST_ALL, 0)?;
+        if self.local_address().is_ipv6() {
+            set_int(self.as_fd(), libc::SOL_IPV6, libc::IPV6_MULTICAST_ALL, 0)?;
+        }
+        self.leaves_copies = true;
+        self.refuse(false)
+    }
+
+    /// Takes the datagrams of all multicast groups that the host has joined, whichever socket holds the membership. For IPv4 a socket
+    /// of both families does not by itself.
+    pub fn take_joined_groups(&self) -> io::Result<()> {
+        set_int(self.as_fd(), libc::SOL_IP, libc::IP_MULTICAST_ALL, 1)
+    }
+
+    /// Whether an empty message is the copy of a datagram that another socket of the port has whole.
+    #[inline]
+    pub fn leaves_copies(&self) -> bool {
+        self.leaves_copies
+    }
+
+    /// Makes the kernel reject every datagram from now on, or none. Those already in the receive buffer stay there.
+    pub fn refuse(&self, everything: bool) -> io::Result<()> {
+        match (everything, self.leaves_copies) {
+            (false, false) => set_int(self.as_fd(), libc::SOL_SOCKET, libc::SO_DETACH_FILTER, 0),
+            (false, true) => self.filter(&LEAVE_COPIES),
+            (true, false) => self.filter(&REFUSE),
+            (true, true) => self.filter(&REFUSE_BUT_COPIES),
+        }
+    }
+
+    /// Replaces the filter, if there is one.
+    fn filter(&self, steps: &[libc::sock_filter]) -> io::Result<()> {
+        // The kernel copies the steps during the call, and writes to none.
+        let filter = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_ptr().cast_mut() };
+        set_option(self.as_fd(), libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &filter)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+    use rustix::net::{RecvFlags, recv, sockopt};
+
+    use super::*;
+    use crate::{Gro, Memberships};
+
+    const LOOPBACK: u32 = 1;
+    const COUNT: usize = 100;
+
+    fn port(count: usize, port: u16) -> Result<Vec<UdpSocket>, String> {
+        let address = Ipv6Addr::UNSPECIFIED.into();
+        let options =
+            UdpSocketOptions { address, port, reuse_port: false, receive_buffer_bytes: 1 << 20, gro: Gro::Off };
+        UdpSocket::bind_port(&options, count)
+    }
+
+    /// Lengths of what each socket has received. On loopback a datagram has arrived when it is sent.
+    fn received(sockets: &[UdpSocket]) -> Vec<Vec<usize>> {
+        let all = |socket: &UdpSocket| {
+            let next = || recv(socket, &mut [0; 64][..], RecvFlags::DONTWAIT).ok().map(|(_, bytes)| bytes);
+            std::iter::from_fn(next).collect()
+        };
+        sockets.iter().map(all).collect()
+    }
+
+    fn send(to: IpAddr, port: u16, bytes: &[u8]) {
+        for _ in 0..COUNT {
+            // From a port of its own each, so that all sockets have their share.
+            let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+            sockopt::set_ip_multicast_if(&socket, &Ipv4Addr::LOCALHOST).unwrap();
+            socket.send_to(bytes, (to, port)).unwrap();
+        }
+    }
+
+    #[test]
+    fn unicast_is_spread_and_multicast_comes_to_the_first_socket() {
+        let sockets = port(3, 0).unwrap();
+        let number = sockets[0].local_port();
+        send(Ipv4Addr::LOCALHOST.into(), number, b"whole");
+        let shares = received(&sockets);
+        assert!(shares.iter().all(|share| !share.is_empty() && share.iter().all(|bytes| *bytes == 5)), "{shares:?}");
+        assert_eq!(shares.concat().len(), COUNT);
+        let group = "239.255.77.200".parse().unwrap();
+        let _memberships = Memberships::join(&[group], LOOPBACK).unwrap();
+        sockets[0].take_joined_groups().unwrap();
+        send(group, number, b"whole");
+        assert_eq!(received(&sockets), [vec![5; COUNT], vec![], vec![]]);
+        // What the others could take for a copy does not come to them.
+        send(Ipv4Addr::LOCALHOST.into(), number, b"");
+        let [first, others @ ..] = &received(&sockets)[..] else { panic!("three") };
+        assert!(others.iter().all(Vec::is_empty) && !first.is_empty());
+        let dropped: u32 = sockets.iter().map(|socket| socket.drops().unwrap()).sum();
+        assert_eq!(first.len() + dropped as usize, COUNT, "they are counted where they are rejected");
+    }
+
+    #[test]
+    fn a_port_that_is_shared_already_is_refused() {
+        let sockets = port(2, 0).unwrap();
+        let error = port(2, sockets[0].local_port()).unwrap_err();
+        assert!(error.contains("EADDRINUSE") && error.contains(&std::process::id().to_string()), "{error}");
+    }
+}

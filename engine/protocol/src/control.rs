@@ -1,0 +1,33 @@
+//! Topics of control frames: requests from clients, and responses and notices from the engine.
+
+/// Prefix of all control topics.
+pub const PREFIX: &str = "$esc/";
+
+/// Request that negotiates the version and features.
+pub const HELLO: &str = "$esc/hello";
+/// Request that authenticates the connection with a token.
+pub const AUTH: &str = "$esc/auth";
+/// Request that starts a subscription.
+pub const SUBSCRIBE: &str = "$esc/subscribe";
+/// Request that closes a subscription.
+pub const UNSUBSCRIBE: &str = "$esc/unsubscribe";
+/// Request for a subscription's counters.
+pub const COUNT: &str = "$esc/count";
+/// Request that acknowledges delivered events.
+pub const DONE: &str = "$esc/done";
+/// Request that dead-letters a delivered event.
+pub const REJECT: &str = "$esc/reject";
+/// Request that restarts a delivered event's ack timeout.
+pub const WORKING: &str = "$esc/working";
+/// Response to a request that succeeded.
+pub const OK: &str = "$esc/ok";
+/// Response to a request that failed, or to a malformed frame.
+pub const ERROR: &str = "$esc/error";
+/// Acks for published events.
+pub const ACK: &str = "$esc/ack";
+/// Notice that events are no longer in the log.
+pub const GAP: &str = "$esc/gap";
+/// Notice that live events were dropped because the subscriber was too slow.
+pub const DROPPED: &str = "$esc/dropped";
+/// Notice that another client has taken over the durable subscription.
+pub const TAKEN_OVER: &str = "$esc/taken_over";

@@ -1,0 +1,204 @@
+//! Topic filters with wildcards.
+
+use std::fmt;
+
+/// A filter as MQTT has them: levels between slashes, `+` for any one level, `#` at the end for any number of them, none
+/// included. A wildcard at the first level does not match topics that begin with `$`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct TopicFilter(Box<str>);
+
+impl fmt::Display for TopicFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+#[cfg(feature = "serde")]
+impl serde::Serialize for TopicFilter {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.0)
+    }
+}
+
+impl TopicFilter {
+    /// Parses a filter. The error names the rule that it breaks.
+    pub fn parse(text: &str) -> Result<Self, &'static str> {
+        if text.is_empty() {
+            return Err("a filter must not be empty");
+        }
+        if text.len() > usize::from(u16::MAX) || text.contains('\0') {
+            return Err("a filter has at most 65535 bytes and no NUL");
+        }
+        let mut levels = text.split('/').peekable();
+        while let Some(level) = levels.next() {
+            if level.contains('#') && (level != "#" || levels.peek().is_some()) {
+                return Err("`#` is a level of its own, and the last");
+            }
+            if level.contains('+') && level != "+" {
+                return Err("`+` is a level of its own");
+            }
+        }
+        Ok(Self(text.into()))
+    }
+
+    /// Returns the filter as it was written.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns whether the filter matches `topic`.
+    pub fn matches(&self, topic: &[u8]) -> bool {
+        if topic.first() == Some(&b'$') && self.0.starts_with(['+', '#']) {
+            return false;
+        }
+        let mut levels = topic.split(|byte| *byte == b'/');
+        for wanted in self.0.as_bytes().split(|byte| *byte == b'/') {
+            match (wanted, levels.next()) {
+                (b"#", _) => return true,
+                (b"+", Some(_)) => {}
+                (wanted, Some(level)) if wanted == level => {}
+                _ => return false,
+            }
+        }
+        levels.next().is_none()
+    }
+
+    fn begins_with_wildcard(&self) -> bool {
+        self.0.starts_with(['+', '#'])
+    }
+
+    /// Whether every topic that the other filter matches is matched by this one.
+    pub fn covers(&self, other: &Self) -> bool {
+        if self.begins_with_wildcard() && other.0.starts_with('$') {
+            return false;
+        }
+        let (mut ours, mut theirs) = (self.0.split('/'), other.0.split('/'));
+        loop {
+            match (ours.next(), theirs.next()) {
+                (Some("#"), _) | (None, None) => return true,
+                (Some("+"), Some(level)) if level != "#" => {}
+                (Some(our), Some(their)) if our == their => {}
+                _ => return false,
+            }
+        }
+    }
+
+    /// The filter for the topics that both match; `None` where there are none.
+    pub fn intersection(&self, other: &Self) -> Option<Self> {
+        let (mut ours, mut theirs) = (self.0.split('/'), other.0.split('/'));
+        let mut levels = Vec::new();
+        loop {
+            match (ours.next(), theirs.next()) {
+                (None, None) => break,
+                (Some("#"), next) => {
+                    levels.extend(next.into_iter().chain(theirs));
+                    break;
+                }
+                (next, Some("#")) => {
+                    levels.extend(next.into_iter().chain(ours));
+                    break;
+                }
+                (Some("+"), Some(level)) | (Some(level), Some("+")) => levels.push(level),
+                (Some(our), Some(their)) if our == their => levels.push(our),
+                _ => return None,
+            }
+        }
+        let is_hidden = levels.first().is_some_and(|level| level.starts_with('$'))
+            && (self.begins_with_wildcard() || other.begins_with_wildcard());
+        (!is_hidden).then(|| Self(levels.join("/").into()))
+    }
+
+    /// Returns the levels before the first wildcard, or `None` if the first level is a wildcard.
+    pub fn literal_prefix(&self) -> Option<&str> {
+        let mut end = 0usize;
+        for level in self.0.split('/') {
+            if level == "+" || level == "#" {
+                return end.checked_sub(1).map(|end| &self.0[..end]);
+            }
+            end += level.len() + 1;
+        }
+        Some(&self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn matches(filter: &str, topic: &str) -> bool {
+        TopicFilter::parse(filter).unwrap().matches(topic.as_bytes())
+    }
+
+    #[test]
+    fn filters_match_as_in_mqtt() {
+        for (filter, topic) in [
+            ("a", "a"),
+            ("a/b", "a/b"),
+            ("+", "a"),
+            ("a/+", "a/b"),
+            ("a/+", "a/"),
+            ("+/b", "a/b"),
+            ("#", "a/b/c"),
+            ("a/#", "a"),
+            ("a/#", "a/b/c"),
+            ("a/+/c", "a/b/c"),
+            ("/a", "/a"),
+            ("+/+", "/a"),
+            ("$x/#", "$x/a"),
+            ("$x", "$x"),
+        ] {
+            assert!(matches(filter, topic), "{filter} {topic}");
+        }
+        for (filter, topic) in [
+            ("a", "b"),
+            ("a", "a/b"),
+            ("a/b", "a"),
+            ("+", "a/b"),
+            ("a/+", "a"),
+            ("a/+", "a/b/c"),
+            ("a/#", "ab"),
+            ("+", "/a"),
+            ("#", "$x"),
+            ("+", "$x"),
+            ("+/a", "$x/a"),
+            ("#", "$esc/hello"),
+            ("a/+/c", "a/b/d"),
+        ] {
+            assert!(!matches(filter, topic), "{filter} {topic}");
+        }
+        for refused in ["", "a#", "#/a", "a/#/b", "a+", "a/b+/c", "a\0"] {
+            assert!(TopicFilter::parse(refused).is_err(), "{refused}");
+        }
+    }
+
+    #[test]
+    fn a_filter_covers_what_is_narrower() {
+        let covers =
+            |one: &str, other: &str| TopicFilter::parse(one).unwrap().covers(&TopicFilter::parse(other).unwrap());
+        for (one, other) in [("#", "a/+"), ("a/#", "a"), ("a/#", "a/+/b/#"), ("+/b", "a/b"), ("$x/#", "$x/+")] {
+            assert!(covers(one, other) && !covers(other, one), "{one} {other}");
+        }
+        for (one, other) in [("#", "$x"), ("+/b", "a/+"), ("a/+", "a/#"), ("a", "b")] {
+            assert!(!covers(one, other), "{one} {other}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn filters_are_compared_as_they_match(
+            filters in prop::array::uniform2("([ab+]|\\$s)(/[ab+]?){0,3}(/#)?|#"),
+            topics in prop::collection::vec("([ab]|\\$s)(/[ab]?){0,3}", 1..30),
+        ) {
+            let [one, other] = filters.map(|text| TopicFilter::parse(&text).unwrap());
+            let both = one.intersection(&other);
+            for topic in &topics {
+                let (by_one, by_other) = (one.matches(topic.as_bytes()), other.matches(topic.as_bytes()));
+                let by_both = both.as_ref().is_some_and(|both| both.matches(topic.as_bytes()));
+                prop_assert_eq!(by_both, by_one && by_other, "{} {} {:?} {}", &one, &other, &both, topic);
+                prop_assert!(by_one || !by_other || !one.covers(&other), "{} {} {}", &one, &other, topic);
+            }
+        }
+    }
+}

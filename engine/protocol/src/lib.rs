@@ -1,0 +1,42 @@
+//! Constants and types of the wire protocol, shared by the engine and the Rust client. `docs/protocol.md` is the reference.
+#![forbid(unsafe_code)]
+#![deny(missing_docs)]
+
+pub mod control;
+mod filter;
+mod priority;
+mod status;
+
+pub use filter::TopicFilter;
+pub use priority::{Class, Priority};
+pub use status::{STATUS_DUPLICATE, Status};
+
+/// Protocol version in `$esc/hello`.
+pub const VERSION: u32 = 1;
+
+/// Size of a frame's length field.
+pub const LENGTH_BYTES: usize = 4;
+/// Size of the flags and the topic length, which follow the length field in every frame.
+pub const HEADER_BYTES: usize = 3;
+/// Largest frame that an engine can be configured to accept.
+pub const FRAME_BYTES_MAX: u32 = 16 << 20;
+
+/// The frame has a 16-byte event id.
+pub const FLAG_ID: u8 = 0x80;
+/// The frame has the sender's timestamp.
+pub const FLAG_TIME: u8 = 0x40;
+/// The sender requests an ack. TCP only.
+pub const FLAG_ACK: u8 = 0x20;
+/// The frame has a delivery header. Only the engine sets this, in frames for subscribers.
+pub const FLAG_DELIVERY: u8 = 0x10;
+/// Flags that make a published frame malformed.
+pub const FLAGS_RESERVED: u8 = 0x18;
+/// Bits of the flags byte that hold the priority.
+pub const PRIORITY_MASK: u8 = 0x07;
+
+/// Prefix of the [control topics](control). Clients cannot publish events under it.
+pub const RESERVED_PREFIX: &[u8] = control::PREFIX.as_bytes();
+/// Name of the log stream for topics that no configured stream matches.
+pub const DEFAULT_STREAM: &str = "default";
+/// Prefix of access tokens. It lets people and secret scanners tell a token from its hash.
+pub const TOKEN_PREFIX: &str = "esc_";

@@ -1,0 +1,50 @@
+//! The storage crate, and its options as derived from the configuration.
+
+pub use eventstream_storage::*;
+
+use self::letters::LetterOptions;
+use self::log::{Fsync, LogOptions};
+use crate::config::{Config, FsyncPolicy, Storage, StreamPolicy};
+
+fn fsync(policy: &StreamPolicy) -> Fsync {
+    match policy.fsync {
+        FsyncPolicy::Always => Fsync::Always,
+        FsyncPolicy::Every => Fsync::Every(policy.fsync_every.as_nanos() as u64),
+        FsyncPolicy::Never => Fsync::Never,
+    }
+}
+
+/// Returns the configured options of a stream.
+pub fn log_options(name: &str, config: &Storage, policy: &StreamPolicy) -> LogOptions {
+    LogOptions {
+        fsync: fsync(policy),
+        segment_bytes: config.segment_bytes,
+        retention_bytes: policy.retention_bytes,
+        retention_age: policy.retention_age,
+        buffer_bytes: config.buffer_bytes as usize,
+        prewrites: policy.fsync == FsyncPolicy::Always,
+        ..LogOptions::new(name)
+    }
+}
+
+/// Returns the configured options of a dead letter queue that may use `bytes` on disk.
+pub fn letter_options(config: &Config, bytes: u64, after_crash: bool) -> LetterOptions {
+    let frame_bytes = u64::from(config.limits.frame_bytes);
+    LetterOptions {
+        fsync: fsync(&config.storage.policy),
+        bytes,
+        buffer_bytes: letter_buffer_bytes(frame_bytes) as usize,
+        frame_bytes,
+        after_crash,
+    }
+}
+
+impl From<&Storage> for StreamSpecs {
+    fn from(config: &Storage) -> Self {
+        let named = config.streams.iter().map(|stream| StreamSpec {
+            topics: stream.topics.clone(),
+            options: log_options(&stream.name, config, &stream.policy),
+        });
+        Self { named: named.collect(), default: log_options(DEFAULT_STREAM, config, &config.policy) }
+    }
+}

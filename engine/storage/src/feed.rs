@@ -1,0 +1,376 @@
+//! The queue from a worker to the log writer: records packed into batches, and reports back on what has become durable.
+//!
+//! - **Threads**: a worker owns the [`LogProducer`], the log writer the [`LogConsumer`]. The writer may block in the kernel for as
+//!   long as a disk takes; the worker never does.
+//! - **In**: frames, copied once, so that their slots return to the pool at once. **Out**: batches of records that lack only their places in
+//!   the log, and an outcome for each record, in order.
+//! - **Overload**: a fixed number of batches circulates. While the writer has all others, the worker fills the last one, and then takes no
+//!   more events from its ring, which fills up.
+//! - **Invariant**: a batch is handed over as soon as an empty one is there to go on with. So a slow disk gets few large batches, and a
+//!   fast one gets small batches soon.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use eventstream_core::frame::Class;
+use eventstream_core::queue::spsc;
+use eventstream_core::runtime::waker::Waker;
+
+use super::format::{self, Prefix, RecordView, event_bytes};
+use super::replay::REPLAYED_MAX;
+
+/// Batches that circulate: one that is being filled, one in reserve, and the others with the writer.
+pub const BATCHES: usize = 4;
+/// The least size of a batch.
+const BATCH_BYTES_MIN: usize = 1 << 20;
+/// How many of the largest frames a batch has room for.
+const FRAMES_PER_BATCH_MIN: usize = 2;
+/// Frames of one worker whose outcome may be outstanding. That is more than a second's events at the speed of a disk; a larger number would
+/// only delay acknowledgements.
+pub const OUTSTANDING_MAX: usize = 1 << 18;
+
+/// Consecutive records without their offsets.
+#[derive(Debug)]
+pub struct Batch {
+    bytes: Vec<u8>,
+    /// For each replayed event, where its record begins, and its number among the replayed ones.
+    replayed: Vec<(usize, u32)>,
+    /// Where the first record begins whose body has no checksum yet.
+    checksummed: usize,
+}
+
+impl Batch {
+    fn new(capacity: usize) -> Self {
+        Self { bytes: Vec::with_capacity(capacity), replayed: Vec::with_capacity(REPLAYED_MAX), checksummed: 0 }
+    }
+
+    fn room(&self) -> usize {
+        self.bytes.capacity() - self.bytes.len()
+    }
+
+    fn checksum_bodies(&mut self) {
+        while let Some(prefix) = Prefix::parse(&self.bytes[self.checksummed..]) {
+            let end = self.checksummed + prefix.bytes;
+            format::checksum_body(&mut self.bytes[self.checksummed..end]);
+            self.checksummed = end;
+        }
+    }
+
+    /// All records, without places.
+    pub fn records(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// The next records to read, from the one that begins at `at`.
+    pub fn part(&self, at: usize) -> Option<Part<'_>> {
+        let records = self.bytes.get(at..).filter(|records| !records.is_empty())?;
+        let next = self.replayed.partition_point(|(begin, _)| *begin < at);
+        match self.replayed.get(next) {
+            Some((begin, number)) if *begin == at => {
+                let prefix = Prefix::parse(records)?;
+                Some(Part::Replayed(RecordView::parse(&records[..prefix.bytes])?, prefix.bytes, *number))
+            }
+            Some((begin, _)) => Some(Part::Records(&records[..begin - at])),
+            None => Some(Part::Records(records)),
+        }
+    }
+}
+
+/// A part of a batch.
+pub enum Part<'a> {
+    Records(&'a [u8]),
+    /// One record, its length, and its number among the replayed ones.
+    Replayed(RecordView<'a>, usize, u32),
+}
+
+/// The outcome of frames that were handed to the log writer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogOutcome {
+    /// The records are on disk, synced.
+    Durable,
+    /// The records are written; their stream's policy does not sync them.
+    Written,
+    /// The frame fits no segment.
+    Refused,
+    /// The stream was abandoned before the records could be written.
+    GivenUp,
+}
+
+/// The next frames of a worker that share an outcome.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Settled {
+    pub count: u32,
+    pub kept: LogOutcome,
+}
+
+/// The worker's end.
+pub struct LogProducer {
+    class: Class,
+    current: Batch,
+    /// Replaces the current batch when that is full.
+    spare: Option<Batch>,
+    full: spsc::Producer<Batch>,
+    empty: spsc::Consumer<Batch>,
+    settled: spsc::Consumer<Settled>,
+    /// Frames that were appended and have no outcome yet.
+    outstanding: usize,
+    /// Size of the largest record.
+    largest: usize,
+    waits: Arc<AtomicBool>,
+    /// Wakes the log writer's runner.
+    waker: Option<Waker>,
+}
+
+/// The log writer's end.
+pub struct LogConsumer {
+    pub full: spsc::Consumer<Batch>,
+    pub empty: spsc::Producer<Batch>,
+    pub settled: spsc::Producer<Settled>,
+    /// Wakes the worker's runner.
+    pub waker: Option<Waker>,
+}
+
+const fn batch_bytes(frame_bytes_max: usize) -> usize {
+    let frames = FRAMES_PER_BATCH_MIN * event_bytes(frame_bytes_max);
+    if frames < BATCH_BYTES_MIN { BATCH_BYTES_MIN } else { frames }
+}
+
+/// Memory that a feed takes.
+pub const fn feed_bytes(frame_bytes_max: usize) -> usize {
+    BATCHES * batch_bytes(frame_bytes_max) + OUTSTANDING_MAX * size_of::<Settled>()
+}
+
+/// Makes both ends, for events of a class with frames of at most `frame_bytes_max` bytes after their length field.
+pub fn feed(
+    class: Class,
+    frame_bytes_max: usize,
+    writer: Option<Waker>,
+    worker: Option<Waker>,
+) -> (LogProducer, LogConsumer) {
+    let capacity = batch_bytes(frame_bytes_max);
+    let (full, filled) = spsc::ring(BATCHES);
+    let (mut back, empty) = spsc::ring(BATCHES);
+    let (settled_in, settled) = spsc::ring(OUTSTANDING_MAX);
+    for _ in 2..BATCHES {
+        let pushed = back.push(Batch::new(capacity));
+        debug_assert!(pushed.is_ok(), "the ring has room for all");
+    }
+    back.publish();
+    let sender = LogProducer {
+        class,
+        current: Batch::new(capacity),
+        spare: Some(Batch::new(capacity)),
+        full,
+        empty,
+        settled,
+        outstanding: 0,
+        largest: event_bytes(frame_bytes_max),
+        waits: Arc::default(),
+        waker: writer,
+    };
+    (sender, LogConsumer { full: filled, empty: back, settled: settled_in, waker: worker })
+}
+
+impl LogProducer {
+    /// Set while the worker cannot take events because it waits for the log: then it does not count as stalled.
+    pub fn waits(&self) -> Arc<AtomicBool> {
+        self.waits.clone()
+    }
+
+    fn refill(&mut self) {
+        if self.spare.is_none() {
+            self.spare = self.empty.take();
+            self.empty.release();
+        }
+    }
+
+    /// How many of the next events fit now, by the lengths of their frames.
+    pub fn fits(&mut self, lengths: impl Iterator<Item = u32>) -> usize {
+        let mut lengths = lengths.peekable();
+        let there = lengths.peek().is_some();
+        let fitting = self.count_fitting(lengths);
+        // Relaxed: the dispatcher may see it later.
+        self.waits.store(there && fitting == 0, Ordering::Relaxed);
+        fitting
+    }
+
+    fn count_fitting(&mut self, lengths: impl Iterator<Item = u32>) -> usize {
+        self.refill();
+        if self.spare.is_none() {
+            return 0;
+        }
+        let mut room = self.current.room();
+        let fitting = lengths.take_while(|length| {
+            let bytes = event_bytes(*length as usize);
+            let fits = bytes <= room;
+            room = room.saturating_sub(bytes);
+            fits
+        });
+        fitting.take(OUTSTANDING_MAX.saturating_sub(self.outstanding)).count()
+    }
+
+    /// Whether there is room for one more event of any size, besides those that [`fits`](Self::fits) has counted.
+    pub fn has_room(&mut self) -> bool {
+        self.refill();
+        self.spare.is_some() && self.current.room() >= self.largest && self.outstanding < OUTSTANDING_MAX
+    }
+
+    /// Appends a frame, given as the bytes after its length field. `replayed` is the number of a replayed event among those. The caller has
+    /// checked [`fits`](Self::fits).
+    pub fn append(&mut self, body: &[u8], replayed: Option<u32>) {
+        let bytes = event_bytes(body.len());
+        if self.current.room() < bytes
+            && let Some(next) = self.spare.take()
+        {
+            self.hand_over(next);
+        }
+        debug_assert!(self.current.room() >= bytes, "more than was counted as fitting");
+        self.current.replayed.extend(replayed.map(|number| (self.current.bytes.len(), number)));
+        format::encode_unplaced(&mut self.current.bytes, self.class, body);
+        self.outstanding += 1;
+    }
+
+    /// Computes the checksums of the bodies of all new records. Best called after a whole burst, when its bytes are in the nearest cache.
+    pub fn checksum_bodies(&mut self) {
+        self.current.checksum_bodies();
+    }
+
+    #[deprecated(note = "use `checksum_bodies`")]
+    pub fn sum_up(&mut self) {
+        self.checksum_bodies();
+    }
+
+    fn hand_over(&mut self, next: Batch) {
+        self.current.checksum_bodies();
+        let full = std::mem::replace(&mut self.current, next);
+        let pushed = self.full.push(full);
+        debug_assert!(pushed.is_ok(), "the ring has room for all");
+    }
+
+    /// Hands the current batch over, if an empty one is there to go on with.
+    pub fn publish(&mut self) {
+        if !self.current.bytes.is_empty() {
+            self.refill();
+            if let Some(next) = self.empty.take() {
+                self.empty.release();
+                self.hand_over(next);
+            }
+        }
+        if self.full.publish() > 0
+            && let Some(waker) = &self.waker
+        {
+            waker.wake();
+        }
+    }
+
+    /// The next frames that have an outcome, in the order in which they were appended.
+    pub fn take_settled(&mut self) -> Option<Settled> {
+        let settled = self.settled.take()?;
+        self.outstanding -= settled.count as usize;
+        Some(settled)
+    }
+
+    /// Releases the ring positions of outcomes that were taken.
+    pub fn release(&mut self) {
+        self.settled.release();
+    }
+}
+
+impl LogConsumer {
+    /// Returns a batch that has been read to the worker.
+    pub fn give_back(&mut self, mut batch: Batch) {
+        batch.bytes.clear();
+        batch.replayed.clear();
+        batch.checksummed = 0;
+        let pushed = self.empty.push(batch);
+        debug_assert!(pushed.is_ok(), "the ring has room for all");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use eventstream_core::frame::LENGTH_BYTES;
+
+    fn taken(inlet: &mut LogConsumer) -> Vec<Vec<u8>> {
+        let mut frames = Vec::new();
+        while let Some(batch) = inlet.full.take() {
+            let mut at = 0;
+            while let Some(Part::Records(records)) = batch.part(at) {
+                let bytes = Prefix::parse(records).unwrap().bytes;
+                let mut record = records[..bytes].to_vec();
+                format::place(&mut record, &format::Place { offset: 1, epoch: 2, time_ns: 3, salt: 4 });
+                let record = RecordView::decode(&record, 4).expect("it is summed up");
+                assert_eq!(record.class, Class::Batch);
+                frames.push(record.frame[LENGTH_BYTES..].to_vec());
+                at += bytes;
+            }
+            inlet.give_back(batch);
+        }
+        inlet.full.release();
+        inlet.empty.publish();
+        frames
+    }
+
+    #[test]
+    fn frames_arrive_whole_and_in_order() {
+        let (mut sender, mut inlet) = feed(Class::Batch, 100, None, None);
+        let (mut sent, mut received) = (Vec::new(), Vec::new());
+        for number in 0..60_000_u32 {
+            let body = vec![number as u8; number as usize % 101];
+            while sender.fits([body.len() as u32].into_iter()) == 0 {
+                received.extend(taken(&mut inlet));
+                sender.publish();
+            }
+            sender.append(&body, None);
+            sent.push(body);
+            if number % 7 == 0 {
+                sender.publish();
+            }
+        }
+        received.extend(taken(&mut inlet));
+        sender.publish();
+        received.extend(taken(&mut inlet));
+        assert!(received == sent, "{} of {}", received.len(), sent.len());
+    }
+
+    #[test]
+    fn a_writer_that_returns_no_batch_stops_the_worker_but_not_events_counted_as_fitting() {
+        let (mut sender, mut inlet) = feed(Class::Batch, 1 << 20, None, None);
+        let body = vec![1; 1 << 20];
+        let mut handed = 0;
+        while sender.fits([1 << 20].into_iter()) == 1 {
+            // Beside what was counted another one may have to go on.
+            sender.append(&body, None);
+            sender.append(&body, None);
+            handed += 2;
+            sender.publish();
+        }
+        assert!(handed >= 2 * (BATCHES as i32 - 1) && !sender.has_room(), "{handed}");
+        let before = taken(&mut inlet).len();
+        sender.publish();
+        assert_eq!((before + taken(&mut inlet).len()) as i32, handed);
+        assert_eq!((sender.fits([1 << 20].into_iter()), sender.has_room()), (1, true));
+    }
+
+    #[test]
+    fn outstanding_frames_never_exceed_the_ring_of_outcomes() {
+        let (mut sender, mut inlet) = feed(Class::Batch, 100, None, None);
+        let mut appended = 0;
+        while appended < OUTSTANDING_MAX {
+            let fitting = sender.fits(std::iter::repeat_n(4, 2 * OUTSTANDING_MAX));
+            (0..fitting).for_each(|_| sender.append(b"1234", None));
+            appended += fitting;
+            sender.publish();
+            taken(&mut inlet);
+        }
+        assert_eq!(appended, OUTSTANDING_MAX);
+        sender.publish();
+        assert_eq!((sender.fits([4].into_iter()), sender.has_room()), (0, false));
+        let settled = Settled { count: 3, kept: LogOutcome::Durable };
+        inlet.settled.push(settled).unwrap();
+        inlet.settled.publish();
+        assert_eq!((sender.take_settled(), sender.take_settled()), (Some(settled), None));
+        assert_eq!(sender.fits(std::iter::repeat_n(4, 100)), 3);
+    }
+}

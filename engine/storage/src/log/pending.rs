@@ -1,0 +1,283 @@
+//! Records that are not durable yet, in the form in which they are written to a segment.
+//!
+//! ```text
+//!   chunk                chunk                  chunk
+//!   ┌──────────────────┐ ┌────────────────────┐ ┌────────────────────┐
+//!   │durable│ written, not durable    │ not written         │  room  │
+//!   └───────┴──────────┘ └────────────┴───────┘ └─────────────┴──────┘
+//!         start                    written
+//! ```
+//!
+//! They stay until they are durable, so that they can be written again after a failed write or sync. A chunk whose records are durable is
+//! the next to be filled, while it is still in a cache. There are as many chunks as have ever been needed at a time.
+
+use std::collections::VecDeque;
+
+use super::super::format::Prefix;
+use super::index::RecordRange;
+
+/// Size of a chunk, which one system call writes. A larger record gets a larger chunk.
+const CHUNK_BYTES: usize = 256 << 10;
+
+#[derive(Debug)]
+pub(super) struct Pending {
+    chunks: VecDeque<Vec<u8>>,
+    /// Empty chunks.
+    spare: Vec<Vec<u8>>,
+    /// Bytes in all chunks.
+    end: usize,
+    /// Counted from the beginning of the first chunk.
+    start: usize,
+    written: usize,
+    bound: usize,
+    /// The records from `start` on. No range spans two chunks.
+    ranges: VecDeque<RecordRange>,
+    written_ranges: usize,
+}
+
+/// The first part of the written records that are not durable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Unconfirmed {
+    bytes: usize,
+    ranges: usize,
+}
+
+impl Pending {
+    pub fn new(bound: usize) -> Self {
+        Self {
+            chunks: VecDeque::new(),
+            spare: Vec::new(),
+            end: 0,
+            start: 0,
+            written: 0,
+            bound,
+            ranges: VecDeque::new(),
+            written_ranges: 0,
+        }
+    }
+
+    /// How many bytes more may be appended.
+    pub fn free(&self) -> usize {
+        self.bound - self.len()
+    }
+
+    /// Appends records by `encode`, which returns their number. The chunk has room for the `first` bytes at least, which is the length of
+    /// the first record. `None`: that record would exceed the bound.
+    pub fn append(
+        &mut self,
+        first: usize,
+        time_ns: u64,
+        encode: impl FnOnce(&mut Vec<u8>) -> u32,
+    ) -> Option<RecordRange> {
+        if first > self.free() {
+            return None;
+        }
+        let is_new = self.chunks.back().is_none_or(|chunk| chunk.capacity() - chunk.len() < first);
+        if is_new {
+            self.open_chunk(first);
+        }
+        let chunk = self.chunks.back_mut()?;
+        let before = chunk.len();
+        let records = encode(chunk);
+        let range = RecordRange { bytes: chunk.len() - before, records, time_ns };
+        self.end += range.bytes;
+        self.note(range, is_new);
+        Some(range)
+    }
+
+    #[cold]
+    fn open_chunk(&mut self, bytes: usize) {
+        let place = self.spare.iter().rposition(|chunk| chunk.capacity() >= bytes);
+        let chunk = place.map(|place| self.spare.remove(place));
+        self.chunks.push_back(chunk.unwrap_or_else(|| Vec::with_capacity(bytes.max(CHUNK_BYTES))));
+    }
+
+    fn note(&mut self, range: RecordRange, is_apart: bool) {
+        let may_join = !is_apart && self.written_ranges < self.ranges.len();
+        let joins =
+            |last: &RecordRange| last.time_ns == range.time_ns && last.bytes + range.bytes <= RecordRange::BYTES_MAX;
+        match self.ranges.back_mut().filter(|last| may_join && joins(last)) {
+            Some(last) => {
+                last.bytes += range.bytes;
+                last.records += range.records;
+            }
+            None => self.ranges.push_back(range),
+        }
+    }
+
+    /// The records that are not written, in parts to be written in this order.
+    pub fn unwritten(&self) -> impl Iterator<Item = &[u8]> {
+        let mut begin = 0;
+        self.chunks.iter().filter_map(move |chunk| {
+            let written = self.written.saturating_sub(begin).min(chunk.len());
+            begin += chunk.len();
+            Some(&chunk[written..]).filter(|part| !part.is_empty())
+        })
+    }
+
+    /// The time of the first record that is not written.
+    pub fn unwritten_time_ns(&self) -> Option<u64> {
+        self.ranges.get(self.written_ranges).map(|range| range.time_ns)
+    }
+
+    pub fn has_unwritten(&self) -> bool {
+        self.written < self.end
+    }
+
+    /// Whether written records are not durable yet.
+    pub fn has_unconfirmed(&self) -> bool {
+        self.start < self.written
+    }
+
+    pub fn len(&self) -> usize {
+        self.end - self.start
+    }
+
+    /// Notes that the next `bytes` are written, which are whole records. Calls `each` with every range of them.
+    pub fn wrote(&mut self, mut bytes: usize, mut each: impl FnMut(&RecordRange)) {
+        while bytes > 0 {
+            self.split_next_range(bytes);
+            let Some(range) = self.ranges.get(self.written_ranges) else { return };
+            each(range);
+            self.written += range.bytes;
+            self.written_ranges += 1;
+            bytes = bytes.saturating_sub(range.bytes);
+        }
+    }
+
+    /// Splits the next range to be written after `bytes`, which end with a record, if it is longer.
+    fn split_next_range(&mut self, bytes: usize) {
+        let Some(mut first) = self.ranges.get(self.written_ranges).copied().filter(|range| range.bytes > bytes) else {
+            return;
+        };
+        let mut records = self.unwritten().next().and_then(|part| part.get(..bytes)).unwrap_or_default();
+        (first.bytes, first.records) = (bytes, 0);
+        while let Some(prefix) = Prefix::parse(records) {
+            records = records.get(prefix.bytes..).unwrap_or_default();
+            first.records += 1;
+        }
+        let rest = &mut self.ranges[self.written_ranges];
+        rest.bytes -= first.bytes;
+        rest.records -= first.records;
+        self.ranges.insert(self.written_ranges, first);
+    }
+
+    /// All written records that are not durable.
+    pub fn unconfirmed(&self) -> Unconfirmed {
+        Unconfirmed { bytes: self.written - self.start, ranges: self.written_ranges }
+    }
+
+    /// Removes records that have become durable: those that were [unconfirmed](Self::unconfirmed) when the sync began.
+    pub fn confirm(&mut self, confirmed: Unconfirmed) {
+        self.start += confirmed.bytes;
+        self.ranges.drain(..confirmed.ranges);
+        self.written_ranges -= confirmed.ranges;
+        while self.chunks.front().is_some_and(|chunk| chunk.len() <= self.start) {
+            self.close_chunk();
+        }
+    }
+
+    fn close_chunk(&mut self) {
+        let Some(mut chunk) = self.chunks.pop_front() else { return };
+        self.end -= chunk.len();
+        self.start -= chunk.len();
+        self.written -= chunk.len();
+        chunk.clear();
+        self.spare.push(chunk);
+    }
+
+    /// Discards all records that are not durable.
+    pub fn discard(&mut self) {
+        (self.start, self.written) = (self.end, self.end);
+        self.ranges.clear();
+        self.written_ranges = 0;
+        self.confirm(Unconfirmed { bytes: 0, ranges: 0 });
+    }
+
+    /// Marks written records that are not durable as unwritten, so that they are written again.
+    pub fn rewind(&mut self) {
+        (self.written, self.written_ranges) = (self.start, 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::format::{self, Record};
+    use super::super::super::testing::frame;
+    use super::*;
+    use eventstream_core::frame::Class;
+    use proptest::prelude::*;
+
+    /// A record that takes so many bytes.
+    fn record(number: u64, size: usize) -> Vec<u8> {
+        let (frame, mut bytes) = (frame("t", &vec![0; size]), Vec::new());
+        format::encode(&mut bytes, &Record::event(number, Class::Batch, &frame), number, 1, 0);
+        bytes
+    }
+
+    fn total(records: &[Vec<u8>]) -> (usize, u32) {
+        (records.iter().map(Vec::len).sum(), records.len() as u32)
+    }
+
+    proptest! {
+        /// Against two plain vectors: written ones and those that are not.
+        #[test]
+        fn keeps_what_is_not_durable_in_order(steps in prop::collection::vec((0..5u8, 1..5usize, 0..CHUNK_BYTES / 3), 0..60)) {
+            const BOUND: usize = 4 * CHUNK_BYTES;
+            let mut pending = Pending::new(BOUND);
+            let (mut unconfirmed, mut unwritten) = (Vec::new(), Vec::<Vec<u8>>::new());
+            // What is being synced, and how many records that are.
+            let mut syncing = None;
+            for (number, (step, count, size)) in steps.into_iter().enumerate() {
+                match step {
+                    0 | 1 => for _ in 0..count {
+                        let record = record(number as u64, size);
+                        match pending.append(record.len(), number as u64 / 2, |chunk| {
+                            chunk.extend(&record);
+                            1
+                        }) {
+                            Some(_) => unwritten.push(record),
+                            None => {
+                                let held = total(&unconfirmed).0 + total(&unwritten).0;
+                                prop_assert!(held + record.len() > BOUND);
+                            }
+                        }
+                    },
+                    2 => {
+                        let written: Vec<_> = unwritten.drain(..count.min(unwritten.len())).collect();
+                        let mut told = (0, 0);
+                        let mut bytes = total(&written).0;
+                        while bytes > 0 {
+                            let now = pending.unwritten().next().unwrap().len().min(bytes);
+                            pending.wrote(now, |range| told = (told.0 + range.bytes, told.1 + range.records));
+                            bytes -= now;
+                        }
+                        prop_assert_eq!(told, total(&written));
+                        unconfirmed.extend(written);
+                    }
+                    3 => match syncing.take() {
+                        Some((begun, records)) => {
+                            pending.confirm(begun);
+                            unconfirmed.drain(..records);
+                        }
+                        None => syncing = Some((pending.unconfirmed(), unconfirmed.len())),
+                    },
+                    _ => {
+                        syncing = None;
+                        pending.rewind();
+                        unwritten = [std::mem::take(&mut unconfirmed), unwritten].concat();
+                    }
+                }
+                let expected = unwritten.concat();
+                prop_assert_eq!(pending.unwritten().collect::<Vec<_>>().concat(), expected.clone());
+                prop_assert_eq!(pending.len(), total(&unconfirmed).0 + expected.len());
+                prop_assert_eq!(pending.has_unconfirmed(), !unconfirmed.is_empty());
+                let of_ranges = pending.ranges.iter().fold((0, 0), |sum, range| (sum.0 + range.bytes, sum.1 + range.records));
+                let all = [unconfirmed.as_slice(), &unwritten].concat();
+                prop_assert_eq!(of_ranges, total(&all));
+            }
+            let most = BOUND / CHUNK_BYTES + 2;
+            prop_assert!(pending.chunks.len() + pending.spare.len() <= most);
+        }
+    }
+}

@@ -1,0 +1,364 @@
+//! The replicated stream as an event log: its records, and how subscribers read it.
+//!
+//! `eventstream-cluster` keeps the log; to it the records are bytes. They are those of every other stream, one behind the other in entries.
+//! So subscribers read its files with the reader that they have for all streams.
+//!
+//! - **Thread**: the cluster's own publishes what can be read; readers have theirs.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use eventstream_cluster::format::{HEAD_BYTES, Head, Kind, Mark, Tip, epoch_of};
+use eventstream_cluster::{EventId, Extent, Log, Records};
+use eventstream_core::clock::unix_now;
+
+use super::super::disk::{Disk, DiskFile};
+use super::super::format::{Place, Prefix, RecordView, SegmentHeader, SegmentName, place};
+use super::super::log_readers::LogReaders;
+use super::super::topics::TopicSet;
+use super::index::{Entry, Index};
+use super::reader::{CLOCK_STEP_NS, Item, Start};
+use super::scan::Window;
+use super::view::{Entries, Position, Segment, View};
+
+/// The heads of entries tell segments apart, so the records need no salt.
+const SALT: u32 = 0;
+
+/// Cuts records into entries of at most `bytes_max` bytes, each with the number of its records. One record may be larger.
+pub fn entries_of(records: &[u8], bytes_max: usize) -> Vec<(&[u8], u32)> {
+    let (mut entries, mut start, mut end, mut count) = (Vec::new(), 0, 0, 0);
+    while let Some(prefix) = Prefix::parse(&records[end..]) {
+        if count > 0 && end + prefix.bytes - start > bytes_max {
+            entries.push((&records[start..end], count));
+            (start, count) = (end, 0);
+        }
+        (end, count) = (end + prefix.bytes, count + 1);
+    }
+    if count > 0 {
+        entries.push((&records[start..end], count));
+    }
+    entries
+}
+
+/// Records as workers encode them.
+pub struct EventRecords {
+    pub epoch: u32,
+}
+
+fn for_each_record(records: &mut [u8], mut each: impl FnMut(&mut [u8])) {
+    let mut rest = records;
+    while let Some(prefix) = Prefix::parse(rest).filter(|prefix| prefix.bytes <= rest.len()) {
+        let (record, behind) = rest.split_at_mut(prefix.bytes);
+        each(record);
+        rest = behind;
+    }
+}
+
+impl Records for EventRecords {
+    /// The records' time is that of the leader's host. The log's own time stands still while there is no leader.
+    fn place(&self, records: &mut [u8], first: u64, _log_time_ns: u64) {
+        let mut to = Place { offset: first, epoch: self.epoch, time_ns: unix_now(), salt: SALT };
+        for_each_record(records, |record| {
+            place(record, &to);
+            to.offset += 1;
+        });
+    }
+
+    fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(&EventId)) {
+        let mut rest = records;
+        while let Some((record, behind)) = Prefix::parse(rest).and_then(|prefix| rest.split_at_checked(prefix.bytes)) {
+            if let Some(id) = RecordView::parse(record).and_then(|record| record.event().id()) {
+                each(&id);
+            }
+            rest = behind;
+        }
+    }
+}
+
+impl Entries {
+    /// Where the next record may stand, behind the heads before it, and where its entry ends.
+    pub fn enter(&self, file: &dyn DiskFile, window: &mut Window, from: u64, end: u64) -> io::Result<(u64, u64)> {
+        let mut position = from;
+        while position < end {
+            let Some(head) = Head::decode(window.get(file, position, HEAD_BYTES, end)?, self.salt) else {
+                // The search for records behind damage passes heads, too.
+                return Ok((position, u64::MAX));
+            };
+            let entry_end = position + head.entry_bytes() as u64;
+            if head.kind == Kind::Events {
+                return Ok((position + HEAD_BYTES as u64, entry_end));
+            }
+            position = entry_end;
+        }
+        Ok((position, position))
+    }
+}
+
+/// Keeps a [`View`] as far as the cluster's log is applied.
+pub struct ReplicatedView {
+    view: Arc<View>,
+    readers: Option<LogReaders>,
+    /// With the numbers that they have in the log.
+    segments: Vec<(u64, Arc<Segment>)>,
+    /// Of the log, when the segments were taken.
+    changes: u64,
+}
+
+impl ReplicatedView {
+    /// Nothing can be read so far.
+    pub fn new(disk: Arc<dyn Disk>, directory: PathBuf, stream: &str, epoch: u32) -> Self {
+        let view = Arc::new(View::new((disk, directory, stream.to_owned()), epoch, Vec::new(), 0));
+        Self { view, readers: None, segments: Vec::new(), changes: 0 }
+    }
+
+    pub fn view(&self) -> Arc<View> {
+        self.view.clone()
+    }
+
+    /// Wakes these whenever there is more to read.
+    pub fn with_readers(self, readers: Option<LogReaders>) -> Self {
+        Self { readers, ..self }
+    }
+
+    /// Lets readers go on up to `applied`.
+    pub fn follow(&mut self, log: &Log, applied: &Tip) {
+        let last = log.last_extent(applied);
+        match (&last, self.segments.last()) {
+            (Some(extent), Some((number, segment))) if extent.number == *number && self.changes == log.changes() => {
+                publish(segment, extent);
+            }
+            _ => self.take_segments(log, applied),
+        }
+        self.view.publish_end(applied.next_offset);
+        if let Some(readers) = &self.readers {
+            readers.wake();
+        }
+    }
+
+    fn take_segments(&mut self, log: &Log, applied: &Tip) {
+        self.view.publish_epoch(epoch_of(applied.term));
+        let extents = log.extents(applied);
+        let known = std::mem::take(&mut self.segments);
+        for extent in &extents {
+            let known = known.iter().find(|(number, _)| *number == extent.number);
+            let segment = known.map_or_else(
+                || Arc::new(self.segment_of(extent, log.epoch_of(extent))),
+                |(_, segment)| segment.clone(),
+            );
+            self.segments.push((extent.number, segment));
+        }
+        self.view.replace_segments(self.segments.iter().map(|(_, segment)| segment.clone()).collect());
+        self.changes = log.changes();
+        // When the records behind a segment were written.
+        let mut next_ns = unix_now();
+        for (at, extent) in extents.iter().enumerate().rev() {
+            let segment = &self.segments[at].1;
+            if at + 1 == extents.len() {
+                publish(segment, extent);
+            } else if segment.index().is_none() {
+                segment.close(index_of(&segment.header, extent, next_ns));
+            }
+            next_ns = segment.header.created_ns;
+        }
+    }
+
+    fn segment_of(&self, extent: &Extent<'_>, epoch: u32) -> Segment {
+        let name = SegmentName { number: extent.number, base_offset: extent.first_offset, salt: SALT };
+        let stream = self.view.stream.clone();
+        let header = |created_ns| SegmentHeader { name, epoch, created_ns, stream: stream.clone() };
+        let entries = Entries { file: extent.file.clone(), salt: extent.salt };
+        let segment = Arc::new(Segment::of_entries(header(0), entries.clone()));
+        segment.publish(extent.end, extent.next_offset);
+        // The log knows its own time, and subscribers ask for that of the clock: that of the first record.
+        let alone = Arc::new(self.view.of_segments(vec![segment]));
+        let start = Start::At(Position { epoch, offset: extent.first_offset });
+        let first_ns = alone.reader(start, None).ok().and_then(|mut reader| match reader.read() {
+            Ok(Some(Item::Record(record))) => Some(record.time_ns),
+            _ => None,
+        });
+        Segment::of_entries(header(first_ns.unwrap_or_else(unix_now)), entries)
+    }
+}
+
+/// Lets readers go on in the last segment.
+fn publish(segment: &Segment, extent: &Extent<'_>) {
+    segment.publish(extent.end, extent.next_offset);
+    segment.publish_index(extent.marks, entry_of);
+}
+
+/// Which times stand before a mark is not known: a record that is looked for by time is looked for from the segment's start on.
+fn entry_of(mark: &Mark) -> Entry {
+    Entry { offset: mark.offset, position: mark.position, time_before_ns: u64::MAX }
+}
+
+fn index_of(header: &SegmentHeader, extent: &Extent<'_>, next_ns: u64) -> Index {
+    Index {
+        header: header.clone(),
+        end: extent.end,
+        next_offset: extent.next_offset,
+        records: extent.next_offset - extent.first_offset,
+        first_time_ns: header.created_ns,
+        // Leaders may have different clocks.
+        last_time_ns: next_ns.saturating_add(CLOCK_STEP_NS),
+        entries: extent.marks.iter().map(entry_of).collect(),
+        quarantined: Vec::new(),
+        topics: TopicSet::of_any(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::disk::RealDisk;
+    use super::super::super::format::{checksum_body, encode_unplaced};
+    use super::super::super::testing::frame;
+    use super::super::index::Wanted;
+    use super::*;
+    use eventstream_cluster::disk::FileDisk;
+    use eventstream_cluster::format::{Identity, Member, State};
+    use eventstream_cluster::{LogOptions, Node, NodeOptions, create};
+    use eventstream_core::frame::{Class, LENGTH_BYTES};
+    use tempfile::TempDir;
+
+    const TICK_NS: u64 = 1_000_000;
+
+    fn options() -> NodeOptions {
+        NodeOptions {
+            log: LogOptions { segment_bytes: 4096, retention_bytes: 40_000, window_ns: 0, tail_bytes: 2000 },
+            ids_max: 100,
+            election_ticks: 10,
+            heartbeat_ticks: 2,
+            uncommitted_bytes: 1 << 20,
+            message_bytes: 1 << 20,
+            entry_bytes_max: 1 << 20,
+            messages_in_flight: 8,
+            seed: 1,
+        }
+    }
+
+    /// A cluster of one, which logs at once.
+    struct Cluster {
+        node: Node<EventRecords>,
+        disk: FileDisk,
+        ticks: u64,
+    }
+
+    impl Cluster {
+        fn found(scratch: &TempDir, options: NodeOptions) -> Self {
+            let member = Member { votes: true, address: "a:1".into(), directory: 1 };
+            let tip = Tip { index: 1, term: 1, ..Tip::default() };
+            let state = State { tip, members: [(1, member)].into(), ..State::default() };
+            let identity = Identity { cluster: 1, node: 1, epoch: 1, directory: 1 };
+            create(&mut FileDisk::new(scratch.path()).unwrap(), &identity, &state).unwrap();
+            Self::open(scratch, options)
+        }
+
+        fn open(scratch: &TempDir, options: NodeOptions) -> Self {
+            let mut disk = FileDisk::new(scratch.path()).unwrap();
+            let reader = Box::new(FileDisk::new(scratch.path()).unwrap());
+            let node = Node::open(&mut disk, reader, EventRecords { epoch: 1 }, options).unwrap();
+            let mut this = Self { node, disk, ticks: 0 };
+            while !this.node.is_leader() {
+                this.tick();
+            }
+            this
+        }
+
+        fn tick(&mut self) {
+            self.ticks += 1;
+            self.node.tick(self.ticks * TICK_NS).unwrap();
+            self.work();
+        }
+
+        fn work(&mut self) {
+            while let Some(job) = self.node.take_output().job {
+                let done = job.perform(&mut self.disk);
+                self.node.job_done(job.number, done).unwrap();
+            }
+        }
+
+        /// Logs events whose payloads are their offsets, as one entry.
+        fn log(&mut self, offsets: std::ops::Range<u64>) {
+            self.tick();
+            let (mut records, count) = (Vec::new(), offsets.end - offsets.start);
+            for offset in offsets {
+                let start = records.len();
+                encode_unplaced(&mut records, Class::Transactional, &frame("a", &offset.to_be_bytes())[LENGTH_BYTES..]);
+                checksum_body(&mut records[start..]);
+            }
+            self.node.propose(self.ticks * TICK_NS, self.node.term(), records, count as u32).unwrap();
+            self.work();
+        }
+    }
+
+    /// Offsets and payloads from a start on.
+    fn read(view: &Arc<View>, start: Start) -> Vec<u64> {
+        let mut reader = view.reader(start, None).unwrap();
+        let mut offsets = Vec::new();
+        while let Some(item) = reader.read().unwrap() {
+            let Item::Record(record) = item else { panic!("{item:?}") };
+            assert_eq!(record.event().payload(), record.offset.to_be_bytes());
+            offsets.push(record.offset);
+        }
+        offsets
+    }
+
+    #[test]
+    fn readers_begin_near_their_offset_in_the_last_segment() {
+        let scratch = TempDir::new().unwrap();
+        let log = LogOptions { segment_bytes: 1 << 20, retention_bytes: u64::MAX, ..options().log };
+        let mut cluster = Cluster::found(&scratch, NodeOptions { log, ..options() });
+        let mut views = ReplicatedView::new(Arc::new(RealDisk), scratch.path().to_owned(), "replicated", 1);
+        for first in (0..10_000).step_by(500) {
+            cluster.log(first..first + 500);
+            views.follow(cluster.node.log(), &cluster.node.state().tip);
+        }
+        let view = views.view();
+        let segment = view.segments().last().cloned().unwrap();
+        assert_eq!((segment.base_offset(), segment.index()), (0, None));
+        for offset in [0, 1499, 1500, 5000, 9999] {
+            assert!(offset - segment.before(Wanted::Offset(offset)).1 < 2000, "{offset}");
+            assert_eq!(read(&view, Start::At(view.position(offset))), (offset..10_000).collect::<Vec<_>>());
+        }
+    }
+
+    #[test]
+    fn readers_go_through_entries_and_segments_and_find_each_offset() {
+        let scratch = TempDir::new().unwrap();
+        let mut cluster = Cluster::found(&scratch, options());
+        let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+        let mut views = ReplicatedView::new(disk.clone(), scratch.path().to_owned(), "replicated", 1);
+        let (mut next, mut tail) = (0, views.view().reader(Start::Latest, None).unwrap());
+        for round in 0..60u64 {
+            let count = 1 + round % 7;
+            cluster.log(next..next + count);
+            views.follow(cluster.node.log(), &cluster.node.state().tip);
+            for offset in next..next + count {
+                let Some(Item::Record(record)) = tail.read().unwrap() else { panic!("offset {offset} is missing") };
+                assert_eq!(record.offset, offset);
+            }
+            next += count;
+        }
+        assert!(views.view().segments().len() > 2, "several segments");
+        assert_eq!(read(&views.view(), Start::Earliest), (0..next).collect::<Vec<_>>());
+        for offset in [0, 1, 50, next - 1] {
+            let from = read(&views.view(), Start::At(Position { epoch: 1, offset }));
+            assert_eq!(from, (offset..next).collect::<Vec<_>>());
+        }
+        assert_eq!(read(&views.view(), Start::Time(0)).len() as u64, next);
+        drop(cluster);
+
+        // After a start the same can be read, also once the oldest segments are gone.
+        let mut cluster = Cluster::open(&scratch, options());
+        let mut views = ReplicatedView::new(disk, scratch.path().to_owned(), "replicated", 1);
+        views.follow(cluster.node.log(), &cluster.node.state().tip);
+        assert_eq!(read(&views.view(), Start::Earliest), (0..next).collect::<Vec<_>>());
+        for _ in 0..200 {
+            cluster.log(next..next + 5);
+            next += 5;
+        }
+        views.follow(cluster.node.log(), &cluster.node.state().tip);
+        let kept = read(&views.view(), Start::Earliest);
+        assert!(kept[0] > 0 && kept.iter().copied().eq(kept[0]..next), "{} from {}", kept.len(), kept[0]);
+    }
+}

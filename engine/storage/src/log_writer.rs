@@ -1,0 +1,458 @@
+//! The log writer: appends the events that workers have handled to the event log, makes them durable, and reports that to the workers.
+//!
+//! - **Thread**: a runner that it shares with the letter agent. Both block in the kernel: for writes, and for syncs under the policy `always`. Events
+//!   that arrive meanwhile share the next sync. Under the policy `every` another thread syncs. When many events wait for a sync, or the
+//!   engine drains, the writer does not wait for the interval to end.
+//! - **In**: batches of records from each worker of a logged class. **Out**: records in the streams' segments, and reports to each worker,
+//!   in the order of its frames, of what is durable.
+//! - **Overload**: while a stream takes nothing, because its buffer is full or the disk fails, batches with records for it wait, and their
+//!   workers stop. The writer retries until the disk works, in a drain only for a third of the drain's time. Then it abandons the stream:
+//!   events that are not durable count as lost, and so do later ones.
+//! - **Invariant**: a frame is settled once, after the point that its stream's policy promises.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use eventstream_core::clock::{Nanos, unix_now};
+use eventstream_core::counters::{Counter, Counters};
+use eventstream_core::memory::off_data_path;
+use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::{State, StateCell};
+
+use super::directory::DataDirectory;
+use super::feed::{Batch, LogConsumer, LogOutcome, OUTSTANDING_MAX, Part, Settled};
+use super::format::{Prefix, Record, topic_of};
+use super::log::{AgeClock, Appended, EventLog, Refused, Segment};
+use super::log_readers::LogReaders;
+use super::replay::Replays;
+use super::streams::Streams;
+use super::troubles::{Change, DiskTroubles};
+
+const LOG_TARGET: &str = "eventstream::storage::log_writer";
+
+/// Interval between checks for segments to delete by retention.
+const RETENTION_INTERVAL_NS: Nanos = 1_000_000_000;
+
+/// What happened to a worker's frames.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Destination {
+    /// They were appended to this stream.
+    Stream(usize),
+    /// They fit no segment.
+    Refused,
+    /// Their stream was abandoned.
+    GivenUp,
+}
+
+/// Consecutive records of one worker in one stream, whose outcome the worker does not know yet.
+#[derive(Clone, Copy)]
+struct UnsettledRecords {
+    destination: Destination,
+    next_offset: u64,
+    count: u32,
+}
+
+/// Whether a stream can be written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Health {
+    Works,
+    Fails,
+    GivenUp,
+}
+
+/// The feed of one worker, and what is outstanding of it.
+struct Source {
+    feed: LogConsumer,
+    /// The batch that is being read, and the position in it.
+    batch: Option<(Batch, usize)>,
+    unsettled: VecDeque<UnsettledRecords>,
+    /// The number of unsettled frames.
+    frames: usize,
+}
+
+impl Source {
+    /// Whether half as many frames are unsettled as the worker may have outstanding, so that it will soon have to stop.
+    fn is_half_full(&self) -> bool {
+        self.frames >= OUTSTANDING_MAX / 2
+    }
+
+    fn note(&mut self, destination: Destination, taken: &Appended) {
+        let Appended { offset, records, .. } = *taken;
+        self.frames += records as usize;
+        match self.unsettled.back_mut() {
+            Some(last) if last.destination == destination && last.next_offset + u64::from(last.count) == offset => {
+                last.count += records;
+            }
+            _ => self.unsettled.push_back(UnsettledRecords { destination, next_offset: offset, count: records }),
+        }
+    }
+
+    /// Marks this worker's records in a stream from offset `durable` on as lost.
+    fn abandon(&mut self, stream: usize, durable: u64) {
+        for mut records in std::mem::take(&mut self.unsettled) {
+            if records.destination == Destination::Stream(stream) {
+                let kept = durable.saturating_sub(records.next_offset).min(records.count.into()) as u32;
+                if kept > 0 {
+                    self.unsettled.push_back(UnsettledRecords { count: kept, ..records });
+                }
+                records =
+                    UnsettledRecords { destination: Destination::GivenUp, count: records.count - kept, ..records };
+            }
+            if records.count > 0 {
+                self.unsettled.push_back(records);
+            }
+        }
+    }
+}
+
+/// What the agent is made of.
+pub struct LogWriterSpec {
+    pub streams: Streams,
+    pub directory: Arc<DataDirectory>,
+    /// One from each worker of a logged class.
+    pub inlets: Vec<LogConsumer>,
+    pub replays: Replays,
+    pub state: StateCell,
+    /// How long a drain waits for a stream that cannot be written.
+    pub drain_wait_ns: Nanos,
+}
+
+/// The agent.
+pub struct LogWriter {
+    sources: Vec<Source>,
+    streams: Streams,
+    directory: Arc<DataDirectory>,
+    replays: Replays,
+    counters: Counters,
+    /// Set at the first check of retention.
+    age_clock: Option<AgeClock>,
+    retained_at: Nanos,
+    now: Nanos,
+    /// By stream.
+    health: Vec<Health>,
+    troubles: DiskTroubles,
+    state: StateCell,
+    /// How long a drain waits for a stream that cannot be written.
+    drain_wait_ns: Nanos,
+    /// When a drain abandons streams that cannot be written.
+    give_up_at: Option<Nanos>,
+    readers: Option<LogReaders>,
+}
+
+impl LogWriter {
+    pub fn new(spec: LogWriterSpec) -> Self {
+        let LogWriterSpec { streams, directory, inlets, replays, state, drain_wait_ns } = spec;
+        let source = |feed| Source { feed, batch: None, unsettled: VecDeque::new(), frames: 0 };
+        Self {
+            sources: inlets.into_iter().map(source).collect(),
+            health: vec![Health::Works; streams.logs().len()],
+            troubles: DiskTroubles::default(),
+            streams,
+            directory,
+            replays,
+            state,
+            drain_wait_ns,
+            give_up_at: None,
+            counters: Counters::default(),
+            age_clock: None,
+            retained_at: 0,
+            now: 0,
+            readers: None,
+        }
+    }
+
+    /// Wakes the log's readers whenever there is more to read.
+    pub fn with_readers(self, readers: Option<LogReaders>) -> Self {
+        Self { readers, ..self }
+    }
+
+    /// Reports disk failures to `troubles`.
+    pub fn with_troubles(self, troubles: DiskTroubles) -> Self {
+        Self { troubles, ..self }
+    }
+
+    pub fn counters(&self) -> &Counters {
+        &self.counters
+    }
+
+    /// Appends records that have arrived, as far as there is room. Returns their number.
+    fn take_in(&mut self) -> usize {
+        let (time_ns, mut count) = (unix_now(), 0);
+        let Self { sources, streams, replays, .. } = self;
+        for source in sources {
+            while let Some((batch, mut at)) =
+                source.batch.take().or_else(|| source.feed.full.take().map(|batch| (batch, 0)))
+            {
+                while let Some(part) = batch.part(at) {
+                    let (stream, taken) = append(streams, replays, &part, time_ns);
+                    let noted = match taken {
+                        Ok(taken) => (Destination::Stream(stream), taken),
+                        Err((Refused::TooLarge, bytes)) => {
+                            (Destination::Refused, Appended { offset: 0, records: 1, bytes })
+                        }
+                        Err((Refused::Full, _)) => break,
+                    };
+                    source.note(noted.0, &noted.1);
+                    at += noted.1.bytes;
+                    count += noted.1.records as usize;
+                }
+                if batch.part(at).is_some() {
+                    source.batch = Some((batch, at));
+                    break;
+                }
+                source.feed.give_back(batch);
+            }
+            source.feed.full.release();
+            source.feed.empty.publish();
+        }
+        count
+    }
+
+    /// Writes appended records, and syncs the streams that are due. Logs once when a stream fails, fails in another way, or works again.
+    fn flush(&mut self) {
+        let is_urgent = self.state.get() == State::Draining || self.sources.iter().any(Source::is_half_full);
+        for (log, health) in self.streams.logs_mut().iter_mut().zip(&mut self.health) {
+            let mut flushed = log.end_sync(self.now).and_then(|()| log.write(self.now));
+            if is_urgent {
+                log.expedite_sync(self.now);
+            }
+            // Also after a failure: by what is synced then the log can be written again.
+            if flushed.is_ok() && log.due(self.now).is_some_and(|due| due <= self.now) {
+                flushed = log.begin_sync(self.now);
+            }
+            let (stream, trouble) = (log.stream(), || format!("event log {}", log.stream()));
+            match flushed {
+                Err(error) if *health != Health::GivenUp => {
+                    *health = Health::Fails;
+                    if self.troubles.failed(&trouble(), &error) == Change::Fails {
+                        tracing::error!(
+                            target: LOG_TARGET, %stream, %error,
+                            "event log write failed; pausing logged classes and retrying"
+                        );
+                    }
+                }
+                _ if *health != Health::Works && log.writable() => {
+                    *health = Health::Works;
+                    self.troubles.works(&trouble());
+                    tracing::info!(target: LOG_TARGET, %stream, "event log writes work again; resuming logged classes");
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// In a drain, abandons streams that cannot be written once their time is over. Returns the number of lost frames.
+    fn abandon_if_due(&mut self) -> usize {
+        if self.state.get() != State::Draining {
+            return 0;
+        }
+        let give_up_at = *self.give_up_at.get_or_insert(self.now + self.drain_wait_ns);
+        if self.now < give_up_at { 0 } else { self.abandon_failing() }
+    }
+
+    #[cold]
+    fn abandon_failing(&mut self) -> usize {
+        let mut lost = 0;
+        for (index, (log, health)) in self.streams.logs_mut().iter_mut().zip(&mut self.health).enumerate() {
+            let given_up = log.abandon_unsynced(self.now);
+            if given_up > 0 {
+                let durable = log.durable_offset();
+                self.sources.iter_mut().for_each(|source| source.abandon(index, durable));
+                lost += given_up as usize;
+            }
+            if given_up > 0 && *health != Health::GivenUp {
+                *health = Health::GivenUp;
+                let stream = log.stream();
+                tracing::error!(
+                    target: LOG_TARGET, %stream,
+                    "event log writes still fail at the end of the drain; events that are not on disk are lost"
+                );
+            }
+        }
+        lost
+    }
+
+    /// Reports to the workers which of their frames have become durable. Returns the number of frames.
+    fn settle(&mut self) -> usize {
+        let mut count = 0;
+        for source in &mut self.sources {
+            let mut settled = 0;
+            while let Some(records) = source.unsettled.front_mut() {
+                let (ended, kept) = match records.destination {
+                    Destination::Refused => (records.count, LogOutcome::Refused),
+                    Destination::GivenUp => (records.count, LogOutcome::GivenUp),
+                    Destination::Stream(stream) => {
+                        let log = &self.streams.logs()[stream];
+                        let ended =
+                            log.durable_offset().saturating_sub(records.next_offset).min(records.count.into()) as u32;
+                        (ended, if log.is_synced() { LogOutcome::Durable } else { LogOutcome::Written })
+                    }
+                };
+                if ended == 0 {
+                    break;
+                }
+                let pushed = source.feed.settled.push(Settled { count: ended, kept });
+                debug_assert!(pushed.is_ok(), "no more is outstanding than the ring has room for");
+                records.count -= ended;
+                records.next_offset += u64::from(ended);
+                settled += ended as usize;
+                if records.count == 0 {
+                    source.unsettled.pop_front();
+                }
+            }
+            source.frames -= settled;
+            source.feed.settled.publish();
+            if settled > 0
+                && let Some(waker) = &source.feed.waker
+            {
+                waker.wake();
+            }
+            count += settled;
+        }
+        if count > 0
+            && let Some(readers) = &self.readers
+        {
+            readers.wake();
+        }
+        count
+    }
+
+    fn retain(&mut self, now: Nanos) {
+        let last_record_ns = || self.streams.logs().iter().filter_map(EventLog::last_record_ns).max();
+        let age_clock = self.age_clock.get_or_insert_with(|| AgeClock::new(unix_now(), last_record_ns(), now));
+        let time_ns = age_clock.advance(unix_now(), now);
+        for log in self.streams.logs_mut() {
+            let mut deleted = Deleted::default();
+            let retained = log.retain(time_ns, now, |segment| deleted.add(segment));
+            let stream = log.stream();
+            if let Deleted { segments: 1.., bytes, from, until } = deleted {
+                let segments = deleted.segments;
+                tracing::info!(
+                    target: LOG_TARGET, %stream, segments, bytes, from, until,
+                    "retention deleted the oldest events, by storage.retention_bytes or storage.retention_age_ms"
+                );
+            }
+            let change = self.troubles.note(&format!("retention of event log {stream}"), &retained);
+            if let (Err(error), Change::Fails) = (&retained, change) {
+                tracing::warn!(target: LOG_TARGET, %stream, %error, "retention failed; retrying every second");
+            }
+        }
+    }
+
+    fn next_due(&self) -> Option<Nanos> {
+        self.streams.logs().iter().filter_map(|log| log.due(self.now)).min()
+    }
+}
+
+/// What retention has deleted of a stream: offsets from `from` on, before `until`.
+#[derive(Clone, Copy, Debug, Default)]
+struct Deleted {
+    segments: usize,
+    bytes: u64,
+    from: u64,
+    until: u64,
+}
+
+impl Deleted {
+    fn add(&mut self, segment: &Segment) {
+        if segment.next_offset() == segment.base_offset() {
+            return; // it was empty
+        }
+        if self.segments == 0 {
+            self.from = segment.base_offset();
+        }
+        self.segments += 1;
+        self.bytes += segment.end();
+        self.until = segment.next_offset();
+    }
+}
+
+/// Appends the first records of a part to the stream of their topic. Returns the stream, and the appended records or the refusal with the
+/// length of the refused record.
+fn append(
+    streams: &mut Streams,
+    replays: &Replays,
+    part: &Part<'_>,
+    time_ns: u64,
+) -> (usize, Result<Appended, (Refused, usize)>) {
+    match part {
+        Part::Records(records) => {
+            let (stream, end) = streams.of_first(records);
+            let first = Prefix::parse(records).map_or(records.len(), |prefix| prefix.bytes);
+            let taken = streams.logs_mut()[stream].append_unplaced(&records[..end], time_ns);
+            (stream, taken.map_err(|refused| (refused, first)))
+        }
+        Part::Replayed(record, bytes, number) => {
+            let stream = streams.of_topic(topic_of(record.frame));
+            let reference = replays.reference(*number);
+            let record = Record { reference, ..Record::event(time_ns, record.class, record.frame) };
+            let taken = streams.logs_mut()[stream].append(&record);
+            let taken = taken.map(|offset| Appended { offset, records: 1, bytes: *bytes });
+            (stream, taken.map_err(|refused| (refused, *bytes)))
+        }
+    }
+}
+
+impl Agent for LogWriter {
+    fn name(&self) -> &str {
+        "log"
+    }
+
+    fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
+        self.now = cycle.now;
+        // Segments are begun and closed here, on a thread that waits for the disk to do so.
+        off_data_path(|| {
+            let taken = self.take_in();
+            self.flush();
+            taken + self.abandon_if_due() + self.settle()
+        })
+    }
+
+    fn housekeeping(&mut self, now: Nanos) {
+        if now.saturating_sub(self.retained_at) >= RETENTION_INTERVAL_NS {
+            self.retained_at = now;
+            self.retain(now);
+        }
+        let counts = self.streams.logs().iter().map(EventLog::counts);
+        let sum = |of: fn(&super::log::LogCounts) -> u64| counts.clone().map(|counts| of(&counts)).sum();
+        self.counters.set(Counter::LOG_RECORDS_APPENDED, sum(|counts| counts.records_appended));
+        self.counters.set(Counter::LOG_BYTES_WRITTEN, sum(|counts| counts.bytes_written));
+        self.counters.set(Counter::LOG_SYNCS, sum(|counts| counts.syncs));
+        self.counters.set(Counter::LOG_FAILURES, sum(|counts| counts.failures));
+        self.counters.set(Counter::LOG_SEGMENTS_BEGUN, sum(|counts| counts.segments_begun));
+        self.counters.set(Counter::LOG_SEGMENTS_ABANDONED, sum(|counts| counts.segments_abandoned));
+        self.counters.set(Counter::LOG_SEGMENTS_REMOVED, sum(|counts| counts.segments_removed));
+        self.counters.flush();
+    }
+
+    fn blocking(&self) -> Blocking {
+        let stuck = self.sources.iter().any(|source| source.batch.is_some());
+        let failing = self.health.contains(&Health::Fails);
+        let give_up = self.give_up_at.filter(|_| failing).map(|at| at.max(self.now));
+        match self.next_due().into_iter().chain(give_up).min() {
+            Some(due) => Blocking::Until(due),
+            // Syncs make room. If none is due, there is room already.
+            None if stuck => Blocking::Forbidden,
+            None => Blocking::Allowed,
+        }
+    }
+
+    fn close(&mut self) {
+        let mut in_order = !self.replays.were_cut_short();
+        for log in self.streams.logs_mut() {
+            if let Err(error) = log.close(self.now) {
+                in_order = false;
+                tracing::error!(
+                    target: LOG_TARGET, %error,
+                    "cannot close the event log in order; the next start checks all of it"
+                );
+            }
+        }
+        if in_order && let Err(error) = self.directory.end_run() {
+            tracing::error!(
+                target: LOG_TARGET, %error,
+                "cannot mark this run as ended in order; the next start checks the event log as after a crash"
+            );
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! The streams of the event log: each with topics, offsets and a policy of its own, and one for the rest.
+
+use std::sync::Arc;
+
+use eventstream_core::acks::AckStatus;
+
+use super::directory::DataDirectory;
+use super::disk::Disk;
+use super::error::StorageError;
+use super::format::{Prefix, RECORD_BYTES_MIN, topic_of};
+use super::log::{EventLog, Fsync, LogOptions, Recovery, Survey, Trust, View};
+use super::topics::TopicFilter;
+
+/// Topics and options of one stream.
+#[derive(Clone, Debug)]
+pub struct StreamSpec {
+    pub topics: Vec<TopicFilter>,
+    pub options: LogOptions,
+}
+
+/// The streams to open. The engine converts its `storage` section into this.
+#[derive(Clone, Debug)]
+pub struct StreamSpecs {
+    /// In the order in which their filters are tried.
+    pub named: Vec<StreamSpec>,
+    /// Options of the stream for all other topics.
+    pub default: LogOptions,
+}
+
+/// All streams, open to be written.
+pub struct Streams {
+    /// In the order of the configuration, the one for the rest last.
+    logs: Vec<EventLog>,
+    filters: Vec<Vec<TopicFilter>>,
+}
+
+impl Streams {
+    /// Opens every stream and tells what each recovered. `after_crash`: the last run did not end in order.
+    pub fn open(
+        disk: &Arc<dyn Disk>,
+        directory: &DataDirectory,
+        specs: impl Into<StreamSpecs>,
+        after_crash: bool,
+    ) -> Result<(Self, Vec<Recovery>), StorageError> {
+        let mut this = Self { logs: Vec::new(), filters: Vec::new() };
+        let mut recovered = Vec::new();
+        let StreamSpecs { named, default } = specs.into();
+        for StreamSpec { topics, options } in
+            named.into_iter().chain([StreamSpec { topics: Vec::new(), options: default }])
+        {
+            let path = directory.stream(&options.stream);
+            let (log, recovery) = EventLog::open(disk.clone(), &path, LogOptions { after_crash, ..options })?;
+            this.logs.push(log);
+            this.filters.push(topics);
+            recovered.push(recovery);
+        }
+        Ok((this, recovered))
+    }
+
+    /// The stream a topic belongs to: the first that has a filter for it.
+    pub fn of_topic(&self, topic: &[u8]) -> usize {
+        let named = self.filters.iter().position(|filters| filters.iter().any(|filter| filter.matches(topic)));
+        named.unwrap_or(self.logs.len() - 1)
+    }
+
+    /// The stream of the first of some records, and where those end that follow it and are of the same.
+    pub(super) fn of_first(&self, records: &[u8]) -> (usize, usize) {
+        if self.logs.len() == 1 {
+            return (0, records.len());
+        }
+        let (mut end, mut first) = (0, None);
+        while let Some(prefix) = Prefix::parse(&records[end..]) {
+            let topic = topic_of(&records[end + RECORD_BYTES_MIN..end + prefix.bytes]);
+            let (same_topic, same_stream) = *first.get_or_insert_with(|| (topic, self.of_topic(topic)));
+            if topic != same_topic && self.of_topic(topic) != same_stream {
+                break;
+            }
+            end += prefix.bytes;
+        }
+        (first.map_or(0, |(_, stream)| stream), end)
+    }
+
+    /// Filters of the topics of each stream, in the order of the [logs](Self::logs); none for the one that takes the rest.
+    pub fn filters(&self) -> &[Vec<TopicFilter>] {
+        &self.filters
+    }
+
+    /// Streams that the data directory has and the configuration does not: to be read only.
+    pub fn former(&self, disk: &Arc<dyn Disk>, directory: &DataDirectory) -> Result<Vec<Arc<View>>, StorageError> {
+        let mut views = Vec::new();
+        for name in directory.streams()? {
+            if self.logs.iter().any(|log| log.stream() == name) {
+                continue;
+            }
+            let folder = directory.stream(&name);
+            let survey = Survey::of(&**disk, &folder, &name, Trust::Indexes)?;
+            let (view, _) = survey.into_view(disk.clone(), folder, &name);
+            if view.earliest().offset < view.end_offset() {
+                views.push(Arc::new(view));
+            }
+        }
+        Ok(views)
+    }
+
+    pub fn logs(&self) -> &[EventLog] {
+        &self.logs
+    }
+
+    pub fn logs_mut(&mut self) -> &mut [EventLog] {
+        &mut self.logs
+    }
+}
+
+/// What the publishers of each stream's events are told when those have ended well.
+#[derive(Clone, Debug)]
+pub struct StreamAnswers {
+    streams: Vec<(Vec<TopicFilter>, AckStatus)>,
+    rest: AckStatus,
+}
+
+impl StreamAnswers {
+    pub fn new(specs: impl Into<StreamSpecs>) -> Self {
+        let status = |options: &LogOptions| match options.fsync {
+            Fsync::Never => AckStatus::WRITTEN,
+            Fsync::Always | Fsync::Every(_) => AckStatus::DURABLE,
+        };
+        let StreamSpecs { named, default } = specs.into();
+        let streams = named.into_iter().map(|stream| (stream.topics, status(&stream.options))).collect();
+        Self { streams, rest: status(&default) }
+    }
+
+    pub fn of_topic(&self, topic: &[u8]) -> AckStatus {
+        let has = |filters: &[TopicFilter]| filters.iter().any(|filter| filter.matches(topic));
+        self.streams.iter().find(|(filters, _)| has(filters)).map_or(self.rest, |(_, status)| *status)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::directory::Owner;
+    use super::super::disk::RealDisk;
+    use super::super::format::Record;
+    use super::super::testing::frame;
+    use super::*;
+    use eventstream_core::frame::Class;
+    use tempfile::TempDir;
+
+    fn specs(streams: &[(&str, &[&str])]) -> StreamSpecs {
+        let spec = |(name, topics): &(&str, &[&str])| StreamSpec {
+            topics: topics.iter().map(|topic| TopicFilter::parse(topic).unwrap()).collect(),
+            options: LogOptions::new(*name),
+        };
+        StreamSpecs { named: streams.iter().map(spec).collect(), default: LogOptions::new(crate::DEFAULT_STREAM) }
+    }
+
+    #[test]
+    fn each_stream_has_offsets_and_a_folder_of_its_own() {
+        let scratch = TempDir::new().unwrap();
+        let directory = DataDirectory::lock_or_make(scratch.path(), Owner::this("test", "")).unwrap();
+        let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+        let (mut streams, _) = Streams::open(
+            &disk,
+            &directory,
+            specs(&[("orders", &["orders/#", "pay/+"]), ("all-pay", &["pay/#"])]),
+            false,
+        )
+        .unwrap();
+        for (topic, stream, offset) in
+            [("orders/1", 0, 0), ("pay/1", 0, 1), ("pay/1/2", 1, 0), ("else", 2, 0), ("$sys/x", 2, 1), ("orders", 0, 2)]
+        {
+            assert_eq!(streams.of_topic(topic.as_bytes()), stream, "{topic}");
+            let frame = frame(topic, b"");
+            let record = Record::event(1, Class::Transactional, &frame);
+            assert_eq!(streams.logs_mut()[stream].append(&record), Ok(offset), "{topic}");
+        }
+        streams.logs_mut().iter_mut().for_each(|log| log.close(0).unwrap());
+        assert_eq!(directory.streams().unwrap(), ["all-pay", "default", "orders"]);
+        assert_eq!(streams.logs()[0].durable_offset(), 3);
+        assert!(streams.former(&disk, &directory).unwrap().is_empty());
+        drop(streams);
+        // Under another name the records are still there, and an empty stream is not worth a word.
+        std::fs::create_dir(directory.stream("nothing")).unwrap();
+        let (streams, _) = Streams::open(&disk, &directory, specs(&[("sales", &["orders/#"])]), false).unwrap();
+        let former = streams.former(&disk, &directory).unwrap();
+        assert_eq!(former.iter().map(|view| &*view.stream).collect::<Vec<_>>(), ["all-pay", "orders"]);
+        assert_eq!(former[1].end_offset(), 3);
+    }
+}
