@@ -47,13 +47,14 @@
 //!
 //! A stage may use memory, frame, queue, runtime and metrics, never a later stage. Unsafe code stands only in the modules
 //! that allow it here.
-#![deny(unsafe_code)]
+#![forbid(unsafe_code)]
+// Parts of `admin` and `server` serve only the commands.
+#![cfg_attr(not(feature = "cli"), allow(dead_code, unused_imports))]
 
-mod access;
 pub mod admin;
-mod cluster;
+#[cfg(feature = "cli")]
+pub mod cli;
 pub mod config;
-pub mod control;
 pub mod dispatch;
 pub mod engine;
 #[cfg(test)]
@@ -61,9 +62,11 @@ mod fuzz;
 pub mod ingest;
 pub mod metrics;
 pub mod publish;
+mod released;
+mod replication;
+mod server;
 pub mod storage;
 pub mod subscribe;
-mod tls;
 pub mod topology;
 mod trace;
 pub mod worker;
@@ -71,3 +74,4 @@ pub mod worker;
 pub use eventstream_core::{acks, dedup, fault, frame, memory, queue, runtime};
 pub use eventstream_nic as nic;
 pub use eventstream_text as text;
+pub use released::*;

@@ -23,8 +23,8 @@ pub use eventstream_client::{Acknowledgement, Message, Priority, Publisher, Rece
 
 use eventstream_client::Endpoint;
 
-use crate::access::Token;
-use crate::ingest::tcp::{Accepted, Handover};
+use crate::server::access::Token;
+use crate::server::{Accepted, Handover};
 
 /// How long it takes at most to find out that the engine has ended.
 const GIVE_UP_AFTER: Duration = Duration::from_millis(500);

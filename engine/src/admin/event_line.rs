@@ -66,13 +66,13 @@ impl EventLine {
 }
 
 /// Whether a line says something about events that are not there.
-pub(super) fn is_notice(line: &[u8]) -> bool {
+pub(crate) fn is_notice(line: &[u8]) -> bool {
     let value = serde_json::from_slice::<serde_json::Value>(line).unwrap_or_default();
     ["gap", "dropped", "reconnected"].iter().any(|notice| value.get(notice).is_some())
 }
 
 /// An error of one line: without the number of the line, which is always 1.
-pub(super) fn shown(error: &serde_json::Error) -> String {
+pub(crate) fn shown(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let what = text.split(" at line ").next().unwrap_or(&text);
     let expected = if error.is_data() { "" } else { "; each line is a JSON object" };

@@ -10,7 +10,7 @@ use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::mpsc;
 
 use super::control_socket::Which;
-use super::offline::json::{Row, whole};
+use super::record_line::{Row, whole};
 use crate::engine::Control;
 use crate::storage::LetterControl;
 use crate::storage::format::{LetterQueue, RecordView};

@@ -3,10 +3,10 @@
 use super::dispatcher::{Dispatcher, Router};
 use super::link::Link;
 use super::spill::SpillPool;
-use crate::cluster::{NodeLink, Topics};
 use crate::frame::Class;
 use crate::memory::Event;
 use crate::metrics::DeadLetterReason;
+use crate::replication::{NodeLink, Topics};
 use crate::runtime::clock::Nanos;
 
 /// The way to the cluster. It has all that a class has, so that a cluster that stands still takes nothing from events of other topics.

@@ -2,51 +2,36 @@
 //!
 //! ```text
 //!   Engine::builder().config(..).handlers(..).start()
-//!        │ nic::open ─► plan ─► pools, queues, agents ─► runners           (build, sources)
+//!        │ nic::open ─► plan ─► pools, queues, agents ─► runners           (build)
 //!        ▼
-//!   running: data threads step agents; the control thread evaluates        (control_loop)
+//!   running: data threads step agents; the control thread evaluates        (control)
 //!        │ drain: refuse ─► empty in path order ─► kernel counters ─► detach ─► stop
 //!        ▼
 //!   Report with the ledger
 //! ```
 
 mod build;
-mod cluster;
-mod control_loop;
-mod dead_letters;
-mod inputs;
-mod log_watch;
-mod logging;
-mod observe;
-mod pools;
-mod queues;
-mod refused_senders;
-mod shared;
-mod sources;
-mod subscriptions;
-mod topics;
-mod traffic;
-mod udp_sockets;
-mod unknown_senders;
+pub(crate) mod control;
 
 use std::fmt;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::access::Directory;
 use crate::config::Config;
 use crate::frame::Class;
 use crate::memory::are_huge_pages_forbidden;
 use crate::metrics::Report;
 use crate::runtime::State;
 use crate::runtime::clock::Clock;
-use crate::tls::{Prepared, TlsTasks, TlsThreads};
+use crate::server::access::Directory;
+use crate::server::tls::{Prepared, TlsTasks, TlsThreads};
 use crate::topology::{Machine, Nic, Plan, PlanError};
 use crate::worker::{CountingHandler, HandlerFactory};
-use shared::Shared;
-pub use shared::{Control, ReloadError};
-pub use sources::Ports;
+use build::sources;
+pub use build::sources::Ports;
+pub use control::{Control, ReloadError};
+use control::{Shared, control_loop};
 
 /// Why the engine did not start.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -188,7 +173,7 @@ impl<F: HandlerFactory> EngineBuilder<F> {
                  limit to use huge pages"
             );
         }
-        let parts = shared::Parts { config, plan, clock, run_id, nic, napi, state, built, tls, admin_tls, access };
+        let parts = control::Parts { config, plan, clock, run_id, nic, napi, state, built, tls, admin_tls, access };
         let (errands, for_control) = std::sync::mpsc::channel();
         let shared = Arc::new(Shared::new(parts, errands));
         let control = control_loop::spawn(shared.clone(), for_control)?;

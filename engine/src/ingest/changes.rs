@@ -31,7 +31,7 @@ impl<T> Changes<T> {
     }
 
     /// Takes what is there. Without changes it is one load.
-    pub(super) fn take(&self) -> Vec<T> {
+    pub(crate) fn take(&self) -> Vec<T> {
         if !self.0.are_there.load(Ordering::Acquire) {
             return Vec::new();
         }

@@ -73,7 +73,7 @@ impl InputEntry {
     }
 
     /// Takes note of events that came over TCP, and has them deduplicated if the input wants that.
-    pub(super) fn note_events(&self, frames: &mut [ParsedFrame]) {
+    pub(crate) fn note_events(&self, frames: &mut [ParsedFrame]) {
         // Release: as in `add`.
         self.totals.events.fetch_add(frames.len() as u64, Ordering::Release);
         if self.head.has_ids() {
@@ -99,7 +99,7 @@ impl InputEntry {
     }
 
     /// One that no report shows yet; a published one replaces it.
-    pub(super) fn unpublished(input: &Input) -> Self {
+    pub(crate) fn unpublished(input: &Input) -> Self {
         Self::new(input, Arc::default())
     }
 

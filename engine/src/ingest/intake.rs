@@ -401,6 +401,6 @@ impl Placed {
 
 /// What a build with fault injection adds to the count of accepted events; zero in every other build.
 #[inline(always)]
-pub(super) fn miscount() -> u64 {
+pub(crate) fn miscount() -> u64 {
     u64::from(fault::doubles(Stage::Ingest)).wrapping_sub(u64::from(fault::drops(Stage::Ingest)))
 }

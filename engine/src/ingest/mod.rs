@@ -1,21 +1,23 @@
-//! Receives events: one trait, three backends (`xdp`, `udp`, `tcp`) and an in-memory fake for tests.
+//! Receives events: one trait, the `xdp` and `udp` backends, and an in-memory one for tests. The TCP server is a third backend.
 //!
 //! A backend knows its descriptors and its kernel interface. All share the [`IngestAgent`] that steps a backend, and [`intake`], which
 //! turns bytes into events in the dispatcher's queue.
 
 mod changes;
+pub(crate) mod framing;
 pub mod inputs;
 pub mod intake;
 pub mod memory;
 mod pktgen;
+mod released;
 pub mod senders;
-pub mod tcp;
 pub mod udp;
 pub mod xdp;
 
 pub use crate::runtime::DrainStatus;
 pub use changes::Changes;
 pub use intake::{Arrival, Intake, IntakeSpec};
+pub use released::*;
 
 use std::os::fd::BorrowedFd;
 

@@ -15,7 +15,7 @@ use super::client_request::Notices;
 use super::matcher::Place;
 use super::request::Slow;
 use super::write_lock::{WriteLock, Writer};
-use crate::access::Identity;
+use crate::subscribe::Permissions;
 
 /// An emptied buffer larger than this is given back.
 const KEPT_BYTES: usize = 64 << 10;
@@ -77,7 +77,7 @@ pub struct Client {
     /// Later notices that it understands.
     pub notices: Notices,
     /// What it may read; `None`: everything.
-    pub identity: Option<Arc<Identity>>,
+    pub identity: Option<Arc<dyn Permissions>>,
     pub subs: HashMap<u32, Sub>,
     out: Vec<u8>,
     /// Of `out`, what has been sent.

@@ -12,8 +12,8 @@ use super::client_request::{ClientRequest, Notices};
 use super::durable::{Listed, NameKind};
 use super::request::{Refused, Request};
 use super::write_lock::WriteLock;
-use crate::access::Identity;
 use crate::runtime::waker::Waker;
+use crate::subscribe::Permissions;
 
 /// Which connection: what its reader calls it, and above that who reads it.
 pub type ConnectionKey = u64;
@@ -50,7 +50,7 @@ pub enum Message {
     /// The client may read what this identity may, from now on. Clients without this message may read everything.
     Identified {
         connection: ConnectionKey,
-        identity: Arc<Identity>,
+        identity: Arc<dyn Permissions>,
     },
     /// `stays`: its reader has let it go because the engine drains, and what is on the way is still sent.
     Closed {

@@ -27,6 +27,7 @@ mod live;
 mod local;
 mod matcher;
 mod missed;
+mod permissions;
 mod reading;
 mod released;
 pub mod request;
@@ -41,6 +42,7 @@ pub use link::{Message, NameCommand, NameControl, SubscriptionLink, link};
 pub use live::{LiveConsumer, LiveProducer, live_link, live_link_bytes};
 pub(crate) use local::subscribe;
 pub use local::{Delivered, Events, EventsHandle, Item, SubscribeError, Subscription};
+pub(crate) use permissions::Permissions;
 pub use reading::Streams;
 #[allow(deprecated)]
 pub use released::*;

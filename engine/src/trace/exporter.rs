@@ -10,6 +10,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
+use rustls::crypto::CryptoProvider;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use super::Trace;
@@ -18,9 +19,8 @@ use crate::config::Tracing;
 use crate::metrics::{Counter, CounterBlock, Counters};
 use crate::queue::spsc;
 use crate::runtime::clock::Clock;
+use crate::runtime::confine;
 use crate::runtime::threads::{self, ThreadWork};
-use crate::tls::provider;
-use crate::topology;
 
 /// Time between two requests.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -40,6 +40,7 @@ impl Exporter {
         settings: &Tracing,
         rings: Vec<spsc::Consumer<Trace>>,
         (clock, run_id, cpus): (Clock, String, Vec<u32>),
+        provider: Arc<CryptoProvider>,
     ) -> Result<Option<Self>, String> {
         let Some(endpoint) = &settings.endpoint else { return Ok(None) };
         let url = format!("{}/v1/traces", endpoint.trim_end_matches('/'));
@@ -47,11 +48,11 @@ impl Exporter {
         let block = counters.block();
         let (ending, has_ended) = mpsc::channel();
         let run = move || {
-            if let Err(error) = topology::confine(&cpus) {
+            if let Err(error) = confine(&cpus) {
                 tracing::warn!(%error, "cannot keep the thread for traces off the data threads' CPUs; latency may suffer");
             }
             threads::begin(ThreadWork::Files);
-            let agent = agent(url.starts_with("https:"));
+            let agent = agent(url.starts_with("https:"), provider);
             Sending { url, agent, rings, clock, spans: Spans::new(run_id), counters, fails: false }.run(&has_ended);
         };
         let thread = std::thread::Builder::new().name("trace".into()).spawn(run);
@@ -75,7 +76,7 @@ impl Exporter {
 }
 
 /// Looks for trusted authorities only where they are needed: there are many.
-fn agent(needs_tls: bool) -> ureq::Agent {
+fn agent(needs_tls: bool, provider: Arc<CryptoProvider>) -> ureq::Agent {
     let config = ureq::Agent::config_builder().timeout_global(Some(PATIENCE)).max_redirects(0);
     // A collector is mostly on the same host or network.
     let mut config = config.proxy(None);
@@ -83,7 +84,7 @@ fn agent(needs_tls: bool) -> ureq::Agent {
         let found = rustls_native_certs::load_native_certs().certs;
         let roots: Vec<_> = found.iter().map(|authority| Certificate::from_der(authority).to_owned()).collect();
         let tls = TlsConfig::builder().root_certs(RootCerts::Specific(Arc::new(roots)));
-        config = config.tls_config(tls.unversioned_rustls_crypto_provider(provider()).build());
+        config = config.tls_config(tls.unversioned_rustls_crypto_provider(provider).build());
     }
     config.build().into()
 }

@@ -16,8 +16,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
 use super::connections::Peer;
-use crate::access::{AccessControl, Credential, Denied, Identity};
 use crate::config::AdminAction;
+use crate::server::access::{AccessControl, Credential, Denied, Identity};
 
 /// For supervisors, which only want to know whether anything answers.
 pub(super) const OPEN_PATH: &str = "/livez";
@@ -121,8 +121,8 @@ mod tests {
 
     use super::super::connections::converse;
     use super::*;
-    use crate::access::{Directory, Token};
     use crate::config;
+    use crate::server::access::{Directory, Token};
 
     const SECRET: &str = "the engine's secret";
 

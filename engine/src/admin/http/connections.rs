@@ -21,9 +21,9 @@ use tokio::net::{TcpListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
 
-use crate::ingest::tcp::Accepted;
 use crate::runtime::descriptors;
-use crate::tls::{Port, Server, TlsTasks};
+use crate::server::Accepted;
+use crate::server::tls::{Port, Server, TlsTasks};
 
 /// Far above what monitoring needs, and below what the descriptors for readers allow.
 const CONNECTIONS_MAX: usize = 256;

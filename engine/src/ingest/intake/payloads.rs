@@ -11,6 +11,7 @@ use std::ops::Range;
 use super::{Arrival, Intake};
 use crate::config::InputFormat;
 use crate::frame::FLAG_DEDUP;
+use crate::ingest::framing::datagram::{Next, Payloads};
 use crate::ingest::inputs::InputReader;
 use crate::memory::{FramePool, Peer, Slot};
 use crate::metrics::{Counter, MalformedReason};
@@ -28,61 +29,9 @@ pub(super) struct Split {
     is_parsed: bool,
 }
 
-/// Goes through datagrams, and the lines in them.
-#[derive(Clone, Debug)]
-struct Payloads {
-    format: InputFormat,
-    at: usize,
-    /// Of the datagram at hand.
-    end: usize,
-    segment_bytes: usize,
-    last_end: usize,
-}
-
 impl Split {
     pub(super) fn slot(self) -> Slot {
         self.slot
-    }
-}
-
-enum Next {
-    Event(Range<usize>),
-    EndOfDatagram,
-    End,
-}
-
-impl Payloads {
-    fn new(format: InputFormat, bytes: Range<usize>, segment_bytes: usize) -> Self {
-        let segment_bytes = if segment_bytes == 0 { bytes.len() } else { segment_bytes };
-        let end = bytes.end.min(bytes.start + segment_bytes);
-        Self { format, at: bytes.start, end, segment_bytes, last_end: bytes.end }
-    }
-
-    fn next(&mut self, bytes: &[u8]) -> Next {
-        while self.at < self.end {
-            let rest = &bytes[self.at..self.end];
-            let (line, next) = match self.format {
-                InputFormat::Datagram => (rest.len(), rest.len()),
-                InputFormat::Lines => match memchr::memchr(b'\n', rest) {
-                    Some(end) => (rest[..end].strip_suffix(b"\r").map_or(end, <[u8]>::len), end + 1),
-                    None => (rest.len(), rest.len()),
-                },
-            };
-            let start = self.at;
-            self.at += next;
-            if line > 0 {
-                return Next::Event(start..start + line);
-            }
-        }
-        if self.end > self.last_end {
-            return Next::End;
-        }
-        let is_last = self.end == self.last_end;
-        self.end = if is_last { self.last_end + 1 } else { self.last_end.min(self.end + self.segment_bytes) };
-        if is_last {
-            self.at = self.end;
-        }
-        Next::EndOfDatagram
     }
 }
 

@@ -9,9 +9,9 @@ use super::super::client::Client;
 use super::super::frames::{self, Refusal};
 use super::super::link::ConnectionKey;
 use super::DeliveryAgent;
-use crate::access::Identity;
 use crate::metrics::Counter;
 use crate::storage::TopicFilter;
+use crate::subscribe::Permissions;
 
 /// The code with which a filter is refused that matches more than the client may read.
 const NOT_ALLOWED: &str = "not_allowed";
@@ -32,7 +32,7 @@ pub(super) fn check_rights(client: &Client, filter: &TopicFilter) -> Result<(), 
 
 impl DeliveryAgent {
     /// A client may read this from now on. One that has a subscription to more is disconnected: when it comes back, it is told why.
-    pub(super) fn identify(&mut self, connection: ConnectionKey, identity: Arc<Identity>) {
+    pub(super) fn identify(&mut self, connection: ConnectionKey, identity: Arc<dyn Permissions>) {
         let Some(client) = self.clients.get_mut(&connection) else { return };
         client.identity = Some(identity);
         let Some(client) = self.clients.get(&connection) else { return };

@@ -1,0 +1,70 @@
+//! The text that `eventstream run` prints once the engine is ready.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::Path;
+
+use eventstream::config::Config;
+use eventstream::engine::Control;
+use eventstream::metrics::MemoryReport;
+
+use crate::sandbox::Rights;
+
+/// The layout and queue modes that the engine got, and its addresses.
+pub fn announcement(
+    control: &Control,
+    config: &Config,
+    rights: &Rights,
+    socket: Option<&Path>,
+    admin: Option<std::net::SocketAddr>,
+) -> String {
+    // Writing to a string cannot fail.
+    let mut text = format!("{}\n", control.plan());
+    for thread in control.napi_threads() {
+        let _ = writeln!(text, "{} cpu {}", thread.name, thread.cpu);
+    }
+    let _ = writeln!(text, "{}", memory_line(control.memory()));
+    let mut steered = false;
+    for queue in control.queue_modes() {
+        let reason = if queue.reason.is_empty() { String::new() } else { format!("  ({})", queue.reason) };
+        let _ = writeln!(text, "queue {}:{} {}{reason}", queue.iface, queue.queue, queue.mode);
+        steered |= queue.mode != "socket";
+    }
+    if steered {
+        let _ = writeln!(text, "note: firewall rules and tcpdump do not see steered datagrams");
+    }
+    let _ = writeln!(text, "{rights}");
+    let ports = control.ports();
+    let mut ready = format!("READY udp={}:{}", bracketed(config.listen.udp_address), ports.udp);
+    if let Some(port) = ports.tcp {
+        ready += &format!(" tcp={}:{port}", bracketed(config.listen.tcp_address));
+    }
+    if let Some(address) = admin {
+        let scheme = if config.admin.tls.is_on() { "https" } else { "http" };
+        ready += &format!(" admin={scheme}://{address}");
+    }
+    if let Some(path) = socket {
+        ready += &format!(" control={}", path.display());
+    }
+    let _ = writeln!(text, "{ready} run={}", control.run_id());
+    text
+}
+
+/// The NUMA nodes of the frame pools in one line: pages by node, and how many pools are not on their node.
+fn memory_line(memory: &[MemoryReport]) -> String {
+    let mut pages: BTreeMap<u32, u64> = BTreeMap::new();
+    memory.iter().flat_map(|pool| &pool.pages).for_each(|(node, count)| *pages.entry(*node).or_default() += count);
+    let pages: Vec<String> = pages.iter().map(|(node, count)| format!("{count} pages on node {node}")).collect();
+    let pages = if pages.is_empty() { "NUMA nodes unknown".to_owned() } else { pages.join(", ") };
+    let elsewhere = |pool: &&MemoryReport| pool.node.is_some_and(|node| pool.pages.keys().any(|page| *page != node));
+    let bound = memory.iter().filter(|pool| pool.policy == "bound").count();
+    let (count, elsewhere) = (memory.len(), memory.iter().filter(elsewhere).count());
+    format!("frame pool memory: {pages}; {bound} of {count} pools bound to their node, {elsewhere} not on it")
+}
+
+fn bracketed(address: std::net::IpAddr) -> String {
+    match address {
+        std::net::IpAddr::V4(address) => address.to_string(),
+        std::net::IpAddr::V6(address) => format!("[{address}]"),
+    }
+}

@@ -1,0 +1,248 @@
+//! `eventstream run`: the engine as a process.
+
+mod announcement;
+mod reloads;
+mod report_file;
+mod supervisor;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use eventstream::admin::{self, ControlSocket, ReloadRequest, Signal, Signals, StatusLine, ledger_table, time_table};
+use eventstream::config::Config;
+use eventstream::engine::{Control, Engine};
+use eventstream::metrics::{LostReason, Report};
+use eventstream::runtime::descriptors;
+use eventstream::runtime::threads::{self, ThreadWork};
+use eventstream::topology;
+
+use crate::control_socket::socket_paths;
+use crate::logging::Messages;
+use crate::options::{LayoutOptions, configured, machine_of, planned};
+use crate::output::Output;
+use crate::sandbox::Rights;
+use crate::{FAILED, print};
+use announcement::announcement;
+use supervisor::Supervisor;
+
+/// Exit code of `eventstream run` when the ledger does not balance.
+const UNBALANCED: u8 = 1;
+/// Exit code of `eventstream run` when events were lost because event log writes failed until the engine ended.
+const LOST_AT_THE_END: u8 = 3;
+
+/// How long the engine waits at its end for a reader of the ledger: long enough for a pager, but not for ever if a script has forgotten
+/// its pipe.
+const LEDGER_PATIENCE: Duration = Duration::from_secs(2);
+/// How long the engine waits for the log to be written, so that later output appears after it.
+const LOG_PATIENCE: Duration = Duration::from_millis(200);
+
+#[derive(clap::Args)]
+pub struct RunOptions {
+    #[command(flatten)]
+    layout: LayoutOptions,
+    /// Drain and end after this many seconds.
+    #[arg(long)]
+    seconds: Option<u64>,
+    /// Write the final report to this file, as JSON.
+    #[arg(long)]
+    report: Option<PathBuf>,
+    /// Print no status line.
+    #[arg(long)]
+    quiet: bool,
+    /// Check the configuration, print the layout of threads that it gets on this machine, and end.
+    #[arg(long)]
+    check_config: bool,
+    /// With --check-config: print every value as the engine reads it, defaults included, as JSON.
+    #[arg(long, requires = "check_config")]
+    json: bool,
+}
+
+/// Prints the layout that a configuration gets, or with `json` every value as it was read.
+fn check_config(config: &Config, json: bool) -> Result<ExitCode, String> {
+    let plan = planned(config, &machine_of(config))?;
+    for warning in config.warnings() {
+        eprintln!("eventstream: warning: {warning}");
+    }
+    eventstream::engine::check_files(config)?;
+    if json {
+        print(serde_json::to_string_pretty(config).map_err(|error| error.to_string())?)?;
+    } else {
+        print(plan)?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Runs the engine. From here on only the output threads write to the terminal, so that no other thread waits for it.
+pub fn run(options: &RunOptions) -> Result<ExitCode, String> {
+    let config = configured(&options.layout)?;
+    if options.check_config {
+        return check_config(&config, options.json);
+    }
+    let rights = Rights::take(&config, options.layout.config.as_deref(), options.report.as_deref())?;
+    options.report.as_deref().map_or(Ok(()), report_file::check)?;
+    let raised = descriptors::raise_limit();
+    let log = Messages::start(&config.log).map_err(|error| format!("cannot start the log's thread: {error}"))?;
+    if let Err(error) = raised {
+        tracing::warn!(%error, "cannot raise the limit of open files; the engine serves fewer TCP clients");
+    }
+    let result = run_engine(options, config, &log, &rights);
+    log.print_rest();
+    let code = result.unwrap_or_else(|message| {
+        log.error(&format!("eventstream: {message}"));
+        FAILED
+    });
+    let _ = log.output.flush(LEDGER_PATIENCE);
+    Ok(ExitCode::from(code))
+}
+
+/// Runs the engine to its end and prints the ledger. Returns the code that the process ends with.
+fn run_engine(options: &RunOptions, config: Config, log: &Messages, rights: &Rights) -> Result<u8, String> {
+    let screen =
+        Output::to("stdout", std::io::stdout()).map_err(|error| format!("cannot start the output thread: {error}"))?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .on_thread_start(|| threads::begin(ThreadWork::Files))
+        .build()
+        .map_err(|error| format!("cannot start the control plane's runtime: {error}"))?;
+    let report = runtime.block_on(serve(options, config, log, &screen, rights));
+    // A scrape that still waits for a disk does not hold up the end.
+    runtime.shutdown_background();
+    let report = report?;
+    let saved = report_file::save(&report, options.report.as_deref());
+    let _ = log.output.flush(LOG_PATIENCE);
+    screen.print(ledger_table(&report) + &time_table(&report));
+    if let Err(reason) = screen.flush(LEDGER_PATIENCE)
+        && options.report.is_none()
+    {
+        tracing::warn!(%reason, "cannot print the ledger; use --report to write it to a file");
+    }
+    saved?;
+    Ok(match &report.ledger {
+        ledger if !ledger.balanced => UNBALANCED,
+        ledger if ledger.events.lost.contains_key(LostReason::LogDisk.name()) => LOST_AT_THE_END,
+        _ => 0,
+    })
+}
+
+/// Starts the engine, serves operators until a signal or `--seconds` ends it, and drains.
+async fn serve(
+    options: &RunOptions,
+    config: Config,
+    log: &Messages,
+    screen: &Output,
+    rights: &Rights,
+) -> Result<Report, String> {
+    let mut signals = Signals::install().map_err(|error| format!("cannot handle signals: {error}"))?;
+    let admin_address = config.admin.enabled.then(|| (config.admin.address, config.admin.port).into());
+    let engine = Engine::builder().config(config.clone()).hold_clients().start().map_err(|error| error.to_string())?;
+    let control = engine.control();
+    let changing = log.clone();
+    control.on_log_change(move |changed| changing.change(changed));
+    // For this thread and those of the runtime; the control thread does the same.
+    let cpus = &control.plan().control_cpus;
+    if let Err(error) = topology::confine(cpus) {
+        tracing::warn!(%error, "cannot keep the control plane off the data threads' CPUs; latency may suffer");
+    }
+    [&log.output, screen].into_iter().for_each(|output| output.confine(cpus));
+    let (reload, requests) = tokio::sync::mpsc::channel(1);
+    let reloads = tokio::spawn(reloads::serve(requests, control.clone(), options.layout.clone()));
+    let mut control_path = None;
+    let mut socket_task = None;
+    match ControlSocket::bind(socket_paths(&config, admin::private_folder)) {
+        Ok(socket) => {
+            control_path = Some(socket.path().to_owned());
+            socket_task = Some(tokio::spawn(socket.serve_waiting(control.clone(), reload.clone())));
+        }
+        Err(error) => {
+            tracing::warn!(%error, "cannot open a control socket; `eventstream status`, `state`, `reload` and others cannot reach this engine")
+        }
+    }
+    let mut admin = None;
+    if let Some(address) = admin_address {
+        match admin::serve_http(address, control.clone()).await {
+            Ok(bound) => admin = Some(bound),
+            Err(error) => {
+                tracing::warn!(%error, "cannot serve the admin interface; metrics and health are unavailable")
+            }
+        }
+    }
+    threads::begin(ThreadWork::Files);
+    if let Some(refused) = rights.refused() {
+        tracing::warn!(%refused, "the kernel refuses to take rights from the process; it keeps those");
+    }
+    // Only now: after a restart all clients connect at once, and operators must get through.
+    control.admit_clients();
+    let _ = log.output.flush(LOG_PATIENCE);
+    screen.print(announcement(&control, &config, rights, control_path.as_deref(), admin));
+    let mut status = Status { screen, line: StatusLine::default(), is_missing: false };
+    let mut tick = tokio::time::interval(Duration::from_secs(1));
+    tick.tick().await;
+    let mut supervisor = Supervisor::of_environment();
+    // The first tick comes at once.
+    let mut supervisor_tick =
+        tokio::time::interval(supervisor.as_ref().map_or(supervisor::INTERVAL, Supervisor::interval));
+    let end = tokio::time::sleep(options.seconds.map_or(Duration::MAX, Duration::from_secs));
+    tokio::pin!(end);
+    loop {
+        tokio::select! {
+            signal = signals.next() => match signal {
+                Signal::End => break,
+                // A request that is already queued reads the file as it is now.
+                Signal::Reload => drop(reload.try_send(ReloadRequest::by_signal())),
+            },
+            _ = tick.tick() => {
+                log.print_held_back();
+                if !options.quiet {
+                    status.print(&control);
+                }
+            },
+            _ = supervisor_tick.tick() => if let Some(supervisor) = &mut supervisor { supervisor.tell(&control) },
+            () = &mut end => break,
+        }
+    }
+    reloads.abort();
+    // The socket file goes with the task.
+    if let Some(task) = socket_task {
+        task.abort();
+        let _ = task.await;
+    }
+    // On another thread: meanwhile HTTP says that the engine drains.
+    let mut draining = tokio::task::spawn_blocking(|| engine.drain());
+    if let Some(supervisor) = &mut supervisor {
+        supervisor.tell_end(config.drain.timeout);
+    }
+    let drained = loop {
+        tokio::select! {
+            drained = &mut draining => break drained,
+            _ = supervisor_tick.tick() => if let Some(supervisor) = &mut supervisor { supervisor.tell_draining() },
+        }
+    };
+    match drained {
+        Ok(report) => Ok(report),
+        Err(error) => match error.try_into_panic() {
+            Ok(panic) => std::panic::resume_unwind(panic),
+            Err(error) => Err(error.to_string()),
+        },
+    }
+}
+
+/// Prints one status line a second.
+struct Status<'a> {
+    screen: &'a Output,
+    line: StatusLine,
+    /// The last line was not written, and that was logged.
+    is_missing: bool,
+}
+
+impl Status<'_> {
+    fn print(&mut self, control: &Control) {
+        let printed = self.screen.print_now_or_never(self.line.next(&control.report()) + "\n");
+        if let Err(reason) = &printed
+            && !self.is_missing
+        {
+            tracing::warn!(%reason, "cannot print the status line; the engine runs on without it");
+        }
+        self.is_missing = printed.is_err();
+    }
+}

@@ -1,0 +1,339 @@
+//! `eventstream tail`: prints events, one a line.
+//!
+//! Each subscription has a thread that hands over what is at hand, all at once. The thread that prints writes when its buffer is full or
+//! nothing more is at hand, and only then says that the events are done.
+
+use std::io::{self, BufWriter, Write};
+use std::process::ExitCode;
+use std::sync::mpsc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use eventstream::admin::EventLine;
+use eventstream_client::{Class, Delivery, Error, Event, Gap, Handle, Position, Start, Subscriber, Subscription};
+use serde_json::json;
+
+use crate::client::endpoint::TokenOptions;
+use crate::client::tls::TlsOptions;
+use crate::client::waiting::{Waiting, parse_seconds};
+use crate::client::{ADDRESS, failed, has_gone};
+
+/// Subscribes to topics and prints their events. Reconnects when the engine restarts.
+///
+/// Exit codes: 0, interrupted or --count reached; 1, --timeout came first; 2, it could not subscribe, also within --timeout.
+#[derive(Args)]
+pub struct TailOptions {
+    /// Topics to subscribe to; + stands for one level, and # at the end for the rest.
+    #[arg(required = true)]
+    filters: Vec<String>,
+    /// The engine's TCP port. Of a cluster, those of all nodes, with commas.
+    #[arg(long, value_name = "HOST:PORT", default_value = ADDRESS)]
+    address: String,
+    /// Where to start: live, earliest, latest, EPOCH:OFFSET, STREAM:EPOCH:OFFSET, or @N for a time in nanoseconds since the UNIX epoch.
+    #[arg(long, default_value = "live", value_parser = parse_start)]
+    start: Start,
+    /// Print only events of this class: realtime, transactional or batch. May be given several times.
+    #[arg(long = "class", value_parser = parse_class)]
+    classes: Vec<Class>,
+    /// Let the engine keep the position under this name, so that the next tail with it continues after the last printed event.
+    #[arg(long, value_name = "NAME", conflicts_with = "group")]
+    durable: Option<String>,
+    /// As --durable, for several members: each event goes to one of them.
+    #[arg(long, value_name = "NAME")]
+    group: Option<String>,
+    /// Print only events in this stream of the event log. A new durable name or group reads one stream: this, the one to which the filter's
+    /// topics go, or `default`.
+    #[arg(long, value_name = "NAME")]
+    stream: Option<String>,
+    /// Close the connection that has the durable name, if there is one.
+    #[arg(long, requires = "durable")]
+    take_over: bool,
+    /// Stop after N events.
+    #[arg(long, short = 'n', value_name = "N")]
+    count: Option<u64>,
+    /// Stop after this time, connecting included.
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+    timeout: Option<Duration>,
+    /// Print only payloads, each followed by a line break.
+    #[arg(long, short, conflicts_with = "json")]
+    payload: bool,
+    /// Print each event as a JSON object. Also prints notices about events that were lost or dropped.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    tls: TlsOptions,
+    #[command(flatten)]
+    token: TokenOptions,
+}
+
+fn parse_class(text: &str) -> Result<Class, String> {
+    let class = Class::ALL.into_iter().find(|class| class.as_str() == text);
+    class.ok_or_else(|| "realtime, transactional or batch".to_owned())
+}
+
+fn parse_start(text: &str) -> Result<Start, String> {
+    match text {
+        "live" => return Ok(Start::Live),
+        "earliest" => return Ok(Start::Earliest),
+        "latest" => return Ok(Start::Latest),
+        _ => {}
+    }
+    let expected = || "live, earliest, latest, EPOCH:OFFSET, STREAM:EPOCH:OFFSET or @NANOSECONDS".to_owned();
+    if let Some(time) = text.strip_prefix('@') {
+        return time.parse().map(Start::Time).map_err(|_| expected());
+    }
+    let (rest, offset) = text.rsplit_once(':').ok_or_else(expected)?;
+    let (stream, epoch) = rest.rsplit_once(':').unwrap_or(("default", rest));
+    match (epoch.parse(), offset.parse()) {
+        (Ok(epoch), Ok(offset)) => Ok(Start::At(Position { stream: stream.to_owned(), epoch, offset })),
+        _ => Err(expected()),
+    }
+}
+
+/// How often the connections are looked at while no event comes.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+const OUTPUT_BYTES: usize = 64 << 10;
+/// Events of a durable name that may be on their way or not printed yet. With the engine's default, 1024, both ends wait for each other half
+/// of the time. A group keeps the default, as its members share the events.
+const IN_FLIGHT_MAX: u32 = 4096;
+
+/// Deliveries, with the index of the subscription that they came from.
+type Received = (usize, Vec<Result<Delivery, Error>>);
+
+/// Waits for a delivery, and takes those behind it that have come already. Nothing at the end of the subscription.
+fn at_hand(subscriber: &mut Subscriber) -> Vec<Result<Delivery, Error>> {
+    let mut deliveries: Vec<_> = subscriber.next().into_iter().collect();
+    while let Some(Ok(_)) = deliveries.last()
+        && let Some(next) = subscriber.next_within(Duration::ZERO).transpose()
+    {
+        deliveries.push(next);
+    }
+    deliveries
+}
+
+impl TailOptions {
+    pub fn run(&self) -> Result<ExitCode, String> {
+        let (send, received) = mpsc::sync_channel::<Received>(0);
+        let mut handles = Vec::new();
+        let deadline = self.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        let engine = self.token.endpoint(&self.address, &self.tls);
+        let waiting = Waiting::watched(&self.address, "accept the subscription", self.timeout, self.tls.tls());
+        for (index, filter) in self.filters.iter().enumerate() {
+            let subscribed = waiting.during(|| Subscriber::connect(&engine, self.subscription(filter), None));
+            let mut subscriber = subscribed.map_err(|error| failed(&self.address, &error))?;
+            warn_of_streams(filter, &subscriber);
+            handles.push(subscriber.handle());
+            let send = send.clone();
+            // The thread ends when the receiver is gone.
+            thread::spawn(move || {
+                let batches = std::iter::from_fn(|| Some(at_hand(&mut subscriber)).filter(|batch| !batch.is_empty()));
+                let _ = batches.map(|batch| (index, batch)).all(|batch| send.send(batch).is_ok());
+            });
+        }
+        drop(send);
+        waiting.release_deadline();
+        let ended = match self.print(&received, &handles, (deadline, &waiting)) {
+            Err(Ended::ByReader) => Ok(ExitCode::SUCCESS),
+            Err(Ended::By(error)) => Err(error),
+            Ok(code) => Ok(code),
+        };
+        handles.iter().for_each(Handle::close);
+        ended
+    }
+
+    fn subscription(&self, filter: &str) -> Subscription {
+        let subscription = Subscription::new(filter).start(self.start.clone()).classes(&self.classes);
+        let subscription = match &self.stream {
+            Some(stream) => subscription.stream(stream),
+            None => subscription,
+        };
+        match (&self.durable, &self.group) {
+            (Some(name), _) => {
+                let durable = subscription.durable(name).max_in_flight(IN_FLIGHT_MAX);
+                if self.take_over { durable.take_over() } else { durable }
+            }
+            (_, Some(name)) => subscription.group(name),
+            _ => subscription,
+        }
+    }
+
+    fn print(
+        &self,
+        received: &mpsc::Receiver<Received>,
+        handles: &[Handle],
+        (deadline, waiting): (Option<Instant>, &Waiting),
+    ) -> Result<ExitCode, Ended> {
+        let mut out = BufWriter::with_capacity(OUTPUT_BYTES, io::stdout().lock());
+        let mut left = self.count.unwrap_or(u64::MAX);
+        while left > 0 {
+            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                out.flush()?;
+                return Ok(ExitCode::from(1));
+            }
+            let (index, batch) = match received.try_recv() {
+                Ok(next) => next,
+                Err(_) => {
+                    out.flush()?;
+                    let until_deadline = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+                    match received.recv_timeout(until_deadline.map_or(LOOK_EVERY, |left| left.min(LOOK_EVERY))) {
+                        Ok(next) => next,
+                        Err(mpsc::RecvTimeoutError::Disconnected) => return Ok(ExitCode::SUCCESS),
+                        Err(mpsc::RecvTimeoutError::Timeout) => {
+                            // A quiet engine is as good as a busy one; one that is gone is not.
+                            waiting.set(handles.iter().any(|handle| !handle.is_subscribed()));
+                            continue;
+                        }
+                    }
+                }
+            };
+            waiting.set(false);
+            left -= self.print_batch(&mut out, &handles[index], batch, left)?;
+        }
+        out.flush()?;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Prints deliveries up to the `most`-th event. Returns the number of events.
+    fn print_batch(
+        &self,
+        out: &mut impl Write,
+        handle: &Handle,
+        batch: Vec<Result<Delivery, Error>>,
+        most: u64,
+    ) -> Result<u64, Ended> {
+        let failed = |error: Error| Ended::By(failed(&self.address, &error));
+        let (mut printed, mut ended) = (Vec::new(), Ok(()));
+        for delivery in batch {
+            match delivery {
+                Ok(Delivery::Event(event)) => {
+                    self.write(out, &event)?;
+                    printed.push(event);
+                    if printed.len() as u64 == most {
+                        break;
+                    }
+                }
+                Ok(notice) => self.notify(out, &notice)?,
+                Err(error) => ended = Err(failed(error)),
+            }
+        }
+        if self.durable.is_some() || self.group.is_some() {
+            // Printed first, then done: after a crash these lines may be printed twice, but none is lost.
+            out.flush()?;
+            handle.done(&printed.iter().collect::<Vec<_>>()).map_err(failed)?;
+        }
+        ended.map(|()| printed.len() as u64)
+    }
+
+    fn write(&self, out: &mut impl Write, event: &Event) -> io::Result<()> {
+        if self.json {
+            return writeln!(out, "{}", event_json(event));
+        }
+        if !self.payload {
+            out.write_all(event.topic.as_bytes())?;
+            out.write_all(b" ")?;
+        }
+        out.write_all(&event.payload)?;
+        out.write_all(b"\n")
+    }
+
+    fn notify(&self, out: &mut impl Write, notice: &Delivery) -> io::Result<()> {
+        if self.json {
+            return writeln!(out, "{}", notice_json(notice));
+        }
+        // On a terminal it belongs behind the events that came before it.
+        out.flush()?;
+        eprintln!("eventstream: {}", in_words(notice));
+        Ok(())
+    }
+}
+
+/// Why no more is printed.
+enum Ended {
+    /// Standard output has no reader any more, such as `head`: that is no error.
+    ByReader,
+    By(String),
+}
+
+impl From<io::Error> for Ended {
+    fn from(error: io::Error) -> Self {
+        if has_gone(&error) { Self::ByReader } else { Self::By(format!("standard output: {error}")) }
+    }
+}
+
+/// A durable subscription or group reads one stream, and the filter may have topics in others.
+fn warn_of_streams(filter: &str, subscriber: &Subscriber) {
+    let left_out = subscriber.left_out();
+    if let Some(stream) = subscriber.stream().filter(|_| !left_out.is_empty()) {
+        let others = left_out.join(", ");
+        eprintln!(
+            "eventstream: {filter} is read from stream {stream} only; its topics may also go to {others}: read those under another name, with --stream"
+        );
+    }
+}
+
+fn event_json(event: &Event) -> serde_json::Value {
+    let hex = |id: [u8; 16]| id.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let mut line = EventLine {
+        topic: event.topic.clone(),
+        class: Some(event.class.as_str().to_owned()),
+        priority: Some(event.priority.as_str().to_owned()),
+        id: event.id.map(hex),
+        sent_time_ns: event.sent_time_ns,
+        received_time_ns: Some(event.received_time_ns),
+        epoch: event.offset.map(|_| event.epoch),
+        offset: event.offset,
+        delivery: Some(event.delivery_count),
+        ..EventLine::default()
+    };
+    line.set_payload(&event.payload);
+    serde_json::to_value(line).unwrap_or_default()
+}
+
+fn notice_json(notice: &Delivery) -> serde_json::Value {
+    match notice {
+        Delivery::Gap(Gap { stream, epoch, start, end, count }) => {
+            json!({"gap": {"stream": stream, "epoch": epoch, "from": start, "to": end, "count": count}})
+        }
+        Delivery::Dropped(count) => json!({"dropped": count}),
+        Delivery::Reconnected { is_truncated } => json!({"reconnected": {"truncated": is_truncated}}),
+        Delivery::Event(event) => event_json(event),
+    }
+}
+
+fn in_words(notice: &Delivery) -> String {
+    match notice {
+        Delivery::Gap(gap) => {
+            format!(
+                "{} events of stream {} from offset {} on are no longer in the log",
+                gap.count, gap.stream, gap.start
+            )
+        }
+        Delivery::Dropped(count) => format!("the engine dropped {count} events because they were not read in time"),
+        Delivery::Reconnected { .. } => "reconnected; events published meanwhile may be missing".to_owned(),
+        Delivery::Event(event) => event.topic.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn starts_are_words_places_or_times() {
+        let at = |stream: &str, epoch, offset| Start::At(Position { stream: stream.into(), epoch, offset });
+        for (text, start) in [
+            ("live", Start::Live),
+            ("earliest", Start::Earliest),
+            ("1:7", at("default", 1, 7)),
+            ("orders:2:9", at("orders", 2, 9)),
+            ("@5", Start::Time(5)),
+        ] {
+            assert_eq!(parse_start(text), Ok(start), "{text}");
+        }
+        for text in ["", "first", "1", "1:x", "@", "a:b:c"] {
+            assert!(parse_start(text).is_err(), "{text}");
+        }
+    }
+}

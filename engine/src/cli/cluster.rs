@@ -1,0 +1,264 @@
+//! `eventstream cluster`: the nodes that replicate topics, through a running one of them.
+
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use serde_json::Value;
+
+use super::columns::columns;
+use super::recover::recover;
+use crate::admin::{ClusterRequest, Request};
+use crate::replication::{ClusterNodeReport, ClusterOverview};
+
+/// Interval between questions whether a new node has caught up.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+/// Exit codes: 0, it is so, or done. 1, the cluster is not healthy, its logs differ, or it was not recovered. 2, the command failed.
+#[derive(Args)]
+pub struct ClusterOptions {
+    #[command(subcommand)]
+    command: ClusterCommand,
+    /// The engine's configuration file, needed if it sets control.socket, and to recover.
+    #[arg(long, global = true)]
+    config: Option<PathBuf>,
+}
+
+#[derive(Subcommand)]
+enum ClusterCommand {
+    /// Shows all nodes, and why no event can be logged if that is so. Works without a majority.
+    Status {
+        /// Print every field, as JSON.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Logs an entry without events, and tells how long that took.
+    Health,
+    /// Compares the checksums of what all nodes have applied.
+    Verify,
+    /// Adds a node, whose engine runs and waits for it. The node votes once it has the log.
+    Add(NewNode),
+    /// Takes a node out for good. Its id is not used again.
+    Remove {
+        /// Its id.
+        node: u64,
+    },
+    /// Adds a node, and then takes another one out.
+    Replace {
+        /// Id of the node that goes, or is lost.
+        old: u64,
+        #[command(flatten)]
+        new: NewNode,
+    },
+    /// Lets another node lead.
+    TransferLeader {
+        /// Id of the new leader. Without it, the leader chooses the node that has most of the log.
+        node: Option<u64>,
+    },
+    /// Makes a new cluster of this node alone, when the majority is lost for good. Its engine must not run.
+    Recover {
+        /// Give up the events that only the lost nodes had. Without it, the command shows how much of the log this node has.
+        #[arg(long)]
+        accept_loss: bool,
+    },
+}
+
+#[derive(Args)]
+struct NewNode {
+    /// Its id, which no node had before.
+    #[arg(id = "new_node", value_name = "NODE")]
+    node: u64,
+    /// Host and port at which the others reach it, as in its cluster.nodes.
+    address: String,
+}
+
+/// Asks the engine.
+type Ask<'a> = &'a dyn Fn(ClusterRequest) -> Result<Value, String>;
+
+impl ClusterOptions {
+    /// `ask` sends a request to the engine of a configuration. False: the cluster is not as it should be.
+    pub fn run(&self, ask: impl Fn(&Request, Option<&Path>) -> Result<Value, String>) -> Result<bool, String> {
+        let ask: Ask<'_> = &|request| ask(&Request::Cluster(request), self.config.as_deref());
+        match &self.command {
+            ClusterCommand::Status { json: true } => {
+                let answer = ask(ClusterRequest::Overview)?;
+                print(&format!("{answer:#}\n"))?;
+                Ok(true)
+            }
+            ClusterCommand::Status { json: false } => {
+                print(&table(&overview(ask(ClusterRequest::Overview)?)?))?;
+                Ok(true)
+            }
+            ClusterCommand::Health => match ask(ClusterRequest::Probe) {
+                Ok(seconds) => {
+                    let ms = seconds.as_f64().unwrap_or_default() * 1e3;
+                    print(&format!("healthy: a majority has logged an entry in {ms:.1} ms\n"))?;
+                    Ok(true)
+                }
+                // Only an engine that answers can tell why.
+                Err(why) => {
+                    let overview = overview(ask(ClusterRequest::Overview)?)?;
+                    print(&format!("not healthy: {}\n", overview.trouble.unwrap_or(why)))?;
+                    Ok(false)
+                }
+            },
+            ClusterCommand::Verify => {
+                let (text, is_equal) = verdict(&overview(ask(ClusterRequest::Compare)?)?);
+                print(&text)?;
+                Ok(is_equal)
+            }
+            ClusterCommand::Add(new) => add(new, ask).map(|()| true),
+            ClusterCommand::Remove { node } => remove(*node, ask).map(|()| true),
+            ClusterCommand::Replace { old, new } => {
+                add(new, ask)?;
+                remove(*old, ask).map(|()| true)
+            }
+            ClusterCommand::TransferLeader { node } => {
+                let leader = ask(ClusterRequest::TransferLead { node: *node })?;
+                print(&format!("node {leader} leads\n"))?;
+                Ok(true)
+            }
+            ClusterCommand::Recover { accept_loss } => {
+                print(&recover(self.config.as_deref(), *accept_loss)?)?;
+                Ok(*accept_loss)
+            }
+        }
+    }
+}
+
+fn add(new: &NewNode, ask: Ask<'_>) -> Result<(), String> {
+    let node = new.node;
+    ask(ClusterRequest::Add { node, address: new.address.clone() })?;
+    print(&format!("node {node} receives the log\n"))?;
+    while ask(ClusterRequest::Promote { node })? != Value::Bool(true) {
+        std::thread::sleep(LOOK_EVERY);
+    }
+    print(&format!("node {node} has the log, and votes\n"))
+}
+
+fn remove(node: u64, ask: Ask<'_>) -> Result<(), String> {
+    ask(ClusterRequest::Remove { node })?;
+    print(&format!("node {node} is out: its engine can be ended\n"))
+}
+
+fn overview(answer: Value) -> Result<ClusterOverview, String> {
+    serde_json::from_value(answer).map_err(|error| format!("cannot read the engine's answer: {error}"))
+}
+
+/// A reader that closes early, such as `head`, is no error.
+fn print(text: &str) -> Result<(), String> {
+    match io::stdout().write_all(text.as_bytes()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(format!("standard output: {error}")),
+        _ => Ok(()),
+    }
+}
+
+fn table(overview: &ClusterOverview) -> String {
+    let head = [
+        "NODE",
+        "ADDRESS",
+        "ROLE",
+        "VOTES",
+        "TERM",
+        "LAST",
+        "COMMITTED",
+        "APPLIED",
+        "OFFSET",
+        "LAG",
+        "HEARD",
+        "WRITE P99",
+        "TROUBLE",
+    ];
+    let mut rows = vec![head.map(str::to_owned)];
+    rows.extend(overview.nodes.iter().map(|node| {
+        let member = &node.member;
+        let of_answer = |number: u64| node.role.as_ref().map_or_else(String::new, |_| number.to_string());
+        [
+            member.node.to_string(),
+            member.address.clone(),
+            node.role.clone().unwrap_or_else(|| "no answer".to_owned()),
+            if member.votes { "yes" } else { "no" }.to_owned(),
+            of_answer(node.term),
+            of_answer(node.last_entry),
+            of_answer(node.committed_entry),
+            of_answer(node.applied_entry),
+            of_answer(node.next_offset),
+            lag(node, overview),
+            member.silent_ms.map_or_else(String::new, |ms| format!("{ms} ms ago")),
+            node.role.as_ref().map_or_else(String::new, |_| format!("{:.1} ms", node.write_p99_us as f64 / 1e3)),
+            member.trouble.clone().unwrap_or_default(),
+        ]
+    }));
+    let trouble = overview.trouble.as_ref().map_or_else(String::new, |why| format!("{why}\n"));
+    let voters = overview.nodes.iter().filter(|node| node.member.votes).count();
+    let warning =
+        if voters == 2 { "two nodes vote: replicated topics stop when either is lost. Add a third\n" } else { "" };
+    trouble + &columns(&rows) + warning
+}
+
+/// Entries that a node lacks of the longest log.
+fn lag(node: &ClusterNodeReport, overview: &ClusterOverview) -> String {
+    let longest = overview.nodes.iter().map(|node| node.last_entry).max().unwrap_or_default();
+    node.role.as_ref().map_or_else(String::new, |_| (longest - node.last_entry).to_string())
+}
+
+/// What the checksums say, and whether all nodes are equal.
+fn verdict(overview: &ClusterOverview) -> (String, bool) {
+    let entry = overview.compared_entry.unwrap_or_default();
+    let mut by_checksum: Vec<(u32, Vec<String>)> = Vec::new();
+    let mut text = String::new();
+    for node in &overview.nodes {
+        let id = node.member.node;
+        match (node.checksum, &node.member.trouble) {
+            (Some(checksum), _) => match by_checksum.iter_mut().find(|(known, _)| *known == checksum) {
+                Some((_, nodes)) => nodes.push(id.to_string()),
+                None => by_checksum.push((checksum, vec![id.to_string()])),
+            },
+            (None, Some(trouble)) if node.role.is_none() => text += &format!("node {id} was not compared: {trouble}\n"),
+            (None, _) => text += &format!("node {id} was not compared: another node is too far behind it\n"),
+        }
+    }
+    let is_equal = text.is_empty() && by_checksum.len() == 1;
+    for (checksum, nodes) in &by_checksum {
+        text += &format!("up to entry {entry} the checksum is {checksum:08x} on node {}\n", nodes.join(", "));
+    }
+    if by_checksum.len() > 1 {
+        text += "the logs differ: replace the nodes of the smaller group\n";
+    }
+    (text, is_equal)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metrics::ClusterMember;
+
+    fn node(id: u64, checksum: Option<u32>) -> ClusterNodeReport {
+        let member = ClusterMember { node: id, ..ClusterMember::default() };
+        ClusterNodeReport { member, role: Some("follower".into()), checksum, ..ClusterNodeReport::default() }
+    }
+
+    #[test]
+    fn the_status_warns_of_two_voters() {
+        let warns = |voters: u64| {
+            let mut nodes: Vec<_> = (1..=3).map(|id| node(id, None)).collect();
+            nodes.iter_mut().for_each(|node| node.member.votes = node.member.node <= voters);
+            table(&ClusterOverview { nodes, ..ClusterOverview::default() }).contains("two nodes vote")
+        };
+        assert_eq!([1, 2, 3].map(warns), [false, true, false]);
+    }
+
+    #[test]
+    fn nodes_are_equal_only_if_all_were_compared() {
+        let verdict = |checksums: [Option<u32>; 3]| {
+            let nodes = (1..).zip(checksums).map(|(id, checksum)| node(id, checksum)).collect();
+            verdict(&ClusterOverview { compared_entry: Some(7), nodes, ..ClusterOverview::default() })
+        };
+        let (text, is_equal) = verdict([Some(5); 3]);
+        assert_eq!((text.as_str(), is_equal), ("up to entry 7 the checksum is 00000005 on node 1, 2, 3\n", true));
+        assert!(!verdict([Some(5), None, Some(5)]).1);
+        let (text, is_equal) = verdict([Some(5), Some(6), Some(5)]);
+        assert!(!is_equal && text.contains("on node 1, 3\n") && text.contains("differ"), "{text}");
+    }
+}

@@ -1,0 +1,402 @@
+//! `eventstream dlq`: dead letters of a running engine, or in a data directory.
+
+mod running;
+
+use std::collections::BTreeMap;
+use std::io::{BufWriter, Write};
+use std::path::{Path, PathBuf};
+
+use clap::{Subcommand, ValueEnum};
+use serde_json::Value;
+
+use crate::admin::record_line::{NamedReason, Row, letter_as_text, parse_reason, whole};
+use crate::admin::{Request, time};
+use crate::cli::progress::Progress;
+use crate::cli::{Verdict, locked, printed};
+use crate::config::FRAME_BYTES_MAX;
+use crate::runtime::clock::{kernel_now, unix_now};
+use crate::storage::disk;
+use crate::storage::format::{LetterQueue, RecordView, reason_of_letter};
+use crate::storage::letters::{HeldLetters, LetterFilter, LetterOptions, Letters};
+use crate::storage::log::{Fsync, Position, Refused};
+use crate::storage::topics::TopicFilter;
+
+#[derive(Subcommand)]
+pub enum DlqCommand {
+    /// Lists dead letters, oldest first.
+    List {
+        #[command(flatten)]
+        of: Of,
+        #[command(flatten)]
+        which: Which,
+        /// Print each letter as a JSON object, with its payload in base64.
+        #[arg(long)]
+        json: bool,
+        /// Print each letter as `tail --json` prints events, with its payload as text where it is.
+        #[arg(long)]
+        text: bool,
+        /// List at most this many letters.
+        #[arg(long)]
+        limit: Option<usize>,
+    },
+    /// Shows one letter with its payload, as JSON.
+    Show {
+        /// Read this data directory, which no engine may be using. Without it, the running engine is asked.
+        #[arg(long, conflicts_with = "config")]
+        directory: Option<PathBuf>,
+        /// The running engine's configuration file, needed if it sets control.socket.
+        #[arg(long)]
+        config: Option<PathBuf>,
+        /// Print it as `tail --json` prints events, with its payload as text if it is. Otherwise the payload is in base64.
+        #[arg(long)]
+        text: bool,
+        /// Queue that has the letter.
+        queue: Queue,
+        /// The letter's offset, as `list` prints it.
+        offset: u64,
+    },
+    /// Deletes the letters that match, or with --all every letter.
+    Purge {
+        #[command(flatten)]
+        of: Of,
+        #[command(flatten)]
+        which: Which,
+        /// Delete every letter of the queue, or of both.
+        #[arg(long)]
+        all: bool,
+    },
+    /// Lets the running engine process letters again as new events, and waits for the result.
+    Replay {
+        #[command(flatten)]
+        of: OfEngine,
+        #[command(flatten)]
+        which: Which,
+        /// Replay at most this many letters a second.
+        #[arg(long)]
+        rate: Option<u64>,
+    },
+    /// Counts letters by queue and reason.
+    Stats {
+        #[command(flatten)]
+        of: Of,
+        #[command(flatten)]
+        which: Which,
+        /// Print the counts as JSON.
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Queue {
+    Failed,
+    Shed,
+}
+
+impl From<Queue> for LetterQueue {
+    fn from(queue: Queue) -> Self {
+        match queue {
+            Queue::Failed => Self::Failed,
+            Queue::Shed => Self::Shed,
+        }
+    }
+}
+
+#[derive(clap::Args)]
+pub struct OfEngine {
+    /// The running engine's configuration file, needed if it sets control.socket.
+    #[arg(long)]
+    pub(super) config: Option<PathBuf>,
+    /// Only this queue: events that failed, or events that were shed.
+    #[arg(long)]
+    pub(super) queue: Option<Queue>,
+}
+
+#[derive(clap::Args)]
+pub struct Of {
+    /// Read this data directory (storage.directory), which no engine may be using. Without it, the running engine is asked.
+    #[arg(long, conflicts_with = "config")]
+    directory: Option<PathBuf>,
+    /// The running engine's configuration file, needed if it sets control.socket.
+    #[arg(long)]
+    config: Option<PathBuf>,
+    /// Only this queue: events that failed, or events that were shed.
+    #[arg(long)]
+    queue: Option<Queue>,
+}
+
+/// Selects letters; all given conditions must hold.
+#[derive(clap::Args)]
+pub struct Which {
+    /// Only letters with this reason, such as rejected, shed_dropping or consumer:GROUP.
+    #[arg(long, value_parser = parse_reason)]
+    pub(super) reason: Option<NamedReason>,
+    /// Only topics that match, such as orders/+/new or orders/#.
+    #[arg(long, value_parser = TopicFilter::parse)]
+    pub(super) topic: Option<TopicFilter>,
+    /// Only events dead-lettered at this time or later: 2026-11-24T10:30:00Z, or seconds since 1970.
+    #[arg(long, value_parser = time::parse)]
+    pub(super) since: Option<u64>,
+    /// Only events dead-lettered before this time.
+    #[arg(long, value_parser = time::parse)]
+    pub(super) until: Option<u64>,
+}
+
+impl Which {
+    fn filter(&self) -> LetterFilter {
+        let Self { reason, topic, since, until } = self;
+        LetterFilter {
+            reason: reason.as_ref().map(|named| named.reason),
+            consumer: reason.as_ref().and_then(|named| named.consumer.clone()),
+            topic: topic.clone(),
+            since_ns: *since,
+            until_ns: *until,
+        }
+    }
+
+    const fn is_everything(&self) -> bool {
+        self.reason.is_none() && self.topic.is_none() && self.since.is_none() && self.until.is_none()
+    }
+}
+
+impl DlqCommand {
+    /// `ask` sends a request to the engine of a configuration.
+    pub fn run(
+        &self,
+        ask: impl Fn(&Request, Option<&Path>, running::Hear<'_>) -> Result<Value, String>,
+    ) -> Result<Verdict, String> {
+        match self {
+            Self::List { of, which, json, text, limit } => {
+                let form = Form::of(*json, *text);
+                match of.engine() {
+                    Some(engine) => running::list(&engine, which, form, *limit, ask),
+                    None => list(of, which, form, limit.unwrap_or(usize::MAX)),
+                }
+            }
+            Self::Show { directory, config, text, queue, offset } => {
+                let form = Form::of(true, *text);
+                let of = Of { directory: directory.clone(), config: config.clone(), queue: Some(*queue) };
+                match of.engine() {
+                    Some(engine) => running::show(engine.config.as_deref(), ((*queue).into(), *offset), form, ask),
+                    None => show(&of, *offset, form),
+                }
+            }
+            Self::Purge { of, which, all } => {
+                if which.is_everything() && !all {
+                    return Err("say which letters to purge: --reason, --topic, --since, --until, or --all".to_owned());
+                }
+                match of.engine() {
+                    Some(engine) => running::purge(&engine, which, ask),
+                    None => purge(of, which),
+                }
+            }
+            Self::Replay { of, which, rate } => running::replay(of, which, *rate, ask),
+            Self::Stats { of, which, json } => match of.engine() {
+                Some(engine) => running::stats(&engine, which, *json, ask),
+                None => stats(of, which, *json),
+            },
+        }
+    }
+}
+
+/// How letters are printed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Form {
+    Row,
+    Json,
+    /// With the payload as text.
+    Text,
+}
+
+impl Form {
+    const fn of(json: bool, text: bool) -> Self {
+        match (json, text) {
+            (_, true) => Self::Text,
+            (true, false) => Self::Json,
+            (false, false) => Self::Row,
+        }
+    }
+
+    /// A whole letter as a line.
+    pub fn line(self, letter: Value) -> Result<Value, String> {
+        if self == Self::Text { letter_as_text(letter) } else { Ok(letter) }
+    }
+}
+
+impl Of {
+    /// The engine to ask; `None` if the command reads a data directory.
+    fn engine(&self) -> Option<OfEngine> {
+        self.directory.is_none().then(|| OfEngine { config: self.config.clone(), queue: self.queue })
+    }
+}
+
+/// Calls `visit` with each existing queue and its folder.
+fn each(of: &Of, command: &str, mut visit: impl FnMut(LetterQueue, &Path) -> Result<(), String>) -> Result<(), String> {
+    let directory = of.directory.as_deref().ok_or_else(|| format!("{command} needs --directory"))?;
+    let directory = locked(directory, command)?;
+    let wanted = of.queue.map(LetterQueue::from);
+    for queue in LetterQueue::ALL.into_iter().filter(|queue| wanted.is_none_or(|wanted| wanted == *queue)) {
+        let folder = directory.letters(queue);
+        if folder.is_dir() {
+            visit(queue, &folder)?;
+        }
+    }
+    Ok(())
+}
+
+fn held(queue: LetterQueue, folder: &Path) -> Result<HeldLetters, String> {
+    let (letters, findings) =
+        HeldLetters::of(disk::for_process()?, folder, queue).map_err(|error| error.to_string())?;
+    if findings.is_damage() {
+        eprintln!("eventstream: {}: some letters are damaged or missing and are left out", folder.display());
+    }
+    Ok(letters)
+}
+
+/// Calls `visit` with each letter that matches, until it returns false.
+fn matching(
+    letters: &HeldLetters,
+    filter: &LetterFilter,
+    mut visit: impl FnMut(&RecordView<'_>) -> Result<bool, String>,
+) -> Result<(), String> {
+    let mut reader = letters.reader().map_err(|error| error.to_string())?;
+    while let Some(letter) = reader.read().map_err(|error| error.to_string())? {
+        if filter.matches(&letter) && !visit(&letter)? {
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn list(of: &Of, which: &Which, form: Form, limit: usize) -> Result<Verdict, String> {
+    let mut out = BufWriter::new(std::io::stdout());
+    let mut left = limit;
+    let filter = which.filter();
+    each(of, "dlq list", |queue, folder| {
+        matching(&held(queue, folder)?, &filter, |letter| {
+            if left == 0 {
+                return Ok(false);
+            }
+            left -= 1;
+            if form == Form::Row {
+                printed(writeln!(out, "{}", Row::of(queue, letter)))?;
+            } else {
+                print_json(queue, letter, form, &mut out)?;
+            }
+            Ok(true)
+        })
+    })?;
+    printed(out.flush())?;
+    Ok(Verdict::Whole)
+}
+
+fn print_json(queue: LetterQueue, letter: &RecordView<'_>, form: Form, out: &mut impl Write) -> Result<(), String> {
+    let line = form.line(whole(queue, letter).map_err(|error| error.to_string())?)?;
+    printed(writeln!(out, "{line}"))
+}
+
+fn show(of: &Of, offset: u64, form: Form) -> Result<Verdict, String> {
+    let mut found = false;
+    each(of, "dlq show", |queue, folder| {
+        let held = held(queue, folder)?;
+        let mut reader = held.reader_from(offset).map_err(|error| error.to_string())?;
+        let letter = reader.read().map_err(|error| error.to_string())?.filter(|letter| letter.offset == offset);
+        found = letter.is_some();
+        letter.map_or(Ok(()), |letter| print_json(queue, &letter, form, &mut std::io::stdout()))
+    })?;
+    if found { Ok(Verdict::Whole) } else { Err(not_held(offset)) }
+}
+
+pub(super) fn not_held(offset: u64) -> String {
+    format!("no letter with offset {offset} in that queue")
+}
+
+fn purge(of: &Of, which: &Which) -> Result<Verdict, String> {
+    let filter = which.filter();
+    let mut purged = 0u64;
+    let progress = Progress::shown_unless(false, "letters purged");
+    each(of, "dlq purge", |queue, folder| {
+        let mut letters = open(queue, folder)?;
+        let mut positions = Vec::new();
+        matching(letters.letters(), &filter, |letter| {
+            positions.push(Position { epoch: letter.epoch, offset: letter.offset });
+            Ok(true)
+        })?;
+        for position in positions {
+            let mut removed = letters.remove(position, false, unix_now());
+            if removed == Err(Refused::Full) {
+                flush(&mut letters)?;
+                removed = letters.remove(position, false, unix_now());
+            }
+            purged +=
+                u64::from(removed.map_err(|_| "no room to record a removal; purge fewer letters at once".to_owned())?);
+            progress.set(purged);
+        }
+        letters.close(kernel_now()).map_err(|error| error.to_string())
+    })?;
+    drop(progress);
+    println!("{purged} letters purged");
+    Ok(Verdict::Whole)
+}
+
+/// Room for the removal records that a purge writes. The largest letter would take many times a removal's bytes.
+const PURGE_BYTES: u64 = 128 << 20;
+
+fn open(queue: LetterQueue, folder: &Path) -> Result<Letters, String> {
+    let options = LetterOptions {
+        fsync: Fsync::Always,
+        bytes: PURGE_BYTES,
+        buffer_bytes: 4 << 20,
+        frame_bytes: FRAME_BYTES_MAX.into(),
+        after_crash: false,
+    };
+    let opened = Letters::open(disk::for_process()?, folder, queue, &options);
+    opened.map(|(letters, _)| letters).map_err(|error| error.to_string())
+}
+
+fn flush(letters: &mut Letters) -> Result<(), String> {
+    let now = kernel_now();
+    letters.write(now).and_then(|()| letters.sync(now)).map_err(|error| error.to_string())
+}
+
+/// Letters with one reason.
+#[derive(Default, serde::Serialize)]
+struct Held {
+    letters: u64,
+    payload_bytes: u64,
+    oldest_ns: u64,
+    newest_ns: u64,
+}
+
+fn stats(of: &Of, which: &Which, json: bool) -> Result<Verdict, String> {
+    let filter = which.filter();
+    let mut all: BTreeMap<&str, BTreeMap<String, Held>> = BTreeMap::new();
+    each(of, "dlq stats", |queue, folder| {
+        let by_reason = all.entry(queue.as_str()).or_default();
+        matching(&held(queue, folder)?, &filter, |letter| {
+            let held = by_reason.entry(reason_of_letter(letter).into_owned()).or_default();
+            if held.letters == 0 {
+                held.oldest_ns = letter.time_ns;
+            }
+            held.letters += 1;
+            held.payload_bytes += letter.event().payload().len() as u64;
+            held.newest_ns = held.newest_ns.max(letter.time_ns);
+            Ok(true)
+        })
+    })?;
+    let mut out = std::io::stdout().lock();
+    if json {
+        printed(writeln!(out, "{}", serde_json::to_string_pretty(&all).map_err(|error| error.to_string())?))?;
+        return Ok(Verdict::Whole);
+    }
+    for (queue, by_reason) in &all {
+        let count: u64 = by_reason.values().map(|held| held.letters).sum();
+        printed(writeln!(out, "{queue}: {count} letters held"))?;
+        for (reason, held) in by_reason {
+            let (oldest, newest) = (time::shown(held.oldest_ns), time::shown(held.newest_ns));
+            let (letters, bytes) = (held.letters, held.payload_bytes);
+            printed(writeln!(out, "  {reason:<18} {letters:>10}  {bytes:>12} bytes  {oldest} to {newest}"))?;
+        }
+    }
+    Ok(Verdict::Whole)
+}

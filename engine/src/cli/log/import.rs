@@ -1,0 +1,247 @@
+//! `eventstream log import`: records from standard input or a file into a data directory.
+
+use std::io::{BufReader, Read, Write};
+use std::path::{Path, PathBuf};
+
+use super::export::Format;
+use super::unfinished::{Stored, Unfinished};
+use crate::admin::EventLine;
+use crate::admin::event_line::{is_notice, shown};
+use crate::admin::record_line::Line;
+use crate::cli::progress::Progress;
+use crate::cli::{Verdict, printed};
+use crate::config::{Cluster, FRAME_BYTES_MAX};
+use crate::frame::{Class, LENGTH_BYTES, Limits, Parser, Priority, StreamStep, Transport};
+use crate::runtime::clock::{kernel_now, unix_now};
+use crate::storage::directory::{DataDirectory, Owner};
+use crate::storage::format::Record;
+use crate::storage::log::{EventLog, Fsync, LogOptions, Position, Refused};
+use crate::storage::{DEFAULT_STREAM, disk};
+use crate::text::{self, Encoding, Lines};
+
+#[derive(clap::Args)]
+pub struct Import {
+    /// The data directory; created if missing.
+    #[arg(long)]
+    directory: PathBuf,
+    /// The stream to append to.
+    #[arg(long, default_value = DEFAULT_STREAM)]
+    stream: String,
+    /// Form of the records.
+    #[arg(long, value_enum, default_value = "json")]
+    format: Format,
+    /// Read lines as `tail --json` and `export --text` print them, with payloads as text. Otherwise payloads are in base64.
+    #[arg(long)]
+    text: bool,
+    /// Encoding of the lines, such as windows-1252, if it is neither UTF-8 nor marked as UTF-16.
+    #[arg(long, value_name = "NAME")]
+    encoding: Option<Encoding>,
+    /// Class of the events, with --format frames. Default: the class that each event's priority leads to.
+    #[arg(long, value_parser = parse_class)]
+    class: Option<Class>,
+    /// Sync each record before reading the next, and print its offset.
+    #[arg(long)]
+    sync_each: bool,
+    /// File to read; `-` or nothing means standard input.
+    file: Option<PathBuf>,
+}
+
+/// Records are synced when this much of them is in memory.
+const BATCH_BYTES: usize = 4 << 20;
+const READ_BYTES: usize = 1 << 20;
+
+impl Import {
+    /// Records in a folder of the replicated stream's name would be on one node, and no subscriber would get them. The directory does not
+    /// say what the configuration calls that stream, so other new names get a notice.
+    fn check_not_replicated(&self, directory: &DataDirectory) -> Result<(), String> {
+        if !crate::cli::is_of_cluster(directory) || directory.stream(&self.stream).is_dir() {
+            return Ok(());
+        }
+        if *self.stream == *Cluster::default().stream {
+            return Err(format!(
+                "{}: only the cluster appends to stream {}; publish the events to a running node with `eventstream send`",
+                directory.path().display(),
+                self.stream
+            ));
+        }
+        eprintln!("eventstream: stream {} is made on this node alone, and is not replicated", self.stream);
+        Ok(())
+    }
+
+    pub(super) fn run(&self) -> Result<Verdict, String> {
+        if self.format == Format::Frames && (self.text || self.encoding.is_some()) {
+            return Err("--text and --encoding are for lines; leave out --format frames".to_owned());
+        }
+        let owner = Owner::this("eventstream log import", "");
+        let directory = DataDirectory::lock_or_make(&self.directory, owner).map_err(|error| error.to_string())?;
+        let named = self.stream.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+        if !named || self.stream.is_empty() {
+            return Err(format!("`{}` is not a stream name: use letters, digits, - and _", self.stream));
+        }
+        self.check_not_replicated(&directory)?;
+        let input: Box<dyn Read> = match self.file.as_deref().filter(|file| *file != Path::new("-")) {
+            None => Box::new(std::io::stdin()),
+            Some(file) => Box::new(std::fs::File::open(file).map_err(|error| format!("{}: {error}", file.display()))?),
+        };
+        let options = LogOptions { fsync: Fsync::Always, ..LogOptions::new(&*self.stream) };
+        let folder = directory.stream(&self.stream);
+        let before = Unfinished::of(&folder)?;
+        let (log, recovery) =
+            EventLog::open(disk::for_process()?, &folder, options).map_err(|error| error.to_string())?;
+        if recovery.findings.is_damage() {
+            eprintln!("eventstream: the stream is damaged; `eventstream log verify` shows where");
+        }
+        let first = log.next_offset();
+        let (before, there) = before.begin(Position { epoch: log.epoch(), offset: first })?;
+        let progress = Progress::shown_unless(false, "records imported");
+        let mut sink = Sink { log, sync_each: self.sync_each, there, skipped: 0, taken: 0, progress };
+        let read = match self.format {
+            Format::Json => self.read_lines(input, &mut sink),
+            Format::Frames => read_frames(input, self.class, &mut sink),
+        };
+        // Records before an error are kept, and counted in the output.
+        let closed = sink.log.close(kernel_now()).map_err(|error| error.to_string());
+        let count = sink.log.durable_offset() - first;
+        let skipped = match sink.skipped {
+            0 => String::new(),
+            skipped => format!("; {skipped} are there from an import that ended early"),
+        };
+        drop(sink.progress);
+        println!("{count} records imported, offsets {first} up to, not including, {}{skipped}", first + count);
+        if let Err(error) = read.and(closed) {
+            if let Err(unnoted) = before.ended(first + count) {
+                eprintln!("eventstream: cannot note how far the import came: {unnoted}");
+            }
+            return Err(match count + sink.skipped {
+                0 => error,
+                stored => format!("{error}; {stored} records are stored, and left out when you repeat the command"),
+            });
+        }
+        before.finished()?;
+        Ok(Verdict::Whole)
+    }
+
+    fn read_lines(&self, input: Box<dyn Read>, sink: &mut Sink) -> Result<(), String> {
+        let mut lines = Lines::new(BufReader::new(input), self.encoding).map_err(|error| error.to_string())?;
+        let (mut next, mut is_told) = (1, false);
+        while let Some(line) = lines.next_line().map_err(|error| format!("line {next}: {error}"))? {
+            next = line.number + 1;
+            let at = |error: String| format!("line {}: {error}", line.number);
+            let Some(record) = self.parse(&line).map_err(at)? else { continue };
+            if !is_told && record.looks_like_text() {
+                is_told = true;
+                let note = "a payload is read as base64, and gives no text; --text reads payloads as text";
+                eprintln!("eventstream: {}", at(note.to_owned()));
+            }
+            let frame = record.frame().map_err(at)?;
+            sink.take(&record.record(&frame, unix_now()).map_err(at)?, record.time_ns != 0)?;
+        }
+        Ok(())
+    }
+
+    /// The record of a line; `None` for an empty line, or a gap that `export` wrote for records that it could not read.
+    fn parse(&self, line: &text::Line<'_>) -> Result<Option<Line>, String> {
+        if line.is_blank() {
+            return Ok(None);
+        }
+        line.check_text()?;
+        let hint = |error: String| match line.is_old_mac() {
+            true => format!("{error}; its lines end with CR alone: use LF or CR LF"),
+            false if error.contains("unknown field") && !self.text => {
+                format!("{error}; lines of `tail --json` need --text")
+            }
+            false => error,
+        };
+        if self.text {
+            return EventLine::parse(line.bytes).map_err(hint)?.map(Line::try_from).transpose();
+        }
+        let parsed = serde_json::from_slice(line.bytes).map(Some);
+        parsed.or_else(|error| if is_notice(line.bytes) { Ok(None) } else { Err(hint(shown(&error))) })
+    }
+}
+
+struct Sink {
+    log: EventLog,
+    sync_each: bool,
+    /// What an earlier import has stored of the same input.
+    there: Stored,
+    skipped: u64,
+    taken: u64,
+    progress: Progress,
+}
+
+impl Sink {
+    fn take(&mut self, record: &Record<'_>, has_time: bool) -> Result<(), String> {
+        if self.there.take(record, has_time) {
+            self.skipped += 1;
+            return Ok(());
+        }
+        self.taken += 1;
+        self.progress.set(self.taken);
+        let offset = match self.log.append(record) {
+            Err(Refused::Full) => {
+                self.flush()?;
+                self.log.append(record)
+            }
+            taken => taken,
+        };
+        let offset = offset.map_err(|_| "a record does not fit into a segment".to_owned())?;
+        if self.sync_each {
+            self.flush()?;
+            printed(writeln!(std::io::stdout(), "durable {offset}"))?;
+        } else if self.log.pending_bytes() > BATCH_BYTES {
+            self.flush()?;
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), String> {
+        let now = kernel_now();
+        self.log.write(now).and_then(|()| self.log.sync(now)).map_err(|error| error.to_string())
+    }
+}
+
+fn read_frames(mut input: Box<dyn Read>, class: Option<Class>, sink: &mut Sink) -> Result<(), String> {
+    let limits = Limits { frame_bytes: FRAME_BYTES_MAX, topic_bytes: u16::MAX };
+    let parser = Parser::new(limits, Transport::Tcp, Priority::Critical, 0);
+    let (mut bytes, mut passed) = (Vec::new(), 0u64);
+    loop {
+        let mut rest = bytes.as_slice();
+        loop {
+            let at = || passed + (bytes.len() - rest.len()) as u64;
+            match parser.stream(rest) {
+                Err(wrong) => {
+                    return Err(format!(
+                        "byte {}: not a valid frame: {}",
+                        at() + wrong.at_byte as u64,
+                        wrong.reason.name()
+                    ));
+                }
+                Ok(StreamStep::Control(_)) => {
+                    return Err(format!("byte {}: a control frame ($esc/...) cannot be imported", at()));
+                }
+                Ok(StreamStep::Incomplete(_)) => break,
+                Ok(StreamStep::Frame(frame)) => {
+                    let (whole, after) = rest.split_at(LENGTH_BYTES + frame.length as usize);
+                    let class = class.unwrap_or_else(|| frame.shape.priority().class());
+                    sink.take(&Record::event(unix_now(), class, whole), false)?;
+                    rest = after;
+                }
+            }
+        }
+        let kept = rest.len();
+        passed += (bytes.len() - kept) as u64;
+        bytes.drain(..bytes.len() - kept);
+        bytes.resize(kept + READ_BYTES, 0);
+        let count = input.read(&mut bytes[kept..]).map_err(|error| error.to_string())?;
+        bytes.truncate(kept + count);
+        if count == 0 {
+            return if kept == 0 { Ok(()) } else { Err(format!("byte {passed}: the last frame is incomplete")) };
+        }
+    }
+}
+
+fn parse_class(name: &str) -> Result<Class, String> {
+    let class = Class::ALL.into_iter().find(|class| class.as_str() == name);
+    class.ok_or_else(|| "realtime, transactional or batch".to_owned())
+}

@@ -1,0 +1,61 @@
+//! The commands whose types are part of the released library. The other commands are in `bin/eventstream`.
+//!
+//! A command that works on a data directory holds the directory's lock while it runs, and refuses one that is locked. It exits
+//! with 0 on success, 1 if data is corrupt or missing, and 2 if the command itself failed.
+
+mod cluster;
+mod columns;
+mod dlq;
+mod log;
+mod progress;
+mod recover;
+mod subscriptions;
+mod user;
+
+pub use cluster::ClusterOptions;
+pub use dlq::DlqCommand;
+pub use log::LogCommand;
+pub use subscriptions::SubscriptionsCommand;
+pub use user::UserCommand;
+
+use std::path::Path;
+
+use crate::storage::directory::{DataDirectory, Owner};
+
+/// The result of a command that could run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Whole,
+    Damaged,
+}
+
+impl Verdict {
+    const fn of(damaged: bool) -> Self {
+        if damaged { Self::Damaged } else { Self::Whole }
+    }
+}
+
+fn locked(directory: &Path, command: &str) -> Result<DataDirectory, String> {
+    DataDirectory::lock(directory, Owner::this(format!("eventstream {command}"), "")).map_err(|error| error.to_string())
+}
+
+fn is_of_cluster(directory: &DataDirectory) -> bool {
+    directory.path().join(crate::replication::NAME).is_dir()
+}
+
+/// Keeps the output of a `log` command from being taken for all that a cluster's node has.
+fn note_replicated(directory: &DataDirectory) {
+    if is_of_cluster(directory) {
+        eprintln!(
+            "eventstream: the replicated stream is left out. While the engine runs, `eventstream tail` reads it and `eventstream cluster verify` checks it"
+        );
+    }
+}
+
+/// A reader that closes early, such as `head`, is no error.
+fn printed(result: std::io::Result<()>) -> Result<(), String> {
+    match result {
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => std::process::exit(0),
+        result => result.map_err(|error| format!("standard output: {error}")),
+    }
+}

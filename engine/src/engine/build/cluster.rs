@@ -1,0 +1,430 @@
+//! Building the way of replicated topics: links first, the agents behind them when all else is there, and this host's node last.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::net::{SocketAddr, TcpListener, ToSocketAddrs as _};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::JoinHandle;
+
+use eventstream_cluster::disk::FileDisk;
+use eventstream_cluster::driver::{Driver, DriverOptions};
+use eventstream_cluster::founding::{FIRST_EPOCH, FoundingOptions, found};
+use eventstream_cluster::transport::{ForwardedEvents, PROTOCOL, PeerTls};
+use eventstream_cluster::{LogOptions, NodeOptions, read_identity};
+
+use super::Context;
+use super::dead_letters::DeadLetterLinks;
+use super::logging::Logging;
+use super::observe::{DepthProbe, Edge};
+use super::pools::map_pool;
+use super::sources::AckRings;
+use crate::acks::{Ack, AckLink, AckSender, AckStatus, AcksWanted};
+use crate::config::Config;
+use crate::dispatch::{Link, LinkSpec, ReplicatedRoute, SpillPool};
+use crate::engine::EngineError;
+use crate::frame::{Class, Priority, Transport};
+use crate::memory::{Event, FramePool, Frames};
+use crate::queue::spsc;
+use crate::replication::{
+    Admission, AdmissionSpec, ENTRY_BYTES_MIN, Forwarding, ForwardingSpec, Lane, NAME, NodeLink, Proposer, Topics,
+};
+use crate::runtime::clock::Nanos;
+use crate::runtime::threads::{self, ThreadWork};
+use crate::runtime::waker::Waker;
+use crate::runtime::{IdleStrategy, RunnerHandle, RunnerSpec, Shutdown};
+use crate::server::tls;
+use crate::storage::format::event_bytes;
+use crate::storage::log::View;
+use crate::storage::{EventRecords, LogReaders, ReplicatedView, TopicFilter, disk, feed};
+use crate::topology::{ADMISSION, CLUSTER_RETRY, DEAD_LETTER, FORWARDING, Role, cluster_spill};
+use crate::worker::{HandlerFactory, RetryPolicy, RetryQueue, Worker, WorkerSpec};
+
+const LOG_TARGET: &str = "eventstream::engine::cluster";
+
+/// The lane's worker, as reports name it.
+const WORKER: &str = "replicated";
+/// Events between admission and the worker: more than the largest batch has.
+const RING: usize = 1 << 15;
+/// Events at the worker and with raft.
+const PLACES: u32 = 1 << 16;
+/// Ticks of an election timeout.
+const ELECTION_TICKS: u32 = 50;
+const HEARTBEAT_TICKS: usize = 10;
+/// Committed entries that stay in memory for followers that are a little behind.
+const TAIL_BYTES: usize = 32 << 20;
+const UNCOMMITTED_BYTES: usize = 64 << 20;
+const MESSAGES_IN_FLIGHT: usize = 64;
+
+/// The ends that wait for their owners.
+pub(crate) struct Clustering {
+    waker: Waker,
+    topics: Topics,
+    node: NodeLink,
+    listener: TcpListener,
+    tls: Option<PeerTls>,
+    view: ReplicatedView,
+    /// Admission, dead letters, retries.
+    pools: Option<[FramePool; 3]>,
+    /// One for each dispatcher.
+    spill: Vec<FramePool>,
+    rings: Vec<spsc::Consumer<Event>>,
+    waits: Arc<AtomicBool>,
+    to_admission: Vec<spsc::Consumer<Ack>>,
+    worker_acks: Option<AckLink>,
+}
+
+/// This host's node. It outlives the engine's other threads, so that nothing in flight is lost to it.
+pub(crate) struct ClusterNode {
+    is_wanted: Arc<AtomicBool>,
+    ends: Sender<()>,
+    thread: JoinHandle<()>,
+}
+
+impl Clustering {
+    /// `None` where no topic is replicated.
+    pub fn open(context: &Context<'_>) -> Result<Option<Self>, EngineError> {
+        let config = context.config;
+        let (Some(directory), true) = (&config.storage.directory, config.cluster.is_on()) else { return Ok(None) };
+        let address = listen_address(config)?;
+        let listener = TcpListener::bind(address).map_err(|error| {
+            EngineError(format!("{}: cannot listen at {address}: {error}", config.places.of("cluster.listen")))
+        })?;
+        let disk = disk::for_process().map_err(EngineError)?;
+        Ok(Some(Self {
+            waker: Waker::new().map_err(|error| EngineError(format!("cannot create an eventfd: {error}")))?,
+            topics: Topics::new(&config.cluster.topics),
+            node: NodeLink::default(),
+            listener,
+            tls: tls::load_peers(&config.cluster.tls, &config.places).map_err(EngineError)?,
+            view: ReplicatedView::new(disk, directory.join(NAME), &config.cluster.stream, FIRST_EPOCH),
+            pools: None,
+            spill: Vec::new(),
+            rings: Vec::new(),
+            waits: Arc::default(),
+            to_admission: Vec::new(),
+            worker_acks: None,
+        }))
+    }
+
+    pub fn topics(&self) -> Topics {
+        self.topics.clone()
+    }
+
+    pub fn node(&self) -> NodeLink {
+        self.node.clone()
+    }
+
+    /// What subscribers read.
+    pub fn stream(&self, config: &Config) -> (Arc<View>, Vec<TopicFilter>) {
+        (self.view.view(), config.cluster.topics.clone())
+    }
+
+    pub fn map_pools(&mut self, context: &mut Context<'_>, next: &mut u8) -> Result<(), EngineError> {
+        let mut pool = |owner| map_pool(context, next, owner, false);
+        self.pools = Some([pool(ADMISSION)?, pool(FORWARDING)?, pool(CLUSTER_RETRY)?]);
+        for dispatcher in context.agents(|role| role == Role::Dispatcher) {
+            self.spill.push(map_pool(context, next, &cluster_spill(&dispatcher.name), false)?);
+        }
+        Ok(())
+    }
+
+    pub fn pools(&self) -> impl Iterator<Item = &FramePool> {
+        self.pools.iter().flatten().chain(&self.spill)
+    }
+
+    /// Makes the ways back from those that end events at the leader.
+    pub fn connect_acks(&mut self, acks: &mut AckRings) {
+        let mut link = || {
+            let (ring, consumer) = spsc::ring(PLACES as usize);
+            self.to_admission.push(consumer);
+            AckLink { ring, waker: Some(self.waker.clone()) }
+        };
+        self.worker_acks = Some(link());
+        acks.forward(DEAD_LETTER, link());
+    }
+
+    /// The way from the next dispatcher.
+    pub fn route(
+        &mut self,
+        context: &mut Context<'_>,
+        dispatcher: &str,
+        frames: &Frames,
+    ) -> Result<ReplicatedRoute, EngineError> {
+        // In the order in which they were mapped.
+        let pool = (!self.spill.is_empty()).then(|| self.spill.remove(0));
+        let pool = pool.ok_or_else(|| EngineError(format!("{dispatcher} has no pool for replicated topics")))?;
+        context.observers.pool(cluster_spill(dispatcher), &pool);
+        let depth = context.config.queues.spsc_depth as usize;
+        let (producer, consumer) = spsc::ring(depth);
+        let (probe, waits) = (producer.depth(), Some(self.waits.clone()));
+        context.observers.depths.push(DepthProbe {
+            edge: Edge::Worker(Class::Transactional),
+            name: format!("{dispatcher} -> {NAME}"),
+            capacity: depth as u64,
+            read: Box::new(move || probe.len()),
+            waits: waits.clone(),
+        });
+        self.rings.push(consumer);
+        let reserved = if context.config.tcp.enabled { depth as u64 / 2 } else { 0 };
+        let spec = LinkSpec {
+            producer,
+            class: Class::Transactional,
+            reserved,
+            reserved_critical: (depth as u64 - reserved) / 8,
+            stall_ns: context.config.workers.stall.as_nanos() as Nanos,
+            waker: Some(self.waker.clone()),
+            waits,
+        };
+        let (topics, node, link) = (self.topics.clone(), self.node.clone(), Link::new(spec, frames));
+        Ok(ReplicatedRoute { topics, node, link, spill: SpillPool::new(pool) })
+    }
+
+    /// Starts the lane's thread, and the node on threads of its own.
+    pub fn spawn<F: HandlerFactory>(
+        self,
+        context: &mut Context<'_>,
+        parts: ClusterParts<'_, F>,
+    ) -> Result<(RunnerHandle, ClusterNode), EngineError> {
+        let ClusterParts { frames, letters, log, acks, readers, factory, shutdown } = parts;
+        let Self { waker, node, listener, tls, view, pools, rings, waits, to_admission, worker_acks, .. } = self;
+        let Some([admission_pool, letter_pool, retry_pool]) = pools else {
+            return Err(EngineError("the pools of replicated topics are not there".into()));
+        };
+        let config = context.config;
+        let (lane, (sender, forwarded)) = (Lane::default(), channel());
+        let parser = context.parser(Transport::Udp, Priority::Critical);
+        for (owner, pool) in [(ADMISSION, &admission_pool), (FORWARDING, &letter_pool), (CLUSTER_RETRY, &retry_pool)] {
+            context.observers.pool(owner, pool);
+        }
+        let (ring, events) = spsc::ring(RING);
+        let probe = ring.depth();
+        context.observers.depths.push(DepthProbe {
+            edge: Edge::Worker(Class::Transactional),
+            name: format!("{ADMISSION} -> {WORKER}"),
+            // Its events are those of other queues, here or on other nodes.
+            capacity: u64::MAX,
+            read: Box::new(move || probe.len()),
+            waits: None,
+        });
+        let admission = Admission::new(AdmissionSpec {
+            node: node.clone(),
+            forwarded,
+            pool: admission_pool,
+            parser: parser.clone(),
+            ring,
+            acks: to_admission,
+            places: PLACES,
+            lane: lane.clone(),
+            waker: waker.clone(),
+        });
+        let frame_bytes = config.limits.frame_bytes as usize;
+        let (producer, records) = feed(Class::Transactional, frame_bytes, None, None);
+        let retry = &config.retry;
+        let policy = RetryPolicy {
+            max_attempts: retry.max_attempts,
+            backoff_initial_ns: retry.backoff_initial.as_nanos() as Nanos,
+            backoff_max_ns: retry.backoff_max.as_nanos() as Nanos,
+        };
+        let wanted = AcksWanted::default();
+        // Each event that admission hands on asks for its outcome.
+        wanted.begin();
+        let worker = Worker::new(WorkerSpec {
+            name: WORKER.into(),
+            class: Class::Transactional,
+            handler: factory.make(Class::Transactional, config.workers.transactional as usize),
+            rings: vec![events],
+            frames: frames.clone(),
+            dead_letters: letters.sender(context, Some(log), WORKER),
+            acks: AckSender::new(Vec::new(), wanted).with_forwarded(worker_acks),
+            claimer: None,
+            retries: Some(RetryQueue::new(policy, retry.queue_depth as usize, SpillPool::new(retry_pool))),
+            windows: None,
+            log: Some(producer),
+            done: AckStatus::REPLICATED,
+            clock: context.clock.clone(),
+            state: context.state.clone(),
+        })
+        .replicated();
+        let entry_bytes_max = ENTRY_BYTES_MIN.max(event_bytes(frame_bytes));
+        let proposer = Proposer::new(records, node.clone(), lane.clone(), entry_bytes_max, waker.clone());
+        let forwarding = Forwarding::new(ForwardingSpec {
+            rings,
+            frames: frames.clone(),
+            node: node.clone(),
+            lane,
+            acks: acks.sender(NAME),
+            dead_letters: letters.sender(context, Some(log), NAME),
+            pool: letter_pool,
+            parser,
+            waits,
+            buffer_bytes: config.cluster.buffer_bytes as usize,
+            state: context.state.clone(),
+            drain_wait_ns: config.drain.timeout.as_nanos() as Nanos / 3,
+            waker: waker.clone(),
+        });
+        let observers = &mut context.observers;
+        observers.blocks.extend([
+            admission.counters().block(),
+            worker.counters().block(),
+            forwarding.counters().block(),
+        ]);
+        observers.held.extend([worker.held_gauge(), forwarding.held_gauge()]);
+        observers.from_nodes = Some(admission.waiting_gauge());
+        observers.workers.push((WORKER.into(), worker.busy_gauge()));
+        observers.spans.extend(worker.spans());
+        let spec = RunnerSpec {
+            name: NAME.into(),
+            cpu: None,
+            idle: IdleStrategy::Backoff,
+            agents: vec![Box::new(admission), Box::new(worker), Box::new(proposer), Box::new(forwarding)],
+            waker: waker.clone(),
+            clock: context.clock.clone(),
+            shutdown: shutdown.clone(),
+        };
+        let runner = spec.spawn().map_err(|error| EngineError(format!("cannot start thread {NAME}: {error}")))?;
+        let mut view = view.with_readers(readers);
+        let options = DriverOptions {
+            directory: config.storage.directory.clone().unwrap_or_default().join(NAME),
+            node: node_options(config, entry_bytes_max),
+            tick: config.cluster.election_timeout / ELECTION_TICKS,
+            listener,
+            address: config.cluster.own_address().unwrap_or_default().to_owned(),
+            tls,
+            settings: settings(config),
+            protocol: PROTOCOL,
+            applied: Box::new(move |log, tip| view.follow(log, tip)),
+            forwarded: Arc::new(move || waker.wake()),
+        };
+        let nodes = config.cluster.nodes.iter().map(|node| (node.id, node.address.to_string())).collect();
+        let own = config.cluster.node.unwrap_or_default();
+        Ok((runner, ClusterNode::start(options, (own, nodes), node, sender)?))
+    }
+}
+
+/// What the lane needs of the rest of the engine.
+pub(crate) struct ClusterParts<'a, F> {
+    pub frames: &'a Frames,
+    pub letters: &'a mut DeadLetterLinks,
+    pub log: &'a Logging,
+    pub acks: &'a mut AckRings,
+    pub readers: Option<LogReaders>,
+    pub factory: &'a mut F,
+    pub shutdown: &'a Shutdown,
+}
+
+fn listen_address(config: &Config) -> Result<SocketAddr, EngineError> {
+    if let Some(address) = config.cluster.listen {
+        return Ok(address);
+    }
+    let address = config.cluster.own_address().unwrap_or_default();
+    let resolved = address.to_socket_addrs().ok().and_then(|mut found| found.next());
+    resolved.ok_or_else(|| {
+        EngineError(format!("{}: cannot resolve {address}; set cluster.listen", config.places.of("cluster.nodes")))
+    })
+}
+
+fn node_options(config: &Config, entry_bytes_max: usize) -> NodeOptions {
+    NodeOptions {
+        log: LogOptions {
+            segment_bytes: config.storage.segment_bytes,
+            retention_bytes: config.cluster.retention_bytes,
+            window_ns: config.dedup.window.as_nanos() as u64,
+            tail_bytes: TAIL_BYTES,
+        },
+        ids_max: config.dedup.capacity as usize,
+        election_ticks: ELECTION_TICKS as usize,
+        heartbeat_ticks: HEARTBEAT_TICKS,
+        uncommitted_bytes: UNCOMMITTED_BYTES,
+        message_bytes: entry_bytes_max as u64,
+        entry_bytes_max,
+        messages_in_flight: MESSAGES_IN_FLIGHT,
+        seed: std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0u8),
+    }
+}
+
+/// What is set for the cluster and not for a node.
+fn settings(config: &Config) -> BTreeMap<String, String> {
+    let topics = config.cluster.topics.iter().map(TopicFilter::to_string).collect::<Vec<_>>().join(", ");
+    let limits = &config.limits;
+    [
+        ("cluster.topics", topics),
+        ("cluster.stream", config.cluster.stream.to_string()),
+        ("limits.frame_bytes", limits.frame_bytes.to_string()),
+        ("limits.topic_bytes", limits.topic_bytes.to_string()),
+    ]
+    .into_iter()
+    .map(|(key, value)| (key.to_owned(), value))
+    .collect()
+}
+
+impl ClusterNode {
+    /// The first members wait for each other, so all of it is on a thread of its own.
+    fn start(
+        options: DriverOptions,
+        (node, nodes): (u64, BTreeMap<u64, String>),
+        link: NodeLink,
+        forwarded: Sender<ForwardedEvents>,
+    ) -> Result<Self, EngineError> {
+        let cannot = |error| EngineError(format!("cannot start the cluster's thread: {error}"));
+        let listener = options.listener.try_clone().map_err(cannot)?;
+        let founding =
+            FoundingOptions { directory: options.directory.clone(), node, nodes, listener, tls: options.tls.clone() };
+        let is_wanted = Arc::new(AtomicBool::new(true));
+        let ((ends, ended), is_still_wanted) = (channel(), is_wanted.clone());
+        let run = move || {
+            // All of the cluster's threads are started from here, and have no more rights.
+            threads::begin(ThreadWork::Files);
+            run(options, founding, &link, &forwarded, &ended, &is_still_wanted);
+        };
+        let thread = std::thread::Builder::new().name("cluster-start".into()).spawn(run).map_err(cannot)?;
+        Ok(Self { is_wanted, ends, thread })
+    }
+
+    /// Lets another node lead, and ends the node.
+    pub fn stop(self) {
+        self.is_wanted.store(false, Ordering::Relaxed);
+        drop(self.ends);
+        // The panic hook has logged a panic.
+        let _ = self.thread.join();
+    }
+}
+
+fn run(
+    options: DriverOptions,
+    founding: FoundingOptions,
+    link: &NodeLink,
+    forwarded: &Sender<ForwardedEvents>,
+    ended: &Receiver<()>,
+    is_wanted: &AtomicBool,
+) {
+    let mut say =
+        |why: &str| tracing::info!(target: LOG_TARGET, "the cluster is not founded yet; replicated topics wait. {why}");
+    let start = || -> Result<_, Box<dyn Error>> {
+        found(founding, &|| is_wanted.load(Ordering::Relaxed), &mut say)?;
+        let epoch = read_identity(&FileDisk::new(&options.directory)?)?.epoch;
+        Ok(Driver::start(options, EventRecords { epoch })?)
+    };
+    match start() {
+        Ok((driver, events)) => {
+            let status = driver.handle().status();
+            tracing::info!(
+                target: LOG_TARGET, node = status.node, members = status.members.len(),
+                "this node is a member of the cluster"
+            );
+            link.connect(driver.handle().clone());
+            let _ = forwarded.send(events);
+            // Nothing comes. Its other end goes when the engine ends.
+            let _ = ended.recv();
+            driver.stop();
+        }
+        Err(_) if !is_wanted.load(Ordering::Relaxed) => {}
+        Err(error) => {
+            tracing::error!(
+                target: LOG_TARGET, %error,
+                "this node takes no part in the cluster; events of replicated topics are not accepted"
+            )
+        }
+    }
+}

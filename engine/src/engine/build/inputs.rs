@@ -1,0 +1,148 @@
+//! The ports of configured inputs: bound at the start, and as a reload wants them.
+//!
+//! - **Thread**: the one that builds the engine, then control. **Out**: sockets for the UDP agents, and what agents know of inputs.
+//! - **Invariant**: a change that cannot be made whole changes nothing; the ports of other inputs are not touched by any.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::{sources, udp_sockets};
+use crate::config::{Config, Input};
+use crate::ingest::Changes;
+use crate::ingest::inputs::{InputCell, UnknownDatagrams};
+use crate::ingest::senders::SenderRules;
+use crate::ingest::udp::UdpChange;
+use crate::metrics::InputFlow;
+use crate::nic::{Memberships, NicSetup, SourceRefusal, UdpSocket};
+use crate::server::{Admission, LineListener, TcpChange};
+
+/// Where inputs come in.
+pub(crate) struct InputPorts {
+    cell: Arc<InputCell>,
+    /// Limits on senders to them, and to the port for frames.
+    senders: Arc<SenderRules>,
+    /// To each UDP agent, and to each TCP agent.
+    udp: Vec<Changes<UdpChange>>,
+    tcp: Vec<Changes<TcpChange>>,
+    /// Of TCP clients.
+    admission: Admission,
+    /// In the multicast groups of inputs.
+    memberships: Memberships,
+}
+
+impl InputPorts {
+    pub fn new(
+        cell: Arc<InputCell>,
+        senders: Arc<SenderRules>,
+        udp: Vec<Changes<UdpChange>>,
+        tcp: Vec<Changes<TcpChange>>,
+        admission: Admission,
+    ) -> Self {
+        Self { cell, senders, udp, tcp, admission, memberships: Memberships::default() }
+    }
+
+    /// Serves the first inputs, whose ports the interface steers already. The reason on failure is for the operator.
+    pub fn open(&mut self, config: &Config, interface_index: Option<u32>) -> Result<(), String> {
+        self.serve(&[], config, interface_index, |_, _| Ok(()))
+    }
+
+    /// Serves other inputs from now on, and other senders. On failure nothing has changed.
+    pub fn change(&mut self, old: &[Input], new: &Config, nic: Option<&mut NicSetup>) -> Result<(), String> {
+        let interface_index = nic.as_ref().map(|nic| nic.interface.index);
+        let senders = sources::port_senders(new);
+        self.serve(old, new, interface_index, |ports, groups| {
+            nic.map_or(Ok(()), |nic| nic.steer_from(&senders, ports, groups))
+        })
+    }
+
+    fn serve(
+        &mut self,
+        old: &[Input],
+        new: &Config,
+        interface_index: Option<u32>,
+        steer: impl FnOnce(&[u16], &[IpAddr]) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let before =
+            |input: &Input| old.iter().find(|old| (old.udp_port, old.tcp_port) == (input.udp_port, input.tcp_port));
+        let mut bound = Vec::new();
+        for input in &new.inputs {
+            let failed = |error| format!("input {}: {error}", input.name);
+            match before(input) {
+                None => bound.push(self.bind(input, new).map_err(failed)?),
+                Some(old) if old.address != input.address => {
+                    return Err(failed(
+                        "it cannot change its address while it is served; reload without it first".to_owned(),
+                    ));
+                }
+                Some(_) => {}
+            }
+        }
+        let groups: Vec<_> = new.inputs.iter().flat_map(|input| &input.multicast_groups).copied().collect();
+        // Zero: the interface that the routing table has for the group.
+        let memberships = Memberships::join(&groups, interface_index.unwrap_or(0))?;
+        // Agents that meet a port they do not know look for a newer list of inputs: it has to be there first.
+        self.cell.publish(&new.inputs);
+        let senders_before = self.senders.publish(new);
+        if let Err(error) = steer(&new.steered_ports(), &new.multicast_groups()) {
+            self.cell.publish(old);
+            self.senders.restore(senders_before);
+            return Err(error);
+        }
+        self.memberships = memberships;
+        for sockets in bound {
+            match sockets {
+                Bound::Udp(sockets) => give(&self.udp, sockets.into_iter().map(UdpChange::Add)),
+                Bound::Tcp(listeners) => give(&self.tcp, listeners.into_iter().map(TcpChange::Add)),
+            }
+        }
+        for entry in self.cell.load().configured().iter().filter(|entry| entry.input.tcp_port.is_some()) {
+            give(&self.tcp, self.tcp.iter().map(|_| TcpChange::Replace(entry.clone())));
+        }
+        let is_gone = |old: &&Input| {
+            !new.inputs.iter().any(|input| (old.udp_port, old.tcp_port) == (input.udp_port, input.tcp_port))
+        };
+        for gone in old.iter().filter(is_gone) {
+            gone.udp_port.iter().for_each(|port| give(&self.udp, self.udp.iter().map(|_| UdpChange::Remove(*port))));
+            gone.tcp_port.iter().for_each(|port| give(&self.tcp, self.tcp.iter().map(|_| TcpChange::Remove(*port))));
+        }
+        Ok(())
+    }
+
+    fn bind(&self, input: &Input, config: &Config) -> Result<Bound, String> {
+        if let Some(port) = input.udp_port {
+            return udp_sockets::bind_input(config, input, port, self.udp.len()).map(Bound::Udp);
+        }
+        let address = input.address.unwrap_or(config.listen.tcp_address);
+        LineListener::bind(input, address, self.tcp.len(), &self.admission).map(Bound::Tcp)
+    }
+
+    /// Joins the groups again on an interface that was gone.
+    pub fn join_again(&mut self, interface_index: u32) -> Result<(), String> {
+        self.memberships.join_again(interface_index)
+    }
+
+    /// What agents show of datagrams that are no frames.
+    pub fn unknown(&self) -> UnknownDatagrams {
+        self.cell.unknown()
+    }
+
+    /// Some of the senders that UDP agents have refused since the last call.
+    pub fn refused_sources(&self) -> Vec<(SourceRefusal, IpAddr)> {
+        self.senders.refused_sources()
+    }
+
+    /// What has come in for each input.
+    pub fn flows(&self) -> Vec<InputFlow> {
+        self.cell.known().iter().map(|entry| entry.flow()).collect()
+    }
+}
+
+/// The sockets of a new port, one for each agent of its kind.
+enum Bound {
+    Udp(Vec<UdpSocket>),
+    Tcp(Vec<LineListener>),
+}
+
+fn give<T>(agents: &[Changes<T>], changes: impl Iterator<Item = T>) {
+    agents.iter().zip(changes).for_each(|(agent, change)| agent.push(change));
+}

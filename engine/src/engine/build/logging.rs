@@ -1,0 +1,482 @@
+//! The engine's event log and dead letters on disk: opened before the engine receives events, and written by a thread of their own.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use super::Context;
+use super::sources::AckRings;
+use crate::acks::{AckSender, AckStatus};
+use crate::config::{FsyncPolicy, Input, InputTopics};
+use crate::dedup::{Claimer, EventId, Outcome};
+use crate::dispatch::{TopicTable, TopicTableCell, topic_word};
+use crate::engine::EngineError;
+use crate::frame::{Class, Parser, Priority, Transport};
+use crate::memory::{Event, FramePool, Frames};
+use crate::metrics::Span;
+use crate::queue::{mpsc, spsc};
+use crate::runtime::clock::{Nanos, unix_now};
+use crate::runtime::waker::Waker;
+use crate::runtime::{DrainStatus, IdleStrategy, RunnerHandle, RunnerSpec, Shutdown};
+use crate::storage::directory::{DataDirectory, LastEnd, Owner};
+use crate::storage::disk::Disk;
+use crate::storage::format::{Kind, LetterQueue, RecordView};
+use crate::storage::letters::Letters;
+use crate::storage::log::{EventLog, Item, Position, Recovery, View};
+use crate::storage::{
+    ConsumerLetterReceiver, ConsumerLetters, DeadLetter, DeadLetterSender, LetterAgent, LetterAgentSpec,
+    LetterCommands, LetterControl, LogConsumer, LogProducer, LogReaders, LogWriter, LogWriterSpec, Queues, Refusing,
+    ReplaySource, Replays, ShedBudget, StorageError, Streams, consumer_letters, disk, feed, is_logged, letter_control,
+    letter_options, of_other_queue,
+};
+use crate::subscribe;
+use crate::subscribe::durable::{Saved, Store};
+use crate::topology::{DEAD_LETTER, LOG, REPLAY, Role};
+
+const LOG_TARGET: &str = "eventstream::engine::logging";
+
+/// The open event log and dead letter queues, and the links to their writers.
+pub(crate) struct Logging {
+    streams: Streams,
+    /// Streams of earlier configurations.
+    former: Vec<Arc<View>>,
+    failed: Letters,
+    shed: Letters,
+    refusing: Refusing,
+    disk: Arc<dyn Disk>,
+    directory: Arc<DataDirectory>,
+    senders: HashMap<String, LogProducer>,
+    inlets: Vec<LogConsumer>,
+    waker: Waker,
+    done: AckStatus,
+    replay: Option<(ReplaySource, DrainStatus)>,
+    /// Owned by the dead letter agent.
+    acks: AckSender,
+    control: (LetterControl, LetterCommands),
+    /// Readers of the log, to be woken when records become durable.
+    readers: Option<LogReaders>,
+    /// Receives events that no member of a group has processed.
+    consumers: Option<ConsumerLetterReceiver>,
+}
+
+impl From<StorageError> for EngineError {
+    fn from(error: StorageError) -> Self {
+        Self(error.to_string())
+    }
+}
+
+impl Logging {
+    /// Takes the configured data directory, and learns the log's identity, which clients are told.
+    pub fn lock(context: &mut Context<'_>) -> Result<Option<DataDirectory>, EngineError> {
+        let Some(path) = &context.config.storage.directory else { return Ok(None) };
+        let directory = DataDirectory::lock_or_make(path, Owner::this("the engine", &*context.run_id))?;
+        context.log_id = directory.identity().map_or_else(
+            |error| {
+                tracing::warn!(
+                    target: LOG_TARGET, %error,
+                    "the event log has no identity; `eventstream-gateway` cannot bridge it"
+                );
+                None
+            },
+            Some,
+        );
+        Ok(Some(directory))
+    }
+
+    /// Opens the event log and the dead letters in the data directory, and repairs them after a crash.
+    pub fn open(context: &mut Context<'_>, directory: Option<DataDirectory>) -> Result<Option<Self>, EngineError> {
+        let storage = &context.config.storage;
+        let Some(directory) = directory else { return Ok(None) };
+        let disk = disk::for_process().map_err(EngineError)?;
+        let last = directory.begin_run()?;
+        if let LastEnd::Unclean { run_id } = &last {
+            tracing::warn!(
+                target: LOG_TARGET, run = %run_id,
+                "the last run did not end in order; checking the event log"
+            );
+        }
+        let (streams, recoveries) = Streams::open(&disk, &directory, storage, last.is_crash())?;
+        let names = streams.logs().iter().map(|log| log.view().stream.clone());
+        names.zip(&recoveries).for_each(|(stream, recovery)| log_recovery(&stream, recovery));
+        let former = streams.former(&disk, &directory).unwrap_or_else(|error| {
+            tracing::warn!(
+                target: LOG_TARGET, %error,
+                "cannot read a stream that is no longer configured; its events stay on disk"
+            );
+            Vec::new()
+        });
+        former.iter().for_each(|view| warn_of_former(view));
+        let letters = |queue, bytes| {
+            let options = letter_options(context.config, bytes, last.is_crash());
+            let (letters, recovery) = Letters::open(disk.clone(), &directory.letters(queue), queue, &options)?;
+            log_letters_recovery(queue, &letters, &recovery);
+            Ok::<_, StorageError>(letters)
+        };
+        let mut failed = letters(LetterQueue::Failed, context.config.dlq.failed_disk_bytes)?;
+        let mut shed = letters(LetterQueue::Shed, context.config.dlq.shed_disk_bytes)?;
+        if last.is_crash() {
+            let removed = remove_replayed(&streams, &mut Queues { failed: &mut failed, shed: &mut shed })?;
+            tracing::info!(target: LOG_TARGET, removed, "removed dead letters that were replayed before the crash");
+        }
+        let policies = storage.streams.iter().map(|stream| &stream.policy).chain([&storage.policy]);
+        let never = policies.into_iter().any(|policy| policy.fsync == FsyncPolicy::Never);
+        let waker = Waker::new().map_err(|error| EngineError(format!("cannot create an eventfd: {error}")))?;
+        let (mut senders, mut inlets) = (HashMap::new(), Vec::new());
+        for worker in context.agents(|role| matches!(role, Role::Worker(class) if is_logged(class))) {
+            let Role::Worker(class) = worker.role else { continue };
+            let frame_bytes = context.config.limits.frame_bytes as usize;
+            let wakers = (Some(waker.clone()), Some(context.waker_of(&worker.name)));
+            let (sender, inlet) = feed(class, frame_bytes, wakers.0, wakers.1);
+            senders.insert(worker.name, sender);
+            inlets.push(inlet);
+        }
+        let done = if never { AckStatus::WRITTEN } else { AckStatus::DURABLE };
+        let (control, refusing) = (letter_control(waker.clone()), Refusing::default());
+        let replay = None;
+        Ok(Some(Self {
+            streams,
+            former,
+            failed,
+            shed,
+            refusing,
+            disk,
+            directory: directory.into(),
+            senders,
+            inlets,
+            waker,
+            done,
+            replay,
+            acks: AckSender::none(),
+            control,
+            readers: None,
+            consumers: None,
+        }))
+    }
+
+    /// Makes the sending end of a link to the dead letters on disk.
+    pub fn dead_letters(&self, link: spsc::Producer<DeadLetter>, budget: ShedBudget) -> DeadLetterSender {
+        DeadLetterSender::new(link, budget, Some(self.waker.clone())).to_disk(self.refusing.clone())
+    }
+
+    /// The interface for operators' commands on dead letters.
+    pub fn letter_control(&self) -> LetterControl {
+        self.control.0.clone()
+    }
+
+    /// Lets the dead letter agent acknowledge events.
+    pub fn set_acks(&mut self, acks: &mut AckRings) {
+        self.acks = acks.sender(DEAD_LETTER);
+    }
+
+    /// Lets dead letters be replayed, through a pool and a queue of their own.
+    pub fn replays_from(
+        &mut self,
+        context: &mut Context<'_>,
+        acks: &mut AckRings,
+        pool: FramePool,
+        queue: mpsc::Producer<Event>,
+    ) {
+        let (acks, wanted) = acks.replay_inlet(context, &self.waker);
+        let drain = DrainStatus::default();
+        context.observers.pool(REPLAY, &pool);
+        context.observers.drains.push((REPLAY.to_owned(), drain.clone()));
+        let dispatcher = context.agents(|role| role == Role::Dispatcher).into_iter().next();
+        let Some(dispatcher) = dispatcher else { return };
+        let source = ReplaySource {
+            pool,
+            queue,
+            parser: context.parser(Transport::Udp, Priority::Critical),
+            waker: context.waker_of(&dispatcher.name),
+            acks,
+            wanted,
+            state: context.state.clone(),
+        };
+        self.replay = Some((source, drain));
+    }
+
+    /// Opens the saved positions of durable subscriptions.
+    pub fn kept_positions(&self) -> Result<(Store, Vec<Saved>), EngineError> {
+        let folder = self.directory.subscriptions();
+        Ok(Store::open(self.disk.clone(), &folder, Some(self.directory.clone()))?)
+    }
+
+    /// The streams as subscribers read them.
+    pub fn readable(&self) -> subscribe::Streams {
+        let views = self.streams.logs().iter().map(EventLog::view);
+        subscribe::Streams::new(views).with_topics(self.streams.filters().to_vec()).with_former(self.former.clone())
+    }
+
+    /// Makes the readers' handle; `waker` wakes their thread when there is more to read.
+    pub fn readers(&mut self, waker: Waker) -> LogReaders {
+        self.readers.insert(LogReaders::new(waker)).clone()
+    }
+
+    /// Makes a link to the dead letters for events that no member of a group has processed; `sender` wakes the delivery agent.
+    pub fn consumer_letters(&mut self, sender: Waker) -> ConsumerLetters {
+        let (letters, inlet) = consumer_letters(self.waker.clone(), sender);
+        self.consumers = Some(inlet);
+        letters
+    }
+
+    /// The flag that is set while a worker waits for the log.
+    pub fn waits(&self, worker: &str) -> Option<Arc<AtomicBool>> {
+        self.senders.get(worker).map(LogProducer::waits)
+    }
+
+    pub fn sender(&mut self, worker: &str) -> Option<LogProducer> {
+        self.senders.remove(worker)
+    }
+
+    /// The acknowledgement status of the class's events that end well; where streams differ, the weaker one.
+    pub const fn done(&self, class: Class) -> AckStatus {
+        if is_logged(class) { self.done } else { AckStatus::PROCESSED }
+    }
+
+    /// Loads the ids of records within the deduplication window: those in the log as processed, those of failed dead letters as
+    /// dead-lettered. Only of topics and classes with deduplication: events that claim no id while the engine runs must not block that id
+    /// after a restart.
+    pub fn rebuild_claims(
+        &self,
+        context: &Context<'_>,
+        topics: &TopicTableCell,
+        claimers: &mut HashMap<String, Claimer>,
+    ) -> Result<(), EngineError> {
+        let window_ns = context.config.dedup.window.as_nanos() as u64;
+        let logs = self.streams.logs().iter().chain([self.failed.log()]);
+        let last_ns = logs.filter_map(EventLog::last_record_ns).max().unwrap_or(u64::MAX);
+        // A clock that has been set ahead must not make what was logged right before look old.
+        let since_ns = unix_now().min(last_ns).saturating_sub(window_ns);
+        let now = context.clock.now();
+        let claimers: Vec<&mut Claimer> = claimers.values_mut().collect();
+        if claimers.is_empty() {
+            return Ok(());
+        }
+        let claiming = Claiming {
+            topics: topics.load().1,
+            parser: context.parser(Transport::Tcp, Priority::Critical),
+            classes: context.config.dedup.by_class(),
+            inputs: context.config.inputs.iter().filter(|input| input.id.is_some()).map(Input::topics).collect(),
+        };
+        let mut remembered = Remembered { claimers, next: 0, claiming, since_ns, is_recent: false, now };
+        let (mut processed, mut dead_lettered) = (0, 0);
+        for view in self.streams.logs().iter().map(EventLog::view).chain(self.former.iter().cloned()) {
+            let truncated = |_| EngineError("the event log has no readable record".to_owned());
+            let mut reader = view.reader_since(since_ns).map_err(truncated)?;
+            remembered.is_recent = false;
+            while let Some(item) = reader.read()? {
+                let Item::Record(record) = item else { continue };
+                processed += u64::from(remembered.insert(&record, Outcome::Done));
+            }
+        }
+        // What was shed had not been claimed.
+        let mut reader = self.failed.letters().reader()?;
+        remembered.is_recent = false;
+        while let Some(letter) = reader.read()? {
+            dead_lettered += u64::from(remembered.insert(&letter, Outcome::DeadLettered));
+        }
+        tracing::info!(target: LOG_TARGET, processed, dead_lettered, "loaded event ids for deduplication");
+        Ok(())
+    }
+
+    /// Starts the writers of the log and of the dead letters on a thread of their own, because they block in the kernel.
+    pub fn spawn(
+        self,
+        context: &mut Context<'_>,
+        links: Vec<spsc::Consumer<DeadLetter>>,
+        frames: &Frames,
+        shutdown: &Shutdown,
+    ) -> Result<RunnerHandle, EngineError> {
+        let Self {
+            mut streams,
+            failed,
+            shed,
+            refusing,
+            directory,
+            inlets,
+            waker,
+            replay,
+            acks,
+            control,
+            readers,
+            consumers,
+            ..
+        } = self;
+        for log in streams.logs_mut() {
+            context.observers.spans.push((Span::LogSync, log.sync_took_ns()));
+            if let Err(error) = log.sync_beside(Some(waker.clone())) {
+                let stream = log.stream();
+                tracing::warn!(
+                    target: LOG_TARGET, %stream, %error,
+                    "cannot start a sync thread; event log writes wait for each sync"
+                );
+            }
+        }
+        let replays = Replays::default();
+        let letters = LetterAgent::new(LetterAgentSpec {
+            links,
+            consumers,
+            failed,
+            shed,
+            frames: frames.clone(),
+            refusing,
+            claims: context.observers.dedup.clone(),
+            acks,
+            frame_bytes: context.config.limits.frame_bytes as usize,
+            replay,
+            replays: replays.clone(),
+            state: context.state.clone(),
+            commands: Some(control.1),
+        })
+        .with_troubles(context.observers.disk.clone());
+        let log = LogWriter::new(LogWriterSpec {
+            streams,
+            directory,
+            inlets,
+            replays,
+            state: context.state.clone(),
+            // Less than TCP's `drain_wait_ns`, so that publishers still get their acknowledgements.
+            drain_wait_ns: context.config.drain.timeout.as_nanos() as Nanos / 3,
+        })
+        .with_readers(readers)
+        .with_troubles(context.observers.disk.clone());
+        context.observers.blocks.extend([letters.counters().block(), log.counters().block()]);
+        context.observers.dead_letters = Some(letters.gauges());
+        let spec = RunnerSpec {
+            name: LOG.into(),
+            cpu: context.plan.log_cpu,
+            idle: IdleStrategy::Backoff,
+            // The log is closed last: then the run has ended in order.
+            agents: vec![Box::new(letters), Box::new(log)],
+            waker,
+            clock: context.clock.clone(),
+            shutdown: shutdown.clone(),
+        };
+        spec.spawn().map_err(|error| EngineError(format!("cannot start the log writer: {error}")))
+    }
+}
+
+/// Logs what opening a stream found.
+fn log_recovery(stream: &str, recovery: &Recovery) {
+    let Recovery { clean, epoch, next_offset, findings } = recovery;
+    if *clean {
+        tracing::info!(target: LOG_TARGET, %stream, epoch, next_offset, "opened the event log");
+    } else {
+        tracing::warn!(
+            target: LOG_TARGET, %stream, epoch, next_offset, %findings,
+            "recovered the event log after a crash; a new epoch begins"
+        );
+    }
+}
+
+/// Warns of a stream that was renamed or removed from the configuration, so that its records are not forgotten.
+fn warn_of_former(view: &View) {
+    let (stream, records) = (&view.stream, view.end_offset() - view.earliest().offset);
+    tracing::warn!(
+        target: LOG_TARGET,
+        %stream, records, folder = %view.directory.display(),
+        "storage.streams no longer has this stream; its records stay readable and are never deleted. Configure it again, or delete its folder"
+    );
+}
+
+/// Logs what opening a dead letter queue found.
+fn log_letters_recovery(queue: LetterQueue, letters: &Letters, recovery: &Recovery) {
+    let (queue, held) = (queue.as_str(), letters.held());
+    if recovery.clean {
+        tracing::info!(target: LOG_TARGET, %queue, held, "opened a dead letter queue");
+    } else {
+        tracing::warn!(
+            target: LOG_TARGET, %queue, held, findings = %recovery.findings,
+            "recovered a dead letter queue after a crash"
+        );
+    }
+}
+
+/// Which events claim their ids, as dispatchers decide it.
+struct Claiming {
+    topics: Arc<TopicTable>,
+    parser: Parser,
+    /// Of topics without entry.
+    classes: [bool; 3],
+    /// Of inputs whose events are deduplicated in any case.
+    inputs: Vec<InputTopics>,
+}
+
+impl Claiming {
+    fn takes(&self, record: &RecordView<'_>) -> bool {
+        let topic = record.event().topic_bytes();
+        if self.inputs.iter().any(|input| input.may_have(topic)) {
+            return true;
+        }
+        match self.topics.find(self.parser.topic_hash(topic), || topic) {
+            Some(found) => found.word & topic_word::DEDUP != 0,
+            // The class that it had: its listener may have capped the priority that its frame names.
+            None => self.classes[record.class as usize],
+        }
+    }
+}
+
+/// Enters ids at start, in turns, as each claimer has its share of the table.
+struct Remembered<'c> {
+    claimers: Vec<&'c mut Claimer>,
+    next: usize,
+    claiming: Claiming,
+    since_ns: u64,
+    /// One that is not older has been met: what comes behind it is not older either, whatever the clock was when it was written.
+    is_recent: bool,
+    now: Nanos,
+}
+
+impl Remembered<'_> {
+    fn insert(&mut self, record: &RecordView<'_>, outcome: Outcome) -> bool {
+        self.is_recent |= record.time_ns >= self.since_ns;
+        let id = record.event().id().filter(|_| self.is_recent && self.claiming.takes(record));
+        let Some(id) = id else { return false };
+        let claimer = &mut self.claimers[self.next];
+        let is_new = claimer.insert_at(EventId(id), self.now, outcome);
+        self.next = if self.next + 1 < self.claimers.len() { self.next + 1 } else { 0 };
+        is_new
+    }
+}
+
+/// How far clocks may have been set back between a letter and its replay.
+const CLOCK_STEP_NS: u64 = 3_600_000_000_000;
+
+/// Takes letters out that are in the log as well, or in the other queue again: a crash came between the one and the other.
+fn remove_replayed(streams: &Streams, queues: &mut Queues<'_>) -> Result<u64, StorageError> {
+    let (mut gone, mut oldest_ns) = (Vec::new(), u64::MAX);
+    for queue in LetterQueue::ALL {
+        let letters = queues.of(queue);
+        let mut reader = letters.reader()?;
+        while let Some(item) = reader.read()? {
+            let Item::Record(letter) = item else { continue };
+            if letter.kind != Kind::DeadLetter {
+                continue;
+            }
+            // Also of one that is gone itself: each queue is synced by itself, and may know more than the other.
+            gone.extend(of_other_queue(&letter, queue));
+            if letters.holds(Position { epoch: letter.epoch, offset: letter.offset }) {
+                oldest_ns = oldest_ns.min(letter.time_ns);
+            }
+        }
+    }
+    for log in streams.logs().iter().filter(|_| oldest_ns < u64::MAX) {
+        let Ok(mut reader) = log.view().reader_since(oldest_ns.saturating_sub(CLOCK_STEP_NS)) else { continue };
+        while let Some(item) = reader.read()? {
+            if let Item::Record(record) = item {
+                gone.extend(record.reference);
+            }
+        }
+    }
+    let mut count = 0;
+    for was in gone {
+        let letters = queues.of(was.queue);
+        let mut removed = letters.remove(was.position(), true, unix_now());
+        if removed.is_err() {
+            letters.write(0)?;
+            letters.sync(0)?;
+            removed = letters.remove(was.position(), true, unix_now());
+        }
+        count += u64::from(removed == Ok(true));
+    }
+    Ok(count)
+}

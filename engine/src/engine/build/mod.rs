@@ -1,0 +1,508 @@
+//! Building what the plan says: pools, queues, agents, and the threads they are placed on.
+
+pub(super) mod cluster;
+mod dead_letters;
+pub(super) mod inputs;
+mod logging;
+pub(super) mod observe;
+mod pools;
+mod queues;
+pub(super) mod sources;
+mod subscriptions;
+pub(super) mod topics;
+mod udp_sockets;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use self::cluster::{ClusterNode, ClusterParts, Clustering};
+use self::dead_letters::DeadLetterLinks;
+use self::inputs::InputPorts;
+use self::logging::Logging;
+use self::observe::Observers;
+use self::pools::{map_pool, retried, spill_pools, windowed};
+use self::queues::{WorkerEnd, ingest_queues, rings};
+use self::sources::AckRings;
+use self::subscriptions::Subscribing;
+use self::topics::{claiming, limits, topic_entries};
+use super::EngineError;
+use crate::acks::{AckSender, AckStatus};
+use crate::config::{Config, Window};
+use crate::dedup::{Claimer, DedupConfig, DedupTable, GapTable};
+use crate::dispatch::{
+    Dispatcher, DispatcherSpec, Link, LinkSpec, ReplicatedRoute, Sampler, SourceAccount, SpillPool, TopicTableCell,
+    TrafficSample,
+};
+use crate::frame::{Class, Limits, Parser, Priority, Transport};
+use crate::ingest::inputs::InputCell;
+use crate::ingest::senders::SenderRules;
+use crate::memory::{Event, FramePool, Frames};
+use crate::nic::{Memberships, XskReady};
+use crate::queue::{mpsc, spsc};
+use crate::replication::{NodeLink, Topics};
+use crate::runtime::agent::Agent;
+use crate::runtime::clock::{Clock, Nanos};
+use crate::runtime::waker::Waker;
+use crate::runtime::{RunnerHandle, RunnerSpec, Shutdown, StateCell};
+use crate::server::{Admission, RelayedPort};
+use crate::storage::{DeadLetterSender, LetterControl, StreamAnswers, is_logged};
+use crate::subscribe::SubscriptionLink;
+use crate::topology::{AgentPlan, Plan, REPLAY, Role};
+use crate::trace::{Exporter, Mark, Probe, Trace};
+use crate::worker::{HandlerFactory, RetryPolicy, RetryQueue, Windows, WindowsSpec, Worker, WorkerSpec};
+
+const LOG_TARGET: &str = "eventstream::engine::build";
+
+/// What the parts of a build share.
+pub(crate) struct Context<'a> {
+    pub config: &'a Config,
+    pub plan: &'a Plan,
+    pub state: StateCell,
+    pub admission: Admission,
+    pub clock: Clock,
+    /// For the UDP agents.
+    pub inputs: Arc<InputCell>,
+    pub senders: Arc<SenderRules>,
+    pub hash_seed: u64,
+    pub run_id: String,
+    /// The identity of the event log, if there is one.
+    pub log_id: Option<String>,
+    pub observers: Observers,
+    /// Of the traffic, from each dispatcher.
+    samples: Vec<spsc::Consumer<TrafficSample>>,
+    /// Of single events, from each worker, if any are traced.
+    traces: Vec<spsc::Consumer<Trace>>,
+    /// To the sender, where there is one.
+    pub subscriptions: Option<SubscriptionLink>,
+    /// Identities of clients, where they need one.
+    pub access: Option<Arc<crate::server::access::AccessControl>>,
+    /// Topics whose events go to the cluster, if there is one.
+    pub replicated: Option<Topics>,
+    /// Runner of each agent, and each runner's waker.
+    runner_of: HashMap<String, usize>,
+    wakers: Vec<Waker>,
+}
+
+/// What a build gives to the engine.
+pub(crate) struct Built {
+    pub runners: Vec<RunnerHandle>,
+    pub observers: Observers,
+    /// Of the traffic, from each dispatcher.
+    pub samples: Vec<spsc::Consumer<TrafficSample>>,
+    /// Sends traces of events, if any are traced.
+    pub exporter: Option<Exporter>,
+    pub topics: Arc<TopicTableCell>,
+    pub shutdown: Shutdown,
+    pub ports: sources::Ports,
+    /// Ports of TCP clients with TLS.
+    pub relayed: Vec<RelayedPort>,
+    /// Of TCP clients.
+    pub admission: Admission,
+    pub memberships: Memberships,
+    pub inputs: InputPorts,
+    /// Classes whose workers can claim ids; a reload cannot add one.
+    pub claiming: [bool; 3],
+    /// Whether there is memory for windows; a reload cannot add it.
+    pub windowing: bool,
+    /// To the sender, where there is one.
+    pub subscriptions: Option<SubscriptionLink>,
+    /// Where there is a data directory.
+    pub dead_letters: Option<LetterControl>,
+    /// This host's node, where topics are replicated.
+    pub cluster: Option<ClusterNode>,
+    pub cluster_link: Option<NodeLink>,
+}
+
+impl<'a> Context<'a> {
+    pub fn new(config: &'a Config, plan: &'a Plan, clock: Clock, run_id: String) -> Result<Self, EngineError> {
+        let mut runner_of = HashMap::new();
+        let mut wakers = Vec::new();
+        for (index, runner) in plan.runners.iter().enumerate() {
+            wakers.push(Waker::new().map_err(|error| EngineError(format!("cannot create an eventfd: {error}")))?);
+            runner_of.extend(runner.agents.iter().map(|agent| (agent.name.clone(), index)));
+        }
+        Ok(Self {
+            config,
+            plan,
+            state: StateCell::new(crate::runtime::State::Running),
+            admission: Admission::default(),
+            clock,
+            inputs: InputCell::new(&config.inputs),
+            senders: Arc::new(SenderRules::new(config)),
+            // The hash of topics that senders choose must not be theirs to predict.
+            hash_seed: std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0u8),
+            run_id,
+            log_id: None,
+            observers: Observers::default(),
+            samples: Vec::new(),
+            traces: Vec::new(),
+            subscriptions: None,
+            access: None,
+            replicated: None,
+            runner_of,
+            wakers,
+        })
+    }
+
+    fn runner(&self, agent: &str) -> usize {
+        self.runner_of.get(agent).copied().unwrap_or_default()
+    }
+
+    /// The waker a producer needs to reach a consumer: none when they share a runner.
+    pub fn waker(&self, from: &str, to: &str) -> Option<Waker> {
+        let (from, to) = (self.runner(from), self.runner(to));
+        (from != to).then(|| self.wakers[to].clone())
+    }
+
+    /// That of an agent's runner.
+    pub fn waker_of(&self, agent: &str) -> Waker {
+        self.wakers[self.runner(agent)].clone()
+    }
+
+    pub fn parser(&self, transport: Transport, max_priority: Priority) -> Parser {
+        let limits =
+            Limits { frame_bytes: self.config.limits.frame_bytes, topic_bytes: self.config.limits.topic_bytes };
+        Parser::new(limits, transport, max_priority, self.hash_seed)
+    }
+
+    pub fn agents(&self, wanted: impl Fn(Role) -> bool) -> Vec<AgentPlan> {
+        self.plan.agents().filter(|agent| wanted(agent.role)).cloned().collect()
+    }
+}
+
+fn claimers(context: &mut Context<'_>, claiming: [bool; 3]) -> Result<HashMap<String, Claimer>, EngineError> {
+    let workers = context.agents(|role| matches!(role, Role::Worker(class) if claiming[class as usize]));
+    if workers.is_empty() {
+        return Ok(HashMap::new());
+    }
+    let config = DedupConfig {
+        capacity: context.config.dedup.capacity as usize,
+        window_ns: context.config.dedup.window.as_nanos() as Nanos,
+        claimers: workers.len(),
+    };
+    let (table, claimers) = DedupTable::new(config)
+        .map_err(|error| EngineError(format!("cannot allocate the deduplication table: {error}")))?;
+    context.observers.dedup = Some(table);
+    Ok(workers.into_iter().map(|worker| worker.name).zip(claimers).collect())
+}
+
+/// Builds everything and starts the threads.
+pub(crate) fn build<F: HandlerFactory>(
+    mut context: Context<'_>,
+    xsk: Vec<XskReady>,
+    interface_index: Option<u32>,
+    factory: &mut F,
+) -> Result<Built, EngineError> {
+    let unnamed_window = Some(context.config.batch.window).filter(Window::is_on).map(limits);
+    let parser = context.parser(Transport::Tcp, Priority::Critical);
+    let topics = TopicTableCell::with_windows(&topic_entries(context.config), unnamed_window, parser);
+    let mut next_pool = 0u8;
+    let mut subscribing = Subscribing::open(&context)?.map(|(subscribing, link)| {
+        context.subscriptions = Some(link);
+        subscribing
+    });
+    let directory = Logging::lock(&mut context)?;
+    let mut clustering = Clustering::open(&context)?;
+    context.replicated = clustering.as_ref().map(Clustering::topics);
+    let mut sources = sources::open(&mut context, xsk, interface_index, &mut next_pool, &topics)?;
+    let spill = spill_pools(&mut context, &mut next_pool)?;
+    let mut pools: Vec<&FramePool> = sources.pools();
+    pools.extend(spill.dispatchers.iter().flatten());
+    let retried: Vec<AgentPlan> = context.agents(retried);
+    pools.extend(retried.iter().filter_map(|worker| spill.retries.get(&worker.name)));
+    pools.extend(context.agents(windowed).iter().filter_map(|worker| spill.windows.get(&worker.name)));
+    let replay_pool = match &context.config.storage.directory {
+        Some(_) => Some(map_pool(&mut context, &mut next_pool, REPLAY, false)?),
+        None => None,
+    };
+    pools.extend(&replay_pool);
+    if let Some(clustering) = &mut clustering {
+        clustering.map_pools(&mut context, &mut next_pool)?;
+    }
+    pools.extend(clustering.iter().flat_map(Clustering::pools));
+    let frames = Frames::new(&pools);
+
+    let mut letters = DeadLetterLinks::new(context.config);
+    let mut log = Logging::open(&mut context, directory)?;
+    if let Some(subscribing) = &mut subscribing {
+        subscribing.connect(&mut context, log.as_mut(), clustering.as_ref())?;
+    }
+    let mut rings = rings(&mut context, log.as_ref());
+    let (mut producers, consumers) = ingest_queues(&mut context);
+    let claiming = claiming(context.config);
+
+    let mut agents: HashMap<String, Box<dyn Agent>> = HashMap::new();
+    let accounts = sources.accounts();
+    let mut acks = std::mem::take(&mut sources.acks);
+    let memberships = std::mem::take(&mut sources.memberships);
+    let relayed = std::mem::take(&mut sources.relayed);
+    let mut inputs = sources.input_ports(&context);
+    inputs.open(context.config, interface_index).map_err(EngineError)?;
+    let ports = sources.start(&mut context, &mut producers, &mut agents);
+    if let Some(clustering) = &mut clustering {
+        clustering.connect_acks(&mut acks);
+    }
+    if let Some(log) = &mut log {
+        log.set_acks(&mut acks);
+    }
+    let queue = producers.first_mut().and_then(Vec::pop);
+    if let (Some(log), Some(pool), Some(queue)) = (&mut log, replay_pool, queue) {
+        log.replays_from(&mut context, &mut acks, pool, queue);
+    }
+    let dispatchers = context.agents(|role| role == Role::Dispatcher);
+    let links = std::mem::take(&mut rings.links);
+    let parts = dispatchers.into_iter().zip(consumers).zip(links).zip(spill.dispatchers).zip(accounts);
+    for ((((plan, queue), links), spill), accounts) in parts {
+        let dead_letters = letters.sender(&mut context, log.as_ref(), &plan.name);
+        let route = clustering.as_mut().map(|clustering| clustering.route(&mut context, &plan.name, &frames));
+        let replicated = route.transpose()?;
+        let acks = acks.sender(&plan.name);
+        let parts = DispatcherParts { queue, links, spill, accounts, acks, dead_letters, replicated };
+        let agent = dispatcher(&mut context, &plan, parts, &frames, &topics);
+        agents.insert(plan.name, agent);
+    }
+    let windowing = !spill.windows.is_empty();
+    let mut claimers = claimers(&mut context, claiming)?;
+    if let Some(log) = &log {
+        log.rebuild_claims(&context, &topics, &mut claimers)?;
+    }
+    let mut workers = WorkerParts {
+        claimers,
+        retries: spill.retries,
+        windows: spill.windows,
+        rings: rings.workers,
+        marks: rings.marks,
+        topics: topics.clone(),
+        acks,
+        log: log.as_mut(),
+        subscribing: subscribing.as_mut(),
+    };
+    for plan in context.agents(|role| matches!(role, Role::Worker(_))) {
+        let agent = worker(&mut context, &plan, &mut workers, &frames, &mut letters, factory);
+        agents.insert(plan.name, agent);
+    }
+    let mut acks = workers.acks;
+    let shutdown = Shutdown::default();
+    let (mut cluster, mut lane) = (None, None);
+    let cluster_link = clustering.as_ref().map(Clustering::node);
+    if let (Some(clustering), Some(log)) = (clustering, &log) {
+        let readers = subscribing.as_ref().and_then(Subscribing::readers);
+        let parts = ClusterParts {
+            frames: &frames,
+            letters: &mut letters,
+            log,
+            acks: &mut acks,
+            readers,
+            factory,
+            shutdown: &shutdown,
+        };
+        let (runner, node) = clustering.spawn(&mut context, parts)?;
+        (cluster, lane) = (Some(node), Some(runner));
+    }
+    let written = match log {
+        Some(log) => Some((log, letters)),
+        None => {
+            agents.insert("dead-letter".into(), letters.agent(&mut context, &frames));
+            None
+        }
+    };
+    let mut runners = spawn(&mut context, agents, &shutdown)?;
+    runners.extend(lane);
+    if let Some(subscribing) = subscribing {
+        runners.push(subscribing.spawn(&mut context, &shutdown)?);
+    }
+    let mut dead_letters = None;
+    if let Some((log, letters)) = written {
+        dead_letters = Some(log.letter_control());
+        runners.push(log.spawn(&mut context, letters.into_consumers(), &frames, &shutdown)?);
+    }
+    let about = (context.clock.clone(), context.run_id.clone(), context.plan.control_cpus.clone());
+    let exporter = Exporter::start(&context.config.tracing, context.traces, about, crate::server::tls::provider())
+        .map_err(EngineError)?;
+    context.observers.blocks.extend(exporter.as_ref().map(Exporter::counters));
+    let subscriptions = context.subscriptions.take();
+    Ok(Built {
+        subscriptions,
+        runners,
+        observers: context.observers,
+        samples: context.samples,
+        exporter,
+        topics,
+        shutdown,
+        ports,
+        relayed,
+        admission: context.admission,
+        memberships,
+        inputs,
+        claiming,
+        windowing,
+        dead_letters,
+        cluster,
+        cluster_link,
+    })
+}
+
+struct DispatcherParts {
+    queue: mpsc::Consumer<Event>,
+    links: Vec<WorkerEnd>,
+    spill: [FramePool; 3],
+    accounts: Vec<SourceAccount>,
+    acks: AckSender,
+    dead_letters: DeadLetterSender,
+    replicated: Option<ReplicatedRoute>,
+}
+
+fn dispatcher(
+    context: &mut Context<'_>,
+    plan: &AgentPlan,
+    parts: DispatcherParts,
+    frames: &Frames,
+    topics: &Arc<TopicTableCell>,
+) -> Box<dyn Agent> {
+    let config = context.config;
+    let depth = u64::from(config.queues.spsc_depth);
+    let reserved = if config.tcp.enabled { depth / 2 } else { 0 };
+    // More than a burst brings of what is rare; from then on a worker takes more than comes.
+    let reserved_critical = (depth - reserved) / 8;
+    let stall_ns = config.workers.stall.as_nanos() as Nanos;
+    let link = |WorkerEnd { class, producer, waker, waits, marker }| {
+        let spec = LinkSpec { producer, class, reserved, reserved_critical, stall_ns, waker, waits };
+        Link::new(spec, frames).with_marker(marker)
+    };
+    for (class, pool) in Class::ALL.iter().zip(&parts.spill) {
+        context.observers.pool(format!("{} spill {class}", plan.name), pool);
+    }
+    let spec = DispatcherSpec {
+        name: plan.name.clone(),
+        queue: parts.queue,
+        links: parts.links.into_iter().map(link).collect(),
+        spill: parts.spill.map(SpillPool::new),
+        frames: frames.clone(),
+        topics: topics.clone(),
+        state: context.state.clone(),
+        dead_letters: parts.dead_letters,
+        acks: parts.acks,
+        dedup: config.dedup.by_class(),
+        gaps: config.gap_tracking.enabled.then(|| GapTable::new(config.gap_tracking.producers as usize)),
+        accounts: parts.accounts,
+        clock: context.clock.clone(),
+    };
+    let (sampler, samples) = Sampler::new(frames.clone());
+    context.samples.push(samples);
+    let agent = Dispatcher::new(spec).with_sampler(sampler).with_replicated(parts.replicated);
+    context.observers.blocks.push(agent.counters().block());
+    context.observers.stalled_links.push(agent.stalled_links_gauge());
+    context.observers.spans.extend(agent.spans());
+    Box::new(agent)
+}
+
+struct WorkerParts<'a> {
+    claimers: HashMap<String, Claimer>,
+    retries: HashMap<String, FramePool>,
+    windows: HashMap<String, FramePool>,
+    rings: HashMap<String, Vec<spsc::Consumer<Event>>>,
+    marks: HashMap<String, Vec<spsc::Consumer<Mark>>>,
+    topics: Arc<TopicTableCell>,
+    acks: AckRings,
+    log: Option<&'a mut Logging>,
+    subscribing: Option<&'a mut Subscribing>,
+}
+
+fn worker<F: HandlerFactory>(
+    context: &mut Context<'_>,
+    plan: &AgentPlan,
+    parts: &mut WorkerParts<'_>,
+    frames: &Frames,
+    letters: &mut DeadLetterLinks,
+    factory: &mut F,
+) -> Box<dyn Agent> {
+    let Role::Worker(class) = plan.role else { unreachable!("only workers are built here") };
+    let retry = &context.config.retry;
+    let policy = RetryPolicy {
+        max_attempts: retry.max_attempts,
+        backoff_initial_ns: retry.backoff_initial.as_nanos() as Nanos,
+        backoff_max_ns: retry.backoff_max.as_nanos() as Nanos,
+    };
+    let depth = retry.queue_depth as usize;
+    let retries = parts.retries.remove(&plan.name).map(|pool| {
+        context.observers.pool(format!("{} retry", plan.name), &pool);
+        RetryQueue::new(policy, depth, SpillPool::new(pool))
+    });
+    let windows = parts.windows.remove(&plan.name).map(|pool| {
+        context.observers.pool(format!("{} windows", plan.name), &pool);
+        let memory = &context.config.batch.memory;
+        Windows::new(WindowsSpec {
+            spill: SpillPool::new(pool),
+            events: memory.events() as usize,
+            windows: memory.windows as usize,
+            profiles: parts.topics.windows().clone(),
+            retry: policy,
+        })
+    });
+    let spec = WorkerSpec {
+        name: plan.name.clone(),
+        class,
+        handler: factory.make(class, plan.index),
+        rings: parts.rings.remove(&plan.name).unwrap_or_default(),
+        frames: frames.clone(),
+        dead_letters: letters.sender(context, parts.log.as_deref(), &plan.name),
+        acks: parts.acks.sender(&plan.name),
+        claimer: parts.claimers.remove(&plan.name),
+        retries,
+        windows,
+        log: parts.log.as_mut().and_then(|log| log.sender(&plan.name)),
+        done: parts.log.as_ref().map_or(AckStatus::PROCESSED, |log| log.done(class)),
+        clock: context.clock.clone(),
+        state: context.state.clone(),
+    };
+    let outlet = parts.subscribing.as_mut().and_then(|subscribing| subscribing.outlet(&plan.name));
+    let answers = parts.log.as_ref().map(|_| StreamAnswers::new(&context.config.storage));
+    let probe = parts.marks.remove(&plan.name).map(|marks| {
+        let (probe, traces) = Probe::new(class, context.clock.clone(), marks);
+        context.traces.push(traces);
+        probe
+    });
+    let agent = Worker::new(spec).with_outlet(outlet).with_answers(answers.filter(|_| is_logged(class)));
+    let agent = agent.with_probe(probe);
+    let observers = &mut context.observers;
+    observers.blocks.push(agent.counters().block());
+    observers.held.push(agent.held_gauge());
+    observers.lags.push(agent.lag_gauge());
+    observers.workers.push((plan.name.clone(), agent.busy_gauge()));
+    observers.spans.extend(agent.spans());
+    Box::new(agent)
+}
+
+/// Places the agents on their runners and starts these.
+fn spawn(
+    context: &mut Context<'_>,
+    mut agents: HashMap<String, Box<dyn Agent>>,
+    shutdown: &Shutdown,
+) -> Result<Vec<RunnerHandle>, EngineError> {
+    let mut runners = Vec::new();
+    for (plan, waker) in context.plan.runners.iter().zip(&context.wakers) {
+        let placed = plan.agents.iter().filter_map(|agent| agents.remove(&agent.name)).collect();
+        let spec = RunnerSpec {
+            name: plan.name.clone(),
+            cpu: plan.cpu,
+            idle: plan.idle,
+            agents: placed,
+            waker: waker.clone(),
+            clock: context.clock.clone(),
+            shutdown: shutdown.clone(),
+        };
+        let handle =
+            spec.spawn().map_err(|error| EngineError(format!("cannot start thread {}: {error}", plan.name)))?;
+        if let Err(error) = &handle.pinned {
+            tracing::warn!(
+                target: LOG_TARGET, runner = %plan.name, %error,
+                "cannot pin the thread to its CPU; the kernel chooses one"
+            );
+        }
+        runners.push(handle);
+    }
+    match agents.keys().next() {
+        Some(orphan) => Err(EngineError(format!("agent {orphan} is on no runner"))),
+        None => Ok(runners),
+    }
+}

@@ -1,0 +1,376 @@
+//! Opening what events come from, and placing a backend on each ingest agent.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::inputs::InputPorts;
+use super::pools::map_pool;
+use super::{Context, udp_sockets};
+use crate::acks::{Ack, AckLink, AckSender, AcksWanted};
+use crate::config::{self, Config};
+use crate::dispatch::{SourceAccount, TopicTableCell};
+use crate::engine::EngineError;
+use crate::frame::{Priority, Transport};
+use crate::ingest::inputs::InputReader;
+use crate::ingest::udp::{UdpOptions, UdpPorts};
+use crate::ingest::xdp::XdpBackend;
+use crate::ingest::{Backend, IngestAgent, Intake, IntakeSpec};
+use crate::memory::{Event, FramePool};
+use crate::nic::{
+    self, Attach, ChecksumPolicy, Memberships, NapiThreads, NicSetup, PortSenders, Require, SteerProgram, XdpOptions,
+    XskReady,
+};
+use crate::queue::{Feedback, mpsc, spsc};
+use crate::replication::NAME;
+use crate::runtime::agent::Agent;
+use crate::runtime::clock::Nanos;
+use crate::runtime::waker::Waker;
+use crate::server::{AckInlet, Credits, RelayedPort, TcpBackend, TcpOptions};
+use crate::storage::REPLAYED_MAX;
+use crate::topology::{AgentPlan, DEAD_LETTER, Role, ack_link_depth};
+
+const LOG_TARGET: &str = "eventstream::engine::sources";
+
+/// The ports that were really bound: a configured 0 asks for any free one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Ports {
+    pub udp: u16,
+    pub tcp: Option<u16>,
+}
+
+/// Chooses the port where any free one will do: the program must be told before the socket is bound.
+pub(crate) fn choose_udp_port(config: &mut Config) -> Result<(), EngineError> {
+    if config.xdp.interface.is_some() && config.listen.udp_port == 0 {
+        config.listen.udp_port = udp_sockets::free_port(config)?;
+    }
+    Ok(())
+}
+
+pub(crate) const fn required(require: config::XdpRequire) -> Require {
+    match require {
+        config::XdpRequire::Any => Require::Any,
+        config::XdpRequire::Native => Require::Native,
+        config::XdpRequire::Zerocopy => Require::Zerocopy,
+    }
+}
+
+/// The networks that may send to the ports that the interface steers.
+pub(crate) fn port_senders(config: &Config) -> Vec<PortSenders> {
+    let networks = |senders: &config::Senders| {
+        let networks = senders.networks().iter().map(|network| (network.address(), network.prefix_bits()));
+        (!senders.is_all()).then(|| networks.collect())
+    };
+    let of_ports = config.senders_of_steered_ports().into_iter();
+    of_ports.map(|(port, senders)| PortSenders { port, networks: networks(senders) }).collect()
+}
+
+/// Opens the configured interface, with its UMEMs on `memory_node`; `None` when none is configured.
+pub(crate) fn open_nic(config: &Config, memory_node: Option<u32>) -> Result<Option<NicSetup>, EngineError> {
+    let Some(interface) = &config.xdp.interface else { return Ok(None) };
+    let xdp = &config.xdp;
+    let options = XdpOptions {
+        queues: match &xdp.queues {
+            config::XdpQueues::All => None,
+            config::XdpQueues::These(queues) => Some(queues.clone()),
+        },
+        require: required(xdp.require),
+        attach: match xdp.mode {
+            config::XdpMode::Auto => Attach::Auto,
+            config::XdpMode::Native => Attach::Native,
+            config::XdpMode::Generic => Attach::Generic,
+        },
+        verify_udp_checksum: match xdp.verify_udp_checksum {
+            config::ChecksumPolicy::Auto => ChecksumPolicy::Auto,
+            config::ChecksumPolicy::Always => ChecksumPolicy::Always,
+            config::ChecksumPolicy::Never => ChecksumPolicy::Never,
+        },
+        zero_copy: xdp.zero_copy,
+        frame_bytes: xdp.frame_bytes,
+        frames: xdp.frames,
+        rx_ring: xdp.rx_ring,
+        // Every frame nobody holds is the kernel's to fill.
+        fill_ring: xdp.frames,
+        multicast_groups: config.multicast_groups(),
+        udp_address: config.listen.udp_address,
+        udp_ports: config.steered_ports(),
+        senders: port_senders(config),
+        source_rate: config.udp.source_rate(),
+        memory_node,
+        ..XdpOptions::new(interface, config.listen.udp_port)
+    };
+    let setup = nic::open(&options).map_err(|error| EngineError(error.to_string()))?;
+    if !setup.stale_removed.is_empty() {
+        tracing::warn!(
+            target: LOG_TARGET, %interface, programs = ?setup.stale_removed,
+            "replaced XDP programs that a killed run had left attached"
+        );
+    }
+    if let Some(reason) = setup.program.as_ref().and_then(SteerProgram::without_stamps) {
+        tracing::info!(
+            target: LOG_TARGET, %interface, %reason,
+            "the XDP program cannot stamp packets; rx_to_handler starts at the ingest agent"
+        );
+    }
+    Ok(Some(setup))
+}
+
+/// Gives the interface's NAPI threads the CPUs that the layout has for them, if it has any and the interface is steered.
+pub(crate) fn pin_napi(config: &Config, nic: Option<&NicSetup>) -> Result<Option<NapiThreads>, EngineError> {
+    let cpus = &config.layout.napi_cpus;
+    let Some(nic) = nic.filter(|nic| !cpus.is_empty() && nic.program.is_some()) else { return Ok(None) };
+    let refused = |error| EngineError(format!("{}: {error}", config.places.of("layout.napi_cpus")));
+    let link = nic.program.as_ref().and_then(SteerProgram::link);
+    NapiThreads::pin_while_attached(&nic.interface, cpus, link).map(Some).map_err(refused)
+}
+
+struct TcpSource {
+    backend: TcpBackend,
+    pool: FramePool,
+    large: u8,
+    credits: Credits,
+}
+
+/// The rings on which acknowledgements come back to the TCP agents: their ends at those who end events.
+#[derive(Default)]
+pub(crate) struct AckRings {
+    links: HashMap<String, Vec<AckLink>>,
+    replays: HashMap<String, AckLink>,
+    /// To the agent that admits events of the cluster's nodes.
+    forwarded: HashMap<String, AckLink>,
+    wanted: AcksWanted,
+}
+
+impl AckRings {
+    /// Makes one from each agent that ends events to the next TCP agent.
+    fn inlet(&mut self, context: &Context<'_>, tcp: &str) -> AckInlet {
+        let depth = ack_link_depth(context.config) as usize;
+        let enders = context.agents(|role| matches!(role, Role::Dispatcher | Role::Worker(_)));
+        let enders = enders.into_iter().map(|from| (context.waker(&from.name, tcp), from.name));
+        // Beside the log writer, so on no TCP agent's runner.
+        let writer = context.config.storage.directory.is_some();
+        let writer = writer.then(|| (Some(context.waker_of(tcp)), DEAD_LETTER.to_owned()));
+        let link = |(waker, from)| {
+            let (ring, consumer) = spsc::ring(depth);
+            self.links.entry(from).or_default().push(AckLink { ring, waker });
+            consumer
+        };
+        // The last one, by which TCP agents know it.
+        let cluster = context.replicated.is_some().then(|| (Some(context.waker_of(tcp)), NAME.to_owned()));
+        AckInlet { links: enders.chain(writer).chain(cluster).map(link).collect(), wanted: self.wanted.clone(), depth }
+    }
+
+    /// Makes one from each agent that ends events to who replays dead letters, on the runner that `waker` wakes.
+    pub fn replay_inlet(&mut self, context: &Context<'_>, waker: &Waker) -> (Vec<spsc::Consumer<Ack>>, AcksWanted) {
+        let enders = context.agents(|role| matches!(role, Role::Dispatcher | Role::Worker(_)));
+        let cluster = context.replicated.is_some().then(|| NAME.to_owned());
+        let link = |from: String| {
+            let (ring, consumer) = spsc::ring(REPLAYED_MAX);
+            self.replays.insert(from, AckLink { ring, waker: Some(waker.clone()) });
+            consumer
+        };
+        (enders.into_iter().map(|from| from.name).chain(cluster).map(link).collect(), self.wanted.clone())
+    }
+
+    /// Gives an agent a way to the one that admits events of the cluster's nodes.
+    pub fn forward(&mut self, from: &str, link: AckLink) {
+        self.forwarded.insert(from.to_owned(), link);
+    }
+
+    /// The ends of one agent.
+    pub fn sender(&mut self, agent: &str) -> AckSender {
+        let links = self.links.remove(agent).unwrap_or_default();
+        let sender = AckSender::new(links, self.wanted.clone()).with_replay(self.replays.remove(agent));
+        sender.with_forwarded(self.forwarded.remove(agent))
+    }
+}
+
+/// Everything open, not yet on an agent.
+pub(crate) struct Sources {
+    pub acks: AckRings,
+    /// Of the interface, in multicast groups.
+    pub memberships: Memberships,
+    xsk: Vec<XskReady>,
+    udp: Vec<(UdpPorts, FramePool)>,
+    tcp: Vec<TcpSource>,
+    /// Of TCP agents whose clients have TLS.
+    pub relayed: Vec<RelayedPort>,
+    dispatchers: usize,
+}
+
+/// Binds sockets and maps their pools, in the order in which the plan numbers them.
+pub(crate) fn open(
+    context: &mut Context<'_>,
+    xsk: Vec<XskReady>,
+    interface_index: Option<u32>,
+    next_pool: &mut u8,
+    topics: &Arc<TopicTableCell>,
+) -> Result<Sources, EngineError> {
+    *next_pool += xsk.len() as u8;
+    let config = context.config;
+    for ready in &xsk {
+        let bytes = u64::from(config.xdp.frames) * u64::from(config.xdp.frame_bytes);
+        context.observers.memory(&format!("xdp-{}", ready.queue), bytes, ready.huge_pages, ready.placement.clone());
+    }
+    let mut udp = Vec::new();
+    let plans = context.agents(|role| role == Role::Udp);
+    let (sockets, memberships) = udp_sockets::bind(config, plans.len(), interface_index)?;
+    for (plan, socket) in plans.into_iter().zip(sockets) {
+        let poll_interval_ns = config.layout.poll_interval.as_nanos() as Nanos;
+        let options = UdpOptions { batch: config.udp.batch as usize, poll_interval_ns };
+        let backend = UdpPorts::new(socket, options)
+            .map_err(|error| EngineError(format!("cannot watch the UDP socket: {error}")))?
+            .with_senders(context.senders.clone());
+        udp.push((backend, map_pool(context, next_pool, &plan.name, false)?));
+    }
+    let (mut tcp, mut acks, mut relayed) = (Vec::<TcpSource>::new(), AckRings::default(), Vec::new());
+    for plan in context.agents(|role| role == Role::Tcp) {
+        let port = tcp.first().map_or(config.listen.tcp_port, |first| first.backend.local_port());
+        let pool = map_pool(context, next_pool, &plan.name, true)?;
+        let large = map_pool(context, next_pool, &format!("{} large", plan.name), true)?;
+        let large_index = large.index();
+        let options = tcp_options(context, plan.index as u32, port);
+        let credits = options.credits.clone();
+        let topics = topics.clone();
+        let class_of = Box::new(move |hash, shape, topic: &[u8]| topics.class_of(hash, shape, topic));
+        let inlet = acks.inlet(context, &plan.name);
+        let backend = TcpBackend::bind(options, large, class_of, inlet).map_err(EngineError)?;
+        let mut backend = backend.admitted_by(context.admission.clone()).with_replicated(context.replicated.clone());
+        if let Some(access) = &context.access {
+            backend = backend.guarded_by(access.clone());
+        }
+        if config.tls.is_on() {
+            let port;
+            (backend, port) = backend.relayed().map_err(EngineError)?;
+            relayed.push(port);
+        }
+        context.observers.acks.push(backend.outstanding_acks_gauge());
+        tcp.push(TcpSource { backend, pool, large: large_index, credits });
+    }
+    Ok(Sources { acks, memberships, xsk, udp, tcp, relayed, dispatchers: config.dispatchers as usize })
+}
+
+fn tcp_options(context: &Context<'_>, agent: u32, port: u16) -> TcpOptions {
+    let (config, tcp) = (context.config, &context.config.tcp);
+    // At most half of the smallest worker ring in all; lossy sources leave that half alone.
+    let limit = u64::from(config.queues.spsc_depth) / 2 / u64::from(tcp.agents);
+    TcpOptions {
+        address: config.listen.tcp_address,
+        port,
+        agent,
+        agents: tcp.agents,
+        max_connections: (tcp.max_connections / tcp.agents) as usize,
+        connection_budget_bytes: tcp.connection_budget_bytes as usize,
+        large_wait_ns: tcp.large_wait.as_nanos() as Nanos,
+        large_fill_ns: tcp.large_fill.as_nanos() as Nanos,
+        ack_wait_ns: tcp.ack_wait.as_nanos() as Nanos,
+        drain_wait_ns: (config.drain.timeout / 2).as_nanos() as Nanos,
+        carry_bytes: tcp.carry_bytes as usize,
+        idle_timeout_ns: tcp.idle_timeout.map(|timeout| timeout.as_nanos() as Nanos),
+        max_frame_bytes: config.limits.frame_bytes,
+        dedup_window_ms: config.dedup.window.as_millis() as u64,
+        run_id: context.run_id.clone(),
+        log_id: context.log_id.clone(),
+        credits: Credits { limit, feedback: Arc::new(Feedback::default()) },
+        subscriptions: context.subscriptions.clone(),
+    }
+}
+
+impl Sources {
+    /// All pools in the order of their numbers.
+    pub fn pools(&self) -> Vec<&FramePool> {
+        let xsk = self.xsk.iter().map(|ready| &ready.pool);
+        let udp = self.udp.iter().map(|(_, pool)| pool);
+        let tcp = self.tcp.iter().flat_map(|source| [&source.pool, source.backend.large_pool()]);
+        xsk.chain(udp).chain(tcp).collect()
+    }
+
+    /// Dispatcher of the `place`-th ingest agent in path order.
+    pub fn dispatcher_of(place: usize, dispatchers: usize) -> usize {
+        place % dispatchers
+    }
+
+    /// Of each dispatcher, those that can be made to wait.
+    pub fn accounts(&self) -> Vec<Vec<SourceAccount>> {
+        let mut accounts: Vec<Vec<SourceAccount>> = Vec::new();
+        accounts.resize_with(self.dispatchers, Vec::new);
+        for (index, source) in self.tcp.iter().enumerate() {
+            let place = self.xsk.len() + self.udp.len() + index;
+            accounts[Self::dispatcher_of(place, self.dispatchers)].push(SourceAccount {
+                pool: source.pool.index(),
+                large: Some(source.large),
+                class_credits: source.credits.of_a_class(),
+                feedback: source.credits.feedback.clone(),
+            });
+        }
+        accounts
+    }
+
+    /// For control: how the UDP agents get the sockets of inputs.
+    pub fn input_ports(&self, context: &Context<'_>) -> InputPorts {
+        let udp = self.udp.iter().map(|(backend, _)| backend.changes()).collect();
+        let tcp = self.tcp.iter().map(|source| source.backend.changes()).collect();
+        InputPorts::new(context.inputs.clone(), context.senders.clone(), udp, tcp, context.admission.clone())
+    }
+
+    /// Makes the ingest agents.
+    pub fn start(
+        self,
+        context: &mut Context<'_>,
+        queues: &mut [Vec<mpsc::Producer<Event>>],
+        agents: &mut HashMap<String, Box<dyn Agent>>,
+    ) -> Ports {
+        let ports = Ports {
+            udp: self.udp.first().map_or(0, |(backend, _)| backend.socket().local_port()),
+            tcp: self.tcp.first().map(|source| source.backend.local_port()),
+        };
+        let dispatchers = context.agents(|role| role == Role::Dispatcher);
+        let mut plans = context.agents(Role::is_ingest).into_iter().enumerate();
+        let config = context.config;
+        let mut place = |context: &mut Context<'_>, pool, transport, max_priority, make: Make| {
+            let Some((place, plan)) = plans.next() else { return };
+            let dispatcher = Self::dispatcher_of(place, dispatchers.len());
+            // As many as the plan has agents for this dispatcher.
+            let Some(queue) = queues[dispatcher].pop() else { return };
+            let intake = Intake::new(IntakeSpec {
+                pool,
+                queue,
+                parser: context.parser(transport, max_priority),
+                waker: context.waker(&plan.name, &dispatchers[dispatcher].name),
+            });
+            // The operator has chosen the priority of inputs: no listener's cap holds for it.
+            let parser = context.parser(transport, Priority::Critical);
+            let intake = intake.with_inputs(InputReader::new(context.inputs.clone(), ports.udp, parser));
+            let agent = make(context, &plan, intake);
+            agents.insert(plan.name, agent);
+        };
+        for ready in self.xsk {
+            let backend = XdpBackend::new(ready.rings, context.clock.clone());
+            place(context, ready.pool, Transport::Udp, config.xdp.max_priority, boxed(backend));
+        }
+        for (backend, pool) in self.udp {
+            place(context, pool, Transport::Udp, config.udp.max_priority, boxed(backend));
+        }
+        for source in self.tcp {
+            context.observers.pool("tcp large", source.backend.large_pool());
+            place(context, source.pool, Transport::Tcp, config.tcp.max_priority, boxed(source.backend));
+        }
+        ports
+    }
+}
+
+type Make = Box<dyn FnOnce(&mut Context<'_>, &AgentPlan, Intake) -> Box<dyn Agent>>;
+
+/// Wraps a backend into its agent, with everything about it made observable first.
+fn boxed<B: Backend + 'static>(backend: B) -> Make {
+    Box::new(move |context, plan, intake| {
+        let observers = &mut context.observers;
+        observers.blocks.push(intake.counters.block());
+        observers.ingest.push((plan.name.clone(), intake.counters.block()));
+        observers.pending.push(intake.pending_gauge());
+        observers.pool(plan.name.clone(), &intake.pool);
+        let agent = IngestAgent::new(plan.name.clone(), backend, intake, context.state.clone());
+        context.observers.spans.extend(agent.spans());
+        context.observers.drains.push((plan.name.clone(), agent.drain_status()));
+        Box::new(agent)
+    })
+}

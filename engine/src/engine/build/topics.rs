@@ -1,0 +1,39 @@
+//! What the configuration says of topics, as the data path wants it.
+
+use crate::config::{Config, TopicOrder, WINDOWS_MAX, Window};
+use crate::dispatch::{TopicEntry, WindowLimits, WindowProfiles};
+use crate::frame::Class;
+use crate::runtime::clock::Nanos;
+
+const _: () = assert!(WINDOWS_MAX <= WindowProfiles::COUNT);
+
+pub(crate) fn limits(window: Window) -> WindowLimits {
+    let Window { max_events, max_bytes, max_time } = window;
+    WindowLimits { max_events, max_bytes, max_ns: max_time.as_nanos() as Nanos }
+}
+
+/// The configured topics as the topic table wants them.
+pub(crate) fn topic_entries(config: &Config) -> Vec<TopicEntry> {
+    let entry = |topic: &crate::config::Topic| TopicEntry {
+        name: topic.name.to_string(),
+        class: topic.class,
+        dedup: topic.dedup.unwrap_or_else(|| config.dedup.classes.contains(&topic.class)),
+        strict: topic.order == TopicOrder::Strict,
+        window: config.window_of(topic).map(limits),
+    };
+    config.topics.iter().map(entry).collect()
+}
+
+/// Which classes' workers need a claimer.
+pub(crate) fn claiming(config: &Config) -> [bool; 3] {
+    let mut claiming = Class::ALL.map(|class| config.dedup.classes.contains(&class));
+    topic_entries(config).iter().filter(|topic| topic.dedup).for_each(|topic| claiming[topic.class as usize] = true);
+    // An input with ids deduplicates whatever the class of its topics does.
+    for input in config.inputs.iter().filter(|input| input.id.is_some()) {
+        let topics = input.topics();
+        claiming[input.priority.class() as usize] = true;
+        let named = config.topics.iter().filter(|topic| topics.may_have(topic.name.as_bytes()));
+        named.for_each(|topic| claiming[topic.class as usize] = true);
+    }
+    claiming
+}

@@ -1,0 +1,49 @@
+//! The control thread: looks at the engine at a steady interval and moves its state. In between it runs the errands of other threads.
+
+use std::sync::Arc;
+use std::sync::mpsc::Receiver;
+use std::thread::JoinHandle;
+use std::time::Instant;
+
+use super::{Errand, Shared};
+use crate::engine::EngineError;
+use crate::runtime::clock::Pacer;
+use crate::runtime::threads::{self, ThreadWork};
+use crate::topology;
+
+const LOG_TARGET: &str = "eventstream::engine::control_loop";
+
+pub(crate) fn spawn(shared: Arc<Shared>, errands: Receiver<Errand>) -> Result<JoinHandle<()>, EngineError> {
+    let run = move || {
+        if let Err(error) = topology::confine(shared.control_cpus()) {
+            tracing::warn!(
+                target: LOG_TARGET, %error,
+                "cannot keep the control thread off the data threads' CPUs; latency may suffer"
+            );
+        }
+        threads::begin(ThreadWork::Control);
+        let mut pacer = Pacer::new(shared.clock().clone());
+        while !shared.is_control_ended() {
+            if let Some(lost_ns_per_s) = pacer.look() {
+                tracing::warn!(
+                    target: LOG_TARGET,
+                    lost_ns_per_s,
+                    "the processor's time-stamp counter drifts from the kernel's clock; correcting it regularly, but event times may be off \
+                     by this much"
+                );
+            }
+            shared.evaluate(shared.clock().now());
+            let next = Instant::now() + shared.evaluate_interval();
+            while let Ok(errand) = errands.recv_timeout(next.saturating_duration_since(Instant::now())) {
+                errand(&shared);
+                if shared.is_control_ended() {
+                    break;
+                }
+            }
+        }
+    };
+    std::thread::Builder::new()
+        .name("control".into())
+        .spawn(run)
+        .map_err(|error| EngineError(format!("cannot start the control thread: {error}")))
+}

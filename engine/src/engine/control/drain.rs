@@ -1,0 +1,150 @@
+//! Ends an engine: by a drain, or without one.
+
+use std::time::{Duration, Instant};
+
+use super::super::wait_until;
+use super::{Guarded, Shared, program};
+use crate::metrics::{Counter, LostReason, Report};
+use crate::nic::Switch;
+use crate::runtime::{RunnerHandle, State};
+use crate::server::tls::TlsThreads;
+use crate::topology::LOG;
+
+const LOG_TARGET: &str = "eventstream::engine::shared::drain";
+
+/// How long a disk may take to write and sync the last records.
+const LOG_PATIENCE: Duration = Duration::from_secs(30);
+
+/// How long clients with TLS may take to read what the engine has written. For others the kernel keeps it.
+const TLS_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a collector may take for the last traces.
+const TRACE_PATIENCE: Duration = Duration::from_secs(1);
+
+/// The result of a drain.
+pub struct Drained {
+    pub report: Report,
+    /// The number of leaked frame slots. Always zero in release builds, which do not track them.
+    pub lost_slots: usize,
+}
+
+impl Shared {
+    /// Drains the stages in the order of the data path, then ends the threads.
+    pub fn drain(&self) -> Drained {
+        let mut guarded = self.lock();
+        let deadline = guarded.config.drain.timeout;
+        let started = Instant::now();
+        let left = || deadline.saturating_sub(started.elapsed());
+        // Refuse new datagrams, and wait until program runs that began before have ended: those may still steer.
+        self.switch(&mut guarded, Switch::Refuse);
+        if let Some(program) = program(&mut guarded) {
+            program.wait_for_runs();
+        }
+        guarded.tls.iter().for_each(TlsThreads::drain);
+        guarded.controller.set_by_operator(State::Draining, self.clock.now());
+        self.state.set(State::Draining);
+        Self::wake_all(&guarded);
+        // Rx rings empty twice across a NAPI pass, sockets read to EAGAIN: each backend says so itself.
+        let taken_in = wait_until(left(), || self.observers.drains.iter().all(|(_, drain)| drain.is_drained()));
+        if !taken_in {
+            for (agent, _) in self.observers.drains.iter().filter(|(_, drain)| !drain.is_drained()) {
+                tracing::warn!(
+                    target: LOG_TARGET, %agent,
+                    "agent has not drained within drain.timeout_ms; datagrams and streams that it has not read are lost"
+                );
+            }
+        }
+        // Stages empty in path order. An agent's gauges lag behind its rings, so empty counts only if it holds after all have published.
+        let ended = loop {
+            let seemed_empty = wait_until(left(), || self.is_quiescent());
+            Self::wait_for_counters(&guarded, left().max(Duration::from_millis(250)));
+            if self.is_quiescent() || left().is_zero() {
+                break seemed_empty;
+            }
+        };
+        self.read_steering(&mut guarded);
+        detach(&mut guarded);
+        self.stop_runners(&mut guarded);
+        guarded.tls.iter_mut().for_each(|tls| tls.end(TLS_PATIENCE));
+        if let Some(exporter) = guarded.exporter.take() {
+            exporter.end(TRACE_PATIENCE);
+        }
+        let all_ended = taken_in && ended && self.is_quiescent();
+        let lost = self.observers.sum(Counter::lost(LostReason::LogDisk));
+        if lost > 0 {
+            tracing::error!(
+                target: LOG_TARGET, events = lost,
+                "events were lost because event log writes failed until the engine ended"
+            );
+        }
+        Drained { report: self.report_with(&mut guarded), lost_slots: self.observers.log_lost_slots(all_ended) }
+    }
+
+    /// Waits until every agent has published its counters once more.
+    fn wait_for_counters(guarded: &Guarded, patience: Duration) {
+        let rounds: Vec<u64> = guarded.runners.iter().map(RunnerHandle::housekeeping_rounds).collect();
+        Self::wake_all(guarded);
+        wait_until(patience, || {
+            let published = |(runner, before): (&RunnerHandle, &u64)| runner.housekeeping_rounds() >= before + 2;
+            guarded.runners.iter().zip(&rounds).all(published)
+        });
+    }
+
+    fn is_quiescent(&self) -> bool {
+        let ledger = self.observers.ledger();
+        let stages = &ledger.stages;
+        stages.waiting_at_ingest + stages.ingest_queue + stages.worker_queues.total() + stages.waiting_for_retry == 0
+            && stages.waiting_from_nodes + stages.dead_letter_queues == 0
+    }
+
+    /// Ends the data threads. A thread that hangs in a handler is logged and keeps running.
+    fn stop_runners(&self, guarded: &mut Guarded) {
+        // Events that the threads still hold are no leak if the drain was cut short.
+        self.observers.defer_leak_check();
+        self.shutdown.request();
+        Self::wake_all(guarded);
+        for runner in guarded.runners.drain(..) {
+            // A log is closed in order: written, synced, its index too.
+            let patience = if runner.name == LOG { LOG_PATIENCE } else { Duration::from_millis(500) };
+            if !wait_until(patience, || runner.is_finished()) {
+                tracing::error!(
+                    target: LOG_TARGET, runner = %runner.name,
+                    "a handler has not returned; ending the engine without its thread"
+                );
+                continue;
+            }
+            let name = runner.name.clone();
+            if !runner.join() {
+                tracing::error!(
+                    target: LOG_TARGET, runner = %name,
+                    "a data thread panicked; its events are missing from the ledger. This is a defect, please report it"
+                );
+            }
+        }
+        // Until now it has answered for what was in flight.
+        if let Some(cluster) = guarded.cluster.take() {
+            cluster.stop();
+        }
+    }
+
+    /// Stops without draining.
+    pub fn abandon(&self) {
+        let mut guarded = self.lock();
+        if guarded.runners.is_empty() {
+            return;
+        }
+        detach(&mut guarded);
+        self.stop_runners(&mut guarded);
+        guarded.tls = None;
+    }
+}
+
+/// Detaches from the interface. Resets threaded NAPI first: without the program a veth has no NAPI contexts, and ignores the setting.
+fn detach(guarded: &mut Guarded) {
+    guarded.napi = None;
+    if let Some(program) = program(guarded) {
+        program.detach();
+    }
+    if let Some(nic) = &mut guarded.nic {
+        nic.end();
+    }
+}

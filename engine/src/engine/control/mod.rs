@@ -1,0 +1,437 @@
+//! The control plane: reports, state changes, reloads and the graceful shutdown ([`drain`]).
+//!
+//! - **Threads**: the control thread, the admin interface, and programs that embed the engine; never a data thread. So the lock here
+//!   never delays an event.
+
+pub(super) mod control_loop;
+pub(crate) mod controller;
+mod drain;
+mod errands;
+mod interface;
+mod log;
+mod log_watch;
+mod readiness;
+mod refused_senders;
+mod reload;
+mod reporting;
+mod threads;
+mod traffic;
+mod unknown_senders;
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::Sender;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use self::controller::{Controller, Transition};
+use self::log_watch::LogWatch;
+use self::refused_senders::RefusedSenders;
+use self::traffic::TrafficMeter;
+use self::unknown_senders::UnknownSenders;
+use super::build::Built;
+use super::build::cluster::ClusterNode;
+use super::build::inputs::InputPorts;
+use super::build::observe::{Observers, Progress};
+use super::build::sources::Ports;
+use crate::config::{Config, refused_file};
+use crate::metrics::{Counter, Ledger, MemoryReport, NapiReport, QueueReport, Report, RunnerReport};
+use crate::nic::{Memberships, NapiThreads, NicSetup, SteerProgram, Switch};
+use crate::publish::{self, PublishError, Publisher};
+use crate::replication::NodeLink;
+use crate::runtime::clock::{Clock, Nanos};
+use crate::runtime::{RunnerHandle, RunnerLoad, Shutdown, State, StateCell};
+use crate::server::Admission;
+use crate::server::access::AccessControl;
+use crate::server::tls::{TlsTasks, TlsThreads};
+use crate::storage::LetterControl;
+use crate::subscribe::{self, Events, NameControl, SubscribeError, Subscription, SubscriptionLink};
+use crate::topology::Plan;
+use crate::trace::Exporter;
+
+pub(super) use errands::Errand;
+
+const LOG_TARGET: &str = "eventstream::engine::shared";
+
+/// What an engine is made of once its threads run.
+pub(super) struct Parts {
+    pub config: Config,
+    pub plan: Plan,
+    pub clock: Clock,
+    pub run_id: String,
+    pub nic: Option<NicSetup>,
+    pub napi: Option<NapiThreads>,
+    pub state: StateCell,
+    pub built: Built,
+    pub tls: Option<TlsThreads>,
+    pub admin_tls: Option<TlsTasks>,
+    pub access: Option<Arc<AccessControl>>,
+}
+
+/// What only one control-side thread may do at a time.
+struct Guarded {
+    config: Config,
+    controller: Controller,
+    /// Before `nic`, as they have to be dropped: the interface gets its own way of polling back.
+    napi: Option<NapiThreads>,
+    /// The interface has returned with other NAPI threads, which are yet to be pinned.
+    has_other_napi: bool,
+    nic: Option<NicSetup>,
+    /// Of the interface, in multicast groups.
+    memberships: Memberships,
+    inputs: InputPorts,
+    /// Of TCP clients with TLS.
+    tls: Option<TlsThreads>,
+    unknown_senders: UnknownSenders,
+    refused_senders: RefusedSenders,
+    runners: Vec<RunnerHandle>,
+    progress: Progress,
+    log_watch: LogWatch,
+    traffic: TrafficMeter,
+    /// This host's node of the cluster, until the engine ends.
+    cluster: Option<ClusterNode>,
+    /// Of traces, until the engine ends.
+    exporter: Option<Exporter>,
+    transitions: u64,
+    /// Events shed so far when the current state was entered.
+    shed_at_entry: u64,
+    /// Counters of the program as they last were: they outlive the program.
+    steering: interface::Steering,
+}
+
+pub(super) struct Shared {
+    plan: Plan,
+    clock: Clock,
+    run_id: String,
+    data_directory: Option<PathBuf>,
+    started: Instant,
+    state: StateCell,
+    observers: Observers,
+    topics: Arc<crate::dispatch::TopicTableCell>,
+    shutdown: Shutdown,
+    ports: Ports,
+    /// Where the engine itself reaches its TCP port.
+    tcp_address: Option<SocketAddr>,
+    admission: Admission,
+    claiming: [bool; 3],
+    windowing: bool,
+    dead_letters: Option<LetterControl>,
+    subscriptions: Option<SubscriptionLink>,
+    /// Absent where clients need no identity.
+    access: Option<Arc<AccessControl>>,
+    /// Of the admin port, if that takes TLS clients.
+    admin_tls: Option<TlsTasks>,
+    /// To the control thread.
+    errands: Sender<Errand>,
+    /// Whether there is an XDP program, whose maps some kernels show only to threads with rights.
+    is_steered: bool,
+    /// Absent where no topic is replicated.
+    cluster: Option<NodeLink>,
+    control_ended: AtomicBool,
+    runner_reports: Vec<(RunnerReport, Arc<RunnerLoad>)>,
+    /// Rounds of housekeeping of the same runners.
+    runner_rounds: Vec<Arc<AtomicU64>>,
+    napi_reports: Vec<NapiReport>,
+    log: log::LogSettings,
+    guarded: Mutex<Guarded>,
+}
+
+/// A handle for observing and steering a running engine.
+#[derive(Clone)]
+pub struct Control(Arc<Shared>);
+
+/// Why a reload changed nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReloadError(pub String);
+
+impl fmt::Display for ReloadError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for ReloadError {}
+
+impl Control {
+    pub(super) fn new(shared: Arc<Shared>) -> Self {
+        Self(shared)
+    }
+
+    pub fn report(&self) -> Report {
+        self.0.by_control_if_steered(Shared::report)
+    }
+
+    pub fn ledger(&self) -> Ledger {
+        self.0.by_control_if_steered(Shared::ledger)
+    }
+
+    pub fn state(&self) -> State {
+        self.0.state.get()
+    }
+
+    /// An operator's word; `Draining` is refused, [`Engine::drain`](super::Engine::drain) is the way there.
+    pub fn set_state(&self, state: State) -> Result<(), String> {
+        self.0.by_control_if_steered(move |shared| shared.set_state(state))
+    }
+
+    /// Puts a new configuration's live part into force; names what needs a restart.
+    pub fn reload(&self, config: Config) -> Result<Vec<String>, ReloadError> {
+        self.0.by_control(|shared| shared.reload(config))
+    }
+
+    /// The same with a file that was read again. Refuses one that may be unfinished: an empty one, and one that would remove all topics
+    /// without saying so.
+    pub fn reload_from_file(&self, config: Config) -> Result<Vec<String>, ReloadError> {
+        let refused = refused_file(&self.0.lock().config, &config);
+        refused.map_or_else(|| self.reload(config), |why| Err(ReloadError(why)))
+    }
+
+    /// Accepts TCP clients, if the engine was built to [hold](super::EngineBuilder::hold_clients) them.
+    pub fn admit_clients(&self) {
+        self.0.admission.open();
+    }
+
+    /// This host's node, where topics are replicated.
+    pub(crate) fn cluster(&self) -> Result<&NodeLink, String> {
+        self.0.cluster.as_ref().ok_or_else(|| "the engine replicates no topic: cluster.topics is not set".to_owned())
+    }
+
+    /// The dead letters, where they are kept on disk.
+    pub fn dead_letters(&self) -> Option<&LetterControl> {
+        self.0.dead_letters.as_ref()
+    }
+
+    /// The same as [`events`](Self::events), with the error as text.
+    pub fn subscribe(&self, wanted: Subscription) -> Result<Events, String> {
+        self.events(wanted).map_err(|error| error.to_string())
+    }
+
+    /// Events as they end, or out of the event log, in this process. Needs `tcp.enabled`, whose machinery this is.
+    pub fn events(&self, wanted: Subscription) -> Result<Events, SubscribeError> {
+        let link = self.0.subscriptions.as_ref().ok_or_else(|| SubscribeError::Refused {
+            code: "tcp_disabled".to_owned(),
+            message: "tcp.enabled is false: nobody can subscribe".to_owned(),
+        });
+        subscribe::subscribe(link?, wanted)
+    }
+
+    /// Publishes events from this process, with the acknowledgements and the back-pressure of a TCP client. Needs `tcp.enabled`.
+    pub fn publisher(&self) -> Result<Publisher, PublishError> {
+        let address = self
+            .0
+            .tcp_address
+            .ok_or_else(|| PublishError::Usage("tcp.enabled is false: nobody can publish".to_owned()));
+        let token = self.0.access.as_ref().map(|access| access.own_token());
+        publish::publisher(address?, self.0.lock().tls.as_ref().and_then(TlsThreads::local), token)
+    }
+
+    /// Identities of clients, where they need one.
+    pub(crate) fn access(&self) -> Option<&Arc<AccessControl>> {
+        self.0.access.as_ref()
+    }
+
+    /// TLS of the admin port, if it has some.
+    pub(crate) fn admin_tls(&self) -> Option<&TlsTasks> {
+        self.0.admin_tls.as_ref()
+    }
+
+    /// Durable subscriptions and groups, where one can subscribe.
+    pub fn names(&self) -> Option<NameControl> {
+        self.0.subscriptions.clone().map(NameControl::new)
+    }
+
+    pub fn plan(&self) -> &Plan {
+        &self.0.plan
+    }
+
+    pub fn napi_threads(&self) -> &[NapiReport] {
+        &self.0.napi_reports
+    }
+
+    /// Where the frame pools lie.
+    pub fn memory(&self) -> &[MemoryReport] {
+        &self.0.observers.memory
+    }
+
+    pub fn ports(&self) -> &Ports {
+        &self.0.ports
+    }
+
+    pub fn run_id(&self) -> &str {
+        &self.0.run_id
+    }
+
+    pub fn queue_modes(&self) -> Vec<QueueReport> {
+        self.0.queue_reports(&self.0.lock())
+    }
+}
+
+impl Shared {
+    pub fn new(parts: Parts, errands: Sender<Errand>) -> Self {
+        let Parts { config, plan, clock, run_id, nic, napi, state, built, tls, admin_tls, access } = parts;
+        let napi_reports = napi
+            .iter()
+            .flat_map(|napi| &napi.pinned)
+            .map(|thread| NapiReport { name: thread.name.clone(), cpu: thread.cpu })
+            .collect();
+        let tcp_address = built.ports.tcp.map(|port| publish::own_address(config.listen.tcp_address, port));
+        let runner_reports = plan.runners.iter().zip(&built.runners).map(reporting::of_runner).collect();
+        let runner_rounds = plan.runners.iter().zip(&built.runners).map(|(_, runner)| runner.rounds()).collect();
+        let data_directory = config.storage.directory.clone();
+        let is_steered = nic.as_ref().is_some_and(|nic| nic.program.is_some());
+        let guarded = Guarded {
+            controller: Controller::new(&config.control),
+            config,
+            nic,
+            napi,
+            has_other_napi: false,
+            memberships: built.memberships,
+            unknown_senders: UnknownSenders::new(built.inputs.unknown()),
+            refused_senders: RefusedSenders::default(),
+            inputs: built.inputs,
+            tls,
+            runners: built.runners,
+            progress: Progress::default(),
+            log_watch: LogWatch::default(),
+            traffic: TrafficMeter::new(built.samples),
+            cluster: built.cluster,
+            exporter: built.exporter,
+            transitions: 0,
+            shed_at_entry: 0,
+            steering: interface::Steering::default(),
+        };
+        Self {
+            plan,
+            clock,
+            run_id,
+            data_directory,
+            started: Instant::now(),
+            state,
+            observers: built.observers,
+            topics: built.topics,
+            shutdown: built.shutdown,
+            ports: built.ports,
+            tcp_address,
+            admission: built.admission,
+            claiming: built.claiming,
+            windowing: built.windowing,
+            dead_letters: built.dead_letters,
+            subscriptions: built.subscriptions,
+            access,
+            admin_tls,
+            errands,
+            is_steered,
+            cluster: built.cluster_link,
+            control_ended: AtomicBool::new(false),
+            runner_reports,
+            runner_rounds,
+            napi_reports,
+            log: log::LogSettings::default(),
+            guarded: Mutex::new(guarded),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Guarded> {
+        // A panic under the lock leaves nothing half done that the next holder could trip over.
+        self.guarded.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn clock(&self) -> &Clock {
+        &self.clock
+    }
+
+    pub fn control_cpus(&self) -> &[u32] {
+        &self.plan.control_cpus
+    }
+
+    pub fn is_control_ended(&self) -> bool {
+        self.control_ended.load(Ordering::Acquire)
+    }
+
+    pub fn stop_control(&self) {
+        self.control_ended.store(true, Ordering::Release);
+        // Wakes it.
+        let _ = self.errands.send(Box::new(|_| {}));
+    }
+
+    pub fn evaluate_interval(&self) -> Duration {
+        self.lock().config.control.evaluate
+    }
+
+    fn wake_all(guarded: &Guarded) {
+        guarded.runners.iter().for_each(RunnerHandle::wake);
+    }
+
+    /// Makes the program and the data path follow a transition, and logs it once.
+    fn apply(&self, guarded: &mut Guarded, transition: &Transition) {
+        let steer = if transition.to.takes_in() { Switch::Steer } else { Switch::Refuse };
+        // Before the agents stop, after they have started again: what the program refuses is counted, what it steers is read.
+        let before = !transition.to.takes_in();
+        if before {
+            self.switch(guarded, steer);
+        }
+        self.state.set(transition.to);
+        Self::wake_all(guarded);
+        if !before {
+            self.switch(guarded, steer);
+        }
+        guarded.transitions += 1;
+        let shed = self.observers.shed();
+        let shed_there = shed - guarded.shed_at_entry;
+        guarded.shed_at_entry = shed;
+        tracing::info!(
+            target: LOG_TARGET,
+            from = transition.from.name(),
+            to = transition.to.name(),
+            cause = %transition.cause,
+            shed_in_from = shed_there,
+            "state"
+        );
+    }
+
+    fn set_state(&self, state: State) -> Result<(), String> {
+        if !super::is_operator_state(state) {
+            return Err("the state draining cannot be set; end the engine to drain it".into());
+        }
+        let mut guarded = self.lock();
+        if guarded.controller.state() == State::Draining {
+            return Err("the engine is draining; its state cannot be changed".into());
+        }
+        if let Some(transition) = guarded.controller.set_by_operator(state, self.clock.now()) {
+            self.apply(&mut guarded, &transition);
+        }
+        Ok(())
+    }
+
+    /// One look of the control thread: thresholds, addresses, the interface's fate, retired topic tables.
+    pub fn evaluate(&self, now: Nanos) {
+        let mut guarded = self.lock();
+        self.follow_interface(&mut guarded);
+        self.topics.retire();
+        guarded.unknown_senders.tell(self.ports.udp);
+        let mut refused = guarded.inputs.refused_sources();
+        refused.extend(program(&mut guarded).map(SteerProgram::refused_sources).unwrap_or_default());
+        guarded.refused_senders.tell(refused);
+        let busy_ns = self.runner_reports.iter().map(|(_, load)| load.get(now).1).collect();
+        let progress = self.observers.progress(now, busy_ns);
+        let inputs = self.observers.inputs(&guarded.progress, &progress);
+        guarded.progress = progress;
+        guarded.traffic.look(now);
+        guarded.log_watch.look(self.observers.is_log_awaited(), self.observers.sum(Counter::LOG_RECORDS_APPENDED), now);
+        if let Some(transition) = guarded.controller.evaluate(&inputs, now) {
+            self.apply(&mut guarded, &transition);
+        }
+        for runner in guarded.runners.iter().filter(|runner| runner.is_finished()) {
+            tracing::error!(
+                target: LOG_TARGET, runner = %runner.name,
+                "a data thread ended unexpectedly; its events are stuck until a restart. This is a defect, please report it"
+            );
+        }
+    }
+}
+
+fn program(guarded: &mut Guarded) -> Option<&mut SteerProgram> {
+    guarded.nic.as_mut()?.program.as_mut()
+}

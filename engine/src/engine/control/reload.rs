@@ -1,0 +1,102 @@
+//! Puts a new configuration's live part into force.
+//!
+//! - **Invariant**: whatever may be wrong is found before anything changes.
+
+use super::{Guarded, ReloadError, Shared};
+use crate::config::{self, Config, diff_reload, refused_move};
+use crate::engine::build::topics::{claiming, topic_entries};
+use crate::frame::Class;
+use crate::server::access::Directory;
+use crate::server::tls::Prepared;
+
+const LOG_TARGET: &str = "eventstream::engine::shared::reload";
+
+/// What the files that a configuration names say now: they may be others under the same names.
+struct Files {
+    certificates: Option<Prepared>,
+    admin_certificates: Option<Prepared>,
+    users: Option<Directory>,
+}
+
+impl Shared {
+    pub(super) fn reload(&self, mut config: Config) -> Result<Vec<String>, ReloadError> {
+        config.validate().map_err(|errors| ReloadError(errors.to_string()))?;
+        let mut guarded = self.lock();
+        if config.listen.udp_port == 0 {
+            // Any free one: the engine has that.
+            config.listen.udp_port = guarded.config.listen.udp_port;
+        }
+        for (class, wanted) in Class::ALL.iter().zip(claiming(&config)) {
+            if wanted && !self.claiming[*class as usize] {
+                return Err(ReloadError(format!(
+                    "a {class} topic asks for deduplication, which no {class} topic did at start: this needs a restart"
+                )));
+            }
+        }
+        let diff = diff_reload(&guarded.config, &config);
+        // What is not live stays as it was at the start, and with it what topics without windows of their own have.
+        let config = Config { batch: guarded.config.batch.clone(), ..config };
+        if config.has_windows() && !self.windowing {
+            return Err(ReloadError("a topic has windows, which none had at start: this needs a restart".into()));
+        }
+        if let Some(why) = refused_move(&guarded.config, &config) {
+            return Err(ReloadError(why));
+        }
+        let files = self.read_files(&config, guarded.tls.is_some()).map_err(ReloadError)?;
+        if config.inputs != guarded.config.inputs || config.udp.allow != guarded.config.udp.allow {
+            // What else of the new configuration concerns them needs a restart.
+            let udp = config::Udp { allow: config.udp.allow.clone(), ..guarded.config.udp.clone() };
+            let inputs = Config { inputs: config.inputs.clone(), udp, ..guarded.config.clone() };
+            let Guarded { inputs: ports, nic, config, .. } = &mut *guarded;
+            ports.change(&config.inputs, &inputs, nic.as_mut()).map_err(ReloadError)?;
+            config.inputs = inputs.inputs;
+            config.udp = inputs.udp;
+            Self::wake_all(&guarded);
+        }
+        self.put_in_force(files, &mut guarded, &config);
+        let count = self.topics.publish(&topic_entries(&config));
+        guarded.controller.configure(&config.control);
+        guarded.config.topics = config.topics;
+        // What needs a restart stays as it was, and is named by each reload until then.
+        let socket = guarded.config.control.socket.take();
+        guarded.config.control = config::Control { socket, ..config.control };
+        if guarded.config.log != config.log {
+            self.log.apply(&config.log);
+            guarded.config.log = config.log;
+        }
+        tracing::info!(
+            target: LOG_TARGET, topics = count, live = ?diff.live, restart = ?diff.restart,
+            "configuration reloaded"
+        );
+        Ok(diff.restart.iter().map(ToString::to_string).collect())
+    }
+
+    fn read_files(&self, config: &Config, has_tls: bool) -> Result<Files, String> {
+        let places = &config.places;
+        let read = |is_used: bool, tls: &config::Tls, section| {
+            (is_used && tls.is_on()).then(|| Prepared::load(tls, section, places)).transpose()
+        };
+        Ok(Files {
+            certificates: read(has_tls, &config.tls, "tls")?,
+            admin_certificates: read(self.admin_tls.is_some(), &config.admin.tls, "admin.tls")?,
+            users: (self.access.is_some() && config.access.is_on()).then(|| Directory::load(config)).transpose()?,
+        })
+    }
+
+    fn put_in_force(&self, files: Files, guarded: &mut Guarded, config: &Config) {
+        if let (Some(tls), Some(certificates)) = (&guarded.tls, files.certificates) {
+            tls.reload(certificates);
+            guarded.config.tls = config.tls.clone();
+        }
+        if let (Some(tls), Some(certificates)) = (&self.admin_tls, files.admin_certificates) {
+            tls.reload(certificates);
+            guarded.config.admin.tls = config.admin.tls.clone();
+        }
+        if let (Some(access), Some(users)) = (&self.access, files.users) {
+            access.reload(users);
+            guarded.config.access = config.access.clone();
+            // The rights of clients that are connected change, too.
+            Self::wake_all(guarded);
+        }
+    }
+}

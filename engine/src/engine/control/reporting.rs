@@ -1,0 +1,124 @@
+//! The live report: the ledger, and what operators see beside it.
+
+use std::sync::Arc;
+
+use super::{Guarded, Shared};
+use crate::metrics::{Counter, Ledger, QueueReport, Rates, Report, RunnerReport};
+use crate::nic::NicSetup;
+use crate::replication::NodeLink;
+use crate::runtime::{RunnerHandle, RunnerLoad};
+
+impl Shared {
+    pub(super) fn ledger(&self) -> Ledger {
+        self.ledger_with(&mut self.lock())
+    }
+
+    pub(super) fn ledger_with(&self, guarded: &mut Guarded) -> Ledger {
+        // Events first, then what they came from: live, differences show on the safe side.
+        let mut ledger = self.observers.ledger();
+        let steering = self.read_steering(guarded);
+        let datagrams = &mut ledger.datagrams;
+        datagrams.program_runs = steering.runs;
+        datagrams.steered = steering.steered;
+        datagrams.refused = steering.refused;
+        datagrams.filtered = steering.filtered;
+        datagrams.source_refused = steering.source_refused;
+        datagrams.source_over_rate = steering.source_over_rate;
+        datagrams.passed = steering.passed.values().sum();
+        datagrams.passed_reasons = steering.passed;
+        ledger.inputs = guarded.inputs.flows();
+        let datagrams = &mut ledger.datagrams;
+        datagrams.kernel.redirect_failed += guarded.nic.as_ref().map_or(0, NicSetup::vanished);
+        ledger.settle();
+        ledger
+    }
+
+    pub(super) fn queue_reports(&self, guarded: &Guarded) -> Vec<QueueReport> {
+        let socket =
+            |reason: &str| QueueReport { iface: "any".into(), queue: 0, mode: "socket".into(), reason: reason.into() };
+        match &guarded.nic {
+            None => vec![socket("no interface is configured")],
+            Some(nic) => nic
+                .modes
+                .iter()
+                .map(|mode| QueueReport {
+                    iface: mode.interface.clone(),
+                    queue: mode.queue,
+                    mode: mode.mode.name().into(),
+                    reason: mode.reason.clone(),
+                })
+                .collect(),
+        }
+    }
+
+    fn runners(&self, accepted: u64) -> Vec<RunnerReport> {
+        let now = self.clock.now();
+        let with_load = |(report, load): &(RunnerReport, Arc<RunnerLoad>)| {
+            let (elapsed_ns, busy_ns) = load.get(now);
+            RunnerReport {
+                elapsed_ns,
+                busy_ns,
+                busy_share: busy_ns as f64 / elapsed_ns.max(1) as f64,
+                busy_ns_per_event: busy_ns as f64 / accepted.max(1) as f64,
+                ..report.clone()
+            }
+        };
+        self.runner_reports.iter().map(with_load).collect()
+    }
+
+    pub(super) fn report(&self) -> Report {
+        self.report_with(&mut self.lock())
+    }
+
+    pub(super) fn report_with(&self, guarded: &mut Guarded) -> Report {
+        let ledger = self.ledger_with(guarded);
+        let seconds = self.started.elapsed().as_secs_f64();
+        let datagrams = ledger.datagrams.consumed + ledger.datagrams.socket_received;
+        let runners = self.runners(ledger.events.accepted);
+        let bytes = self.observers.sum(Counter::BYTES_RECEIVED);
+        Report {
+            run_id: self.run_id.clone(),
+            seconds,
+            state: guarded.controller.state().name().into(),
+            state_transitions: guarded.transitions,
+            queues: self.queue_reports(guarded),
+            busy_ns_per_event: runners.iter().map(|runner| runner.busy_ns_per_event).sum(),
+            runners,
+            napi_threads: self.napi_reports.clone(),
+            rates: Rates {
+                datagrams_per_s: datagrams as f64 / seconds,
+                events_per_s: ledger.events.accepted as f64 / seconds,
+                bits_per_s: bytes as f64 * 8.0 / seconds,
+            },
+            latency_ns: self.observers.latencies(),
+            memory: self.observers.memory.clone(),
+            frames: self.observers.frames(),
+            dedup: self.observers.dedup(),
+            stalled_links: self.observers.stalled_links(),
+            disk_troubles: self.observers.disk.list(),
+            cluster: self.cluster.as_ref().map(NodeLink::report),
+            counters: self.observers.counters(),
+            depths: self.observers.depths(),
+            capacities: self.observers.capacities(),
+            ingest: self.observers.ingest(),
+            workers: self.observers.workers(),
+            traffic: guarded.traffic.shown().clone(),
+            data_path_allocations: crate::memory::data_path_allocations(),
+            ledger,
+        }
+    }
+}
+
+pub(super) fn of_runner(
+    (plan, handle): (&crate::topology::RunnerPlan, &RunnerHandle),
+) -> (RunnerReport, Arc<RunnerLoad>) {
+    let report = RunnerReport {
+        name: plan.name.clone(),
+        cpu: handle.pinned.clone().ok().flatten(),
+        idle: plan.idle.as_str().into(),
+        agents: plan.agents.iter().map(|agent| agent.name.clone()).collect(),
+        error: handle.pinned.clone().err(),
+        ..RunnerReport::default()
+    };
+    (report, handle.load())
+}

@@ -1,0 +1,120 @@
+//! Tells the operator about senders whose datagrams are no frames: what they probably send, and which input would take it.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use crate::ingest::inputs::{UnknownDatagram, UnknownDatagrams};
+
+const LOG_TARGET: &str = "eventstream::engine::unknown_senders";
+
+/// A sender is named this often, however many agents it reaches.
+const SENDER_INTERVAL: Duration = Duration::from_secs(60);
+const LINES_A_MINUTE: usize = 10;
+
+/// Control's part.
+pub(crate) struct UnknownSenders {
+    shown: UnknownDatagrams,
+    named: Named<IpAddr>,
+}
+
+/// What has been named in the last minute.
+pub(crate) struct Named<T>(HashMap<T, Instant>);
+
+impl<T> Default for Named<T> {
+    fn default() -> Self {
+        Self(HashMap::new())
+    }
+}
+
+impl<T: Hash + Eq> Named<T> {
+    /// Whether to name this one now.
+    pub fn is_due(&mut self, what: T) -> bool {
+        let now = Instant::now();
+        self.0.retain(|_, named| now.duration_since(*named) < SENDER_INTERVAL);
+        let is_due = self.0.len() < LINES_A_MINUTE && !self.0.contains_key(&what);
+        if is_due {
+            self.0.insert(what, now);
+        }
+        is_due
+    }
+}
+
+impl UnknownSenders {
+    pub fn new(shown: UnknownDatagrams) -> Self {
+        Self { shown, named: Named::default() }
+    }
+
+    /// Logs senders that have come up since the last look.
+    pub fn tell(&mut self, port: u16) {
+        for datagram in self.shown.take() {
+            let sender = datagram.peer.socket_address().ip();
+            if self.named.is_due(sender) {
+                let (likely, input) = guess(&datagram);
+                tracing::warn!(
+                    target: LOG_TARGET,
+                    %sender, port, likely,
+                    "datagrams on the port for frames are not frames; send them to a port of their own and configure `inputs: [{input}]`"
+                );
+            }
+        }
+    }
+}
+
+/// What a datagram probably is, and an input for it.
+fn guess(datagram: &UnknownDatagram) -> (&'static str, &'static str) {
+    let start = datagram.start();
+    let version = start.first_chunk().map(|version| u16::from_be_bytes(*version));
+    let is_text = !start.is_empty() && start.iter().all(|byte| (b' '..0x7f).contains(byte) || b"\r\n\t".contains(byte));
+    let is_sflow = start.starts_with(&[0, 0, 0, 5, 0, 0, 0]);
+    let after_priority =
+        start.strip_prefix(b"<").map(|rest| rest.iter().take_while(|byte| byte.is_ascii_digit()).count());
+    match version {
+        _ if after_priority.is_some_and(|digits| (1..=3).contains(&digits) && start.get(digits + 1) == Some(&b'>')) => {
+            ("syslog", "{udp_port: 514, format: datagram, topic: 'syslog/{source}'}")
+        }
+        _ if is_sflow => ("sFlow", "{udp_port: 6343, format: datagram, topic: sflow}"),
+        Some(5 | 9) if datagram.length >= 20 => ("NetFlow", "{udp_port: 2055, format: datagram, topic: netflow}"),
+        Some(10) if datagram.length >= 16 => ("IPFIX", "{udp_port: 4739, format: datagram, topic: ipfix}"),
+        _ if is_text && start.contains(&b':') && start.contains(&b'|') => {
+            ("statsd metrics", "{udp_port: 8125, format: lines, topic: statsd}")
+        }
+        _ if start.starts_with(b"{") => ("JSON", "{udp_port: 9000, format: datagram, topic: json}"),
+        _ if is_text => ("lines of text", "{udp_port: 9000, format: lines, topic: text}"),
+        Some(version) if version >> 14 == 2 && datagram.length >= 12 => {
+            ("RTP", "{udp_port: 5004, format: datagram, topic: 'rtp/{source}'}")
+        }
+        _ => ("binary data", "{udp_port: 9000, format: datagram, topic: data}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+    use crate::memory::Peer;
+
+    #[test]
+    fn common_formats_are_recognised_and_the_advice_is_a_configuration() {
+        let netflow = [&[0, 5, 0, 1][..], &[0; 60]].concat();
+        let sflow = [&[0, 0, 0, 5, 0, 0, 0, 1][..], &[9; 60]].concat();
+        let rtp = [&[0x80, 0x60][..], &[1; 60]].concat();
+        for (bytes, likely) in [
+            (&b"<34>Oct 11 22:14:15 host su: failed"[..], "syslog"),
+            (&netflow, "NetFlow"),
+            (&sflow, "sFlow"),
+            (&rtp, "RTP"),
+            (b"api.requests:1|c", "statsd metrics"),
+            (b"{\"a\": 1}", "JSON"),
+            (b"hello", "lines of text"),
+            (b"<x", "lines of text"),
+            (&[0xff; 9], "binary data"),
+            (b"", "binary data"),
+        ] {
+            let (found, input) = guess(&UnknownDatagram::new(Peer::NONE, bytes));
+            assert_eq!(found, likely, "{bytes:?}");
+            assert_eq!(Config::parse(&format!("inputs: [{input}]"), "test").unwrap().inputs.len(), 1);
+        }
+    }
+}

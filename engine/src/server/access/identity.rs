@@ -1,0 +1,120 @@
+//! One user's rights, as the data path asks for them.
+
+use eventstream_protocol::TopicFilter;
+
+use super::rate::Rate;
+use crate::config::{AdminAction, User};
+use crate::frame::Priority;
+use crate::runtime::clock::Nanos;
+use crate::subscribe::Permissions;
+
+/// What a client may do. All connections of a user share it, and so its rates.
+#[derive(Debug)]
+pub struct Identity {
+    name: Box<str>,
+    /// Everything is allowed: for clients in this process, and anonymous ones.
+    is_unlimited: bool,
+    publish: Vec<TopicFilter>,
+    subscribe: Vec<TopicFilter>,
+    max_priority: Priority,
+    events: Option<Rate>,
+    bytes: Option<Rate>,
+    admin: Vec<AdminAction>,
+    may_control: bool,
+}
+
+impl Identity {
+    pub(crate) fn of(user: User) -> Self {
+        let User { name, publish, subscribe, max_priority, events_per_s, bytes_per_s, admin, may_control, .. } = user;
+        let (events, bytes) = (events_per_s.map(Rate::new), bytes_per_s.map(Rate::new));
+        Self { name, is_unlimited: false, publish, subscribe, max_priority, events, bytes, admin, may_control }
+    }
+
+    pub(crate) fn unlimited(name: &str) -> Self {
+        Self { is_unlimited: true, ..Self::without_rights(name) }
+    }
+
+    /// Of a client whose user has been removed.
+    pub fn nobody() -> Self {
+        Self::without_rights("nobody")
+    }
+
+    fn without_rights(name: &str) -> Self {
+        Self {
+            name: name.into(),
+            is_unlimited: false,
+            publish: Vec::new(),
+            subscribe: Vec::new(),
+            max_priority: Priority::Critical,
+            events: None,
+            bytes: None,
+            admin: Vec::new(),
+            may_control: false,
+        }
+    }
+
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub const fn is_unlimited(&self) -> bool {
+        self.is_unlimited
+    }
+
+    pub const fn max_priority(&self) -> Priority {
+        self.max_priority
+    }
+
+    /// Whether it may do this over the admin port.
+    pub fn may_administer(&self, action: AdminAction) -> bool {
+        self.is_unlimited || self.admin.contains(&action)
+    }
+
+    /// Whether it may change the running engine over the admin port. Anonymous clients may not, even where they are allowed everything else:
+    /// a browser can be made to send a request for anybody.
+    pub const fn may_control(&self) -> bool {
+        self.may_control
+    }
+
+    pub fn may_publish(&self, topic: &[u8]) -> bool {
+        self.is_unlimited || self.publish.iter().any(|filter| filter.matches(topic))
+    }
+
+    /// Events that may be taken in now, given the size of a typical one.
+    pub fn credit(&self, event_bytes: u32, now: Nanos) -> u64 {
+        let by_bytes = |rate: &Rate| match rate.left(now) {
+            0 => 0,
+            bytes => (bytes / u64::from(event_bytes.max(1))).max(1),
+        };
+        let by_events = self.events.as_ref().map_or(u64::MAX, |rate| rate.left(now));
+        by_events.min(self.bytes.as_ref().map_or(u64::MAX, by_bytes))
+    }
+
+    /// Counts what was taken in against the rates.
+    pub fn charge(&self, events: u64, bytes: u64, now: Nanos) {
+        for (rate, count) in [(&self.events, events), (&self.bytes, bytes)] {
+            if let Some(rate) = rate.as_ref().filter(|_| count > 0) {
+                rate.take(count, now);
+            }
+        }
+    }
+}
+
+impl Permissions for Identity {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn is_unlimited(&self) -> bool {
+        self.is_unlimited
+    }
+
+    fn may_subscribe(&self, filter: &TopicFilter) -> bool {
+        self.is_unlimited || self.subscribe.iter().any(|own| own.covers(filter))
+    }
+
+    fn readable(&self) -> String {
+        let filters: Vec<String> = self.subscribe.iter().map(|filter| format!("`{filter}`")).collect();
+        if filters.is_empty() { "nothing".to_owned() } else { filters.join(", ") }
+    }
+}

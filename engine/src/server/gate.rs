@@ -1,0 +1,419 @@
+//! What the engine knows of a TCP client, where clients need an identity.
+//!
+//! - **Thread**: the ingest agent's. **In**: requests by which clients authenticate, and the frames that a scan finds. **Out**: the
+//!   frames that their client may publish.
+//! - **Overload**: a client without an identity has a deadline, and may send little until then. A user's rate holds its connections back
+//!   as a full class does: they are read later, and nothing is lost.
+//! - **Invariant**: each event that is found is accepted or refused, and a refused one that asks for an acknowledgement gets it.
+//!
+//! Rights are looked up when a client authenticates. An event costs a comparison of its topic with that of the last one, or with its own
+//! user's filters; it allocates nothing and takes no lock. Without identities a connection has no gate, which is all that a scan looks at.
+
+use std::net::{IpAddr, SocketAddr};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use rustix::net::getpeername;
+use serde::Deserialize;
+
+use super::connection::{Connection, Phase};
+use super::control::{Fault, HELLO, PAYLOAD_BYTES_MAX, Request, greeting_of_strangers, request};
+use super::lists::List;
+use super::scan::{Context, Scan, Stop, find};
+use super::{TcpBackend, reader::Reader};
+use crate::frame::{FLAG_ACK, FrameView, LENGTH_BYTES, ParsedFrame, Priority};
+use crate::ingest::Intake;
+use crate::memory::off_data_path;
+use crate::metrics::Counter;
+use crate::runtime::clock::Nanos;
+use crate::server::access::{AccessControl, Credential, Denied, Identity};
+use crate::subscribe::{Message, SubscriptionLink};
+
+pub(super) const AUTH: &[u8] = eventstream_protocol::control::AUTH.as_bytes();
+/// The longest frame of a client without an identity: a request with the longest payload, and room for its head.
+const STRANGER_FRAME_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + 256;
+/// Topics up to this length are remembered.
+const TOPIC_BYTES_KEPT: usize = 1024;
+/// A client without an identity has asked for something.
+pub(super) const AUTH_REQUIRED: &str = "auth_required";
+const AUTH_FAILED: &str = "auth_failed";
+
+/// An event that was refused, and whose client asks for an acknowledgement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct RefusedRequest {
+    /// Its place among the frames of its scan that ask.
+    pub(super) place: u64,
+    pub(super) id: [u8; 16],
+}
+
+/// Of one connection.
+#[derive(Debug)]
+pub(super) struct Gate {
+    access: Arc<AccessControl>,
+    credential: Credential,
+    identity: Option<Arc<Identity>>,
+    /// Of the users that the identity was looked up among.
+    version: u32,
+    /// The client has had an identity.
+    was_known: bool,
+    /// When a client that has no identity by then is refused.
+    deadline: Nanos,
+    /// The identity has changed since the last scan.
+    is_new: bool,
+    /// The topic that was published last, and whether that is allowed: most events follow one of the same topic.
+    topic: Vec<u8>,
+    is_topic_allowed: bool,
+}
+
+impl Gate {
+    pub(super) fn new(access: &Arc<AccessControl>, credential: Credential, now: Nanos) -> Self {
+        let version = access.version();
+        let identity = access.identify(&credential);
+        let was_known = identity.is_some();
+        let deadline = now + access.auth_timeout().as_nanos() as Nanos;
+        let topic = if identity.is_some() { Vec::with_capacity(TOPIC_BYTES_KEPT) } else { Vec::new() };
+        let access = access.clone();
+        Self {
+            access,
+            credential,
+            identity,
+            version,
+            was_known,
+            deadline,
+            is_new: false,
+            topic,
+            is_topic_allowed: false,
+        }
+    }
+
+    pub(super) fn is_stranger(&self) -> bool {
+        self.identity.is_none()
+    }
+
+    pub(super) fn identity(&self) -> Option<&Arc<Identity>> {
+        self.identity.as_ref()
+    }
+
+    /// Whether a client without an identity has used up its time.
+    pub(super) fn is_late(&self, now: Nanos) -> bool {
+        self.is_stranger() && now >= self.deadline
+    }
+
+    pub(super) fn deadline(&self) -> Nanos {
+        self.deadline
+    }
+
+    /// Moves the deadline by a time in which nothing was read.
+    pub(super) fn postpone(&mut self, by: Nanos) {
+        self.deadline += by;
+    }
+
+    /// Whether the user has used up its rate.
+    pub(super) fn is_held_back(&self, event_bytes: u32, now: Nanos) -> bool {
+        self.identity.as_ref().is_some_and(|identity| identity.credit(event_bytes, now) == 0)
+    }
+
+    pub(super) fn take_news(&mut self) -> bool {
+        std::mem::take(&mut self.is_new)
+    }
+
+    /// Writes lowered priorities into the frames themselves, which subscribers and the log get a copy of.
+    pub(super) fn write_priorities(&self, bytes: &mut [u8], frames: &[ParsedFrame]) {
+        if self.identity.as_ref().is_none_or(|identity| identity.max_priority() == Priority::Critical) {
+            return;
+        }
+        for frame in frames {
+            if let Some(head) = bytes.get_mut(frame.offset as usize) {
+                *head = frame.shape.head();
+            }
+        }
+    }
+
+    fn set(&mut self, credential: Credential, identity: Option<Arc<Identity>>) {
+        self.was_known |= identity.is_some();
+        (self.credential, self.identity, self.is_new) = (credential, identity, true);
+        self.topic.clear();
+        self.topic.reserve(TOPIC_BYTES_KEPT);
+    }
+
+    fn may_publish(&mut self, identity: &Identity, topic: &[u8]) -> bool {
+        // No topic is empty, as is the one that is remembered at first.
+        if self.topic != topic {
+            self.is_topic_allowed = identity.may_publish(topic);
+            self.topic.clear();
+            if topic.len() <= self.topic.capacity() {
+                self.topic.extend_from_slice(topic);
+            }
+        }
+        self.is_topic_allowed
+    }
+}
+
+impl Fault {
+    fn auth_required(at_byte: u64) -> Self {
+        let message = "this engine serves clients with a token or a certificate that it knows".to_owned();
+        Self { code: AUTH_REQUIRED, message, at_byte }
+    }
+}
+
+/// The address of the client itself.
+fn address_of(connection: &Connection) -> Option<IpAddr> {
+    let named = match &connection.origin {
+        Some(origin) => getpeername(origin),
+        None => getpeername(&connection.socket),
+    };
+    named.ok().flatten().and_then(|address| SocketAddr::try_from(address).ok()).map(|address| address.ip())
+}
+
+/// Serves the requests by which a client authenticates, and refuses all others of one that has not. `Continue`: the request is to be
+/// served like any other client's. `Break`: it was served, or ends the stream.
+#[cold]
+pub(super) fn control(
+    view: &FrameView<'_>,
+    frame_at: u64,
+    connection: &mut Connection,
+    hello_answer: &[u8],
+    link: Option<&SubscriptionLink>,
+) -> ControlFlow<Option<Fault>> {
+    let Some(gate) = &connection.gate else { return ControlFlow::Continue(()) };
+    match view.topic_bytes() {
+        AUTH => {
+            let fault = authenticate(view.payload(), frame_at, connection, link).err();
+            if fault.is_none()
+                && let Some(out) = connection.answer()
+            {
+                // With what a stranger is not told.
+                out.extend_from_slice(hello_answer);
+            }
+            ControlFlow::Break(fault)
+        }
+        _ if !gate.is_stranger() => ControlFlow::Continue(()),
+        HELLO => match request(HELLO, view.payload()) {
+            Request::Hello(notices) => {
+                connection.notices = notices;
+                if let Some(out) = connection.answer() {
+                    greeting_of_strangers(out);
+                }
+                ControlFlow::Break(None)
+            }
+            _ => ControlFlow::Continue(()),
+        },
+        _ => {
+            gate.access.refused(address_of(connection), "it has neither a token nor a certificate that a user has");
+            ControlFlow::Break(Some(Fault::auth_required(frame_at)))
+        }
+    }
+}
+
+/// Reads a token, and gives the connection the identity of its user.
+fn authenticate(
+    payload: &[u8],
+    at_byte: u64,
+    connection: &mut Connection,
+    link: Option<&SubscriptionLink>,
+) -> Result<(), Fault> {
+    #[derive(Deserialize)]
+    struct Auth {
+        token: String,
+    }
+    let Some(gate) = &connection.gate else { return Ok(()) };
+    // The parser's own message may quote the token.
+    let auth = Some(payload).filter(|payload| payload.len() <= PAYLOAD_BYTES_MAX).map(serde_json::from_slice::<Auth>);
+    let Some(Ok(Auth { token })) = auth else {
+        let message = "$esc/auth: expected an object with a text named token".to_owned();
+        return Err(Fault { code: "bad_request", message, at_byte });
+    };
+    let address = address_of(connection);
+    let (credential, identity) = gate.access.authenticate(&token, address).map_err(|denied| match denied {
+        Denied::UnknownToken => {
+            let message = "the engine does not know this token".to_owned();
+            Fault { code: AUTH_FAILED, message, at_byte }
+        }
+        Denied::TooManyFailures => {
+            let message = "too many attempts from this address have failed; try again in a minute".to_owned();
+            Fault { code: "too_many_attempts", message, at_byte }
+        }
+    })?;
+    tell_delivery(connection, &identity, link);
+    if let Some(gate) = &mut connection.gate {
+        gate.set(credential, Some(identity));
+    }
+    Ok(())
+}
+
+/// Tells the delivery agent what a subscriber may read from now on.
+fn tell_delivery(connection: &Connection, identity: &Arc<Identity>, link: Option<&SubscriptionLink>) {
+    if let (Some(link), Some(_)) = (link, &connection.write_lock) {
+        link.send_surely(Message::Identified { connection: connection.number.into(), identity: identity.clone() });
+    }
+}
+
+/// Looks the client up again if users have changed.
+fn follow(connection: &mut Connection, link: Option<&SubscriptionLink>) {
+    let is_current = |gate: &Gate| gate.version == gate.access.version();
+    if connection.gate.as_ref().is_none_or(|gate| is_current(gate)) {
+        return;
+    }
+    off_data_path(|| {
+        let Some(gate) = &mut connection.gate else { return };
+        // Read first: if it changes meanwhile, the next look finds out.
+        gate.version = gate.access.version();
+        let had_identity = !gate.is_stranger();
+        let identity = gate.access.identify(&gate.credential);
+        gate.set(gate.credential.clone(), identity.clone());
+        // One that has none any more is delivered nothing, while it still gets its acknowledgements.
+        if let Some(identity) = identity.or_else(|| had_identity.then(|| Arc::new(Identity::nobody()))) {
+            tell_delivery(connection, &identity, link);
+        }
+    });
+}
+
+/// A scan of a connection with a gate.
+#[inline(never)]
+pub(super) fn scan(bytes: &[u8], connection: &mut Connection, context: Context<'_>) -> Scan {
+    // What comes after a reload is judged by it.
+    follow(connection, context.subscriptions);
+    let identity = connection.gate.as_mut().and_then(|gate| {
+        gate.is_new = false;
+        gate.identity.clone()
+    });
+    match identity {
+        None => of_stranger(bytes, connection, context),
+        Some(identity) if identity.is_unlimited() => find(bytes, connection, context),
+        Some(identity) => of_user(bytes, connection, context, &identity),
+    }
+}
+
+/// A client without an identity may say hello and authenticate. Its first event ends the stream.
+fn of_stranger(bytes: &[u8], connection: &mut Connection, mut context: Context<'_>) -> Scan {
+    context.credit = 0;
+    let mut found = find(bytes, connection, context.reborrow());
+    let is_refused = match &found.stop {
+        Stop::NoCredit => true,
+        Stop::Incomplete { whole, .. } => *whole > STRANGER_FRAME_BYTES_MAX,
+        _ => false,
+    };
+    if let Some(gate) = connection.gate.as_ref().filter(|gate| gate.is_stranger() && is_refused) {
+        context.counters.add(Counter::TCP_FRAMES_FOUND, 1);
+        context.counters.add(Counter::TCP_FRAMES_REFUSED, 1);
+        let at_byte = connection.position + found.consumed as u64;
+        found.stop = Stop::Fatal(off_data_path(|| {
+            gate.access.refused(address_of(connection), "it has neither a token nor a certificate that a user has");
+            Fault::auth_required(at_byte)
+        }));
+    }
+    found
+}
+
+/// Leaves out the events that a user may not publish.
+fn of_user(bytes: &[u8], connection: &mut Connection, mut context: Context<'_>, identity: &Identity) -> Scan {
+    let now = context.now;
+    // What was in the sockets when a drain began is taken in at any rate.
+    if connection.drain_left.is_none() {
+        // A connection of a user that has nothing left is not scanned, but another connection of the user may have been faster.
+        context.credit = context.credit.min(identity.credit(connection.frame_bytes, now).max(1));
+    }
+    let parser = context.parser.capped_at(identity.max_priority());
+    let mut found = find(bytes, connection, Context { parser: &parser, ..context.reborrow() });
+    let Context { frames, refused, counters, replicated, .. } = context;
+    let Some(gate) = &mut connection.gate else { return found };
+    let (all, mut place) = (frames.len(), 0);
+    frames.retain(|frame| {
+        let start = frame.offset as usize;
+        let body = bytes.get(start..start + frame.length as usize).unwrap_or_default();
+        let view = FrameView::new(body, frame.shape);
+        let (is_allowed, asks) = (gate.may_publish(identity, view.topic_bytes()), frame.shape.has(FLAG_ACK));
+        if !is_allowed {
+            gate.access.log_refused_event(identity, view.topic_bytes(), now);
+            let is_replicated = replicated.is_some_and(|(topics, _)| topics.have(view.topic_bytes()));
+            found.asking_cluster -= u64::from(asks && is_replicated);
+            if asks {
+                refused.push(RefusedRequest { place, id: view.id().unwrap_or_default() });
+            }
+        }
+        place += u64::from(asks);
+        is_allowed
+    });
+    counters.add(Counter::TCP_FRAMES_REFUSED, (all - frames.len()) as u64);
+    identity.charge(all as u64, (found.consumed.max(LENGTH_BYTES) * usize::from(all > 0)) as u64, now);
+    found
+}
+
+impl Reader {
+    /// Closes the connection of a client that has no identity, or none any more.
+    #[cold]
+    pub(super) fn refuse_stranger(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos, why: &str) {
+        if let Some(gate) = &c.gate {
+            gate.access.refused(address_of(c), why);
+        }
+        let fault = Fault::auth_required(c.position);
+        self.end_with(c, intake, fault, now);
+    }
+}
+
+impl TcpBackend {
+    /// Serves only clients that this knows.
+    pub(crate) fn guarded_by(mut self, access: Arc<AccessControl>) -> Self {
+        self.reader.expect_identities();
+        self.access_version = access.version();
+        self.access = Some(access);
+        self
+    }
+
+    /// Gives a new connection its gate. `is_own`: it comes from within this process.
+    pub(super) fn guard(&mut self, connection: &mut Connection, is_own: bool) {
+        let Some(access) = self.access.as_ref().filter(|_| !is_own) else { return };
+        let names = connection.origin.as_ref().and_then(|origin| origin.certificate_names());
+        let credential = names.map_or(Credential::Nothing, Credential::Certificate);
+        let gate = Gate::new(access, credential, self.now);
+        if gate.is_stranger() {
+            self.watch_until = self.watch_until.max(gate.deadline());
+        }
+        connection.gate = Some(Box::new(gate));
+    }
+
+    /// Notes a client that has yet to authenticate. At most half of the connections are for such: for one more, the one that has waited
+    /// longest is closed, so that clients that stall keep nobody out.
+    pub(super) fn note_stranger(&mut self, index: u32, intake: &mut Intake) {
+        let Some(number) = self.stranger_at(index) else { return };
+        let most = (self.max_connections / 2).max(1);
+        if self.strangers.len() >= most {
+            let mut strangers = std::mem::take(&mut self.strangers);
+            strangers.retain(|(index, number)| self.stranger_at(*index) == Some(*number));
+            while strangers.len() >= most
+                && let Some((oldest, _)) = strangers.pop_front()
+            {
+                self.close(oldest, intake);
+            }
+            self.strangers = strangers;
+        }
+        self.strangers.push_back((index, number));
+    }
+
+    /// The number of a connection whose client has no identity.
+    fn stranger_at(&mut self, index: u32) -> Option<u32> {
+        let connection = self.connections.get_mut(index)?;
+        connection.gate.as_ref().is_some_and(|gate| gate.is_stranger()).then_some(connection.number)
+    }
+
+    /// Looks whether users have changed, and gives connections the rights that they have now, also those that say nothing.
+    pub(super) fn follow_access(&mut self, intake: &mut Intake) {
+        let Some(version) = self.access.as_ref().map(|access| access.version()) else { return };
+        if version == self.access_version {
+            return;
+        }
+        self.access_version = version;
+        off_data_path(|| {
+            for index in 0..self.connections.capacity() as u32 {
+                let Some(connection) = self.connections.get_mut(index).filter(|c| c.phase == Phase::Open) else {
+                    continue;
+                };
+                follow(connection, self.reader.subscriptions.as_ref());
+                if connection.gate.as_ref().is_some_and(|gate| gate.is_stranger() && gate.was_known) {
+                    self.reader.refuse_stranger(connection, intake, self.now, "its user has been removed");
+                    self.lists.push(List::Ready, index);
+                }
+            }
+        });
+    }
+}

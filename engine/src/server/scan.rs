@@ -1,0 +1,317 @@
+//! Finds what is in the bytes of a stream: frames to publish, requests to answer, or the fault that ends it.
+//!
+//! - **Thread**: the ingest agent's. **In**: bytes of one connection, from the start of a frame. **Out**: the places of
+//!   frames, answers in the connection's buffer, and how far the bytes were used up.
+//! - **Overload**: stops before the first frame that has no credit, whose class is full, or that asks for one acknowledgement
+//!   too many, and before the first request that has no room, for itself or its answer; what lies behind is looked at again later.
+//! - **Invariant**: each frame passed is counted as found, and as one of accepted (by the code that publishes it), control, refused (by
+//!   [`gate`]) or malformed.
+
+use std::ops::ControlFlow;
+
+use super::ClassOf;
+use super::connection::Connection;
+use super::control::{Fault, Request, request, request_begun};
+use super::gate::{self, RefusedRequest};
+use crate::frame::{FLAG_ACK, FrameView, Incomplete, LENGTH_BYTES, ParsedFrame, Parser, Shape, StreamStep};
+use crate::memory::off_data_path;
+use crate::metrics::{Counter, Counters, MalformedReason};
+use crate::queue::{ClassSet, Lane};
+use crate::replication::Topics;
+use crate::runtime::clock::Nanos;
+use crate::subscribe::client_request::ClientRequest;
+use crate::subscribe::request::Refused;
+use crate::subscribe::{Message, NotSent, SubscriptionLink, WriteLock};
+
+#[derive(Debug)]
+pub(super) enum Stop {
+    /// The last frame is not whole. Parsing can go on once `needed` bytes of it are there; its length is `whole`.
+    Incomplete { needed: usize, whole: usize },
+    /// No more frames may be published now.
+    NoCredit,
+    /// The next frame's class, or the cluster, has its share of slots, credits or acknowledgements.
+    LaneFull(Lane),
+    /// The next frame requests an acknowledgement, and too many are outstanding.
+    NoAckRoom,
+    /// The client has to read its answers first.
+    OutFull,
+    /// The next frame is a request for the delivery agent, which has too many waiting.
+    NoRequestRoom,
+    /// The stream ends here.
+    Fatal(Fault),
+}
+
+#[derive(Debug)]
+pub(super) struct Scan {
+    /// Bytes used up.
+    pub(super) consumed: usize,
+    /// The number of found frames that request an acknowledgement.
+    pub(super) asking: u64,
+    /// Of those, frames of replicated topics.
+    pub(super) asking_cluster: u64,
+    pub(super) stop: Stop,
+}
+
+/// What a scan needs of the agent.
+pub(super) struct Context<'a> {
+    pub(super) parser: &'a Parser,
+    pub(super) counters: &'a mut Counters,
+    /// Replaced by the frames found; at most as many as it has room for, so it never grows.
+    pub(super) frames: &'a mut Vec<ParsedFrame>,
+    pub(super) credit: u64,
+    /// How many of the frames may request an acknowledgement.
+    pub(super) ack_room: u64,
+    /// Classes of which no frame may be taken in.
+    pub(super) full: ClassSet,
+    pub(super) class_of: &'a ClassOf,
+    /// Replicated topics, and how many of their frames may request an acknowledgement.
+    pub(super) replicated: Option<(&'a Topics, u64)>,
+    /// A frame that needs more is a large one.
+    pub(super) slot_bytes: usize,
+    pub(super) hello_answer: &'a [u8],
+    pub(super) subscriptions: Option<&'a SubscriptionLink>,
+    /// Takes the refused frames that request an acknowledgement.
+    pub(super) refused: &'a mut Vec<RefusedRequest>,
+    pub(super) now: Nanos,
+}
+
+impl Context<'_> {
+    pub(super) fn reborrow(&mut self) -> Context<'_> {
+        Context { counters: &mut *self.counters, frames: &mut *self.frames, refused: &mut *self.refused, ..*self }
+    }
+}
+
+/// Looks through `bytes`, the first of which is at the connection's position, for what its client may ask for.
+#[inline]
+pub(super) fn scan(bytes: &[u8], connection: &mut Connection, context: Context<'_>) -> Scan {
+    if connection.gate.is_some() { gate::scan(bytes, connection, context) } else { find(bytes, connection, context) }
+}
+
+/// Looks through `bytes`, whatever the client may do.
+pub(super) fn find(bytes: &[u8], connection: &mut Connection, context: Context<'_>) -> Scan {
+    let Context {
+        parser,
+        counters,
+        frames,
+        credit,
+        ack_room,
+        full,
+        class_of,
+        replicated,
+        slot_bytes,
+        hello_answer,
+        subscriptions,
+        ..
+    } = context;
+    frames.clear();
+    let most = frames.capacity().min(usize::try_from(credit).unwrap_or(usize::MAX));
+    let (mut at, mut asking, mut asking_cluster) = (0, 0, 0);
+    let stop = loop {
+        // Usually no frame needs a look of its own: there is room for it, even if all ask for an acknowledgement.
+        if full.is_empty() && replicated.is_none() {
+            let before = frames.len();
+            at = parser.plain_frames(bytes, at, frames, most.min(before.saturating_add((ack_room - asking) as usize)));
+            asking += frames[before..].iter().filter(|frame| frame.shape.has(FLAG_ACK)).count() as u64;
+        }
+        let rest = bytes.get(at..).unwrap_or_default();
+        match parser.stream(rest) {
+            Ok(StreamStep::Incomplete(Incomplete { needed, whole, control })) => {
+                let frame_at = connection.position + at as u64;
+                if control
+                    && !connection.is_of_stranger()
+                    && let Some(fault) = off_data_path(|| refuse_begun(rest, whole, frame_at, counters))
+                {
+                    break Stop::Fatal(fault);
+                }
+                if needed > slot_bytes
+                    && let Some((shape, view)) = begun(rest)
+                {
+                    let topic = view.topic_bytes();
+                    connection.large_class = class_of(parser.topic_hash(topic), parser.capped(shape), topic);
+                    connection.is_large_replicated = replicated.is_some_and(|(topics, _)| topics.have(topic));
+                }
+                break Stop::Incomplete { needed, whole };
+            }
+            Ok(StreamStep::Frame(_)) if frames.len() == most => break Stop::NoCredit,
+            Ok(StreamStep::Frame(frame)) => {
+                if !full.is_empty() || replicated.is_some() {
+                    let body = rest.get(LENGTH_BYTES..).unwrap_or_default();
+                    let topic = FrameView::new(body, frame.shape).topic_bytes();
+                    let cluster_room = replicated.filter(|(topics, _)| topics.have(topic)).map(|(_, room)| room);
+                    let asks_cluster = cluster_room.is_some() && frame.shape.has(FLAG_ACK);
+                    let lane = match cluster_room {
+                        Some(_) => Lane::Replicated,
+                        None => Lane::Class(class_of(frame.topic_hash, frame.shape, topic)),
+                    };
+                    if full.has_lane(lane) || (asks_cluster && cluster_room == Some(asking_cluster)) {
+                        break Stop::LaneFull(lane);
+                    }
+                    asking_cluster += u64::from(asks_cluster && asking < ack_room);
+                }
+                if frame.shape.has(FLAG_ACK) {
+                    if asking == ack_room {
+                        break Stop::NoAckRoom;
+                    }
+                    asking += 1;
+                }
+                frames.push(ParsedFrame { offset: frame.offset + at as u32, ..frame });
+                at += LENGTH_BYTES + frame.length as usize;
+            }
+            Ok(StreamStep::Control(frame)) => {
+                if !connection.can_answer() {
+                    break Stop::OutFull;
+                }
+                let whole = LENGTH_BYTES + frame.length as usize;
+                let body = rest.get(LENGTH_BYTES..whole).unwrap_or_default();
+                let view = FrameView::new(body, frame.shape);
+                let frame_at = connection.position + at as u64;
+                let stop =
+                    off_data_path(|| control(&view, frame_at, connection, counters, hello_answer, subscriptions));
+                if let Some(stop) = stop {
+                    break stop;
+                }
+                at += whole;
+                if connection.gate.as_mut().is_some_and(|gate| gate.take_news()) {
+                    // What follows is judged by the rights that the client has now.
+                    break Stop::NoCredit;
+                }
+            }
+            Err(malformed) => {
+                count_malformed(counters, malformed.reason);
+                let at_byte = connection.position + (at + malformed.at_byte) as u64;
+                break Stop::Fatal(off_data_path(|| Fault::malformed(malformed.reason, at_byte)));
+            }
+        }
+    };
+    counters.add(Counter::TCP_FRAMES_FOUND, frames.len() as u64);
+    Scan { consumed: at, asking, asking_cluster, stop }
+}
+
+/// A frame that is refused, or that its stream's end cuts off.
+#[cold]
+pub(super) fn count_malformed(counters: &mut Counters, reason: MalformedReason) {
+    counters.add(Counter::TCP_FRAMES_FOUND, 1);
+    counters.add(Counter::tcp_malformed(reason), 1);
+}
+
+/// Shape of a frame of which header and topic are there, and the frame as far as it is.
+fn begun(bytes: &[u8]) -> Option<(Shape, FrameView<'_>)> {
+    let (_, body) = bytes.split_first_chunk::<LENGTH_BYTES>()?;
+    let shape = Shape::from_header(*body.first_chunk()?);
+    Some((shape, FrameView::new(body, shape)))
+}
+
+/// Refuses a request without its payload, if it can be. `begun` is what is there of its frame, which has `whole` bytes:
+/// the topic at least.
+#[cold]
+fn refuse_begun(begun: &[u8], whole: usize, frame_at: u64, counters: &mut Counters) -> Option<Fault> {
+    let (shape, view) = self::begun(begun)?;
+    let before = LENGTH_BYTES + shape.payload_start();
+    let asked = request_begun(view.topic_bytes(), whole.saturating_sub(before))?;
+    refuse(asked, &view, frame_at, counters)
+}
+
+/// Counts a request that ends the stream, and says why it does; `None` for any other.
+#[cold]
+fn refuse(asked: Request, view: &FrameView<'_>, frame_at: u64, counters: &mut Counters) -> Option<Fault> {
+    let topic_at = frame_at + (LENGTH_BYTES + view.topic_offset()) as u64;
+    match asked {
+        Request::Unknown => {
+            count_malformed(counters, MalformedReason::ReservedTopic);
+            Some(Fault::malformed(MalformedReason::ReservedTopic, topic_at))
+        }
+        Request::Bad(message) => {
+            count_malformed(counters, MalformedReason::ControlPayload);
+            let at_byte = topic_at + view.topic_bytes().len() as u64;
+            Some(Fault { code: "bad_request", message, at_byte })
+        }
+        Request::Hello(_) | Request::Subscription(_) | Request::Unsupported => None,
+    }
+}
+
+/// Answers a request with an error; the stream goes on.
+fn answer_error(connection: &mut Connection, code: &'static str, message: String, at_byte: u64) {
+    if let Some(out) = connection.answer() {
+        Fault { code, message, at_byte }.encode(out, false);
+    }
+}
+
+/// Passes a request on to the delivery agent. The first request of a connection is preceded by its socket.
+fn forward_request(
+    link: &SubscriptionLink,
+    request: Result<ClientRequest, Refused>,
+    at_byte: u64,
+    connection: &mut Connection,
+) -> Result<(), NotSent> {
+    let number = connection.number.into();
+    if connection.write_lock.is_none() {
+        let lock = WriteLock::relayed(connection.origin.clone());
+        let socket = connection.socket.try_clone().map_err(|_| NotSent::Failed)?;
+        link.try_send(Message::Opened { connection: number, socket, turn: lock.clone() })?;
+        connection.write_lock = Some(lock);
+        if let Some(identity) = connection.gate.as_ref().and_then(|gate| gate.identity()) {
+            // Without it the client could read everything.
+            link.send_surely(Message::Identified { connection: number, identity: identity.clone() });
+        }
+        announce(link, connection);
+    }
+    // The delivery agent writes its own answers, which must not overtake those to earlier requests, such as the greeting.
+    connection.flush();
+    link.try_send(Message::Requested { connection: number, at_byte, request })
+}
+
+/// Tells the delivery agent which notices a client understands, if it knows the client.
+fn announce(link: &SubscriptionLink, connection: &Connection) {
+    if connection.write_lock.is_some() && !connection.notices.is_empty() {
+        // If this message is lost, the client gets the older notices instead.
+        link.send(Message::Announced { connection: connection.number.into(), notices: connection.notices });
+    }
+}
+
+/// Answers a request, or says why the scan stops at it.
+#[cold]
+fn control(
+    view: &FrameView<'_>,
+    frame_at: u64,
+    connection: &mut Connection,
+    counters: &mut Counters,
+    hello_answer: &[u8],
+    subscriptions: Option<&SubscriptionLink>,
+) -> Option<Stop> {
+    if let ControlFlow::Break(fault) = gate::control(view, frame_at, connection, hello_answer, subscriptions) {
+        counters.add(Counter::TCP_FRAMES_FOUND, 1);
+        counters.add(Counter::TCP_FRAMES_CONTROL, 1);
+        return fault.map(Stop::Fatal);
+    }
+    match request(view.topic_bytes(), view.payload()) {
+        asked @ (Request::Unknown | Request::Bad(_)) => {
+            return refuse(asked, view, frame_at, counters).map(Stop::Fatal);
+        }
+        Request::Hello(notices) => {
+            connection.notices = notices;
+            if let Some(link) = subscriptions {
+                announce(link, connection);
+            }
+            if let Some(out) = connection.answer() {
+                out.extend_from_slice(hello_answer);
+            }
+        }
+        Request::Subscription(asked) => {
+            match subscriptions.map(|link| forward_request(link, asked, frame_at, connection)) {
+                Some(Ok(())) => {}
+                Some(Err(NotSent::Full)) => return Some(Stop::NoRequestRoom),
+                Some(Err(NotSent::Failed)) => {
+                    let message = "the engine is ending, or has no descriptor left; try again".to_owned();
+                    answer_error(connection, "busy", message, frame_at);
+                }
+                None => answer_error(connection, "unsupported", format!("{} is not served", view.topic()), frame_at),
+            }
+        }
+        Request::Unsupported => {
+            answer_error(connection, "unsupported", format!("{} is not served", view.topic()), frame_at);
+        }
+    }
+    counters.add(Counter::TCP_FRAMES_FOUND, 1);
+    counters.add(Counter::TCP_FRAMES_CONTROL, 1);
+    None
+}

@@ -1,0 +1,121 @@
+//! Clients that need an identity, in whatever pieces their bytes come.
+
+use super::acks::{Reading, until_answered, with_flag};
+use super::*;
+use crate::config::{self, hex_of};
+use crate::server::access::{Directory, Token};
+
+struct Guarded {
+    bench: Bench,
+    access: Arc<AccessControl>,
+    token: Token,
+}
+
+/// One user with these rights, such as `publish: [a]`.
+pub(super) fn directory(token: &Token, rights: &str) -> Directory {
+    let users = format!("users: [{{name: a, token_sha256: '{}', {rights}}}]", hex_of(&token.hash()));
+    Directory::new(config::parse_users(&users, "users").unwrap(), &config::Access::default())
+}
+
+impl Guarded {
+    fn start(rights: &str) -> Self {
+        let token = Token::random().unwrap();
+        let access = Arc::new(AccessControl::new(directory(&token, rights)).unwrap());
+        let bench = Setup { access: Some(access.clone()), ..Setup::default() }.start();
+        Self { bench, access, token }
+    }
+
+    fn auth(&self) -> Vec<u8> {
+        frame("$esc/auth", format!("{{\"token\":\"{}\"}}", self.token.as_str()).as_bytes())
+    }
+
+    /// Writes, and steps until all of it was received.
+    fn write(&mut self, client: &mut TcpStream, bytes: &[u8]) {
+        let before = self.bench.count(Counter::BYTES_RECEIVED);
+        client.write_all(bytes).unwrap();
+        self.bench
+            .until("what was written", |bench| bench.count(Counter::BYTES_RECEIVED) == before + bytes.len() as u64);
+    }
+}
+
+#[test]
+fn each_event_is_judged_wherever_the_stream_is_cut() {
+    let mut guarded = Guarded::start("publish: [a, 'b/+']");
+    let events = ["a", "secret", "b/1", "b/1/2", "a"].map(|topic| with_flag(frame(topic, topic.as_bytes()))).concat();
+    let stream = [guarded.auth(), events].concat();
+    for at in 1..stream.len() {
+        guarded.bench.taken.clear();
+        let mut reading = Reading::new(guarded.bench.connect());
+        guarded.write(&mut reading.client, &stream[..at]);
+        guarded.write(&mut reading.client, &stream[at..]);
+        until_answered(&mut guarded.bench, &mut reading, 5);
+        assert_eq!(guarded.bench.payloads(), ["a", "b/1", "a"], "cut at {at}");
+        reading.answers.sort_by_key(|answer| answer.ordinal);
+        let told = reading.answers.iter().map(|answer| (answer.ordinal, answer.status, answer.reason));
+        assert_eq!(told.collect::<Vec<_>>(), [(0, 3, 0), (1, 5, 7), (2, 3, 0), (3, 5, 7), (4, 3, 0)], "cut at {at}");
+        assert_eq!(reading.others[0].0, "$esc/ok");
+    }
+    let connections = stream.len() as u64 - 1;
+    assert_eq!(guarded.bench.count(Counter::TCP_FRAMES_REFUSED), 2 * connections);
+    assert_eq!(guarded.bench.count(Counter::TCP_FRAMES_ACCEPTED), 3 * connections);
+}
+
+#[test]
+fn what_comes_after_a_reload_is_judged_by_it() {
+    let mut guarded = Guarded::start("publish: [a]");
+    let mut reading = Reading::new(guarded.bench.connect());
+    let event = |topic: &str| with_flag(frame(topic, topic.as_bytes()));
+    let first = [guarded.auth(), event("a"), event("b")].concat();
+    guarded.write(&mut reading.client, &first);
+    until_answered(&mut guarded.bench, &mut reading, 2);
+    guarded.access.reload(directory(&guarded.token, "publish: [b]"));
+    guarded.write(&mut reading.client, &[event("a"), event("b")].concat());
+    until_answered(&mut guarded.bench, &mut reading, 4);
+    assert_eq!(guarded.bench.payloads(), ["a", "b"]);
+    guarded.bench.check();
+
+    // Without its user the client is told so, and closed.
+    let other = Token::random().unwrap();
+    guarded.access.reload(directory(&other, "publish: [b]"));
+    guarded.bench.until("the end", |_| {
+        reading.read();
+        reading.ended
+    });
+    let (topic, error) = reading.others.last().unwrap();
+    assert_eq!((topic.as_str(), error["code"].as_str()), ("$esc/error", Some("auth_required")));
+}
+
+#[test]
+fn a_rate_holds_back_and_a_drain_takes_in_what_had_come() {
+    let mut guarded = Guarded::start("publish: ['#'], events_per_s: 10");
+    let mut client = guarded.bench.connect();
+    let stream = [guarded.auth(), numbered(0..200)].concat();
+    client.write_all(&stream).unwrap();
+    guarded.bench.until_taken(10);
+    guarded.bench.settle();
+    let taken = guarded.bench.taken.len();
+    assert!((10..100).contains(&taken), "{taken} in less than a tenth of a second of the stepped time");
+    guarded.bench.now += 1_000_000_000;
+    guarded.bench.until("more", |bench| bench.taken.len() > taken);
+    guarded.bench.set(State::Draining);
+    guarded.bench.until_taken(200);
+    assert_eq!(guarded.bench.payloads(), names(0..200));
+}
+
+#[test]
+fn a_stranger_has_its_time_and_no_more() {
+    let mut guarded = Guarded::start("publish: [a]");
+    let timeout = config::Access::default().auth_timeout.as_nanos() as u64;
+    let mut silent = guarded.bench.connect();
+    let mut reading = Reading::new(guarded.bench.connect());
+    let first = [guarded.auth(), with_flag(frame("a", b"1"))].concat();
+    guarded.write(&mut reading.client, &first);
+    until_answered(&mut guarded.bench, &mut reading, 1);
+    guarded.bench.now += timeout / 2;
+    guarded.bench.settle();
+    assert_eq!(guarded.bench.count(Counter::TCP_CONNECTIONS_CLOSED), 0);
+    guarded.bench.now += timeout;
+    assert_eq!(the_error(&mut guarded.bench, &mut silent)["code"], "auth_required");
+    guarded.write(&mut reading.client, &with_flag(frame("a", b"2")));
+    until_answered(&mut guarded.bench, &mut reading, 2);
+}

@@ -1,0 +1,195 @@
+//! Accepts clients on a port, lets each do its handshake, and gives those that succeed to the TCP agent.
+//!
+//! - **Overload**: unfinished handshakes are bounded in number, time and memory. A new client takes the place of the one that has been at it
+//!   longest, so that clients that stall cannot keep others out.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream as StdUnixStream;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::net::{TcpListener, TcpStream, UnixStream};
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
+
+use super::client::Client;
+use super::relay::Relay;
+use super::troubles::Refused;
+use super::{Shared, Stage};
+use crate::metrics::Counter;
+use crate::nic::TcpOrigin;
+use crate::runtime::descriptors;
+use crate::server::{self as tcp, Accepted, Admission, Handover};
+
+const LOG_TARGET: &str = "eventstream::tls::accept";
+
+/// How often a thread looks whether the engine admits clients, and how long it waits when it is out of descriptors or memory.
+const CLOSED_PAUSE: Duration = Duration::from_millis(5);
+const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
+
+/// Serves clients that have finished their handshake.
+pub trait Server: Clone + Send + 'static {
+    /// Takes a client over. False: too many wait already, or it serves no more.
+    fn take(&self, accepted: Accepted) -> bool;
+    /// What a client without TLS is told, in the clear.
+    fn tls_required() -> Vec<u8>;
+}
+
+impl Server for Handover {
+    fn take(&self, accepted: Accepted) -> bool {
+        self.give(accepted)
+    }
+
+    fn tls_required() -> Vec<u8> {
+        tcp::refusal("tls_required", "this port takes clients with TLS only".to_owned())
+    }
+}
+
+/// A port, and what serves its clients.
+pub struct Port<S> {
+    pub listener: std::net::TcpListener,
+    /// What its clients wait for, if anything.
+    pub admission: Option<Admission>,
+    pub to: S,
+}
+
+/// A client that has yet to finish its handshake.
+struct Unfinished {
+    client: SocketAddr,
+    /// Gone with the handshake.
+    is_at_it: Weak<()>,
+    task: AbortHandle,
+}
+
+/// Serves the port until the engine has ended, and every client with it.
+pub async fn serve<S: Server>(port: Port<S>, shared: Arc<Shared>, mut stage: watch::Receiver<Stage>) {
+    let mut clients = JoinSet::new();
+    let (end, mut drain) = (ended(stage.clone()), stage.clone());
+    let served = async {
+        tokio::select! {
+            () = accept(port, &shared, &mut clients, &stage) => {}
+            _ = drain.changed() => {}
+        }
+        while clients.join_next().await.is_some() {}
+        // Its last clients may go before the engine drains.
+        let _ = stage.wait_for(|stage| matches!(stage, Stage::Ending(_))).await;
+    };
+    tokio::select! {
+        () = served => {}
+        () = end => {}
+    }
+}
+
+/// Waits for the time at which the last clients are left alone.
+async fn ended(mut stage: watch::Receiver<Stage>) {
+    let end = stage.wait_for(|stage| matches!(stage, Stage::Ending(_))).await.map(|stage| *stage);
+    if let Ok(Stage::Ending(at)) = end {
+        tokio::time::sleep_until(at.into()).await;
+    }
+}
+
+async fn accept<S: Server>(
+    port: Port<S>,
+    shared: &Arc<Shared>,
+    clients: &mut JoinSet<()>,
+    stage: &watch::Receiver<Stage>,
+) {
+    let Port { listener, admission, to } = port;
+    let listener = match TcpListener::from_std(listener) {
+        Ok(listener) => listener,
+        Err(error) => return tracing::error!(target: LOG_TARGET, %error, "cannot watch the TLS port: it is not served"),
+    };
+    while admission.as_ref().is_some_and(|admission| !admission.is_open()) {
+        tokio::time::sleep(CLOSED_PAUSE).await;
+    }
+    let mut handshakes = VecDeque::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => match accepted {
+                Ok((socket, client)) => {
+                    make_room(&mut handshakes, shared);
+                    let token = Arc::new(());
+                    let is_at_it = Arc::downgrade(&token);
+                    let served = serve_client(socket, client, shared.clone(), to.clone(), stage.clone(), token);
+                    handshakes.push_back(Unfinished { client, is_at_it, task: clients.spawn(served) });
+                }
+                // Of the one connection that was next, or of the process: then its clients wait in the kernel.
+                Err(_) => tokio::time::sleep(EXHAUSTED_PAUSE).await,
+            },
+            Some(_) = clients.join_next(), if !clients.is_empty() => {}
+        }
+    }
+}
+
+/// Ends the oldest unfinished handshake if there are as many as there may be.
+fn make_room(handshakes: &mut VecDeque<Unfinished>, shared: &Shared) {
+    let handshakes_max = shared.settings.load().max_handshakes;
+    if handshakes.len() < handshakes_max {
+        return;
+    }
+    handshakes.retain(|handshake| handshake.is_at_it.strong_count() > 0);
+    while handshakes.len() >= handshakes_max {
+        let Some(oldest) = handshakes.pop_front() else { return };
+        oldest.task.abort();
+        refused(shared, oldest.client, &Refused::TooSlow);
+    }
+}
+
+fn refused(shared: &Shared, client: SocketAddr, why: &Refused) {
+    shared.count(Counter::TLS_HANDSHAKES_FAILED);
+    shared.troubles.log(client, why, shared.settings.load().section);
+}
+
+/// Serves one client. `token` is dropped when its handshake is over.
+async fn serve_client<S: Server>(
+    socket: TcpStream,
+    address: SocketAddr,
+    shared: Arc<Shared>,
+    to: S,
+    mut stage: watch::Receiver<Stage>,
+    token: Arc<()>,
+) {
+    let settings = shared.settings.load_full();
+    if !descriptors::may_keep(&socket, descriptors::Use::Client) {
+        return refused(&shared, address, &Refused::NoDescriptors);
+    }
+    let mut client = match Client::new(socket, settings.server.clone()) {
+        Ok(client) => client,
+        Err(why) => return refused(&shared, address, &why),
+    };
+    let shaken = tokio::select! {
+        shaken = tokio::time::timeout(settings.handshake_timeout, client.handshake()) => shaken,
+        _ = stage.changed() => return,
+    };
+    if let Err(why) = shaken.unwrap_or(Err(Refused::TooSlow)) {
+        refused(&shared, address, &why);
+        let reason = match why {
+            Refused::Plain => S::tls_required(),
+            _ => Vec::new(),
+        };
+        return client.dismiss(&reason).await;
+    }
+    drop(token);
+    shared.count(Counter::TLS_HANDSHAKES);
+    match hand_over(&client, &to) {
+        Ok(engine) => Relay::new(client, engine).run(stage).await,
+        Err(why) => refused(&shared, address, &why),
+    }
+}
+
+/// Gives the server one end of a socket pair. Returns the other.
+fn hand_over(client: &Client, to: &impl Server) -> Result<UnixStream, Refused> {
+    let pair = StdUnixStream::pair().and_then(|(ours, theirs)| {
+        ours.set_nonblocking(true)?;
+        theirs.set_nonblocking(true)?;
+        Ok((UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
+    });
+    let (ours, socket) = pair.map_err(|_| Refused::NoDescriptors)?;
+    if !descriptors::may_keep(&ours, descriptors::Use::Client) {
+        return Err(Refused::NoDescriptors);
+    }
+    let origin = TcpOrigin::new(client.socket.clone()).with_certificate(client.certificate_names());
+    if to.take(Accepted { socket, origin: Some(origin) }) { Ok(ours) } else { Err(Refused::Busy) }
+}

@@ -1,0 +1,20 @@
+//! The view that subscriptions have of an authenticated client.
+
+use std::fmt::Debug;
+
+use crate::storage::TopicFilter;
+
+/// Read permissions of a user.
+pub trait Permissions: Debug + Send + Sync {
+    /// Returns the user's name.
+    fn name(&self) -> &str;
+
+    /// Returns whether the user may do everything.
+    fn is_unlimited(&self) -> bool;
+
+    /// Returns whether the user may read every topic that `filter` matches.
+    fn may_subscribe(&self, filter: &TopicFilter) -> bool;
+
+    /// Lists the filters that the user may subscribe to, for error messages.
+    fn readable(&self) -> String;
+}
