@@ -13,6 +13,7 @@ use super::reader::Section;
 use super::tls::file;
 use super::{Config, Tls};
 
+/// Client authentication settings for the TCP port and the admin port.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Access {
     /// Users with their tokens or certificates, and their rights. `None`: there are no identities, and every client may do everything.

@@ -45,11 +45,13 @@ impl Window {
     }
 }
 
+/// Window settings of the batch class. A window is a group of events that the handler receives in one call.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Batch {
     /// Limits for topics without their own.
     #[serde(flatten)]
     pub window: Window,
+    /// Memory and number of windows available to each batch worker.
     #[serde(flatten)]
     pub memory: WindowMemory,
 }
@@ -57,6 +59,7 @@ pub struct Batch {
 /// Window memory of each batch worker.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct WindowMemory {
+    /// Size in bytes. When the memory is full, the worker closes the window that is due next.
     #[serde(rename = "memory_bytes")]
     pub bytes: u64,
     /// Windows that are open or wait for a retry at one time.

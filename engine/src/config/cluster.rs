@@ -19,28 +19,34 @@ use super::{Config, TopicOrder, millis};
 const NODES_MAX: usize = 7;
 const NODE: Limit = range(1, 65_535, "id of a node");
 
+/// Replication settings: the replicated topics and the nodes that store them.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Cluster {
     /// Topics in the replicated stream. Empty: this engine is alone.
     pub topics: Vec<TopicFilter>,
     /// This host, among `nodes`.
     pub node: Option<u64>,
+    /// Initial members of the cluster. The list must be the same on every node.
     pub nodes: Vec<ClusterNode>,
     /// `None`: the address of this host's entry.
     pub listen: Option<SocketAddr>,
     /// The name of the stream.
     pub stream: Box<str>,
+    /// Size in bytes above which the oldest segments are deleted, except those with events within `dedup.window_ms`.
     pub retention_bytes: u64,
     /// Events that wait for the leader.
     pub buffer_bytes: u64,
+    /// Minimum time without contact to a leader before a node starts an election. The wait can be up to twice as long.
     #[serde(rename = "election_timeout_ms", serialize_with = "millis")]
     pub election_timeout: Duration,
+    /// Mutual TLS between the nodes. Without it, anything that can reach the cluster port can modify the stream.
     pub tls: ClusterTls,
 }
 
 /// A first member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ClusterNode {
+    /// Node id, unique in the cluster and permanently tied to one data directory.
     pub id: u64,
     /// Host and port at which the other nodes reach it.
     pub address: Box<str>,
@@ -49,8 +55,10 @@ pub struct ClusterNode {
 /// TLS between nodes. Each shows its certificate to the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ClusterTls {
+    /// PEM file with this node's certificate, issued for the host in its address. `None` disables TLS.
     #[serde(serialize_with = "super::path")]
     pub cert_file: Option<PathBuf>,
+    /// PEM file with the certificate's unencrypted private key.
     #[serde(serialize_with = "super::path")]
     pub key_file: Option<PathBuf>,
     /// The authority of all nodes' certificates, and of no others.

@@ -5,7 +5,9 @@ use std::fmt;
 /// A place in the text, both counted from 1 and the column in characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
+    /// Line number, starting at 1.
     pub line: u32,
+    /// Column in characters, starting at 1.
     pub column: u32,
 }
 
@@ -13,19 +15,23 @@ impl Position {
     pub(super) const START: Self = Self { line: 1, column: 1 };
 }
 
+/// A single error in a configuration file, with its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
     /// `None` when the file could not be read at all.
     pub at: Option<Position>,
     /// Dotted path of the key; empty when the text is no YAML document of keys.
     pub key: String,
+    /// Description of the problem, without the file, position and key.
     pub message: String,
 }
 
 /// All errors of one file in the order of the text, printed one a line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigErrors {
+    /// Name of the file, as printed before each error.
     pub file: String,
+    /// Errors in the order of their position in the file.
     pub errors: Vec<ConfigError>,
     /// Number of further errors: a list of a million topics can have a million.
     pub omitted: usize,

@@ -31,11 +31,16 @@ const MULTICAST_GROUPS_MAX: usize = 256;
 /// IFNAMSIZ less the closing NUL.
 const INTERFACE_BYTES_MAX: usize = 15;
 
+/// Addresses and ports on which the engine receives events in its own wire format.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Listen {
+    /// Bind address of the kernel UDP socket. `::` accepts IPv6 and IPv4, `0.0.0.0` only IPv4.
     pub udp_address: IpAddr,
+    /// UDP port for both XDP and the kernel socket. 0 selects any free port.
     pub udp_port: u16,
+    /// Bind address of the TCP listener.
     pub tcp_address: IpAddr,
+    /// Port of the TCP listener. 0 selects any free port.
     pub tcp_port: u16,
 }
 
@@ -77,11 +82,13 @@ pub struct Udp {
     pub sockets: u32,
     /// Datagrams taken by one `recvmmsg`.
     pub batch: u32,
+    /// Whether the sockets use `UDP_GRO` to receive several datagrams from one sender at once.
     pub gro: Gro,
     /// SO_RCVBUF of each socket.
     pub receive_buffer_bytes: u32,
     /// Slots of [`SOCKET_SLOT_BYTES`] in each socket's frame pool.
     pub slots: u32,
+    /// Maximum priority of events from the kernel socket. Higher priorities are lowered to it.
     pub max_priority: Priority,
 }
 
@@ -132,7 +139,9 @@ impl Udp {
 /// Which receive queues of the interface get an AF_XDP socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum XdpQueues {
+    /// Every receive queue of the interface.
     All,
+    /// Only the queues with these indexes. Datagrams on other queues go to the kernel socket.
     These(Vec<u32>),
 }
 
@@ -145,12 +154,16 @@ impl Serialize for XdpQueues {
     }
 }
 
+/// Settings for receiving UDP through AF_XDP, which bypasses the kernel's network stack and firewall.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Xdp {
     /// `None`: no XDP; only the kernel's socket serves the port.
     pub interface: Option<String>,
+    /// Receive queues that get an AF_XDP socket.
     pub queues: XdpQueues,
+    /// Minimum mode that every queue must reach, or the engine fails to start.
     pub require: XdpRequire,
+    /// Attach point of the XDP program: the driver or the generic hook.
     pub mode: XdpMode,
     /// Whether a queue's socket may share its frames with the driver, where the driver can.
     pub zero_copy: bool,
@@ -160,9 +173,11 @@ pub struct Xdp {
     pub frames: u32,
     /// Descriptors in the rx ring of each queue. The fill ring is as deep as the UMEM has frames.
     pub rx_ring: u32,
+    /// Whether the XDP program verifies UDP checksums, and how it treats a mismatch.
     pub verify_udp_checksum: ChecksumPolicy,
     /// Multicast groups to join and steer.
     pub multicast_groups: Vec<IpAddr>,
+    /// Maximum priority of events received through XDP. Higher priorities are lowered to it.
     pub max_priority: Priority,
 }
 
@@ -256,9 +271,12 @@ pub(super) fn read_multicast_groups(s: &mut Section<'_, '_>) -> Option<Vec<IpAdd
     Some(groups)
 }
 
+/// Settings of the TCP listener and its connections.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Tcp {
+    /// Whether the engine listens for TCP clients. In-process publishers and subscribers also require it.
     pub enabled: bool,
+    /// Number of ingest agents that the connections are distributed over.
     pub agents: u32,
     /// Connections open at once, over all agents together.
     pub max_connections: u32,
@@ -282,6 +300,7 @@ pub struct Tcp {
     /// The engine closes a connection that has sent nothing for this time; `None`: never.
     #[serde(rename = "idle_timeout_ms", serialize_with = "super::optional_millis")]
     pub idle_timeout: Option<Duration>,
+    /// Maximum priority of events from TCP clients. Higher priorities are lowered to it.
     pub max_priority: Priority,
 }
 
@@ -341,6 +360,7 @@ impl Tcp {
 pub struct Limits {
     /// The largest value a frame's length field may have.
     pub frame_bytes: u32,
+    /// Maximum length of a topic in bytes.
     pub topic_bytes: u16,
 }
 

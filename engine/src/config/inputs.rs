@@ -35,16 +35,22 @@ pub struct Input {
     /// Either this or `tcp_port` is there.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub udp_port: Option<u16>,
+    /// TCP port to listen on. `None` for a UDP input.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tcp_port: Option<u16>,
     /// `None`: that of the listener for the engine's own frames.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
+    /// Framing of the received data: one event per datagram or one per line.
     pub format: InputFormat,
+    /// Topic of the input's events. May contain the placeholders `{source}`, `{port}` and `{input}`.
     pub topic: TopicPattern,
+    /// Priority assigned to the input's events.
     pub priority: Priority,
+    /// Part of the payload from which the deduplication id is derived. With `None`, events have no id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<InputId>,
+    /// Multicast groups to join for this input.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub multicast_groups: Vec<IpAddr>,
     /// Networks that may send to its UDP port.
@@ -53,10 +59,12 @@ pub struct Input {
 }
 
 impl Input {
+    /// Returns the input's UDP or TCP port, or 0 if neither is set.
     pub fn port(&self) -> u16 {
         self.udp_port.or(self.tcp_port).unwrap_or_default()
     }
 
+    /// Returns a matcher for the topics that this input can produce.
     pub fn topics(&self) -> InputTopics {
         InputTopics(self.topic.around_source(self.port(), &self.name))
     }
@@ -67,9 +75,12 @@ impl Input {
 pub enum InputId {
     /// A field of the payload.
     Field {
+        /// Offset of the field from the start of the payload, in bytes.
         at: u16,
+        /// Length of the field in bytes. A payload too short to contain the field gets no id.
         bytes: u16,
     },
+    /// The entire payload.
     Payload,
 }
 
@@ -107,6 +118,7 @@ impl TopicPattern {
         topics::check_name(text, u16::MAX).map(|()| Self(text.into()))
     }
 
+    /// Returns the pattern with its placeholders unexpanded.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -130,6 +142,9 @@ impl TopicPattern {
 pub struct InputTopics(Vec<String>);
 
 impl InputTopics {
+    /// Returns whether the input could produce `topic`.
+    ///
+    /// If the pattern contains `{source}`, only its prefix and suffix are compared, so false positives are possible.
     pub fn may_have(&self, topic: &[u8]) -> bool {
         match &self.0[..] {
             [whole] => whole.as_bytes() == topic,

@@ -24,8 +24,10 @@ pub(super) const NUMBERED_KINDS: [&str; 7] = ["xdp", "udp", "tcp", "dispatcher",
 /// Kinds with a single agent.
 const SINGLE_AGENTS: [&str; 1] = ["dead-letter"];
 
+/// Assignment of agents to threads, and of threads to CPUs.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Layout {
+    /// Strategy for distributing agents over threads.
     pub mode: LayoutMode,
     /// CPUs the data path may use; empty: all that the process may run on.
     pub cpus: Vec<u32>,
@@ -60,11 +62,13 @@ impl Default for Layout {
 /// One pinned thread and the agents on it.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Runner {
+    /// Name of the thread, at most 15 bytes.
     pub name: String,
     /// `None`: not pinned.
     pub cpu: Option<u32>,
     /// `Auto`: as `layout.idle` says.
     pub idle: Idle,
+    /// Patterns that select the agents on this thread. An agent goes to the runner with the most specific match.
     pub agents: Vec<AgentPattern>,
 }
 

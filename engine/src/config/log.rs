@@ -25,18 +25,23 @@ const MODULES: &[&str] = &[
     "trace",
 ];
 
+/// Level and format of the log messages on standard error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Log {
     /// Of all modules that have none of their own.
     pub level: LogLevel,
+    /// Per-module overrides of `level`.
     pub modules: Vec<ModuleLevel>,
+    /// Output format: text or JSON.
     pub format: LogFormat,
 }
 
 /// The level of one module, such as `ingest`, or of a part of it, such as `ingest::tcp`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ModuleLevel {
+    /// Log target without the `eventstream::` prefix.
     pub module: Box<str>,
+    /// Minimum severity that is logged for this module.
     pub level: LogLevel,
 }
 

@@ -81,36 +81,61 @@ pub use words::{
 /// Everything that can be configured. `configs/default.yaml` explains every key, its unit, range and default.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
+    /// Addresses and ports for incoming events.
     pub listen: Listen,
+    /// UDP ingest through AF_XDP, which bypasses the kernel's network stack.
     pub xdp: Xdp,
+    /// UDP ingest through kernel sockets, and the sender limits that also apply to XDP.
     pub udp: Udp,
+    /// TCP listener and its connection limits.
     pub tcp: Tcp,
+    /// TLS for the TCP port of `listen`. TCP inputs do not use TLS.
     pub tls: Tls,
+    /// Client authentication and permissions, for the TCP port and the admin port.
     pub access: Access,
     /// Ports for what is not in the engine's frames.
     pub inputs: Vec<Input>,
+    /// Maximum frame and topic sizes.
     pub limits: Limits,
+    /// Capacities of the queues between pipeline stages.
     pub queues: Queues,
+    /// Number of dispatchers. Each has its own queue and a fixed set of sources.
     pub dispatchers: u32,
+    /// Topics with a fixed class. For all other topics, each event's priority determines its class.
     pub topics: Vec<Topic>,
+    /// Windows that pass batch events to the handler in groups.
     pub batch: Batch,
+    /// Number of workers per class, and their stall timeout.
     pub workers: Workers,
+    /// Retry policy of the transactional and batch workers.
     pub retry: Retry,
+    /// Memory for events that are copied out because their worker holds its full share of a frame pool.
     pub spill: Spill,
+    /// Deduplication by event id.
     pub dedup: Dedup,
+    /// Detection of missing, late and repeated sequence numbers per producer.
     pub gap_tracking: GapTracking,
+    /// Size and rate limits of the dead letter queue.
     pub dlq: Dlq,
+    /// Data directory and event log.
     pub storage: Storage,
     /// Topics that several engines keep together.
     pub cluster: Cluster,
+    /// Limits for subscribers.
     pub subscriptions: Subscriptions,
+    /// Assignment of agents to threads and CPUs.
     pub layout: Layout,
+    /// Load shedding thresholds and the control socket.
     pub control: Control,
+    /// HTTP server for metrics, health checks and the report.
     pub admin: Admin,
+    /// Graceful shutdown.
     pub drain: Drain,
+    /// Level and format of log messages.
     pub log: Log,
     /// Of `eventstream run`; the library leaves it to the program.
     pub process: Process,
+    /// OpenTelemetry tracing of sampled events.
     pub tracing: Tracing,
     /// Where each value comes from, for error messages.
     #[serde(skip)]

@@ -12,6 +12,7 @@ use super::millis;
 use super::reader::Section;
 use super::tls::Tls;
 
+/// Control plane settings: the load shedding thresholds and the control socket.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Control {
     /// The operator's socket. `None`: `/run/eventstream/control.sock`, or `$XDG_RUNTIME_DIR/eventstream/control.sock`
@@ -27,7 +28,9 @@ pub struct Control {
     /// The engine leaves a state only if the busiest data thread, with the shed events added to its load, would be busy for at most this
     /// share of its time. 0: not considered.
     pub readmit_percent: u32,
+    /// Thresholds of the `DROPPING` state, which sheds datagram events of batch and low priority.
     pub dropping: Thresholds,
+    /// Thresholds of the `EMERGENCY` state, which sheds all datagram events except critical ones.
     pub emergency: Thresholds,
 }
 
@@ -99,12 +102,17 @@ fn socket_path(path: &str) -> Result<PathBuf, String> {
 /// `leave`. `None`: the input is ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Thresholds {
+    /// Threshold for the occupancy of the fullest queue between two stages, in percent.
     #[serde(serialize_with = "or_off")]
     pub queue_depth_percent: Option<Threshold>,
+    /// Threshold for the share of slots held by in-flight events in the fullest frame pool, in percent.
     #[serde(serialize_with = "or_off")]
     pub pool_used_percent: Option<Threshold>,
+    /// Threshold for the time from an event's arrival to its handler at the slowest worker, in milliseconds.
     #[serde(serialize_with = "or_off")]
     pub worker_latency_ms: Option<Threshold>,
+    /// Threshold for events lost or dead-lettered as `link_full`, per million accepted in the evaluation interval.
+    /// Shed events do not count.
     #[serde(serialize_with = "or_off")]
     pub loss_per_million: Option<Threshold>,
 }
@@ -136,7 +144,9 @@ impl Thresholds {
 /// Checks that `leave` is below `enter`; without that distance the state would flap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Threshold {
+    /// Value at or above which the engine enters the state.
     pub enter: u32,
+    /// Value that the measurement must fall to before the engine can leave the state.
     pub leave: u32,
 }
 
@@ -165,8 +175,11 @@ fn or_off<S: Serializer>(threshold: &Option<Threshold>, serializer: S) -> Result
 /// The HTTP server for metrics, health and the live ledger.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Admin {
+    /// Whether the HTTP server runs.
     pub enabled: bool,
+    /// Bind address of the HTTP server.
     pub address: IpAddr,
+    /// TCP port of the HTTP server. 0 selects any free port.
     pub port: u16,
     /// With a certificate, the port takes TLS clients only.
     pub tls: Tls,
@@ -190,6 +203,7 @@ impl Admin {
     }
 }
 
+/// Graceful shutdown settings. During a drain, the engine accepts no new events and completes those in flight.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Drain {
     /// Longest drain; events in flight after that are reported as such.

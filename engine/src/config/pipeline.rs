@@ -9,6 +9,7 @@ use super::millis;
 use super::reader::{Section, word};
 use super::words::Class;
 
+/// Capacities of the queues between pipeline stages, in events.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Queues {
     /// Cells of each ingest agent's lane in its dispatcher's MPSC queue.
@@ -39,8 +40,11 @@ impl Queues {
 /// How many workers each class has.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Workers {
+    /// Number of realtime workers, which neither retry events nor write them to the event log.
     pub realtime: u32,
+    /// Number of transactional workers, which handle events one at a time, with retries.
     pub transactional: u32,
+    /// Number of batch workers, which handle events one at a time or in windows, with retries.
     pub batch: u32,
     /// A worker that has events and finishes none for this time counts as stalled.
     #[serde(rename = "stall_ms", serialize_with = "millis")]
@@ -65,6 +69,7 @@ impl Workers {
         }
     }
 
+    /// Returns the number of workers configured for `class`.
     pub const fn count(&self, class: Class) -> u32 {
         match class {
             Class::Realtime => self.realtime,
@@ -82,6 +87,7 @@ pub struct Retry {
     /// The pause before the second attempt; it doubles from there.
     #[serde(rename = "backoff_initial_ms", serialize_with = "millis")]
     pub backoff_initial: Duration,
+    /// Maximum delay between two attempts.
     #[serde(rename = "backoff_max_ms", serialize_with = "millis")]
     pub backoff_max: Duration,
     /// Events of a worker that wait for their next attempt.
@@ -114,6 +120,7 @@ impl Retry {
 /// Spill pools: memory for copies of events whose worker pins its share of a frame pool. Each class has its own.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Spill {
+    /// Size of each class's spill pool in bytes. Must hold at least two frames of `limits.frame_bytes`.
     pub bytes_per_class: u64,
 }
 
@@ -130,6 +137,7 @@ impl Spill {
     }
 }
 
+/// Settings for deduplication by event id. Events without an id are never duplicates.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Dedup {
     /// How long an id is remembered, unless the table fills first.
@@ -179,7 +187,9 @@ fn read_classes(s: &mut Section<'_, '_>) -> Option<Vec<Class>> {
 /// Missing, late and repeated sequences of producers whose ids are a number and a sequence.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct GapTracking {
+    /// Whether gaps are tracked. Requires ids made of an 8-byte producer number and an 8-byte sequence number.
     pub enabled: bool,
+    /// Maximum number of producers tracked at once. A new producer that finds no free entry evicts an older one.
     pub producers: u32,
 }
 
@@ -202,10 +212,13 @@ impl GapTracking {
 /// The dead letter queue. Failed and shed events have separate bounds, so that a flood of shed ones evicts no failed one.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Dlq {
+    /// Memory for failed events in bytes, used without `storage.directory`. When it is full, the oldest are evicted.
     pub failed_memory_bytes: u64,
+    /// Memory for shed events in bytes, used without `storage.directory`. When it is full, the oldest are evicted.
     pub shed_memory_bytes: u64,
     /// With a data directory the letters are there instead.
     pub failed_disk_bytes: u64,
+    /// Disk space for shed events in bytes, used instead of `shed_memory_bytes` when `storage.directory` is set.
     pub shed_disk_bytes: u64,
     /// Shed events are kept at this rate at most; beyond it they are counted as lost.
     pub shed_bytes_per_s: u64,

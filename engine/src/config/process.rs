@@ -5,6 +5,7 @@ use serde::Serialize;
 use super::document::shown;
 use super::reader::Section;
 
+/// Privileges of the `eventstream run` process. These settings do not affect a program that embeds the engine.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Process {
     /// The user to run as, by name or number. `None`: the one that starts the process.

@@ -33,6 +33,7 @@ pub struct ReloadDiff {
 }
 
 impl ReloadDiff {
+    /// Returns whether no key differs between the two configurations.
     pub fn is_empty(&self) -> bool {
         self.live.is_empty() && self.restart.is_empty()
     }

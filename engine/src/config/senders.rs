@@ -59,6 +59,7 @@ impl Network {
         self.address
     }
 
+    /// Returns the prefix length in bits, such as 8 for `10.0.0.0/8`.
     pub const fn prefix_bits(&self) -> u8 {
         self.prefix_bits
     }
@@ -92,12 +93,15 @@ impl Serialize for Network {
 /// The networks that may send to a port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Senders {
+    /// Any address may send.
     #[default]
     All,
+    /// Only addresses in these networks may send. Datagrams from other addresses are dropped and counted.
     These(Vec<Network>),
 }
 
 impl Senders {
+    /// Returns whether any address may send.
     pub const fn is_all(&self) -> bool {
         matches!(self, Self::All)
     }

@@ -12,26 +12,32 @@ use super::reader::{Item, Section};
 use super::words::FsyncPolicy;
 use super::{millis, optional_millis};
 
+/// Settings of the data directory, which holds the event log, dead letters and durable subscription positions.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Storage {
     /// `None`: nothing is kept on disk.
     #[serde(serialize_with = "super::path")]
     pub directory: Option<PathBuf>,
+    /// Maximum size of a segment file in bytes. Retention deletes whole segments.
     pub segment_bytes: u64,
     /// For each stream: memory for records that are not durable yet.
     pub buffer_bytes: u64,
     /// Policy of the stream `default`, and of streams without their own.
     #[serde(flatten)]
     pub policy: StreamPolicy,
+    /// Additional streams. A topic goes to the first stream that matches it, or else to the stream `default`.
     pub streams: Vec<Stream>,
 }
 
 /// When records are synced and deleted.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct StreamPolicy {
+    /// Policy for syncing written records to disk.
     pub fsync: FsyncPolicy,
+    /// Maximum delay from the first unsynced record to the next sync, with [`FsyncPolicy::Every`].
     #[serde(rename = "fsync_every_ms", serialize_with = "millis")]
     pub fsync_every: Duration,
+    /// Size of the stream in bytes above which the oldest segments are deleted.
     pub retention_bytes: u64,
     /// `None`: only by bytes.
     #[serde(rename = "retention_age_ms", serialize_with = "optional_millis")]
@@ -41,8 +47,11 @@ pub struct StreamPolicy {
 /// A configured stream.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Stream {
+    /// Unique name by which subscribers refer to the stream.
     pub name: Box<str>,
+    /// Filters that select the topics stored in this stream.
     pub topics: Vec<TopicFilter>,
+    /// Sync and retention policy of this stream.
     #[serde(flatten)]
     pub policy: StreamPolicy,
 }

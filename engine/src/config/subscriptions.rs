@@ -5,6 +5,7 @@ use serde::Serialize;
 use super::limit::range;
 use super::reader::Section;
 
+/// Limits on subscriptions and on the data buffered for slow subscribers.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Subscriptions {
     /// Subscriptions of one connection.

@@ -18,12 +18,15 @@ pub struct Tls {
     /// The engine's certificate, and those between it and its authority. `None`: no TLS.
     #[serde(serialize_with = "super::path")]
     pub cert_file: Option<PathBuf>,
+    /// PEM file with the certificate's unencrypted private key. Required if `cert_file` is set.
     #[serde(serialize_with = "super::path")]
     pub key_file: Option<PathBuf>,
     /// Authorities of clients. With it, each client needs a certificate of one of them.
     #[serde(serialize_with = "super::path")]
     pub client_ca_file: Option<PathBuf>,
+    /// Oldest TLS version that clients may use.
     pub min_version: TlsVersion,
+    /// Maximum time that a client may take to complete the handshake.
     #[serde(rename = "handshake_timeout_ms", serialize_with = "millis")]
     pub handshake_timeout: Duration,
     /// Unfinished handshakes of each TCP agent's clients.

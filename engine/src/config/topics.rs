@@ -16,14 +16,17 @@ pub const WINDOWS_MAX: usize = 31;
 /// The most entries the table takes.
 pub const TOPICS_MAX: usize = 1_000_000;
 
+/// Per-topic settings: a fixed class, and optional overrides for deduplication, ordering and windows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Topic {
+    /// Exact name of the topic, without wildcards.
     pub name: Box<str>,
     /// The entry's class, or that of its priority.
     pub class: Class,
     /// `None`: as `dedup.classes` says for the class.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dedup: Option<bool>,
+    /// Whether later events of the topic may overtake an event that is waiting for a retry.
     pub order: TopicOrder,
     /// `None`: as `batch` says.
     #[serde(skip_serializing_if = "Option::is_none")]

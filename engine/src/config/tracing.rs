@@ -6,6 +6,7 @@ use super::document::shown;
 use super::limit::range;
 use super::reader::Section;
 
+/// Settings for exporting traces of sampled events to an OpenTelemetry collector, using OTLP over HTTP.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Tracing {
     /// Base address of the collector. `None`: no event is traced.

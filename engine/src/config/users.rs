@@ -27,6 +27,7 @@ pub type TokenHash = [u8; 32];
 /// One identity with its rights. What is not named is not allowed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct User {
+    /// Name of the user, unique in the users file.
     pub name: Box<str>,
     /// Of its token. Either this or `certificate` is there, or both.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "hex")]
@@ -34,12 +35,15 @@ pub struct User {
     /// A name in its certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate: Option<Box<str>>,
+    /// Filters for the topics that the user may publish to. An empty list allows none.
     pub publish: Vec<TopicFilter>,
+    /// Filters for the topics that the user may subscribe to. An empty list allows none.
     pub subscribe: Vec<TopicFilter>,
     /// The highest priority that its events may have; a higher one is lowered to it.
     pub max_priority: Priority,
     /// `None`: as many as it likes.
     pub events_per_s: Option<u64>,
+    /// Rate limit in bytes per second over all of the user's connections, enforced by backpressure. `None`: unlimited.
     pub bytes_per_s: Option<u64>,
     /// What it may ask for over HTTP.
     pub admin: Vec<AdminAction>,

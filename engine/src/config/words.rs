@@ -98,7 +98,9 @@ words! {
     Gro {
         /// Off: with it the kernel's count of dropped datagrams is a lower bound.
         Auto = "auto",
+        /// Enabled. Faster, but the kernel counts a dropped group of datagrams as one drop.
         On = "on",
+        /// Disabled, so that every dropped datagram is counted.
         Off = "off",
     }
 }
@@ -106,7 +108,9 @@ words! {
 words! {
     /// The oldest version of TLS that clients may use.
     TlsVersion {
+        /// Accepts TLS 1.2 and TLS 1.3.
         V12 = "TLSv1.2",
+        /// Accepts only TLS 1.3.
         V13 = "TLSv1.3",
     }
 }
@@ -116,6 +120,7 @@ words! {
     AdminAction {
         /// Ask for the state and whether the engine is ready.
         Health = "health",
+        /// Read the Prometheus metrics at `/metrics`.
         Metrics = "metrics",
         /// Read the report with the ledger.
         Report = "report",
@@ -139,7 +144,9 @@ words! {
     XdpRequire {
         /// Every fallback is acceptable, down to the kernel socket.
         Any = "any",
+        /// Requires XDP in the driver, with or without zero-copy.
         Native = "native",
+        /// Requires XDP in the driver with zero-copy.
         Zerocopy = "zerocopy",
     }
 }
@@ -149,7 +156,9 @@ words! {
     XdpMode {
         /// In the driver if possible, else in the generic hook.
         Auto = "auto",
+        /// Attaches only in the driver.
         Native = "native",
+        /// Attaches only in the kernel's generic hook, which needs no driver support but is slower.
         Generic = "generic",
     }
 }
@@ -159,7 +168,9 @@ words! {
     ChecksumPolicy {
         /// Verified except on veth, where the checksums of local senders are partial.
         Auto = "auto",
+        /// Verifies on every interface, and drops datagrams with a wrong checksum.
         Always = "always",
+        /// Steers datagrams without verifying their checksum.
         Never = "never",
     }
 }
@@ -183,7 +194,9 @@ words! {
     Idle {
         /// Spins where the runner has a CPU of its own, backs off where CPUs are shared.
         Auto = "auto",
+        /// Spins continuously. Has the lowest latency and uses the whole CPU.
         BusySpin = "busy_spin",
+        /// Yields the CPU to other threads between polls, but never blocks.
         Yield = "yield",
         /// Spin, then yield, then block until a descriptor or another runner wakes it.
         Backoff = "backoff",
@@ -193,10 +206,15 @@ words! {
 words! {
     /// The least severe message that is still logged.
     LogLevel {
+        /// Logs only errors.
         Error = "error",
+        /// Logs warnings and errors.
         Warn = "warn",
+        /// Logs informational messages, warnings and errors.
         Info = "info",
+        /// Logs everything except trace messages.
         Debug = "debug",
+        /// Logs all messages.
         Trace = "trace",
     }
 }
@@ -204,6 +222,7 @@ words! {
 words! {
     /// What a message looks like.
     LogFormat {
+        /// Human-readable lines.
         Text = "text",
         /// An object a line.
         Json = "json",

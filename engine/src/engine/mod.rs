@@ -100,6 +100,7 @@ impl Drop for Engine {
 }
 
 impl<F: HandlerFactory> EngineBuilder<F> {
+    /// Sets the configuration, which [`start`](Self::start) validates.
     pub fn config(mut self, config: Config) -> Self {
         self.config = config;
         self
@@ -198,6 +199,7 @@ pub fn check_files(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks that the configured certificates and users file can be loaded. Deprecated alias of [`check_files`].
 #[deprecated(note = "use `check_files`")]
 pub fn check_certificates(config: &Config) -> Result<(), String> {
     check_files(config)

@@ -32,14 +32,19 @@ pub struct Latencies {
     pub rx_to_handler: LatencySummary,
     /// Where `rx_to_handler` begins.
     pub rx_is: Rx,
+    /// Time from the XDP program until the ingest agent takes the packet off the AF_XDP ring. Sampled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rx_to_consumed: Option<LatencySummary>,
+    /// Time from the ingest agent until the dispatcher publishes the event to its worker. Sampled once per burst.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub consumed_to_dispatched: Option<LatencySummary>,
+    /// Time from the ingest agent until a worker starts the burst that contains the event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub consumed_to_handler: Option<LatencySummary>,
+    /// Time from the frame's sent time, by the sender's clock, until a worker starts the event's burst. Sampled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub send_to_handler: Option<LatencySummary>,
+    /// Duration of one `fdatasync` of an event log segment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_sync: Option<LatencySummary>,
 }
@@ -66,6 +71,7 @@ impl Rx {
 }
 
 impl Latencies {
+    #[doc(hidden)]
     pub fn read(spans: &[(Span, Histogram)]) -> Self {
         let of = |wanted| {
             let histograms = spans.iter().filter(|(span, _)| *span == wanted).map(|(_, histogram)| histogram);

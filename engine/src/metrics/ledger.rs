@@ -44,31 +44,46 @@ pub struct KernelDrops {
     pub fill_ring_empty: u64,
 }
 
+/// Packet and datagram counts since startup, for the XDP program, the AF_XDP sockets and the kernel UDP sockets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Datagrams {
+    /// Packets that the XDP program saw, including traffic that is not for the engine.
     pub program_runs: u64,
+    /// Packets that the XDP program steered to AF_XDP sockets.
     pub steered: u64,
+    /// Packets that the XDP program passed to the kernel's network stack.
     pub passed: u64,
+    /// Breakdown of `passed` by reason.
     pub passed_reasons: BTreeMap<String, u64>,
+    /// Packets that the XDP program dropped while the engine was paused or draining.
     pub refused: u64,
+    /// Packets that the XDP program dropped because of a wrong UDP checksum.
     pub filtered: u64,
     /// Dropped by the XDP program: from a network that may not send to the port.
     pub source_refused: u64,
     /// Dropped by the XDP program: above `udp.rate_per_source`.
     pub source_over_rate: u64,
+    /// Datagrams taken from AF_XDP rings.
     pub consumed: u64,
+    /// Datagrams received from kernel sockets.
     pub socket_received: u64,
+    /// Datagrams that the kernel dropped because a socket's buffer was full or its filter rejected them.
     pub socket_dropped: u64,
     /// Explains part of `socket_dropped`; never added.
     pub socket_refused: u64,
     /// The same as [`source_refused`](Self::source_refused) and [`source_over_rate`](Self::source_over_rate), of datagrams read from
     /// kernel sockets. In neither `socket_received` nor `socket_dropped`.
     pub socket_source_refused: u64,
+    /// Datagrams read from kernel sockets and dropped because their sender exceeded `udp.rate_per_source`.
     pub socket_source_over_rate: u64,
+    /// Datagrams dropped because they did not fit in their slot.
     pub truncated: u64,
+    /// Steered packets that the kernel dropped before the engine could consume them, by cause.
     pub kernel: KernelDrops,
+    /// Datagrams in which every frame was valid.
     pub parsed: u64,
+    /// Datagrams rejected as invalid, by the name of the [`MalformedReason`].
     #[serde(deserialize_with = "by_known_reason")]
     pub malformed: ByReason,
 }
@@ -85,11 +100,15 @@ pub struct TcpFrames {
     pub malformed: ByReason,
 }
 
+/// Event counts by class.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Processed {
+    /// Number of realtime events.
     pub realtime: u64,
+    /// Number of transactional events.
     pub transactional: u64,
+    /// Number of batch events.
     pub batch: u64,
 }
 
@@ -117,11 +136,17 @@ pub struct Events {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeadLetters {
+    /// Dead letters recovered from disk at startup.
     pub held_at_start: u64,
+    /// Dead letters added to the queue since startup.
     pub received: u64,
+    /// Dead letters removed from the queue by a replay.
     pub replayed: u64,
+    /// Dead letters deleted by a purge.
     pub purged: u64,
+    /// Dead letters deleted to free space for newer ones.
     pub evicted: u64,
+    /// Dead letters currently in the queue.
     pub held: u64,
 }
 
@@ -145,8 +170,11 @@ pub struct Subscriptions {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Acks {
+    /// Acknowledgements that clients requested.
     pub asked: u64,
+    /// Acknowledgements completely written to the client's socket.
     pub sent: u64,
+    /// Acknowledgements whose connection closed before they were written.
     pub undeliverable: u64,
     /// The event has not ended, or the client has not read.
     pub outstanding: u64,
@@ -178,12 +206,16 @@ pub struct Stages {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InputFlow {
+    /// Name of the input, such as `udp-514`.
     pub name: String,
+    /// Format of the input: `datagram` or `lines`.
     pub format: String,
+    /// Topic pattern of the input, with its placeholders unexpanded.
     pub topic: String,
     /// Absent for TCP, where there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub datagrams: Option<InputDatagrams>,
+    /// Events accepted from the input.
     pub events: u64,
     /// Lines that were no events: above the limit.
     pub lines_refused: u64,
@@ -193,8 +225,11 @@ pub struct InputFlow {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InputDatagrams {
+    /// Datagrams received for the input, through XDP or a kernel socket.
     pub received: u64,
+    /// Datagrams that were valid.
     pub parsed: u64,
+    /// Datagrams rejected as invalid.
     pub malformed: u64,
 }
 
@@ -202,17 +237,26 @@ pub struct InputDatagrams {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Ledger {
+    /// Whether all of the ledger's equations hold and nothing is in flight.
     pub balanced: bool,
     /// The equations that do not hold, with both sides.
     pub imbalances: Vec<String>,
+    /// Outcomes of UDP packets and datagrams.
     pub datagrams: Datagrams,
+    /// Outcomes of the frames read from TCP connections.
     pub tcp_frames: TcpFrames,
+    /// Datagram and event counts of each input.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub inputs: Vec<InputFlow>,
+    /// Events that entered the pipeline, and their outcomes.
     pub events: Events,
+    /// Dead letters that entered and left the dead letter queue.
     pub dlq: DeadLetters,
+    /// Acknowledgements requested by TCP clients, and their outcomes.
     pub acks: Acks,
+    /// Deliveries to subscribers. An event counts once for each subscription that it matches.
     pub subscriptions: Subscriptions,
+    /// Event counts at the boundaries between stages, for locating an imbalance.
     pub stages: Stages,
 }
 
@@ -220,6 +264,7 @@ pub struct Ledger {
 pub struct Totals<'a>(pub &'a [std::sync::Arc<CounterBlock>]);
 
 impl Totals<'_> {
+    #[doc(hidden)]
     pub fn sum(&self, counter: Counter) -> u64 {
         self.0.iter().map(|block| block.get(counter)).sum()
     }
@@ -336,6 +381,7 @@ fn reasons<R: Copy>(all: &[R], count: impl Fn(R) -> (&'static str, u64)) -> ByRe
 }
 
 impl Processed {
+    /// Returns the sum over all classes.
     pub fn total(&self) -> u64 {
         self.realtime + self.transactional + self.batch
     }

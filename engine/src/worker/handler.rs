@@ -25,16 +25,19 @@ impl<'a> EventView<'a> {
         Self { frames, event, frame, class, attempt }
     }
 
+    /// Returns the topic that the event was published to.
     #[inline]
     pub fn topic(&self) -> &'a str {
         self.frame.topic()
     }
 
+    /// Returns the topic as UTF-8 bytes.
     #[inline]
     pub fn topic_bytes(&self) -> &'a [u8] {
         self.frame.topic_bytes()
     }
 
+    /// Returns the payload without copying it.
     #[inline]
     pub fn payload(&self) -> &'a [u8] {
         self.frame.payload()
@@ -46,11 +49,13 @@ impl<'a> EventView<'a> {
         self.frame.priority()
     }
 
+    /// Returns the class that the engine assigned to the event, based on its topic or priority.
     #[inline]
     pub fn class(&self) -> Class {
         self.class
     }
 
+    /// Returns the event id used for deduplication, or `None` if the event has no id.
     #[inline]
     pub fn id(&self) -> Option<[u8; 16]> {
         self.frame.id()
@@ -88,6 +93,7 @@ impl<'a> EventView<'a> {
 /// What a handler made of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
+    /// The event was processed successfully.
     Done,
     /// Try again later, a bounded number of times. Realtime events are not retried: for them it is a rejection.
     Retry,
@@ -114,8 +120,12 @@ pub trait Handler: Send {
 
 /// Makes a handler for each worker, at start.
 pub trait HandlerFactory: Send {
+    /// Type of the handlers that this factory creates.
     type Handler: Handler + 'static;
 
+    /// Creates the handler for one worker. `worker` is its zero-based index within `class`.
+    ///
+    /// A cluster node has one extra transactional worker for replicated topics, with index `workers.transactional`.
     fn make(&mut self, class: Class, worker: usize) -> Self::Handler;
 }
 
@@ -135,6 +145,7 @@ pub struct CountingHandler {
 }
 
 impl CountingHandler {
+    /// Returns the checksum over the payloads handled so far. Payloads shorter than 8 bytes count as zero.
     pub fn checksum(&self) -> u64 {
         self.checksum
     }

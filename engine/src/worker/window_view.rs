@@ -120,6 +120,7 @@ impl<'a> WindowView<'a> {
         all.filter(|(_, entry)| entry.outcome.get() == WindowEventOutcome::Pending)
     }
 
+    /// Returns the number of events in the window that had no outcome when this handler call began.
     pub fn len(&self) -> usize {
         self.count
     }
@@ -134,6 +135,7 @@ impl<'a> WindowView<'a> {
         self.bytes
     }
 
+    /// Returns the class of the window's events.
     pub fn class(&self) -> Class {
         self.class
     }

@@ -34,7 +34,9 @@ const LOG_TARGET: &str = "eventstream::engine::sources";
 /// The ports that were really bound: a configured 0 asks for any free one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ports {
+    /// UDP port for events in the engine's wire format.
     pub udp: u16,
+    /// Port of the TCP listener. `None` if `tcp.enabled` is false.
     pub tcp: Option<u16>,
 }
 

@@ -159,14 +159,17 @@ impl Control {
         Self(shared)
     }
 
+    /// Returns a snapshot of the engine's metrics, including the ledger.
     pub fn report(&self) -> Report {
         self.0.by_control_if_steered(Shared::report)
     }
 
+    /// Returns a snapshot of the ledger. It may not balance while events are in flight.
     pub fn ledger(&self) -> Ledger {
         self.0.by_control_if_steered(Shared::ledger)
     }
 
+    /// Returns the engine's current state.
     pub fn state(&self) -> State {
         self.0.state.get()
     }
@@ -242,10 +245,12 @@ impl Control {
         self.0.subscriptions.clone().map(NameControl::new)
     }
 
+    /// Returns the assignment of agents to threads and CPUs that was chosen at startup. It implements `Display`.
     pub fn plan(&self) -> &Plan {
         &self.0.plan
     }
 
+    /// Returns the NAPI threads that the engine pinned at startup according to `layout.napi_cpus`.
     pub fn napi_threads(&self) -> &[NapiReport] {
         &self.0.napi_reports
     }
@@ -255,14 +260,17 @@ impl Control {
         &self.0.observers.memory
     }
 
+    /// Returns the bound UDP and TCP ports, including any that were chosen for a configured port of 0.
     pub fn ports(&self) -> &Ports {
         &self.0.ports
     }
 
+    /// Returns the random identifier of this run, as 16 hexadecimal digits.
     pub fn run_id(&self) -> &str {
         &self.0.run_id
     }
 
+    /// Returns the mode of each receive queue. Without `xdp.interface`, returns a single entry with mode `socket`.
     pub fn queue_modes(&self) -> Vec<QueueReport> {
         self.0.queue_reports(&self.0.lock())
     }

@@ -9,7 +9,12 @@ use crate::subscribe::Refusal;
 #[non_exhaustive]
 pub enum SubscribeError {
     /// The engine refuses the subscription, or what was said of an event. The code is that of the protocol, such as `durable_in_use`.
-    Refused { code: String, message: String },
+    Refused {
+        /// Machine-readable error code.
+        code: String,
+        /// Human-readable explanation.
+        message: String,
+    },
     /// Nothing came in time; the subscription goes on.
     Timeout,
     /// The engine has ended, or the subscription was closed.

@@ -127,9 +127,13 @@ impl Subscription {
 /// An event that was subscribed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivered {
+    /// Topic that the event was published to.
     pub topic: String,
+    /// Copy of the event's payload.
     pub payload: Vec<u8>,
+    /// Class that the engine assigned to the event.
     pub class: Class,
+    /// Event id used for deduplication. `None` if the event has no id.
     pub id: Option<[u8; 16]>,
     /// Nanoseconds since the UNIX epoch, by the sender's clock.
     pub sent_time_ns: Option<u64>,
@@ -142,11 +146,15 @@ pub struct Delivered {
 /// What comes out of a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
+    /// An event that matches the subscription.
     Event(Delivered),
     /// Records of a stream that are not kept any more: from `from` on, before `to`.
     Gap {
+        /// Name of the stream.
         stream: String,
+        /// Offset of the first missing record.
         from: u64,
+        /// Offset just past the last missing record.
         to: u64,
     },
     /// The number of events that were dropped because they were not read in time.
