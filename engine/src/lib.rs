@@ -1,21 +1,18 @@
 //! EventStreamCore: an event streaming engine for UDP floods and ordinary TCP clients.
 //!
-//! The modules stand in the order of the data path:
+//! | module | use it to |
+//! |---|---|
+//! | [`engine`] | start, observe and drain an engine |
+//! | [`config`] | load or build its configuration |
+//! | [`worker`] | handle events |
+//! | [`publish`], [`subscribe`] | publish and receive events in the same process |
+//! | [`metrics`] | read the report and the ledger |
+//! | [`frame`] | encode and parse the wire format |
 //!
-//! ```text
-//!  NIC queue ─ XDP steer ─► rx ring ─┐  nic, ingest::xdp
-//!  UDP socket ─ recvmmsg ────────────┼─► parse in place ─► MPSC ─► dispatcher ─► SPSC ─► worker
-//!  TCP socket ─ epoll ───────────────┘   frame             queue    dispatch      queue   worker, dedup
-//!                 ▲                                                                         │
-//!                 └─────────────── frames go back to their pools (memory) ◄─────────────────┤
-//!                                             event log, dead letter queue (storage) ◄──────┘
-//!                 out of the log, or live from the worker, to subscribers: subscribe
-//!  acknowledgements, from the agent that ends an event back to its TCP client: acks
-//!  events of replicated topics, through the nodes of a cluster: cluster
-//!  beside it: control, metrics, admin, access and tls for clients, trace;  built and placed by: config, topology, engine;  stepped by: runtime
-//! ```
+//! Other modules are internal and hidden from these docs. The default feature `cli` builds the `eventstream` binary; turn it
+//! off if you only embed the engine.
 //!
-//! As a library: build an engine with a handler for each worker, publish to it and subscribe to its events in the same process.
+//! This example starts an engine with a handler for each worker, publishes an event and receives it:
 //!
 //! ```
 //! use eventstream::config::Config;
@@ -44,34 +41,50 @@
 //! # Ok(())
 //! # }
 //! ```
-//!
-//! A stage may use memory, frame, queue, runtime and metrics, never a later stage. Unsafe code stands only in the modules
-//! that allow it here.
 #![forbid(unsafe_code)]
 // Parts of `admin` and `server` serve only the commands.
 #![cfg_attr(not(feature = "cli"), allow(dead_code, unused_imports))]
 
+#[deny(missing_docs)]
+pub mod config;
+#[deny(missing_docs)]
+pub mod engine;
+#[deny(missing_docs)]
+pub mod metrics;
+#[deny(missing_docs)]
+pub mod publish;
+pub mod subscribe;
+pub mod worker;
+
+#[doc(inline)]
+pub use eventstream_core::frame;
+
+#[doc(hidden)]
 pub mod admin;
 #[cfg(feature = "cli")]
+#[doc(hidden)]
 pub mod cli;
-pub mod config;
+#[doc(hidden)]
 pub mod dispatch;
-pub mod engine;
+#[doc(hidden)]
+pub mod ingest;
+#[doc(hidden)]
+pub mod storage;
+#[doc(hidden)]
+pub mod topology;
+
 #[cfg(test)]
 mod fuzz;
-pub mod ingest;
-pub mod metrics;
-pub mod publish;
 mod released;
 mod replication;
 mod server;
-pub mod storage;
-pub mod subscribe;
-pub mod topology;
 mod trace;
-pub mod worker;
 
-pub use eventstream_core::{acks, dedup, fault, frame, memory, queue, runtime};
+#[doc(hidden)]
+pub use eventstream_core::{acks, dedup, fault, memory, queue, runtime};
+#[doc(hidden)]
 pub use eventstream_nic as nic;
+#[doc(hidden)]
 pub use eventstream_text as text;
-pub use released::*;
+#[doc(hidden)]
+pub use released::control;

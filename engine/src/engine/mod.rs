@@ -22,7 +22,6 @@ use crate::config::Config;
 use crate::frame::Class;
 use crate::memory::are_huge_pages_forbidden;
 use crate::metrics::Report;
-use crate::runtime::State;
 use crate::runtime::clock::Clock;
 use crate::server::access::Directory;
 use crate::server::tls::{Prepared, TlsTasks, TlsThreads};
@@ -31,6 +30,11 @@ use crate::worker::{CountingHandler, HandlerFactory};
 use build::sources;
 pub use build::sources::Ports;
 pub use control::{Control, ReloadError};
+
+pub use crate::runtime::State;
+pub use crate::storage::format::LetterQueue;
+pub use crate::storage::letters::LetterFilter;
+pub use crate::storage::{LetterControl, ReplayOrder, ReplayStatus};
 use control::{Shared, control_loop};
 
 /// Why the engine did not start.

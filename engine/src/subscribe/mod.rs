@@ -18,32 +18,45 @@
 mod agent;
 mod client;
 pub(crate) mod client_request;
+#[doc(hidden)]
 pub mod durable;
 mod fan_out;
 pub(crate) mod frames;
 mod interest;
 mod link;
 mod live;
+#[deny(missing_docs)]
 mod local;
 mod matcher;
 mod missed;
 mod permissions;
 mod reading;
 mod released;
+#[doc(hidden)]
 pub mod request;
 mod write_lock;
 
+#[doc(hidden)]
 pub use agent::{DeliveryAgent, DeliveryLimits, DeliverySpec};
+#[doc(hidden)]
 pub use durable::{DurableSpec, Listed, NameKind, Positions, Saving, SharedPositions, Store};
+#[doc(hidden)]
 pub use frames::Refusal;
+#[doc(hidden)]
 pub use interest::Interest;
 pub(crate) use link::NotSent;
+#[doc(hidden)]
 pub use link::{Message, NameCommand, NameControl, SubscriptionLink, link};
+#[doc(hidden)]
 pub use live::{LiveConsumer, LiveProducer, live_link, live_link_bytes};
 pub(crate) use local::subscribe;
+pub use crate::storage::{Position, TopicFilter};
 pub use local::{Delivered, Events, EventsHandle, Item, SubscribeError, Subscription};
 pub(crate) use permissions::Permissions;
+#[doc(hidden)]
 pub use reading::Streams;
 #[allow(deprecated)]
+#[doc(hidden)]
 pub use released::*;
+#[doc(hidden)]
 pub use write_lock::{WriteLock, Writer};

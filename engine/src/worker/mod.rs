@@ -10,16 +10,21 @@ mod agent;
 mod backlog;
 mod burst;
 mod deadlines;
+#[deny(missing_docs)]
 mod handler;
 mod key_index;
 mod pace;
 mod retry;
 mod waits;
+#[deny(missing_docs)]
 mod window_view;
 mod windows;
 
+#[doc(hidden)]
 pub use agent::{Worker, WorkerSpec};
 pub use handler::{CountingHandler, EventView, Handler, HandlerFactory, Outcome};
+#[doc(hidden)]
 pub use retry::{RetryPolicy, RetryQueue};
 pub use window_view::{WindowEvent, WindowView};
+#[doc(hidden)]
 pub use windows::{Windows, WindowsSpec};

@@ -4,6 +4,7 @@
 //!   never delays an event.
 
 pub(super) mod control_loop;
+#[doc(hidden)]
 pub(crate) mod controller;
 mod drain;
 mod errands;
