@@ -37,8 +37,11 @@ fn by_known_reason<'de, D: Deserializer<'de>>(from: D) -> Result<ByReason, D::Er
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KernelDrops {
+    /// The kernel found no free UMEM frame, or the packet did not fit one.
     pub rx_dropped: u64,
+    /// The rx ring was full.
     pub rx_ring_full: u64,
+    /// The packet was steered to a socket that could not receive it.
     pub redirect_failed: u64,
     /// Explains losses among the others; never added.
     pub fill_ring_empty: u64,
@@ -88,14 +91,19 @@ pub struct Datagrams {
     pub malformed: ByReason,
 }
 
+/// Outcomes of the frames received over TCP.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TcpFrames {
+    /// Frames found in the streams. The other fields add up to this.
     pub found: u64,
+    /// Frames that became events.
     pub accepted: u64,
+    /// Control frames.
     pub control: u64,
     /// Whole, and of a client that may not publish them.
     pub refused: u64,
+    /// Malformed frames, by reason.
     #[serde(deserialize_with = "by_known_reason")]
     pub malformed: ByReason,
 }
@@ -112,23 +120,31 @@ pub struct Processed {
     pub batch: u64,
 }
 
+/// Sources and outcomes of events.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Events {
+    /// Events received over UDP and TCP.
     pub accepted: u64,
+    /// Events replayed from the dead letter queue.
     pub replayed: u64,
     /// Events of replicated topics that this node took from others, and from itself, as the cluster's leader.
     pub from_nodes: u64,
+    /// Events that a handler completed, by class.
     pub processed: Processed,
     /// Events of replicated topics that the leader has answered. Its own ledger has what became of them.
     pub forwarded: u64,
     /// Events from nodes that were given back, because this node stopped leading.
     pub returned: u64,
+    /// Events whose id had been seen before.
     pub duplicate: u64,
+    /// Events sent to the dead letter queue, by reason.
     #[serde(deserialize_with = "by_known_reason")]
     pub dead_lettered: ByReason,
+    /// Events that could be neither processed nor dead-lettered, by reason.
     #[serde(deserialize_with = "by_known_reason")]
     pub lost: ByReason,
+    /// Events that have no outcome yet.
     pub in_flight: u64,
 }
 
@@ -154,11 +170,16 @@ pub struct DeadLetters {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Subscriptions {
+    /// Events that matched a subscription.
     pub matched: u64,
+    /// Repeated deliveries.
     pub redelivered: u64,
+    /// Events sent to a subscriber.
     pub delivered: u64,
+    /// Events that were not sent, by reason.
     #[serde(deserialize_with = "by_known_reason")]
     pub dropped: ByReason,
+    /// Events that wait to be sent.
     pub waiting: u64,
     /// Live events left out for all subscribers because the sending thread had no room. In none of the other terms.
     pub overflowed: u64,

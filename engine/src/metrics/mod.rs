@@ -11,7 +11,10 @@ pub use eventstream_core::counters::{Counter, CounterBlock, Counters, Histogram}
 pub use eventstream_core::counters::{DeadLetterReason, LatencySummary, LostReason, MalformedReason, NO_QUORUM};
 pub use eventstream_storage::DiskTrouble;
 pub use latency::{Latencies, Rx, Span, Spans};
-pub use ledger::{Acks, ByReason, Datagrams, DeadLetters, InputDatagrams, InputFlow, Ledger, Processed, Totals};
+pub use ledger::{
+    Acks, ByReason, Datagrams, DeadLetters, Events, InputDatagrams, InputFlow, KernelDrops, Ledger, Processed,
+    Subscriptions, TcpFrames, Totals,
+};
 pub use report::{
     ClusterMember, ClusterReport, DedupLevels, FrameLevels, IngestReport, MemoryReport, NapiReport, PoolLevels,
     QueueReport, Rates, Report, RunnerReport, Traffic, TrafficShare, WorkerReport,
