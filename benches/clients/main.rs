@@ -15,9 +15,9 @@ mod ours;
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
-use xtask::bench::program::{Effort, measure_cases};
-use xtask::bench::row::{Better, Row};
-use xtask::process::{capture, workspace_root};
+use eventstream_harness::row::{Better, Row};
+use eventstream_harness::{Effort, measure_cases};
+use eventstream_support::process::{capture, workspace_root};
 
 const TOPIC: &str = "orders";
 const PAYLOAD: &[u8] = &[b'x'; 64];
@@ -66,7 +66,12 @@ const CASES: [(&str, Client, Job); 10] = [
 ];
 
 fn main() -> ExitCode {
-    measure_cases(&CASES, |case| case.0, |&(name, client, job)| measure(name, client, job).into_iter().collect())
+    measure_cases(
+        "clients",
+        &CASES,
+        |case| case.0,
+        |&(name, client, job)| measure(name, client, job).into_iter().collect(),
+    )
 }
 
 fn measure(name: &str, client: Client, job: Job) -> Option<Row> {

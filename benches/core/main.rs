@@ -18,8 +18,8 @@ mod traffic;
 
 use std::process::ExitCode;
 
-use xtask::bench::program::{Effort, measure_cases};
-use xtask::bench::row::{Better, Row};
+use eventstream_harness::row::{Better, Row};
+use eventstream_harness::{Effort, measure_cases};
 
 use crate::lap::{Contestant, Cost, STAGES};
 use crate::pipeline::{Pipeline, Threads};
@@ -85,7 +85,7 @@ fn main() -> ExitCode {
     if let Ok(counted) = std::env::var(instructions::COUNTED) {
         return run_counted(&counted);
     }
-    measure_cases(&cases(), |case| case.name, |case| measure(case, scale()))
+    measure_cases("core", &cases(), |case| case.name, |case| measure(case, scale()))
 }
 
 /// Both contestants in turns, beginning with another one each round: what disturbs the machine disturbs both.

@@ -7,9 +7,9 @@ mod loads;
 
 use std::process::ExitCode;
 
+use eventstream_harness::row::{Better, Row};
+use eventstream_harness::{Effort, measure_cases};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use xtask::bench::program::{Effort, measure_cases};
-use xtask::bench::row::{Better, Row};
 
 use crate::loads::Cost;
 
@@ -32,7 +32,7 @@ const CASES: [Case; 5] = [
 fn main() -> ExitCode {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).expect("a soft limit can be raised");
-    measure_cases(&CASES, |case| case.name, measure)
+    measure_cases("growth", &CASES, |case| case.name, measure)
 }
 
 fn measure(case: &Case) -> Vec<Row> {

@@ -7,7 +7,8 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use xtask::bench::row::{Better, Row};
+use eventstream_harness::Effort;
+use eventstream_harness::row::{Better, Row};
 
 /// What criterion takes for one iteration: single operations of a few nanoseconds would be rounded.
 pub const OPERATIONS: u64 = 1_000;
@@ -25,15 +26,11 @@ pub enum Scale {
 }
 
 impl Scale {
-    /// `cargo bench` says so on the command line; without it criterion too takes the run for a test.
-    pub fn of_process(quick: &str) -> Self {
-        let has = |name: &str| std::env::args().any(|argument| argument == name);
-        if has("--test") || !has("--bench") {
-            Self::Test
-        } else if std::env::var_os(quick).is_some() {
-            Self::Quick
-        } else {
-            Self::Full
+    pub fn of_process() -> Self {
+        match Effort::asked() {
+            Effort::Test => Self::Test,
+            Effort::Quick => Self::Quick,
+            Effort::Full => Self::Full,
         }
     }
 

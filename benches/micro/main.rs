@@ -26,19 +26,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use criterion::{Criterion, SamplingMode};
-use xtask::bench::row::{self, Row};
+use eventstream_harness::measure_cases;
+use eventstream_harness::row::Row;
 
 use crate::case::{Case, Scale};
 
-/// Where the rows go, as JSON; set by `cargo xtask bench`.
-const RESULTS: &str = "EVENTSTREAM_BENCH_RESULTS";
-/// Set to anything: fewer and shorter rounds, and a smaller table of ids.
-const QUICK: &str = "EVENTSTREAM_BENCH_QUICK";
-/// Only cases whose names contain this.
-const ONLY: &str = "EVENTSTREAM_BENCH_ONLY";
-
 fn main() -> ExitCode {
-    let scale = Scale::of_process(QUICK);
+    let scale = Scale::of_process();
     if let Err(lack) = machine::has_memory(dedup::bytes_needed(scale)) {
         eprintln!("micro: {lack}");
         return ExitCode::from(2);
@@ -49,30 +43,11 @@ fn main() -> ExitCode {
         .measurement_time(Duration::from_secs(1))
         .nresamples(2_000)
         .configure_from_args();
-    let mut rows = Vec::new();
-    let cases = [spsc::cases, mpsc::cases, pool::cases, dedup::cases];
-    let mut count = 0;
-    let only = std::env::var(ONLY).unwrap_or_default();
-    for case in cases.iter().flat_map(|cases| cases(scale)).filter(|case| case.name.contains(&only)) {
-        count += 1;
-        rows.extend(measure(&mut criterion, &case));
-    }
+    let cases: Vec<Case> =
+        [spsc::cases, mpsc::cases, pool::cases, dedup::cases].iter().flat_map(|cases| cases(scale)).collect();
+    let code = measure_cases("micro", &cases, |case| case.name, |case| measure(&mut criterion, case));
     criterion.final_summary();
-    if scale == Scale::Test {
-        // In the words of other test programs, for who counts them.
-        println!("\ntest result: ok. {count} passed; 0 failed; 0 ignored; 0 measured; 0 filtered out");
-    }
-    match std::env::var_os(RESULTS).map(|path| std::fs::write(&path, row::to_json(&rows)).map_err(|e| (path, e))) {
-        Some(Err((path, error))) => {
-            eprintln!("micro: {}: {error}", path.display());
-            ExitCode::from(1)
-        }
-        _ if count == 0 => {
-            eprintln!("micro: no case is called anything with `{only}`");
-            ExitCode::from(2)
-        }
-        _ => ExitCode::SUCCESS,
-    }
+    code
 }
 
 /// Lets criterion take its samples of every contestant, and compares what the rounds took.

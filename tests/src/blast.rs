@@ -3,12 +3,11 @@
 use std::io::Read as _;
 use std::process::{Child, Stdio};
 
+use eventstream_support::load::generator::Generator;
+use eventstream_support::load::{Kind, Target};
+use eventstream_support::process;
+use eventstream_support::testbed::Link;
 use serde_json::Value;
-use xtask::process;
-use xtask::run::generator::Generator;
-use xtask::run::load::Target;
-use xtask::run::phase::Kind;
-use xtask::testbed::Link;
 
 use crate::client::PATIENCE;
 

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 
-use xtask::process::bound_to_us;
-use xtask::vm::packages::Suite;
+use eventstream_support::debian::Suite;
+use eventstream_support::process::bound_to_us;
 
 /// The folder with the browser, or why there is none.
 fn folder() -> Result<&'static Path, &'static str> {

@@ -53,18 +53,8 @@ impl DataFolder {
         format!("journal={},control={}", self.journal().display(), self.control().display())
     }
 
-    /// Cuts the power after the last run: what it wrote and no sync has covered is kept as the seed says. Returns how many
-    /// files that changed.
-    #[cfg(feature = "fault-injection")]
-    pub fn power_cut(&self, seed: u64) -> usize {
-        if !self.journal().exists() {
-            return 0; // it had not come so far as to write anything
-        }
-        let changed = eventstream::storage::disk::power_cut(&self.journal(), &self.path(), seed);
-        changed.expect("the journal can be read").len()
-    }
-
-    fn journal(&self) -> PathBuf {
+    /// Returns the path of the journal that the last run kept of its writes and syncs.
+    pub fn journal(&self) -> PathBuf {
         self.root.join(format!("journal-{}", self.runs))
     }
 

@@ -10,9 +10,9 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use eventstream_support::process;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use xtask::process;
 
 use crate::client::PATIENCE;
 
@@ -158,7 +158,7 @@ impl Setup {
             self.has_http,
             self.admin,
             socket.display(),
-            xtask::NO_SHEDDING
+            eventstream_support::NO_SHEDDING
         );
         let listen = format!("listen: {{udp_port: {}, tcp_port: {}{}}}\n", self.udp_port, self.tcp_port, self.listen);
         fs::write(folder.join("config.yaml"), config + &listen + &self.config).expect("the folder is ours");
@@ -171,7 +171,9 @@ impl Setup {
         if !self.wrapper.is_empty() {
             command.arg(&self.binary);
         }
-        command.args(["run", "--config"]).arg(folder.join("config.yaml")).args(self.is_quiet.then_some("--quiet"));
+        // Older engines do not have the flag, and always print the tables.
+        command.arg("run").args((self.binary == crate::binaries::engine()).then_some("--verbose"));
+        command.arg("--config").arg(folder.join("config.yaml")).args(self.is_quiet.then_some("--quiet"));
         command.arg("--report").arg(folder.join("report.json"));
         if let Some(interface) = &self.interface {
             command.args(["--iface", interface]);

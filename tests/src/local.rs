@@ -1,7 +1,7 @@
 //! Configurations of engines in a test's own process.
 
 use eventstream::config::Config;
-use xtask::NO_SHEDDING;
+use eventstream_support::NO_SHEDDING;
 
 /// Free ports of this machine's own, and a state that changes when the test says so and not when the machine is busy; `more` are
 /// whole other sections.

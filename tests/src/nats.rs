@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Child;
 
-use xtask::process::{bound_to_us, find_program};
-use xtask::vm::packages::Suite;
+use eventstream_support::debian::Suite;
+use eventstream_support::process::{bound_to_us, find_program};
 
 use crate::data_folder::DataFolder;
 
@@ -15,7 +15,7 @@ pub struct NatsServer {
     process: Child,
 }
 
-fn program() -> xtask::Result<PathBuf> {
+fn program() -> eventstream_support::Result<PathBuf> {
     if let Some(installed) = find_program("nats-server") {
         return Ok(installed);
     }
@@ -30,7 +30,7 @@ fn serve(program: &Path, folder: &Path, port: u16) -> Child {
 }
 
 impl NatsServer {
-    pub fn start() -> xtask::Result<Self> {
+    pub fn start() -> eventstream_support::Result<Self> {
         let (program, folder) = (program()?, DataFolder::new());
         let port = crate::ports::reserved();
         let process = serve(&program, &folder.path(), port);

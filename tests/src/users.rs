@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use xtask::process;
+use eventstream_support::process;
 
 /// In a folder of its own. Dropped, it goes.
 pub struct Users {

@@ -2,20 +2,24 @@
 //!
 //! The link goes when its test ends, however it ends: declare what uses it after it, so that it is dropped before.
 
+use std::fs::File;
 use std::ops::Deref;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use xtask::testbed::{Options, Testbed};
+use eventstream_support::testbed::{Options, Testbed};
 
-/// Tests that flood a link, or count on a pace, share the CPUs with nobody of their own process.
-pub fn turn() -> MutexGuard<'static, ()> {
-    static TURN: Mutex<()> = Mutex::new(());
-    TURN.lock().unwrap_or_else(PoisonError::into_inner)
+/// Waits until no other test floods a link or relies on a pace. The turn lasts until the file is dropped.
+///
+/// It locks the directory of the test binaries, because nextest runs each test in a process of its own.
+pub fn turn() -> File {
+    let binary = std::env::current_exe().expect("the test binary exists");
+    let directory = File::open(binary.parent().expect("it is in a directory")).expect("the directory is readable");
+    directory.lock().expect("the directory can be locked");
+    directory
 }
 
 pub struct Veth {
     testbed: Testbed,
-    _turn: MutexGuard<'static, ()>,
+    _turn: File,
 }
 
 impl Veth {

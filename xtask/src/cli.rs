@@ -1,10 +1,12 @@
 //! The command line of `cargo xtask`.
 
 use clap::{Parser, Subcommand};
+use eventstream_support::process::workspace_root;
+use eventstream_support::{Error, Result};
 
-use crate::process::workspace_root;
+use crate::setup::{Installer, Purpose};
 use crate::verification::orderings;
-use crate::{Error, Result, bench, blast, ci, cluster, ebpf, package, run, setup, tidy, vm};
+use crate::{bench, blast, checks, cluster, ebpf, package, run, tidy, vm};
 
 /// Sets up, runs, loads, measures and tests EventStreamCore.
 #[derive(Debug, Parser)]
@@ -12,6 +14,9 @@ use crate::{Error, Result, bench, blast, ci, cluster, ebpf, package, run, setup,
 pub struct Cli {
     #[command(subcommand)]
     command: Command,
+    /// Print missing packages and exit, instead of installing them.
+    #[arg(long, global = true)]
+    no_install: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -21,6 +26,9 @@ enum Command {
         /// Also install the toolchain for rebuilding the XDP programs.
         #[arg(long)]
         ebpf: bool,
+        /// Also install what `check` and `test` need.
+        #[arg(long)]
+        tests: bool,
     },
     /// Build and run the engine, on an interface or under load on a test network.
     Run(run::Arguments),
@@ -47,30 +55,45 @@ enum Command {
     },
     /// Build a Debian package of the engine, with a service for systemd.
     Package(package::Arguments),
-    /// Run every check and test, and count what passed, failed and was skipped.
-    Test,
-    /// Run `test` as on a CI machine.
+    /// Check format and lints, and run the unit and pipeline tests. Needs no root, and installs nothing.
+    Check(checks::Filter),
+    /// Run `check`, and the integration tests with real processes and XDP.
+    Test(checks::Filter),
+    /// Run the slow checks: models, sanitizers, fuzzing, the simulator, packages, a browser, real servers and emulated NICs.
+    Verify(checks::Verify),
+    /// Run `test` and `verify` as CI does: a skip fails unless .ci/allowed-skips.txt lists it.
     Ci,
     MutateOrderings(orderings::Arguments),
     Vm(vm::Arguments),
-    /// Check the project's own rules for source and documentation.
+    /// Check the project's own rules for source, layering and documentation.
     Tidy,
 }
 
 impl Cli {
     pub fn run(self) -> Result<()> {
+        let installer = Installer { is_allowed: !self.no_install };
         match self.command {
-            Command::Setup { ebpf } => setup::run(if ebpf { setup::Purpose::Ebpf } else { setup::Purpose::Run }),
-            Command::Run(arguments) => run::run(&arguments),
-            Command::Cluster(arguments) => cluster::run(&arguments),
-            Command::Blast { arguments } => blast::blast(&arguments),
-            Command::Bench { which } => bench::run(&which),
+            Command::Setup { ebpf, tests } => {
+                let mut purposes =
+                    if tests { [Purpose::TESTS, &[Purpose::Style]].concat() } else { vec![Purpose::Run] };
+                purposes.extend(ebpf.then_some(Purpose::Ebpf));
+                installer.ensure(&purposes).map(|()| println!("Nothing is missing."))
+            }
+            Command::Run(arguments) => run::run(&arguments, installer),
+            Command::Cluster(arguments) => cluster::run(&arguments, installer),
+            Command::Blast { arguments } => blast::blast(&arguments, installer),
+            Command::Bench { which } => bench::run(&which, installer),
             Command::Ebpf { check } => ebpf::build(&workspace_root(), check).map_err(Error::Failed),
-            Command::Package(arguments) => package::run(&arguments),
-            Command::Test => ci::run(false),
-            Command::Ci => ci::run(true),
+            Command::Package(arguments) => package::run(&arguments, installer),
+            Command::Check(arguments) => checks::check(arguments),
+            Command::Test(arguments) => checks::test(arguments, installer, checks::is_ci()),
+            Command::Verify(arguments) => checks::verify(&arguments, installer, checks::is_ci()),
+            Command::Ci => {
+                checks::test(checks::Filter::default(), installer, true)?;
+                checks::verify(&checks::Verify::default(), installer, true)
+            }
             Command::MutateOrderings(arguments) => orderings::run(&arguments),
-            Command::Vm(arguments) => vm::run(&arguments),
+            Command::Vm(arguments) => vm::run(&arguments, installer),
             Command::Tidy => tidy::run(),
         }
     }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use crate::process::cargo_home;
+use eventstream_support::process::cargo_home;
 
 const TARGET: &str = "bpfel-unknown-none";
 const PROGRAMS: [&str; 2] = ["steer", "blast"];
@@ -57,8 +57,8 @@ pub fn build(workspace_root: &Path, check: bool) -> Result<(), String> {
     }
     println!(
         "The committed objects were built with\n{}and this machine has\n{}so their bytes are not compared. The rebuilt \
-         objects must pass the verifier and the packet tests:\n  {OBJECT_VARIABLE}={} cargo test -p eventstream-tests --test \
-         steer_program",
+         objects must pass the verifier and the packet tests:\n  {OBJECT_VARIABLE}={} cargo test -p eventstream-tests \
+         --features kernel --test kernel steering::",
         indented(&recorded),
         indented(&toolchain.versions),
         rebuilt.display(),

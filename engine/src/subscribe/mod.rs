@@ -36,6 +36,7 @@ mod released;
 pub mod request;
 mod write_lock;
 
+pub use crate::storage::{Position, TopicFilter};
 #[doc(hidden)]
 pub use agent::{DeliveryAgent, DeliveryLimits, DeliverySpec};
 #[doc(hidden)]
@@ -50,7 +51,6 @@ pub use link::{Message, NameCommand, NameControl, SubscriptionLink, link};
 #[doc(hidden)]
 pub use live::{LiveConsumer, LiveProducer, live_link, live_link_bytes};
 pub(crate) use local::subscribe;
-pub use crate::storage::{Position, TopicFilter};
 pub use local::{Delivered, Events, EventsHandle, Item, SubscribeError, Subscription};
 pub(crate) use permissions::Permissions;
 #[doc(hidden)]

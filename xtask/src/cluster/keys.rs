@@ -3,9 +3,8 @@
 use std::io::{IsTerminal as _, Read as _, stdin};
 use std::sync::mpsc::{Receiver, channel};
 
+use eventstream_support::{Error, Result};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
-
-use crate::{Error, Result};
 
 /// Dropped, the terminal is as it was.
 pub struct Keys {

@@ -3,7 +3,6 @@
 //! At the end everything is healed, and the books are checked: each event that was sent is acknowledged, and in the stream of all nodes once.
 
 mod keys;
-pub mod network;
 mod node;
 mod sender;
 
@@ -11,14 +10,16 @@ use std::path::Path;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
+use eventstream_support::process::{capture, sleep};
+use eventstream_support::signals::Stop;
+use eventstream_support::testbed::network::Network;
+use eventstream_support::{Error, Result};
+
+use crate::build::{self, Tools};
+use crate::setup::Installer;
 use keys::Keys;
-use network::Network;
 use node::Node;
 use sender::Sender;
-
-use crate::process::{capture, sleep};
-use crate::signals::Stop;
-use crate::{Error, Result, run, setup};
 
 const NODES: usize = 3;
 /// Between two faults that are named beforehand: longer than an election.
@@ -80,13 +81,8 @@ impl FromStr for Fault {
     }
 }
 
-pub fn run(arguments: &Arguments) -> Result<()> {
-    setup::ensure(setup::Purpose::Run)?;
-    run_with(arguments, &run::build()?.eventstream)
-}
-
-/// The same with an engine that is built already.
-pub fn run_with(arguments: &Arguments, binary: &Path) -> Result<()> {
+pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
+    let binary = &build::release(installer, Tools::Blast, false)?.eventstream;
     let stop = Stop::on_signals()?;
     let folder = std::env::temp_dir().join(format!("eventstream-cluster-{}", std::process::id()));
     let network = Network::create(NODES)?;

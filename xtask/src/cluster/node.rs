@@ -5,13 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use eventstream_support::process::{capture, terminate};
+use eventstream_support::testbed::network::{Network, address};
+use eventstream_support::{Error, Result, TCP_PORT, UDP_PORT};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-
-use super::network::{Network, address};
-use crate::process::{capture, terminate};
-use crate::run::{TCP_PORT, UDP_PORT};
-use crate::{Error, Result};
 
 const PEER_PORT: u16 = 7400;
 /// A drain is bounded by the engine's own configuration, which is shorter.

@@ -7,9 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{JoinHandle, sleep, spawn};
 use std::time::Duration;
 
-use super::network::Network;
-use crate::run::TCP_PORT;
-use crate::{Error, Result};
+use eventstream_support::testbed::network::Network;
+use eventstream_support::{Error, Result, TCP_PORT};
 
 /// Events in one go, and the time between two.
 const BURST: u64 = 100;

@@ -1,19 +1,22 @@
 //! The engine as a child process: start, wait until it listens, read its ledger, end.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read};
 use std::path::PathBuf;
 use std::process::{Child, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use eventstream_support::process::{self, capture};
+use eventstream_support::signals::Stop;
+use eventstream_support::{Error, Result};
 use serde_json::Value;
 
-use crate::process::{self, capture};
-use crate::signals::Stop;
-use crate::{Error, Result};
+use super::screen;
 
 const READY: &str = "READY";
+/// Only status lines contain this.
+const STATUS_MARK: &str = " dgram/s ";
 /// Registering memory and loading programs takes well under a second; a verifier on a busy machine takes longer.
 const READY_WITHIN: Duration = Duration::from_secs(30);
 /// A drain is bounded by the engine's own configuration, which is shorter.
@@ -28,6 +31,7 @@ pub struct Settings {
     pub iface: Option<String>,
     pub cpus: Option<String>,
     pub report: PathBuf,
+    pub is_verbose: bool,
 }
 
 #[derive(Debug)]
@@ -35,7 +39,7 @@ pub struct Engine {
     settings: Settings,
     child: Child,
     ready: Receiver<String>,
-    printer: Option<JoinHandle<()>>,
+    relays: Vec<JoinHandle<()>>,
 }
 
 impl Engine {
@@ -48,26 +52,27 @@ impl Engine {
         if let Some(cpus) = &settings.cpus {
             command.args(["--cpus", cpus]);
         }
+        command.args(settings.is_verbose.then_some("--verbose"));
         let _ = std::fs::remove_file(&settings.report);
         let mut child = command
             .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
             .spawn()
             .map_err(|error| Error::of_io(&settings.binary.display().to_string(), &error))?;
-        let stdout = child.stdout.take().ok_or_else(|| Error::failed("the engine has no output"))?;
-        let (say_ready, ready) = mpsc::channel();
-        let printer = thread::spawn(move || {
-            let mut reader = BufReader::new(stdout);
-            let mut line = Vec::new();
-            while reader.read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {
-                // A closed terminal must not end this thread: the engine would block on a full pipe.
-                let _ = std::io::stdout().write_all(&line);
-                if line.starts_with(READY.as_bytes()) {
-                    let _ = say_ready.send(String::from_utf8_lossy(&line).trim().to_owned());
-                }
-                line.clear();
+        let (send_ready, ready) = mpsc::channel();
+        let (is_verbose, mut status_count) = (settings.is_verbose, 0);
+        let stdout = relay(child.stdout.take(), move |line| {
+            if line.contains(STATUS_MARK) && !is_verbose {
+                status_count += 1;
+                return screen::status(line, status_count);
+            }
+            screen::print(line);
+            if line.starts_with(READY) {
+                let _ = send_ready.send(line.to_owned());
             }
         });
-        Ok(Engine { settings, child, ready, printer: Some(printer) })
+        let relays = stdout.into_iter().chain(relay(child.stderr.take(), screen::log)).collect();
+        Ok(Engine { settings, child, ready, relays })
     }
 
     /// Until everything listens. Returns the line that says so; `None` when a stop was asked for before.
@@ -107,9 +112,6 @@ impl Engine {
     /// Asks the engine to drain, and waits for its end and its last words.
     pub fn stop(mut self) -> Result<ExitStatus> {
         let status = process::terminate(&mut self.child, DRAINED_WITHIN)?;
-        if let Some(printer) = self.printer.take() {
-            let _ = printer.join();
-        }
         Ok(status)
     }
 }
@@ -119,7 +121,18 @@ impl Drop for Engine {
         if let Ok(None) = self.child.try_wait() {
             let _ = process::terminate(&mut self.child, DRAINED_WITHIN);
         }
+        // The engine's last lines, such as the reason why it did not start, come before anything that is printed next.
+        self.relays.drain(..).for_each(|relay| drop(relay.join()));
     }
+}
+
+/// Passes each line from `pipe` to `show`, on a thread of its own.
+fn relay(
+    pipe: Option<impl Read + Send + 'static>,
+    mut show: impl FnMut(&str) + Send + 'static,
+) -> Option<JoinHandle<()>> {
+    let lines = BufReader::new(pipe?).split(b'\n').map_while(std::io::Result::ok);
+    Some(thread::spawn(move || lines.for_each(|line| show(&String::from_utf8_lossy(&line)))))
 }
 
 /// Looks for `key=HOST:PORT` in the line that says the engine is ready.
@@ -129,19 +142,10 @@ pub fn port_of(ready: &str, key: &str) -> Option<u16> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::*;
+    use eventstream_support::process::write_script;
     use std::fs;
-    use std::path::Path;
-    use std::process::Command;
-
-    /// Written by another process: a test beside this one that forks while the file is open for writing here would make
-    /// its execution fail as "text file busy".
-    pub fn write_script(file: &Path, script: &str) {
-        let write = "printf '#!/bin/sh\\n%s\\n' \"$2\" > \"$1\" && chmod 755 \"$1\"";
-        let written = Command::new("sh").args(["-c", write, "sh"]).arg(file).arg(script).status().unwrap();
-        assert!(written.success());
-    }
 
     fn fake(name: &str, script: &str) -> Settings {
         let folder = std::env::temp_dir().join(format!("esc-engine-{name}-{}", std::process::id()));
@@ -150,7 +154,7 @@ pub(super) mod tests {
         write_script(&binary, script);
         let report = folder.join("report.json");
         let config = folder.join("config.yaml");
-        Settings { binary, config, config_is_default: true, iface: None, cpus: None, report }
+        Settings { binary, config, config_is_default: true, iface: None, cpus: None, report, is_verbose: false }
     }
 
     #[test]

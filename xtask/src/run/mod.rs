@@ -3,28 +3,30 @@
 //! With `--iface` it uses that interface. Otherwise it builds a testbed and loads it, or without the rights for that, runs on loopback
 //! with the kernel's UDP socket. At the end it stops the load first, then the engine, then the network, also after a signal.
 
-pub mod engine;
-pub mod generator;
-pub mod load;
-pub mod phase;
-pub mod report;
+mod engine;
+mod phase;
+mod report;
+mod screen;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
+use eventstream_support::cpus::{allowed_cpus, left_cpu, listed};
+use eventstream_support::load::generator::{Generator, choose};
+use eventstream_support::load::{self, Kind, Load, Running, Sent, Slot, Target, producer};
+use eventstream_support::process::{self, target_directory, workspace_root};
+use eventstream_support::signals::Stop;
+use eventstream_support::testbed::{Link, LinkCounters, Options, Testbed};
+use eventstream_support::totals::{Totals, is_balanced};
+use eventstream_support::{Error, Result, TCP_PORT, UDP_PORT};
 use serde_json::Value;
 
 use self::engine::{Engine, Settings, port_of};
-use self::generator::Generator;
-use self::load::{Running, Sent, Slot, Target};
 use self::phase::{Phase, SOCKETS_ON_LINK, SOCKETS_ON_LOOPBACK, XDP};
-use self::report::{PhaseResult, Totals};
-use crate::process::{self, cargo, target_directory, visible, workspace_root};
-use crate::setup;
-use crate::signals::Stop;
-use crate::testbed::{Link, LinkCounters, Options, Testbed};
-use crate::{Error, Result};
+use self::report::PhaseResult;
+use crate::build::{self, Binaries, Tools};
+use crate::setup::Installer;
 
 /// Long enough to see the status line move in each phase.
 const DEMO_SECONDS: f64 = 30.0;
@@ -33,8 +35,12 @@ const SETTLE: Duration = Duration::from_secs(3);
 /// An overload state has a least time it lasts, which is a matter of configuration; seconds are usual.
 const RECOVERY: Duration = Duration::from_secs(10);
 const SETTLE_STEP: Duration = Duration::from_millis(100);
-pub const UDP_PORT: u16 = 8082;
-pub const TCP_PORT: u16 = 8081;
+const NEXT_STEPS: &str = "\
+Try next:
+  cargo xtask run --no-load             keep an engine running for your own clients
+  target/release/eventstream top        watch it from a second terminal
+  cargo xtask run --iface eth0          serve a real NIC; read docs/deploying.md first
+  cargo xtask run --verbose             show threads, queues, latencies and each phase's ledger";
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Arguments {
@@ -53,6 +59,9 @@ pub struct Arguments {
     /// Generate no load, so that you can use your own clients.
     #[arg(long)]
     pub no_load: bool,
+    /// Also print the build log, the engine's thread, link and pool tables, every status line, and each phase's ledger.
+    #[arg(long, short)]
+    pub verbose: bool,
 }
 
 fn positive(text: &str) -> std::result::Result<f64, String> {
@@ -87,20 +96,8 @@ impl Ground {
     }
 }
 
-/// The built programs that a run needs.
-#[derive(Clone, Debug)]
-pub struct Binaries {
-    pub eventstream: PathBuf,
-    pub blast: PathBuf,
-}
-
-pub fn run(arguments: &Arguments) -> Result<()> {
-    setup::ensure(setup::Purpose::Run)?;
-    run_with(arguments, &build()?)
-}
-
-/// The same with programs that are built already.
-pub fn run_with(arguments: &Arguments, binaries: &Binaries) -> Result<()> {
+pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
+    let binaries = &build::release(installer, Tools::Blast, arguments.verbose)?;
     // Until here ctrl-c ends everything at once; from now on it ends the run in order.
     let stop = Stop::on_signals()?;
     let ground = match &arguments.iface {
@@ -108,15 +105,19 @@ pub fn run_with(arguments: &Arguments, binaries: &Binaries) -> Result<()> {
         None => testbed_or_loopback(),
     };
     let work = if arguments.no_load || arguments.iface.is_some() { Work::Wait } else { Work::Demonstration };
-    drive(arguments, binaries, &ground, work, &stop)
+    drive(arguments, binaries, &ground, work, &stop)?;
+    if matches!(work, Work::Demonstration) {
+        println!("\n{NEXT_STEPS}");
+    }
+    Ok(())
 }
 
 /// One load at an engine of its own, for `cargo xtask blast`; `None`: the fastest that works.
-pub fn run_one_load(binaries: &Binaries, kind: Option<phase::Kind>, extra: &[String], seconds: f64) -> Result<()> {
+pub fn run_one_load(binaries: &Binaries, kind: Option<Kind>, extra: &[String], seconds: f64) -> Result<()> {
     let stop = Stop::on_signals()?;
     let ground = testbed_or_loopback();
     let target = Target { link: ground.link().cloned(), udp_port: UDP_PORT, tcp_port: TCP_PORT };
-    let load = crate::blast::choose(kind, &binaries.blast, &target)?;
+    let load = choose(kind, &binaries.blast, &target)?;
     let arguments = Arguments { seconds: Some(seconds), ..Arguments::default() };
     drive(&arguments, binaries, &ground, Work::One { load, extra }, &stop)
 }
@@ -125,25 +126,15 @@ pub fn run_one_load(binaries: &Binaries, kind: Option<phase::Kind>, extra: &[Str
 #[derive(Clone, Copy, Debug)]
 enum Work<'a> {
     Demonstration,
-    One { load: phase::Load, extra: &'a [String] },
+    One { load: Load, extra: &'a [String] },
     Wait,
-}
-
-pub fn build() -> Result<Binaries> {
-    println!("Building the engine and the load generator.");
-    let mut command = cargo();
-    command.args(["build", "--release", "--package", "eventstream", "--bin", "eventstream"]);
-    command.args(["--package", "eventstream-benches", "--bin", "blast"]);
-    visible(&mut command)?;
-    let folder = target_directory()?.join("release");
-    Ok(Binaries { eventstream: folder.join("eventstream"), blast: folder.join("blast") })
 }
 
 fn testbed_or_loopback() -> Ground {
     match Testbed::create(&Options::demo()) {
         Ok(testbed) => {
             println!(
-                "Built {} ({}) for the engine and {} ({}) in namespace {} for the senders.",
+                "Testing XDP on a veth pair: the engine has {} ({}), the senders have {} ({}) in namespace {}.",
                 testbed.iface, testbed.engine_ip, testbed.peer, testbed.peer_ip, testbed.namespace
             );
             Ground::Testbed(testbed)
@@ -181,6 +172,7 @@ fn drive(arguments: &Arguments, binaries: &Binaries, ground: &Ground, work: Work
         // The load's core is its own, so that what is measured is the engine and not the scheduler.
         cpus: (loaded && !others.is_empty()).then(|| listed(&others)),
         report: report_file.clone(),
+        is_verbose: arguments.verbose,
     })?;
     let (done, phases) = match engine.wait_until_ready(stop)? {
         Some(ready) => {
@@ -207,12 +199,12 @@ fn drive(arguments: &Arguments, binaries: &Binaries, ground: &Ground, work: Work
     let merged = report::merge(engine_report, load.as_ref(), &phases);
     let pretty = serde_json::to_string_pretty(&merged).unwrap_or_default();
     fs::write(&report_file, pretty + "\n").map_err(|error| Error::of_io(&report_file.display().to_string(), &error))?;
-    print!("{}", report::table(&phases));
+    print!("{}", if arguments.verbose { report::table(&phases) } else { report::summary(&phases) });
     if arguments.report.is_some() {
         println!("Report: {}", report_file.display());
     }
     done?;
-    conclude(status.success(), report::is_balanced(&merged), &status.to_string())
+    conclude(status.success(), is_balanced(&merged), &status.to_string())
 }
 
 fn conclude(ended_well: bool, balanced: bool, status: &str) -> Result<()> {
@@ -271,7 +263,7 @@ impl Session<'_> {
         };
         if phases == XDP {
             let generator = Generator::fastest(self.blast, &self.target)?;
-            println!("{generator}");
+            screen::print(&generator.to_string());
             self.generator = Some(generator);
         }
         let mut measured = 0.0;
@@ -280,7 +272,7 @@ impl Session<'_> {
                 break;
             }
             self.recovered()?;
-            println!("── {} ──", phase.name);
+            screen::print(&format!("{}, {:.0} s: {}", phase.name, seconds * phase.share, phase.about));
             let first = self.phase(phase, seconds * phase.share, measured)?;
             if phase.measures {
                 // The pace follows what the engine received, not what the sender could send.
@@ -301,15 +293,15 @@ impl Session<'_> {
             commands.push((load, slot));
         }
         self.measured(phase.name, |session| {
-            let start = |(load, slot): &(phase::Load, Slot)| Running::start(session.blast, load, &session.target, slot);
+            let start = |(load, slot): &(Load, Slot)| Running::start(session.blast, load, &session.target, slot);
             commands.iter().map(start).collect()
         })
     }
 
     /// A load with arguments of the caller's own.
-    fn one(&mut self, load: &phase::Load, extra: &[String], seconds: f64) -> Result<()> {
+    fn one(&mut self, load: &Load, extra: &[String], seconds: f64) -> Result<()> {
         let slot = Slot { seconds, rate: None, producer: producer(0, 0), cpu: self.cpu };
-        let arguments = crate::blast::merged(load::arguments(load, &self.target, &slot), extra);
+        let arguments = load::merged(load::arguments(load, &self.target, &slot), extra);
         self.measured(load.kind.name(), |session| {
             let mut command = load::command(session.blast, &session.target, load.path);
             command.args(&arguments);
@@ -355,7 +347,7 @@ impl Session<'_> {
         let deadline = Instant::now() + RECOVERY;
         while ["dropping", "emergency"].map(Some).contains(&self.engine.status()?["state"].as_str()) {
             if Instant::now() > deadline {
-                println!("The engine is still shedding after the last phase.");
+                screen::print("The engine is still shedding load after the last phase.");
                 break;
             }
             process::sleep(SETTLE_STEP, self.stop);
@@ -394,44 +386,6 @@ fn all_queues_on_xdp(report: &Value) -> bool {
     let queues = report["queues"].as_array().map(Vec::as_slice).unwrap_or_default();
     let by_xdp = |queue: &Value| queue["mode"].as_str().is_some_and(|mode| mode.starts_with("xdp-"));
     !queues.is_empty() && queues.iter().filter(|queue| !queue["iface"].is_null()).all(by_xdp)
-}
-
-/// Different for every load of every run: an engine that remembers ids from its log would take equal ones for duplicates.
-pub(crate) fn producer(phase: usize, load: usize) -> u64 {
-    let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs());
-    // A load numbers its queues and connections upwards from its own: sixteen of them have room.
-    (seconds << 16) | ((phase as u64) << 8) | ((load as u64 + 1) << 4)
-}
-
-/// The processor that the engine would leave to others with this configuration.
-pub fn left_cpu(eventstream: &Path, config: &Path) -> Result<usize> {
-    let said =
-        process::capture(process::bound_to_us(eventstream).args(["topology", "--json", "--config"]).arg(config))?;
-    let described: Value = serde_json::from_str(&said).unwrap_or_default();
-    let left = described["plan"]["log_cpu"].as_u64();
-    left.map(|cpu| cpu as usize)
-        .ok_or_else(|| Error::failed("`eventstream topology` names no CPU for the control plane"))
-}
-
-/// The processors this process may use.
-pub fn allowed_cpus() -> Vec<usize> {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap_or_default();
-    let cpus = parsed_list(list);
-    if cpus.is_empty() { vec![0] } else { cpus }
-}
-
-/// `0-2,5` as the kernel writes lists of processors.
-fn parsed_list(text: &str) -> Vec<usize> {
-    let range = |part: &str| -> Option<std::ops::RangeInclusive<usize>> {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        Some(first.trim().parse().ok()?..=last.trim().parse().ok()?)
-    };
-    text.split(',').filter_map(range).flatten().collect()
-}
-
-fn listed(cpus: &[usize]) -> String {
-    cpus.iter().map(usize::to_string).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]

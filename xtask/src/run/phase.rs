@@ -3,76 +3,12 @@
 //! A phase lasts its share of the time and runs its loads side by side. Its rates and losses are differences of the
 //! engine's live ledger, so a phase needs nothing from the engine but that.
 
-/// What of the machine the senders reach the engine through.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Path {
-    /// The veth link, from the senders' namespace.
-    Link,
-    /// Loopback, from the engine's own namespace.
-    Loopback,
-}
-
-/// The kinds of load the generator knows, by its names for them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// Frames made and transmitted inside the kernel: the highest rate there is, and no way to pace it.
-    TestRun,
-    AfXdp,
-    /// Packets of the kernel's own generator, which are no frames.
-    Pktgen,
-    Gso,
-    Udp,
-    Tcp,
-}
-
-const KINDS: [Kind; 6] = [Kind::TestRun, Kind::AfXdp, Kind::Pktgen, Kind::Gso, Kind::Udp, Kind::Tcp];
-
-impl Kind {
-    pub fn name(self) -> &'static str {
-        match self {
-            Kind::TestRun => "testrun",
-            Kind::AfXdp => "afxdp",
-            Kind::Pktgen => "pktgen",
-            Kind::Gso => "gso",
-            Kind::Udp => "udp",
-            Kind::Tcp => "tcp",
-        }
-    }
-
-    /// Whether it writes whole packets, past the kernel's sockets.
-    pub fn writes_packets(self) -> bool {
-        matches!(self, Kind::TestRun | Kind::AfXdp | Kind::Pktgen)
-    }
-
-    pub fn of_name(name: &str) -> Option<Self> {
-        KINDS.into_iter().find(|kind| kind.name() == name)
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Rate {
-    Max,
-    EventsPerS(u64),
-    /// A share of the rate that the first load of the last phase marked `measures` reached.
-    OfMeasured(f64),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Load {
-    pub kind: Kind,
-    pub path: Path,
-    /// Transmit queues, with each one's share where there are several; only AF_XDP chooses.
-    pub queues: &'static str,
-    pub rate: Rate,
-    pub events_per_datagram: u32,
-    pub duplicates: f64,
-    /// Sends everything that is due once in this many milliseconds, and sleeps in between.
-    pub tick_ms: Option<u32>,
-}
+use eventstream_support::load::{Kind, Load, Path, Rate};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Phase {
     pub name: &'static str,
+    pub about: &'static str,
     /// Of the run's seconds.
     pub share: f64,
     /// What this phase's first load reaches is what later phases take their shares of.
@@ -80,9 +16,12 @@ pub struct Phase {
     pub loads: &'static [Load],
 }
 
+const CEILING: &str = "sending as fast as possible; any loss must show up in a counter";
+const PACED: &str = "sending at half of the measured rate, where nothing should be lost";
+
 /// 23 events of 64 bytes fill a datagram of an ordinary MTU; one event in a hundred is a duplicate.
-const fn bulk(kind: Kind, path: Path, queues: &'static str, rate: Rate) -> Load {
-    Load { kind, path, queues, rate, events_per_datagram: 23, duplicates: 0.01, tick_ms: None }
+const fn bulk(kind: Kind, path: Path, rate: Rate) -> Load {
+    Load { kind, path, queues: "0", rate, events_per_datagram: 23, duplicates: 0.01, tick_ms: None }
 }
 
 /// What anybody's own client would do, while the bulk goes by. One that waited for each event's time with the core in use
@@ -101,20 +40,24 @@ const ORDINARY_TCP: Load = ordinary(Kind::Tcp, Path::Loopback);
 pub const XDP: &[Phase] = &[
     Phase {
         name: "ceiling",
+        about: CEILING,
         share: 0.4,
         measures: false,
-        loads: &[bulk(Kind::TestRun, Path::Link, "0", Rate::Max), ordinary(Kind::Udp, Path::Link), ORDINARY_TCP],
+        loads: &[bulk(Kind::TestRun, Path::Link, Rate::Max), ordinary(Kind::Udp, Path::Link), ORDINARY_TCP],
     },
-    Phase { name: "calibration", share: 0.1, measures: true, loads: &[bulk(Kind::AfXdp, Path::Link, "0", Rate::Max)] },
+    Phase {
+        name: "calibration",
+        about: "measuring the highest rate of a sender that can be paced",
+        share: 0.1,
+        measures: true,
+        loads: &[bulk(Kind::Gso, Path::Link, Rate::Max)],
+    },
     Phase {
         name: "paced",
+        about: PACED,
         share: 0.5,
         measures: false,
-        loads: &[
-            bulk(Kind::AfXdp, Path::Link, "0:90,1:10", Rate::OfMeasured(0.5)),
-            ordinary(Kind::Udp, Path::Link),
-            ORDINARY_TCP,
-        ],
+        loads: &[bulk(Kind::Gso, Path::Link, Rate::OfMeasured(0.5)), ordinary(Kind::Udp, Path::Link), ORDINARY_TCP],
     },
 ];
 
@@ -122,35 +65,35 @@ pub const XDP: &[Phase] = &[
 pub const SOCKETS_ON_LINK: &[Phase] = &[
     Phase {
         name: "ceiling",
+        about: CEILING,
         share: 0.5,
         measures: true,
-        loads: &[bulk(Kind::Udp, Path::Link, "0", Rate::Max), ORDINARY_TCP],
+        loads: &[bulk(Kind::Udp, Path::Link, Rate::Max), ORDINARY_TCP],
     },
     Phase {
         name: "paced",
+        about: PACED,
         share: 0.5,
         measures: false,
-        loads: &[
-            bulk(Kind::Udp, Path::Link, "0", Rate::OfMeasured(0.5)),
-            ordinary(Kind::Udp, Path::Link),
-            ORDINARY_TCP,
-        ],
+        loads: &[bulk(Kind::Udp, Path::Link, Rate::OfMeasured(0.5)), ordinary(Kind::Udp, Path::Link), ORDINARY_TCP],
     },
 ];
 
 pub const SOCKETS_ON_LOOPBACK: &[Phase] = &[
     Phase {
         name: "ceiling",
+        about: CEILING,
         share: 0.5,
         measures: true,
-        loads: &[bulk(Kind::Udp, Path::Loopback, "0", Rate::Max), ORDINARY_TCP],
+        loads: &[bulk(Kind::Udp, Path::Loopback, Rate::Max), ORDINARY_TCP],
     },
     Phase {
         name: "paced",
+        about: PACED,
         share: 0.5,
         measures: false,
         loads: &[
-            bulk(Kind::Udp, Path::Loopback, "0", Rate::OfMeasured(0.5)),
+            bulk(Kind::Udp, Path::Loopback, Rate::OfMeasured(0.5)),
             ordinary(Kind::Udp, Path::Loopback),
             ORDINARY_TCP,
         ],
@@ -176,16 +119,10 @@ mod tests {
     }
 
     #[test]
-    fn the_paced_phase_is_half_the_rate_and_uses_both_queues() {
+    fn the_paced_phase_is_half_the_rate() {
         let paced = XDP.iter().find(|phase| phase.name == "paced").unwrap();
-        let bulk: Vec<&Load> = paced.loads.iter().filter(|load| load.kind == Kind::AfXdp).collect();
+        let bulk: Vec<&Load> = paced.loads.iter().filter(|load| load.kind == Kind::Gso).collect();
         assert_eq!(bulk.len(), 1);
-        assert_eq!((bulk[0].rate, bulk[0].queues), (Rate::OfMeasured(0.5), "0:90,1:10"));
-    }
-
-    #[test]
-    fn kinds_are_found_by_their_names() {
-        assert_eq!(Kind::of_name("afxdp"), Some(Kind::AfXdp));
-        assert_eq!(Kind::of_name("pigeon"), None);
+        assert_eq!(bulk[0].rate, Rate::OfMeasured(0.5));
     }
 }

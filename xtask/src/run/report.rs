@@ -3,146 +3,9 @@
 //! The engine knows what reached it; only the senders and the link know the rest. Both together attribute every datagram:
 //! what was sent equals what the link dropped, what the kernel dropped on the way to the engine, and what it validated.
 
+use eventstream_support::load::Sent;
+use eventstream_support::totals::Totals;
 use serde_json::{Value, json};
-
-use super::load::Sent;
-
-/// Counters of the ledger at one moment, summed over queues and reasons.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Totals {
-    pub program_runs: u64,
-    pub refused: u64,
-    pub socket_received: u64,
-    pub socket_dropped: u64,
-    pub truncated: u64,
-    /// From senders that may not send, or not so fast.
-    pub source_refused: u64,
-    pub rx_dropped: u64,
-    pub rx_ring_full: u64,
-    pub redirect_failed: u64,
-    pub parsed: u64,
-    pub malformed: u64,
-    pub accepted: u64,
-    pub processed: u64,
-    pub duplicate: u64,
-    pub dead_lettered: u64,
-    pub lost: u64,
-    pub in_flight: u64,
-    pub bits: f64,
-    /// Of all runners: the time they have run, and how much of it went into rounds that found work.
-    pub elapsed_ns: u64,
-    pub busy_ns: u64,
-}
-
-/// Adds up every number below a value: a counter, or counters by reason, class or queue.
-fn sum(value: &Value) -> u64 {
-    match value {
-        Value::Number(number) => number.as_u64().unwrap_or(0),
-        Value::Object(map) => map.values().map(sum).sum(),
-        Value::Array(list) => list.iter().map(sum).sum(),
-        _ => 0,
-    }
-}
-
-impl Totals {
-    pub fn of(report: &Value) -> Self {
-        let ledger = &report["ledger"];
-        let datagrams = &ledger["datagrams"];
-        let kernel = &datagrams["kernel"];
-        let events = &ledger["events"];
-        let runners = |key: &str| {
-            let runners = report["runners"].as_array();
-            runners.map_or(0, |runners| runners.iter().map(|runner| sum(&runner[key])).sum())
-        };
-        Totals {
-            program_runs: sum(&datagrams["program_runs"]),
-            refused: sum(&datagrams["refused"]),
-            socket_received: sum(&datagrams["socket_received"]),
-            socket_dropped: sum(&datagrams["socket_dropped"]),
-            truncated: sum(&datagrams["truncated"]),
-            source_refused: ["source_refused", "source_over_rate", "socket_source_refused", "socket_source_over_rate"]
-                .iter()
-                .map(|key| sum(&datagrams[*key]))
-                .sum(),
-            rx_dropped: sum(&kernel["rx_dropped"]),
-            rx_ring_full: sum(&kernel["rx_ring_full"]),
-            redirect_failed: sum(&kernel["redirect_failed"]),
-            parsed: sum(&datagrams["parsed"]),
-            malformed: sum(&datagrams["malformed"]),
-            accepted: sum(&events["accepted"]),
-            processed: sum(&events["processed"]),
-            duplicate: sum(&events["duplicate"]),
-            dead_lettered: sum(&events["dead_lettered"]),
-            lost: sum(&events["lost"]),
-            in_flight: sum(&events["in_flight"]),
-            // The engine's rates are means over its run so far.
-            bits: report["rates"]["bits_per_s"].as_f64().unwrap_or(0.0) * report["seconds"].as_f64().unwrap_or(0.0),
-            elapsed_ns: runners("elapsed_ns"),
-            busy_ns: runners("busy_ns"),
-        }
-    }
-
-    pub fn since(&self, earlier: &Totals) -> Totals {
-        let less = |now: u64, before: u64| now.saturating_sub(before);
-        Totals {
-            program_runs: less(self.program_runs, earlier.program_runs),
-            refused: less(self.refused, earlier.refused),
-            socket_received: less(self.socket_received, earlier.socket_received),
-            socket_dropped: less(self.socket_dropped, earlier.socket_dropped),
-            truncated: less(self.truncated, earlier.truncated),
-            source_refused: less(self.source_refused, earlier.source_refused),
-            rx_dropped: less(self.rx_dropped, earlier.rx_dropped),
-            rx_ring_full: less(self.rx_ring_full, earlier.rx_ring_full),
-            redirect_failed: less(self.redirect_failed, earlier.redirect_failed),
-            parsed: less(self.parsed, earlier.parsed),
-            malformed: less(self.malformed, earlier.malformed),
-            accepted: less(self.accepted, earlier.accepted),
-            processed: less(self.processed, earlier.processed),
-            duplicate: less(self.duplicate, earlier.duplicate),
-            dead_lettered: less(self.dead_lettered, earlier.dead_lettered),
-            lost: less(self.lost, earlier.lost),
-            // A level and no count: what is still there now.
-            in_flight: self.in_flight,
-            bits: (self.bits - earlier.bits).max(0.0),
-            elapsed_ns: less(self.elapsed_ns, earlier.elapsed_ns),
-            busy_ns: less(self.busy_ns, earlier.busy_ns),
-        }
-    }
-
-    /// Whether nothing was counted between two moments. Runners go round all the same, and rates are means over time.
-    pub fn counts_as(&self, other: &Totals) -> bool {
-        let counts = |totals: &Totals| Totals { bits: 0.0, elapsed_ns: 0, busy_ns: 0, ..*totals };
-        counts(self) == counts(other)
-    }
-
-    /// The share of the runners' time in which they found work.
-    fn busy_share(&self) -> f64 {
-        self.busy_ns as f64 / self.elapsed_ns.max(1) as f64
-    }
-
-    /// What an event took of that time.
-    fn busy_ns_per_event(&self) -> f64 {
-        self.busy_ns as f64 / self.accepted.max(1) as f64
-    }
-
-    /// Datagrams the XDP program sent to a socket that had no room for them.
-    pub fn redirects_failed(&self) -> u64 {
-        self.rx_dropped + self.rx_ring_full + self.redirect_failed
-    }
-
-    /// Where datagrams can go that reach neither the parser nor the engine's own books of malformed ones.
-    fn lost_datagrams(&self) -> [(&'static str, u64); 7] {
-        [
-            ("rx_dropped", self.rx_dropped),
-            ("rx_ring_full", self.rx_ring_full),
-            ("redirect_failed", self.redirect_failed),
-            ("refused", self.refused),
-            ("socket_dropped", self.socket_dropped),
-            ("truncated", self.truncated),
-            ("source_refused", self.source_refused),
-        ]
-    }
-}
 
 /// One phase of a run, measured.
 #[derive(Clone, Debug)]
@@ -221,8 +84,24 @@ pub fn merge(mut report: Value, load: Option<&Sent>, phases: &[PhaseResult]) -> 
     report
 }
 
-pub fn is_balanced(report: &Value) -> bool {
-    report["ledger"]["balanced"] == Value::Bool(true)
+/// Returns one row for each phase: the senders' count of datagrams, and what became of them.
+pub fn summary(phases: &[PhaseResult]) -> String {
+    let row = |cells: [&str; 6]| {
+        let [name, rest @ ..] = cells;
+        format!("{name:<12}{}\n", rest.map(|cell| format!("{cell:>15}")).concat())
+    };
+    let mut text = String::new();
+    for phase in phases {
+        if text.is_empty() {
+            text = format!("\n{}", row(["phase", "events/s", "datagrams sent", "parsed", "dropped", "unaccounted"]));
+        }
+        let (sent, parsed, unaccounted) =
+            (phase.sent.datagrams as i64, phase.engine.parsed as i64, phase.unattributed_datagrams());
+        let [rate, sent, parsed, dropped, unaccounted] =
+            [phase.handled_per_s() as i64, sent, parsed, sent - parsed - unaccounted, unaccounted].map(grouped);
+        text += &row([&phase.name, &rate, &sent, &parsed, &dropped, &unaccounted]);
+    }
+    text
 }
 
 /// What was sent and what became of it, a line a place, for every phase.
@@ -283,56 +162,12 @@ fn grouped(number: i64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use eventstream_support::totals::is_balanced;
 
-    fn ledger(parsed: u64, accepted: u64, rx_dropped: u64, bits_per_s: f64, seconds: f64) -> Value {
-        json!({
-            "seconds": seconds,
-            "rates": {"bits_per_s": bits_per_s},
-            "runners": [{"elapsed_ns": parsed * 10, "busy_ns": parsed * 4}, {"elapsed_ns": parsed * 10, "busy_ns": parsed}],
-            "ledger": {
-                "balanced": true,
-                "datagrams": {
-                    "program_runs": parsed + rx_dropped, "parsed": parsed, "malformed": {"trailing": 1, "empty": 2},
-                    "kernel": {"rx_dropped": rx_dropped, "fill_ring_empty": rx_dropped},
-                },
-                "events": {
-                    "accepted": accepted, "processed": {"realtime": 2, "transactional": 3, "batch": 5},
-                    "dead_lettered": {"link_full": 4}, "lost": {}, "duplicate": 6, "in_flight": 0,
-                },
-            },
-        })
-    }
+    use super::*;
 
     fn phase(sent: Sent, engine: Totals) -> PhaseResult {
         PhaseResult { name: "paced".into(), sent, engine }
-    }
-
-    #[test]
-    fn counters_by_reason_and_class_are_summed_and_explanations_left_out() {
-        let totals = Totals::of(&ledger(100, 20, 7, 1000.0, 2.0));
-        assert_eq!((totals.malformed, totals.processed, totals.dead_lettered), (3, 10, 4));
-        assert_eq!(totals.lost_datagrams().iter().map(|(_, count)| count).sum::<u64>(), 7);
-        assert_eq!(totals.bits, 2000.0);
-        assert_eq!(Totals::of(&Value::Null), Totals::default());
-    }
-
-    #[test]
-    fn a_phase_is_the_difference_of_two_moments() {
-        let before = Totals::of(&ledger(100, 20, 7, 1000.0, 2.0));
-        let after = Totals::of(&ledger(350, 90, 9, 2000.0, 4.0));
-        let phase = after.since(&before);
-        assert_eq!((phase.parsed, phase.accepted, phase.rx_dropped, phase.processed), (250, 70, 2, 0));
-        assert_eq!(phase.bits, 6000.0);
-        assert_eq!((phase.elapsed_ns, phase.busy_ns), (5000, 1250));
-        assert_eq!((phase.busy_share(), phase.busy_ns_per_event()), (0.25, 1250.0 / 70.0));
-    }
-
-    #[test]
-    fn books_stand_still_while_the_runners_go_round() {
-        let totals = Totals { parsed: 5, elapsed_ns: 100, busy_ns: 10, bits: 8.0, ..Totals::default() };
-        assert!(totals.counts_as(&Totals { elapsed_ns: 200, busy_ns: 11, bits: 8.1, ..totals }));
-        assert!(!totals.counts_as(&Totals { parsed: 6, ..totals }));
     }
 
     #[test]
@@ -358,7 +193,7 @@ mod tests {
 
     #[test]
     fn the_engines_report_is_kept_and_added_to() {
-        let engine = ledger(1, 1, 0, 0.0, 1.0);
+        let engine = json!({"seconds": 1.0, "ledger": {"balanced": true, "datagrams": {"parsed": 1}}});
         let sent = Sent { datagrams: 3, events: 4, link_dropped: 2, ..Sent::default() };
         let merged = merge(engine.clone(), Some(&sent), &[phase(sent, Totals::default())]);
         assert_eq!(merged["ledger"], engine["ledger"]);
@@ -368,6 +203,16 @@ mod tests {
         assert!(is_balanced(&merged));
         assert_eq!(merge(engine.clone(), None, &[]), engine);
         assert!(!is_balanced(&Value::Null));
+    }
+
+    #[test]
+    fn the_summary_accounts_for_every_datagram() {
+        let sent = Sent { datagrams: 1000, link_dropped: 6, seconds: 2.0, ..Sent::default() };
+        let engine = Totals { parsed: 980, rx_dropped: 9, processed: 46, ..Totals::default() };
+        let text = summary(&[phase(sent, engine)]);
+        let cells: Vec<&str> = text.lines().last().unwrap().split_whitespace().skip(1).collect();
+        assert_eq!(cells, ["23", "1,000", "980", "15", "5"]);
+        assert_eq!(summary(&[]), "");
     }
 
     #[test]

@@ -1,14 +1,7 @@
+use eventstream_support::skipped;
 use serde_json::json;
 
 use super::*;
-
-#[test]
-fn lists_of_processors_are_read_and_written() {
-    assert_eq!(parsed_list("\t0-2,5\n"), vec![0, 1, 2, 5]);
-    assert_eq!(parsed_list(""), Vec::<usize>::new());
-    assert_eq!(listed(&[1, 2, 5]), "1,2,5");
-    assert!(!allowed_cpus().is_empty());
-}
 
 #[test]
 fn in_kernel_load_is_for_queues_that_are_all_on_xdp() {
@@ -17,12 +10,6 @@ fn in_kernel_load_is_for_queues_that_are_all_on_xdp() {
     assert!(!all_queues_on_xdp(&json!({"queues": [queue("xdp-native-copy"), queue("socket")]})));
     assert!(!all_queues_on_xdp(&json!({"queues": []})));
     assert!(!all_queues_on_xdp(&Value::Null));
-}
-
-#[test]
-fn producers_differ_by_phase_and_load() {
-    assert_ne!(producer(0, 0), producer(0, 1));
-    assert_ne!(producer(0, 1) & 0xffff, producer(1, 1) & 0xffff);
 }
 
 #[test]
@@ -65,8 +52,8 @@ fn pretenders(folder: &Path, mode: &str, load_seconds: f64) -> Binaries {
     let say = format!("echo '{sent}'; exit 0");
     let blast = format!("trap \"{}\" TERM\nsleep {load_seconds} >/dev/null & wait\n{say}", say.replace('"', "\\\""));
     let binaries = Binaries { eventstream: folder.join("eventstream"), blast: folder.join("blast") };
-    engine::tests::write_script(&binaries.eventstream, &eventstream);
-    engine::tests::write_script(&binaries.blast, &blast);
+    process::write_script(&binaries.eventstream, &eventstream);
+    process::write_script(&binaries.blast, &blast);
     binaries
 }
 
@@ -95,7 +82,7 @@ fn a_run_on_a_testbed_sends_from_its_namespace() {
     let testbed = match Testbed::create(&Options::test()) {
         Ok(testbed) => testbed,
         Err(error) => {
-            return println!("SKIPPED: a_run_on_a_testbed_sends_from_its_namespace: {error}");
+            return skipped("a_run_on_a_testbed_sends_from_its_namespace", &error.to_string());
         }
     };
     let folder = folder("testbed");
@@ -121,7 +108,7 @@ fn looks_for_its_ground_when_asked_to() {
 fn without_rights_a_run_uses_loopback_and_names_what_root_would_add() {
     const TEST: &str = "without_rights_a_run_uses_loopback_and_names_what_root_would_add";
     let Some(setpriv) = process::find_program("setpriv") else {
-        return println!("SKIPPED: {TEST}: there is no setpriv here");
+        return skipped(TEST, "there is no setpriv here");
     };
     let mut command = std::process::Command::new(setpriv);
     command.args(["--bounding-set=-all", "--inh-caps=-all"]).arg(std::env::current_exe().unwrap());
@@ -129,7 +116,7 @@ fn without_rights_a_run_uses_loopback_and_names_what_root_would_add() {
     let said = match process::capture(&mut command) {
         Ok(said) => said,
         // A process without capabilities may not drop any either.
-        Err(Error::NotPermitted(reason)) => return println!("SKIPPED: {TEST}: {reason}"),
+        Err(Error::NotPermitted(reason)) => return skipped(TEST, &reason),
         Err(error) => panic!("{error}"),
     };
     let lines: Vec<&str> = said.lines().filter(|line| line.contains("Running on loopback")).collect();

@@ -1,17 +1,21 @@
 //! Finds missing packages and tools, prints the purpose of each, and installs them if it has the rights.
 //!
 //! It finds out by trying, because the user id says nothing about the rights of a container's root or about capabilities. It asks no
-//! questions, and does not change what is installed already.
+//! questions.
 
 mod needs;
 
 use std::process::Command;
 
-use crate::process::{capture, cargo, find_program, rustup, shown, tool, visible};
-use crate::{Error, Result, ebpf};
+use eventstream_support::process::{capture, cargo, rustup, shown, tool, visible};
+use eventstream_support::{Error, Result};
 
-use needs::{NEEDS, Need};
-pub use needs::{Purpose, Tool};
+use crate::ebpf;
+use needs::{NEEDS, Need, Tool};
+pub use needs::{Purpose, nightly};
+
+/// With `--no-remove`, apt fails rather than removing an installed package.
+const APT_INSTALL: [&str; 4] = ["install", "-y", "--no-install-recommends", "--no-remove"];
 
 /// Families of distributions, by how packages are named and installed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,8 +52,7 @@ impl Distribution {
     fn install_command(self, packages: &[&str]) -> Option<String> {
         let packages = packages.join(" ");
         match self {
-            // What is there already is not touched: nothing is removed for the sake of something new.
-            Distribution::Debian => Some(format!("apt-get install -y --no-install-recommends --no-remove {packages}")),
+            Distribution::Debian => Some(format!("apt-get {} {packages}", APT_INSTALL.join(" "))),
             Distribution::Fedora => Some(format!("dnf install -y {packages}")),
             Distribution::Arch => Some(format!("pacman -S --needed {packages}")),
             Distribution::Unknown => None,
@@ -57,92 +60,103 @@ impl Distribution {
     }
 }
 
-/// Installs what is missing for `purpose`. Quiet when nothing is.
-pub fn ensure(purpose: Purpose) -> Result<()> {
-    let missing = missing(purpose);
-    if missing.is_empty() {
-        return Ok(());
+/// Finds missing requirements, and installs them if it is allowed to.
+#[derive(Clone, Copy, Debug)]
+pub struct Installer {
+    pub is_allowed: bool,
+}
+
+impl Installer {
+    pub const FORBIDDEN: Self = Self { is_allowed: false };
+
+    /// Installs what is missing for `purposes`. Prints nothing if nothing is missing.
+    ///
+    /// If it cannot install something, the error lists what is missing and the commands that install it.
+    pub fn ensure(self, purposes: &[Purpose]) -> Result<()> {
+        let missing = missing(purposes);
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let distribution = Distribution::of_this_machine();
+        // Other distributions have no such packages.
+        let is_debians = |need: &&Need| need.purpose == Purpose::Ebpf && need.tool == Tool::Package;
+        if distribution != Distribution::Debian && missing.iter().any(is_debians) {
+            return Err(Error::Prerequisites(ebpf::HOW_TO_GET.into()));
+        }
+        let manually =
+            |reason: &str| Error::Prerequisites(format!("{reason}\n{}", instructions(distribution, &missing)));
+        if !self.is_allowed {
+            return Err(manually("some requirements are missing"));
+        }
+        let packages = packages(distribution, &missing);
+        if distribution != Distribution::Debian && !packages.is_empty() {
+            return Err(manually("automatic installation works only on Debian and Ubuntu"));
+        }
+        print!("Installing what this machine lacks:\n{}", listed(distribution, &missing));
+        let tools = || missing.iter().filter_map(|need| tool_command(need)).try_for_each(|mut tool| visible(&mut tool));
+        let installed = install_packages(&packages).and_then(|()| tools());
+        installed.map_err(|error| manually(&format!("the installation failed: {error}")))?;
+        match self::missing(purposes).as_slice() {
+            [] => Ok(()),
+            still => {
+                Err(Error::Prerequisites(format!("not found after the installation:\n{}", listed(distribution, still))))
+            }
+        }
     }
-    let distribution = Distribution::of_this_machine();
-    println!("Missing on this machine:");
-    for need in &missing {
-        println!("  {:<24} {}", need.package(distribution), need.why);
+}
+
+fn missing(purposes: &[Purpose]) -> Vec<&'static Need> {
+    // A toolchain for BPF that is not Debian's is as good.
+    let is_wanted =
+        |purpose| purposes.contains(&purpose) && (purpose != Purpose::Ebpf || ebpf::find_toolchain().is_err());
+    let mut missing: Vec<&Need> = Vec::new();
+    for need in NEEDS.iter().filter(|need| is_wanted(need.purpose) && !need.is_met()) {
+        if missing.iter().all(|other| other.name != need.name) {
+            missing.push(need);
+        }
     }
-    let packages: Vec<&str> =
-        missing.iter().filter(|need| need.tool == Tool::Package).map(|need| need.package(distribution)).collect();
-    // Other distributions have no such packages.
-    let is_debians = |need: &&Need| need.purpose == Purpose::Ebpf && need.tool == Tool::Package;
-    if distribution != Distribution::Debian && missing.iter().any(is_debians) {
-        return Err(Error::Prerequisites(ebpf::HOW_TO_GET.into()));
-    }
+    missing
+}
+
+fn packages(distribution: Distribution, needs: &[&Need]) -> Vec<&'static str> {
+    needs.iter().filter(|need| need.tool == Tool::Package).map(|need| need.package(distribution)).collect()
+}
+
+fn listed(distribution: Distribution, needs: &[&Need]) -> String {
+    needs.iter().map(|need| format!("  {:<24} {}\n", need.package(distribution), need.why)).collect()
+}
+
+/// Lists the requirements, and the commands that install them.
+fn instructions(distribution: Distribution, needs: &[&Need]) -> String {
+    let mut text = listed(distribution, needs);
+    let packages = packages(distribution, needs);
     if !packages.is_empty() {
-        install_packages(distribution, &packages)?;
+        text += &match distribution.install_command(&packages) {
+            Some(command) => format!("As root, run: {command}\n"),
+            None => format!("Install this distribution's equivalents of the Debian packages {}\n", packages.join(" ")),
+        };
     }
-    for need in &missing {
-        install(need)?;
-    }
-    let still: Vec<&str> = self::missing(purpose).iter().map(|need| need.name).collect();
-    if still.is_empty() {
-        println!("Everything is installed.");
-        Ok(())
-    } else {
-        Err(Error::Prerequisites(format!("still not found after the installation: {}", still.join(", "))))
-    }
+    text.extend(needs.iter().filter_map(|need| tool_command(need)).map(|tool| format!("Run: {}\n", shown(&tool))));
+    text.trim_end().to_owned()
 }
 
-/// The same for a check that can be left out: why it has to be, on one line.
-pub fn attempt(purpose: Purpose) -> std::result::Result<(), String> {
-    ensure(purpose).map_err(|error| {
-        let text = error.to_string();
-        let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-        println!("Skipping what needs them: {text}");
-        lines.join(" ")
-    })
-}
-
-/// `cargo xtask setup`.
-pub fn run(purpose: Purpose) -> Result<()> {
-    ensure(purpose)?;
-    println!("Nothing is missing.");
-    Ok(())
-}
-
-fn missing(purpose: Purpose) -> Vec<&'static Need> {
-    NEEDS.iter().filter(|need| purpose.includes(need.purpose) && !need.is_met()).collect()
-}
-
-fn install_packages(distribution: Distribution, packages: &[&str]) -> Result<()> {
-    let Some(command) = distribution.install_command(packages) else {
-        return Err(Error::Prerequisites(format!(
-            "unknown distribution; install its equivalents of these Debian packages: {}",
-            packages.join(" ")
-        )));
-    };
-    let by_hand = |reason: &str| {
-        Error::Prerequisites(format!("missing: {}\n{reason}\nAs root, run:\n\n    {command}\n", packages.join(" ")))
-    };
-    if distribution != Distribution::Debian {
-        return Err(by_hand("Automatic installation works only on Debian and Ubuntu."));
-    }
-    if find_program("apt-get").is_none() {
-        return Err(by_hand("apt-get was not found."));
-    }
-    println!("Installing them: {command}");
-    // Old package lists name files that mirrors no longer have. Without a network, or from a local source, the
-    // installation may work all the same, so this one's failure alone stops nothing.
-    let updated = capture(&mut apt(&["update"]));
-    if let Err(Error::NotPermitted(reason)) = &updated {
-        return Err(by_hand(&format!("The installation failed: {reason}")));
-    }
-    let arguments: Vec<&str> = command.split_whitespace().skip(1).collect();
-    let Err(error) = visible(&mut apt(&arguments)) else {
+/// Installs Debian packages. Of apt's output it prints only the summary, and the packages that apt upgrades.
+fn install_packages(packages: &[&str]) -> Result<()> {
+    if packages.is_empty() {
         return Ok(());
-    };
-    let mut reason = format!("The installation failed: {error}");
-    if let Err(error) = updated {
-        reason.push_str(&format!("\nBefore that: {error}"));
     }
-    Err(by_hand(&reason))
+    // Old package lists name files that the mirrors no longer have. The installation may work even if the update fails.
+    if let Err(refused @ Error::NotPermitted(_)) = capture(&mut apt(&["update"])) {
+        return Err(refused);
+    }
+    let output = capture(apt(&APT_INSTALL).args(packages))?;
+    let upgrades = output.lines().skip_while(|line| !line.ends_with("will be upgraded:")).skip(1);
+    let upgraded: String = upgrades.take_while(|line| line.starts_with(' ')).collect();
+    output.lines().filter(|line| line.contains(" newly installed, ")).for_each(|summary| println!("apt: {summary}"));
+    if !upgraded.is_empty() {
+        println!("apt upgraded: {}", upgraded.split_whitespace().collect::<Vec<_>>().join(" "));
+    }
+    Ok(())
 }
 
 fn apt(arguments: &[&str]) -> Command {
@@ -151,25 +165,20 @@ fn apt(arguments: &[&str]) -> Command {
     command
 }
 
-/// What no package manager installs.
-fn install(need: &Need) -> Result<()> {
-    let mut command = match need.tool {
-        Tool::Package => return Ok(()),
-        Tool::Rustup(arguments) => {
-            let mut command = rustup();
-            command.args(arguments);
-            command
-        }
+/// Returns the command that installs a requirement, unless it is a system package.
+fn tool_command(need: &Need) -> Option<Command> {
+    let (mut command, arguments) = match need.tool {
+        Tool::Package => return None,
+        Tool::Rustup(arguments) => (rustup(), arguments),
         Tool::Cargo(arguments) => {
             let mut command = cargo();
-            command.arg("install").args(arguments);
-            // The linker has to be built against the LLVM of the compiler it serves.
-            command.env("LLVM_PREFIX", needs::LLVM).env("LLVM_SYS_221_PREFIX", needs::LLVM);
-            command
+            // bpf-linker has to be built against the LLVM of the compiler that it serves.
+            command.arg("install").env("LLVM_PREFIX", needs::LLVM).env("LLVM_SYS_221_PREFIX", needs::LLVM);
+            (command, arguments)
         }
     };
-    println!("Installing it: {}", shown(&command));
-    visible(&mut command).map_err(|error| Error::Prerequisites(format!("missing: {}\n{error}", need.name)))
+    command.args(arguments);
+    Some(command)
 }
 
 #[cfg(test)]
@@ -198,23 +207,19 @@ mod tests {
     }
 
     #[test]
-    fn running_needs_less_than_each_check_of_its_own() {
-        let names = |purpose: Purpose| -> Vec<&str> {
-            NEEDS.iter().filter(|need| purpose.includes(need.purpose)).map(|need| need.name).collect()
-        };
-        let (run, ebpf, fuzz) = (names(Purpose::Run), names(Purpose::Ebpf), names(Purpose::Fuzz));
-        assert!(run.iter().all(|name| ebpf.contains(name) && fuzz.contains(name)));
-        assert!(ebpf.contains(&"bpf-linker") && fuzz.contains(&"cargo-fuzz"));
-        assert!(!run.contains(&"bpf-linker") && !fuzz.contains(&"bpf-linker") && !ebpf.contains(&"cargo-fuzz"));
+    fn the_first_run_needs_no_toolchain_for_libxdp() {
+        let names: Vec<&str> = NEEDS.iter().filter(|need| need.purpose == Purpose::Run).map(|need| need.name).collect();
+        assert_eq!(names, ["gcc", "libc6-dev", "pkg-config", "libhwloc-dev", "iproute2", "ethtool"]);
     }
 
     #[test]
-    fn where_nothing_may_be_installed_the_command_for_it_is_said() {
-        for (distribution, command) in [(Distribution::Fedora, "dnf install -y a b"), (Distribution::Unknown, "a b")] {
-            let error = install_packages(distribution, &["a", "b"]).unwrap_err();
-            assert_eq!(error.exit_code(), 2);
-            assert!(error.to_string().contains(command), "{error}");
-        }
+    fn without_permission_to_install_the_error_has_the_command() {
+        let error = Installer::FORBIDDEN.ensure(&[Purpose::NeverMet]).unwrap_err();
+        assert_eq!(error.exit_code(), 2);
+        assert!(error.to_string().contains("no-such-package          stands for a missing tool"), "{error}");
+        let missing = missing(&[Purpose::NeverMet]);
+        assert!(instructions(Distribution::Fedora, &missing).ends_with("dnf install -y no-such-package"));
+        assert!(instructions(Distribution::Unknown, &missing).ends_with("Debian packages no-such-package"));
     }
 
     #[test]

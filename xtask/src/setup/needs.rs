@@ -3,30 +3,48 @@
 //! It looks for the files and programs themselves, not for packages, so any way of installing them counts.
 
 use std::path::Path;
+use std::process::Command;
 
+use eventstream_support::process::{capture, cargo, cargo_home, find_program, rustup, tool, workspace_root};
+
+use self::Probe::{CargoInstalled, File, LibClang, NightlyToolchain, PkgConfig, Postgres, Program, Subcommand};
+use self::Purpose::{Ebpf, FirstRelease, Fuzz, Gateway, Nightly, Python, Run, Servers, Style, Xdp};
 use super::Distribution;
-use crate::process::{capture, cargo, cargo_home, find_program, rustup, tool};
 
 /// Where Debian puts the LLVM that bpf-linker is built against.
 pub const LLVM: &str = "/usr/lib/llvm-22";
 
-/// What something is needed for. Everything needs what running needs, and nothing else of the others.
+/// A group of requirements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// Building and running the project, and its tests.
+    /// Building and running the engine. Keep this group small: every new user installs it.
     Run,
-    /// The checks of format and lints.
+    /// Building the gateway.
+    Gateway,
+    /// Building libxdp and libbpf, for the AF_XDP load generator and the tests of the XDP programs.
+    Xdp,
+    /// Running the Python client's tests.
+    Python,
+    /// Downloading Python packages into the target directory.
+    Pip,
+    /// Checking format and lints.
     Style,
-    /// Rebuilding the compiled XDP programs that are committed.
+    /// Rebuilding the committed XDP programs.
     Ebpf,
-    /// Fuzzing the parser, and sanitizers.
+    /// Sanitizers and fuzzing.
+    Nightly,
     Fuzz,
+    /// PostgreSQL, and the Go example for gRPC.
+    Servers,
+    /// Building the first release, for compatibility tests.
+    FirstRelease,
+    #[cfg(test)]
+    NeverMet,
 }
 
 impl Purpose {
-    pub fn includes(self, other: Purpose) -> bool {
-        other == Purpose::Run || other == self
-    }
+    /// Everything that `cargo xtask test` needs to build and run.
+    pub const TESTS: &[Self] = &[Self::Run, Self::Gateway, Self::Xdp, Self::Python];
 }
 
 /// What installs it.
@@ -46,10 +64,11 @@ enum Probe {
     File(&'static str),
     /// What cargo runs by this name.
     Subcommand(&'static str),
-    /// A toolchain that rustup knows by this name.
-    Toolchain(&'static str),
+    NightlyToolchain,
+    Pip,
+    Postgres,
     /// What `cargo install` has put where it puts things.
-    Cargo(&'static str),
+    CargoInstalled(&'static str),
 }
 
 pub struct Need {
@@ -62,117 +81,153 @@ pub struct Need {
     arch: &'static str,
 }
 
-const fn need(name: &'static str, probe: Probe, fedora: &'static str, arch: &'static str, why: &'static str) -> Need {
-    Need { name, why, purpose: Purpose::Run, tool: Tool::Package, probe, fedora, arch }
+/// A package, with its names on Debian, Fedora and Arch.
+const fn package(purpose: Purpose, [name, fedora, arch]: [&'static str; 3], probe: Probe, why: &'static str) -> Need {
+    Need { name, why, purpose, tool: Tool::Package, probe, fedora, arch }
 }
 
 const fn check(purpose: Purpose, name: &'static str, tool: Tool, probe: Probe, why: &'static str) -> Need {
     Need { name, why, purpose, tool, probe, fedora: name, arch: name }
 }
 
-/// The version that wrote the committed objects: another one's are not compared byte for byte.
+/// The version that wrote the committed objects; another version's output is not compared byte for byte. Both tools are built
+/// with `--debug`, because optimizing them takes longer than they ever run.
 const BPF_LINKER: &[&str] =
-    &["bpf-linker", "--version", "0.13.0", "--locked", "--no-default-features", "--features", "llvm-22"];
-const CARGO_FUZZ: &[&str] = &["cargo-fuzz", "--version", "0.13.1", "--locked"];
+    &["bpf-linker", "--version", "0.13.0", "--locked", "--debug", "--no-default-features", "--features", "llvm-22"];
+const CARGO_FUZZ: &[&str] = &["cargo-fuzz", "--version", "0.13.1", "--locked", "--debug"];
+/// The nightly toolchain to install if the machine has none. A later one may change the sanitizers' flags.
+const NIGHTLY: &str = "nightly-2026-05-20";
+const GO_EXAMPLE: &str = "builds the gRPC example in Go";
 
 /// By their names on Debian. pkg-config stands before the libraries it is asked about.
 pub const NEEDS: &[Need] = &[
-    need("gcc", Probe::Program("gcc"), "gcc", "gcc", "compiles and links the C parts of libbpf and libxdp"),
-    need("libc6-dev", Probe::File("/usr/include/stdio.h"), "glibc-devel", "glibc", "headers of the C library"),
-    need("make", Probe::Program("make"), "make", "make", "builds libbpf and libxdp"),
-    need("m4", Probe::Program("m4"), "m4", "m4", "libxdp's build generates code with it"),
-    need("pkg-config", Probe::Program("pkg-config"), "pkgconf-pkg-config", "pkgconf", "finds the libraries below"),
-    need("clang", Probe::Program("clang"), "clang", "clang", "compiles libxdp's own small BPF programs"),
-    need("llvm", Probe::Program("llvm-strip"), "llvm", "llvm", "strips debug data from BPF objects"),
-    need("libclang-dev", Probe::LibClang, "clang-devel", "clang", "generates the Rust bindings of libxdp"),
-    need(
-        "libelf-dev",
-        Probe::PkgConfig("libelf"),
-        "elfutils-libelf-devel",
-        "libelf",
+    package(Run, ["gcc", "gcc", "gcc"], Program("gcc"), "compiles C code, and links"),
+    package(Run, ["libc6-dev", "glibc-devel", "glibc"], File("/usr/include/stdio.h"), "headers of the C library"),
+    package(Run, ["pkg-config", "pkgconf-pkg-config", "pkgconf"], Program("pkg-config"), "finds C libraries"),
+    package(
+        Run,
+        ["libhwloc-dev", "hwloc-devel", "hwloc"],
+        PkgConfig("hwloc"),
+        "describes the machine's CPUs, caches and NUMA nodes",
+    ),
+    package(Run, ["iproute2", "iproute", "iproute2"], Program("ip"), "creates the test network"),
+    package(Run, ["ethtool", "ethtool", "ethtool"], Program("ethtool"), "reads the drop counters of the test network"),
+    package(Gateway, ["make", "make", "make"], Program("make"), "builds librdkafka"),
+    package(Gateway, ["g++", "gcc-c++", "gcc"], Program("g++"), "librdkafka's build checks for it"),
+    package(Gateway, ["zlib1g-dev", "zlib-devel", "zlib"], PkgConfig("zlib"), "compression for Kafka"),
+    package(Gateway, ["libssl-dev", "openssl-devel", "openssl"], PkgConfig("openssl"), "TLS for Kafka"),
+    package(Xdp, ["make", "make", "make"], Program("make"), "builds libbpf and libxdp"),
+    package(Xdp, ["zlib1g-dev", "zlib-devel", "zlib"], PkgConfig("zlib"), "libbpf links to it"),
+    package(Xdp, ["m4", "m4", "m4"], Program("m4"), "generates code in libxdp's build"),
+    package(Xdp, ["clang", "clang", "clang"], Program("clang"), "compiles libxdp's own BPF programs"),
+    package(Xdp, ["llvm", "llvm", "llvm"], Program("llvm-strip"), "strips debug info from BPF objects"),
+    package(Xdp, ["libclang-dev", "clang-devel", "clang"], LibClang, "generates the Rust bindings of libxdp"),
+    package(
+        Xdp,
+        ["libelf-dev", "elfutils-libelf-devel", "libelf"],
+        PkgConfig("libelf"),
         "libbpf reads BPF objects with it",
     ),
-    need("zlib1g-dev", Probe::PkgConfig("zlib"), "zlib-devel", "zlib", "libbpf and libelf are linked with it"),
-    need(
-        "libhwloc-dev",
-        Probe::PkgConfig("hwloc"),
-        "hwloc-devel",
-        "hwloc",
-        "tells the engine what the machine is made of",
+    package(
+        Xdp,
+        ["libpcap-dev", "libpcap-devel", "libpcap"],
+        PkgConfig("libpcap"),
+        "libxdp's configure script requires it",
     ),
-    need("libudev-dev", Probe::PkgConfig("libudev"), "systemd-devel", "systemd-libs", "hwloc is linked with it"),
-    need(
-        "libssl-dev",
-        Probe::PkgConfig("openssl"),
-        "openssl-devel",
-        "openssl",
-        "the gateway speaks TLS to Kafka with it",
+    package(Python, ["python3", "python3", "python"], Program("python3"), "runs the Python client and its tests"),
+    package(
+        Purpose::Pip,
+        ["python3-pip", "python3-pip", "python-pip"],
+        Probe::Pip,
+        "downloads Python tools into the target directory",
     ),
-    need("libpcap-dev", Probe::PkgConfig("libpcap"), "libpcap-devel", "libpcap", "libxdp's configure demands it"),
-    need(
-        "iproute2",
-        Probe::Program("ip"),
-        "iproute",
-        "iproute2",
-        "builds the veth pair and namespace of demo and tests",
+    package(
+        FirstRelease,
+        ["libudev-dev", "systemd-devel", "systemd-libs"],
+        PkgConfig("libudev"),
+        "the first release links to it",
     ),
-    need("ethtool", Probe::Program("ethtool"), "ethtool", "ethtool", "reads what a link has dropped, per queue"),
-    need("python3", Probe::Program("python3"), "python3", "python", "runs the Python client and its tests"),
+    package(
+        Servers,
+        ["postgresql", "postgresql-server", "postgresql"],
+        Postgres,
+        "a real target for the PostgreSQL bridge",
+    ),
+    check(Servers, "golang-go", Tool::Package, Program("go"), GO_EXAMPLE),
     check(
-        Purpose::Style,
+        Servers,
+        "golang-google-grpc-dev",
+        Tool::Package,
+        File("/usr/share/gocode/src/google.golang.org/grpc"),
+        GO_EXAMPLE,
+    ),
+    check(
+        Servers,
+        "golang-github-golang-protobuf-1-5-dev",
+        Tool::Package,
+        File("/usr/share/gocode/src/github.com/golang/protobuf"),
+        GO_EXAMPLE,
+    ),
+    check(
+        Servers,
+        "golang-google-protobuf-dev",
+        Tool::Package,
+        File("/usr/share/gocode/src/google.golang.org/protobuf"),
+        GO_EXAMPLE,
+    ),
+    check(Servers, "protobuf-compiler", Tool::Package, Program("protoc"), GO_EXAMPLE),
+    check(Servers, "protoc-gen-go", Tool::Package, Program("protoc-gen-go"), GO_EXAMPLE),
+    check(Servers, "protoc-gen-go-grpc", Tool::Package, Program("protoc-gen-go-grpc"), GO_EXAMPLE),
+    #[cfg(test)]
+    package(
+        Purpose::NeverMet,
+        ["no-such-package", "no-such-package", "no-such-package"],
+        Program("no-such-program"),
+        "stands for a missing tool",
+    ),
+    check(
+        Style,
         "rustfmt",
         Tool::Rustup(&["component", "add", "rustfmt"]),
-        Probe::Subcommand("fmt"),
+        Subcommand("fmt"),
         "checks the source's format",
     ),
+    check(Style, "clippy", Tool::Rustup(&["component", "add", "clippy"]), Subcommand("clippy"), "checks the lints"),
+    check(Ebpf, "rustc-web", Tool::Package, File("/usr/bin/rustc"), "compiles for BPF without a nightly toolchain"),
     check(
-        Purpose::Style,
-        "clippy",
-        Tool::Rustup(&["component", "add", "clippy"]),
-        Probe::Subcommand("clippy"),
-        "finds what a compiler does not mind",
-    ),
-    check(
-        Purpose::Ebpf,
-        "rustc-web",
-        Tool::Package,
-        Probe::File("/usr/bin/rustc"),
-        "compiles for BPF without a nightly toolchain",
-    ),
-    check(
-        Purpose::Ebpf,
+        Ebpf,
         "libstd-rust-web-dev-bpf",
         Tool::Package,
-        Probe::File("/usr/lib/rustlib/bpfel-unknown-none"),
+        File("/usr/lib/rustlib/bpfel-unknown-none"),
         "the Rust core library for BPF",
     ),
     check(
-        Purpose::Ebpf,
+        Ebpf,
         "llvm-22-dev",
         Tool::Package,
-        Probe::File("/usr/lib/llvm-22/include/llvm-c"),
+        File("/usr/lib/llvm-22/include/llvm-c"),
         "bpf-linker is built against it",
     ),
     check(
-        Purpose::Ebpf,
+        Ebpf,
         "bpf-linker",
         Tool::Cargo(BPF_LINKER),
-        Probe::Cargo("bpf-linker"),
+        CargoInstalled("bpf-linker"),
         "links the XDP programs; built with cargo install",
     ),
     check(
-        Purpose::Fuzz,
+        Nightly,
         "nightly",
-        Tool::Rustup(&["toolchain", "install", "nightly", "--profile", "minimal", "--no-self-update"]),
-        Probe::Toolchain("nightly"),
+        Tool::Rustup(&["toolchain", "install", NIGHTLY, "--profile", "minimal", "--no-self-update"]),
+        NightlyToolchain,
         "a toolchain with sanitizers, for the lock-free parts and the fuzzer",
     ),
     check(
-        Purpose::Fuzz,
+        Fuzz,
         "cargo-fuzz",
         Tool::Cargo(CARGO_FUZZ),
-        Probe::Cargo("cargo-fuzz"),
-        "feeds the parser bytes nobody chose; built with cargo install",
+        CargoInstalled("cargo-fuzz"),
+        "fuzzes the parser; built with cargo install",
     ),
 ];
 
@@ -194,10 +249,28 @@ impl Need {
             Probe::LibClang => libclang_present(),
             Probe::File(path) => Path::new(path).exists(),
             Probe::Subcommand(name) => capture(cargo().args([name, "--version"])).is_ok(),
-            Probe::Toolchain(name) => capture(rustup().args(["run", name, "rustc", "--version"])).is_ok(),
-            Probe::Cargo(name) => find_program(name).is_some() || in_cargo_home(name),
+            Probe::NightlyToolchain => installed_nightly().is_some(),
+            Probe::Pip => capture(tool("python3").args(["-m", "pip", "--version"])).is_ok(),
+            // Debian keeps the server's programs out of PATH.
+            Probe::Postgres => {
+                let mut versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+                find_program("initdb").is_some() || versions.any(|entry| entry.path().join("bin/initdb").exists())
+            }
+            Probe::CargoInstalled(name) => find_program(name).is_some() || in_cargo_home(name),
         }
     }
+}
+
+/// Returns the name of the pinned nightly toolchain, or else of the machine's own, if rustup has it.
+fn installed_nightly() -> Option<&'static str> {
+    [NIGHTLY, "nightly"].into_iter().find(|name| capture(rustup().args(["run", name, "rustc", "--version"])).is_ok())
+}
+
+/// Returns a command for a program of the nightly toolchain.
+pub fn nightly(program: &str) -> Command {
+    let mut command = rustup();
+    command.args(["run", installed_nightly().unwrap_or(NIGHTLY), program]).current_dir(workspace_root());
+    command
 }
 
 /// bindgen loads libclang while it runs, from wherever the distribution or `LIBCLANG_PATH` has it.

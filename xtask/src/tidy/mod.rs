@@ -1,5 +1,5 @@
-//! Rules that no compiler knows. For the source: where unsafe code may stand, how long a file may be, what the project never
-//! mentions. For the manual: every configuration key is explained, and commands, links and keys exist.
+//! Rules that no compiler knows. For the source: no dependency cycles, where unsafe code is allowed, how long a file may be, and what the
+//! project never mentions. For the manual: every configuration key is explained, and commands, links and keys exist.
 
 mod configuration;
 mod documentation;
@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::process::workspace_root;
-use crate::{Error, Result};
+use eventstream_support::process::workspace_root;
+use eventstream_support::{Error, Result};
 
 /// Folders that are built or fetched.
 const NOT_OURS: &[&str] = &["target", ".git", "corpus", "artifacts", "node_modules"];
@@ -36,9 +36,10 @@ pub fn run() -> Result<()> {
 
 /// Everything that is not as it should be, as `path:line: what`.
 pub fn check(root: &Path) -> Result<Vec<String>> {
+    let files = files(root);
     let mut complaints = Vec::new();
     let mut pages = BTreeMap::new();
-    for path in files(root) {
+    for path in files {
         let Ok(text) = fs::read_to_string(root.join(&path)) else {
             continue;
         };
@@ -63,7 +64,7 @@ pub fn check(root: &Path) -> Result<Vec<String>> {
 }
 
 /// Every text file of the project, relative to its root, in order.
-fn files(root: &Path) -> Vec<PathBuf> {
+pub fn files(root: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut folders = vec![root.to_path_buf()];
     while let Some(folder) = folders.pop() {

@@ -4,9 +4,11 @@ pub mod orderings;
 
 use std::process::{Command, Stdio};
 
+use eventstream_support::process::{cargo, shown, target_directory, workspace_root};
+use eventstream_support::{Error, Result};
+
 use crate::outcome::Outcome;
-use crate::process::{cargo, nightly, shown, target_directory, workspace_root};
-use crate::{Error, Result};
+use crate::setup::nightly;
 
 const PACKAGE: &str = "eventstream-core";
 /// A profile of the workspace: optimised, with the assertions of debug builds.

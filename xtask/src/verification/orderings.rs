@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use std::{fmt, fs};
 
 use clap::Args;
+use eventstream_support::process::{bound_to_us, capture, target_directory, workspace_root};
+use eventstream_support::{Error, Result};
 
 use super::{MODELS, tests};
-use crate::process::{bound_to_us, capture, target_directory, workspace_root};
 use crate::tidy::code;
-use crate::{Error, Result};
 
 /// Longest run of one part's models with one ordering weakened. All parts take some seconds with none, on an idle machine.
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::packages::Suite;
-use crate::process::{capture, tool};
-use crate::{Error, Result};
+use eventstream_support::debian::Suite;
+use eventstream_support::process::{capture, tool};
+use eventstream_support::{Error, Result};
 
 /// A Linux release by its number, and the Debian suite that has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

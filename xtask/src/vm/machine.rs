@@ -10,9 +10,9 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use super::packages::Suite;
-use crate::process::{bound_to_us, find_program, terminate};
-use crate::{Error, Result};
+use eventstream_support::debian::Suite;
+use eventstream_support::process::{bound_to_us, find_program, terminate};
+use eventstream_support::{Error, Result};
 
 /// A boot takes 15 to 40 s where nothing else runs.
 const BOOT_LIMIT: Duration = Duration::from_secs(150);

@@ -1,7 +1,6 @@
 //! `cargo xtask vm`: tests on real NIC drivers and on other kernels, in an emulated machine.
 //!
 //! ```text
-//! packages   kernels and the emulator, from Debian's packages, into a cache of our own
 //! kernel     which releases there are, and the modules of one
 //! image      the guest's files: test programs, the engine, and what they call
 //! machine    the emulated machine: boot, console, end
@@ -14,21 +13,22 @@
 mod image;
 mod kernel;
 mod machine;
-pub mod packages;
 mod scenario;
 
 use std::io::Cursor;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::outcome::Outcome;
-use crate::process::{find_program, target_directory, tool};
-use crate::{Error, Result};
+use eventstream_support::debian::Suite;
+use eventstream_support::process::{find_program, target_directory, tool};
+use eventstream_support::{Error, Result};
 
+use crate::libtest;
+use crate::outcome::Outcome;
+use crate::setup::{Installer, Purpose};
 use image::Image;
 use kernel::{Kernel, RELEASES, Release};
 use machine::{Console, Emulator};
-use packages::Suite;
 use scenario::{Programs, SCENARIOS, Scenario};
 
 /// Programs of the host that tests and the engine call.
@@ -60,12 +60,13 @@ pub struct Arguments {
     list: bool,
 }
 
-pub fn run(arguments: &Arguments) -> Result<()> {
+pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     if arguments.list {
         SCENARIOS.iter().for_each(|scenario| println!("{:<14} {}", scenario.name, scenario.what));
         return Ok(());
     }
     let release = Release::named(&arguments.kernel)?;
+    installer.ensure(Purpose::TESTS)?;
     if arguments.shell {
         return Host::prepare()?.shell(release);
     }
@@ -74,28 +75,29 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         None => SCENARIOS.iter().filter(|scenario| scenario.runs_on(release)).collect(),
     };
     let outcome = Host::prepare()?.run(release, &scenarios)?;
-    println!("{} passed, {} failed, {} skipped", outcome.passed, outcome.failed, outcome.skipped.len());
+    print!("{outcome}");
     if outcome.failed == 0 { Ok(()) } else { Err(Error::Reported) }
 }
 
-/// For `cargo xtask test`: all scenarios on the latest kernel, and what older ones are for on those.
-pub fn check() -> Result<Outcome> {
+/// For `cargo xtask verify`: runs all scenarios on the latest kernel, and starts the engine on the oldest, or on all older ones.
+pub fn check(all_kernels: bool) -> Result<Outcome> {
     let host = match Host::prepare() {
         Ok(host) => host,
-        Err(error) => return Ok(Outcome::skip(format!("vm: {error}"))),
+        Err(error) => return Ok(Outcome::skip(format!("emulator: {error}"))),
     };
     let run = |release: Release| {
         let scenarios: Vec<_> = SCENARIOS.iter().filter(|scenario| scenario.runs_on(release)).collect();
         match release.fetch() {
             Ok(kernel) => host.run_on(release, &kernel, &scenarios),
-            Err(error) => Ok(Outcome::skip(format!("vm: Linux {}: {error}", release.name))),
+            Err(error) => Ok(Outcome::skip(format!("Linux {}: {error}", release.name))),
         }
     };
     let [latest, older @ ..] = RELEASES;
     let mut outcome = run(latest)?;
     // A boot is mostly the work of one CPU, and each of these has one test.
     std::thread::scope(|scope| {
-        let guests = older.map(|release| scope.spawn(move || run(release)));
+        let releases = if all_kernels { &older[..] } else { &older[older.len() - 1..] };
+        let guests: Vec<_> = releases.iter().map(|release| scope.spawn(move || run(*release))).collect();
         for guest in guests {
             outcome += guest.join().map_err(|_| Error::failed("the thread of an emulated machine panicked"))??;
         }
@@ -139,14 +141,15 @@ impl Host {
             std::fs::write(&console, &said).map_err(|error| Error::of_io(&console.display().to_string(), &error))?;
             let console = console.display();
             if let Some(whole) = before_fault_of_emulator(&said) {
-                outcome += Outcome::of_tests(Cursor::new(whole));
+                outcome += libtest::read(Cursor::new(whole));
                 let name = left.get(ended).map_or("the end", |scenario| scenario.name);
-                outcome +=
-                    Outcome::skip(format!("vm: {name}: the emulator ran code that was being changed: {console}"));
+                outcome += Outcome::skip(format!(
+                    "emulator_fault: in scenario {name}, it ran code that was being changed; see {console}"
+                ));
                 left = left.get(ended + 1..).unwrap_or_default();
                 continue;
             }
-            let ran = Outcome::of_tests(Cursor::new(&said));
+            let ran = libtest::read(Cursor::new(&said));
             outcome += ran;
             for part in said.split("GUEST-RUNS ").skip(1).filter(|part| part.contains("running 0 tests")) {
                 let name = part.lines().next().unwrap_or_default();
@@ -201,8 +204,7 @@ impl Host {
                 image.add_program(&format!("usr/sbin/{name}"), &program)?;
             }
         }
-        let commands: Vec<String> =
-            scenarios.iter().map(|scenario| self.programs.command(scenario)).collect::<Result<_>>()?;
+        let commands: Vec<String> = scenarios.iter().map(|scenario| scenario.command()).collect();
         image.add("programs/list", commands.concat().as_bytes());
         if scenarios.is_empty() {
             image.add("programs/shell", WELCOME);
@@ -233,7 +235,7 @@ fn before_fault_of_emulator(said: &str) -> Option<&str> {
 fn stripped(program: &Path, into: &Path) -> Result<PathBuf> {
     let name = program.file_name().ok_or_else(|| Error::failed(format!("{} is no file", program.display())))?;
     let copy = into.join(name);
-    crate::process::capture(tool("strip").arg("-o").arg(&copy).arg(program))?;
+    eventstream_support::process::capture(tool("strip").arg("-o").arg(&copy).arg(program))?;
     Ok(copy)
 }
 

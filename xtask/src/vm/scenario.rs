@@ -2,21 +2,21 @@
 
 use std::path::{Path, PathBuf};
 
+use eventstream_support::process::{capture, cargo};
+use eventstream_support::{Error, Result};
+
 use super::kernel::Release;
 use super::stripped;
-use crate::process::{capture, cargo};
-use crate::{Error, Result, ci};
+use crate::checks::TEST_FEATURES;
 
 /// Tests that belong together.
 pub struct Scenario {
     pub name: &'static str,
     pub what: &'static str,
-    run: Run,
+    /// Filters for the tests in the `kernel` test binary.
+    tests: &'static [&'static str],
     kernels: Kernels,
 }
-
-/// A test program, and which of its tests; none means all.
-type Run = (&'static str, &'static [&'static str]);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kernels {
@@ -25,56 +25,42 @@ enum Kernels {
     Older,
 }
 
-const fn latest(name: &'static str, what: &'static str, run: Run) -> Scenario {
-    Scenario { name, what, run, kernels: Kernels::Latest }
+const fn latest(name: &'static str, what: &'static str, tests: &'static [&'static str]) -> Scenario {
+    Scenario { name, what, tests, kernels: Kernels::Latest }
 }
-
-const DRIVERS: &str = "nic_drivers";
 
 pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "start",
         what: "the engine steers, on older kernel releases",
-        run: (DRIVERS, &["every_kernel_steers"]),
+        tests: &["every_kernel_steers"],
         kernels: Kernels::Older,
     },
-    latest("pktgen", "the kernel's generator floods four zero-copy queues", (DRIVERS, &["the_kernels_generator"])),
-    latest("modes", "copy mode, and generic XDP, on four queues", (DRIVERS, &["without_zero_copy"])),
-    latest(
-        "devices",
-        "a VLAN, a macvlan device and a bridge over the NIC",
-        (DRIVERS, &["a_vlan_", "a_macvlan_", "a_bridge_"]),
-    ),
-    latest("bond", "a bond, whose packets come in on the queues of its members", (DRIVERS, &["a_bond_"])),
-    latest("link", "the link goes down and up under load", (DRIVERS, &["a_link_that_goes_down"])),
-    latest("queues", "the NIC's queues become more and fewer under load", (DRIVERS, &["queues_that_come_and_go"])),
-    latest("driver", "the NIC loses its driver and gets it back", (DRIVERS, &["a_driver_that_comes_back"])),
-    latest(
-        "stall",
-        "a data thread stands still, and the interface goes on",
-        (DRIVERS, &["a_data_thread_that_stands_still"]),
-    ),
-    latest("pause", "pause, resume and drain with packets in the rings", (DRIVERS, &["packets_in_the_rings"])),
+    latest("pktgen", "the kernel's generator floods four zero-copy queues", &["the_kernels_generator"]),
+    latest("modes", "copy mode, and generic XDP, on four queues", &["without_zero_copy"]),
+    latest("devices", "a VLAN, a macvlan device and a bridge over the NIC", &["a_vlan_", "a_macvlan_", "a_bridge_"]),
+    latest("bond", "a bond, whose packets come in on the queues of its members", &["a_bond_"]),
+    latest("link", "the link goes down and up under load", &["a_link_that_goes_down"]),
+    latest("queues", "the NIC's queues become more and fewer under load", &["queues_that_come_and_go"]),
+    latest("driver", "the NIC loses its driver and gets it back", &["a_driver_that_comes_back"]),
+    latest("stall", "a data thread stands still, and the interface goes on", &["a_data_thread_that_stands_still"]),
+    latest("pause", "pause, resume and drain with packets in the rings", &["packets_in_the_rings"]),
     latest(
         "numa",
         "frames and threads on the NIC's node, and on the wrong one",
-        (DRIVERS, &["memory_and_threads", "a_thread_on_another_node", "memory_that_a_control_group"]),
+        &["memory_and_threads", "a_thread_on_another_node", "memory_that_a_control_group"],
     ),
-    latest("huge-pages", "a control group forbids huge pages", (DRIVERS, &["huge_pages_that"])),
-    latest("rights", "an ordinary user with the capabilities that XDP needs", (DRIVERS, &["an_ordinary_user"])),
-    latest(
-        "host",
-        "packets of the host's VLANs are steered, and no others",
-        ("steer_program_host", &["a_vlan_is_ours"]),
-    ),
-    latest("stamps", "the XDP program says when it saw a packet", ("afxdp_receive", &["stamps_say"])),
+    latest("huge-pages", "a control group forbids huge pages", &["huge_pages_that"]),
+    latest("rights", "an ordinary user with the capabilities that XDP needs", &["an_ordinary_user"]),
+    latest("host", "packets of the host's VLANs are steered, and no others", &["a_vlan_is_ours"]),
+    latest("stamps", "the XDP program says when it saw a packet", &["stamps_say"]),
     latest(
         "live",
         "what many kernels refuse to the tests of the XDP programs: live frames, metadata",
-        ("steer_program", &["live_frames_arrive", "steered_packets_that_are_due"]),
+        &["live_frames_arrive", "steered_packets_that_are_due"],
     ),
     // The last one: the emulator itself often fails in it, and then nothing else has to boot again.
-    latest("kill", "kill -9 under load, then the same command again", (DRIVERS, &["after_a_kill"])),
+    latest("kill", "kill -9 under load, then the same command again", &["after_a_kill"]),
 ];
 
 impl Scenario {
@@ -83,6 +69,12 @@ impl Scenario {
             let known: Vec<_> = SCENARIOS.iter().map(|scenario| scenario.name).collect();
             Error::failed(format!("no scenario {name}; known are {}", known.join(", ")))
         })
+    }
+
+    /// Returns the guest's line for this scenario: its name, then its command.
+    pub fn command(&self) -> String {
+        let tests = self.tests.join(" ");
+        format!("{} /programs/kernel --include-ignored --test-threads 1 --show-output {tests}\n", self.name)
     }
 
     pub fn runs_on(&self, release: Release) -> bool {
@@ -96,36 +88,11 @@ pub struct Programs(Vec<(String, PathBuf)>);
 impl Programs {
     /// Builds them as `cargo xtask test` does, so that nothing is built twice.
     pub fn build(cache: &Path) -> Result<Self> {
-        let mut tests: Vec<&str> = SCENARIOS.iter().map(|scenario| scenario.run.0).collect();
-        tests.sort_unstable();
-        tests.dedup();
         let mut command = cargo();
-        command.args([
-            "test",
-            "--quiet",
-            "--workspace",
-            "--no-run",
-            "--message-format",
-            "json-render-diagnostics",
-            "--features",
-            ci::FEATURES,
-        ]);
-        tests.iter().for_each(|test| {
-            command.args(["--test", test]);
-        });
-        let mut found = executables(&capture(&mut command)?);
-        let mut command = cargo();
-        command.args([
-            "build",
-            "--quiet",
-            "--workspace",
-            "--message-format",
-            "json-render-diagnostics",
-            "--features",
-            ci::FEATURES,
-        ]);
-        command.args(["--bin", "eventstream", "--bin", "blast"]);
-        found.extend(executables(&capture(&mut command)?));
+        command.args(["build", "--quiet", "--workspace", "--features", TEST_FEATURES]);
+        command.args(["--test", "kernel", "--bin", "eventstream", "--bin", "blast"]);
+        let mut found = executables(&capture(command.args(["--message-format", "json-render-diagnostics"]))?);
+        found.retain(|(name, _)| ["kernel", "eventstream", "blast"].contains(&name.as_str()));
         let folder = cache.join("programs");
         std::fs::create_dir_all(&folder).map_err(|error| Error::of_io(&folder.display().to_string(), &error))?;
         let strip = |(name, path): (String, PathBuf)| Ok((name, stripped(&path, &folder)?));
@@ -134,16 +101,6 @@ impl Programs {
 
     pub fn all(&self) -> impl Iterator<Item = (&str, &Path)> {
         self.0.iter().map(|(name, path)| (name.as_str(), path.as_path()))
-    }
-
-    /// The line that runs a scenario in the guest, behind the scenario's name.
-    pub fn command(&self, scenario: &Scenario) -> Result<String> {
-        let (program, tests) = scenario.run;
-        if !self.0.iter().any(|(name, _)| name == program) {
-            return Err(Error::failed(format!("cargo has not built {program}")));
-        }
-        let (name, tests) = (scenario.name, tests.join(" "));
-        Ok(format!("{name} /programs/{program} --test-threads 1 --show-output {tests}\n"))
     }
 }
 

@@ -10,20 +10,28 @@ use eventstream::metrics::MemoryReport;
 
 use crate::sandbox::Rights;
 
-/// The layout and queue modes that the engine got, and its addresses.
-pub fn announcement(
-    control: &Control,
-    config: &Config,
-    rights: &Rights,
-    socket: Option<&Path>,
-    admin: Option<std::net::SocketAddr>,
-) -> String {
+/// Returns the thread layout, memory and capabilities. Unless `is_verbose`, only the notes on what costs speed.
+pub fn layout(control: &Control, rights: &Rights, is_verbose: bool) -> String {
+    if !is_verbose {
+        return control.plan().notes.iter().map(|note| format!("note: {note}\n")).collect();
+    }
     // Writing to a string cannot fail.
     let mut text = format!("{}\n", control.plan());
     for thread in control.napi_threads() {
         let _ = writeln!(text, "{} cpu {}", thread.name, thread.cpu);
     }
-    let _ = writeln!(text, "{}", memory_line(control.memory()));
+    let _ = writeln!(text, "{}\n{rights}", memory_line(control.memory()));
+    text
+}
+
+/// Returns the mode of each queue, and the `READY` line with the engine's addresses.
+pub fn announcement(
+    control: &Control,
+    config: &Config,
+    socket: Option<&Path>,
+    admin: Option<std::net::SocketAddr>,
+) -> String {
+    let mut text = String::new();
     let mut steered = false;
     for queue in control.queue_modes() {
         let reason = if queue.reason.is_empty() { String::new() } else { format!("  ({})", queue.reason) };
@@ -33,7 +41,6 @@ pub fn announcement(
     if steered {
         let _ = writeln!(text, "note: firewall rules and tcpdump do not see steered datagrams");
     }
-    let _ = writeln!(text, "{rights}");
     let ports = control.ports();
     let mut ready = format!("READY udp={}:{}", bracketed(config.listen.udp_address), ports.udp);
     if let Some(port) = ports.tcp {

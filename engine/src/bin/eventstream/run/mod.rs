@@ -23,7 +23,7 @@ use crate::options::{LayoutOptions, configured, machine_of, planned};
 use crate::output::Output;
 use crate::sandbox::Rights;
 use crate::{FAILED, print};
-use announcement::announcement;
+use announcement::{announcement, layout};
 use supervisor::Supervisor;
 
 /// Exit code of `eventstream run` when the ledger does not balance.
@@ -50,6 +50,9 @@ pub struct RunOptions {
     /// Print no status line.
     #[arg(long)]
     quiet: bool,
+    /// Also print the tables of threads, links and frame pools at startup, and the latencies at exit.
+    #[arg(long, short)]
+    verbose: bool,
     /// Check the configuration, print the layout of threads that it gets on this machine, and end.
     #[arg(long)]
     check_config: bool,
@@ -111,7 +114,10 @@ fn run_engine(options: &RunOptions, config: Config, log: &Messages, rights: &Rig
     let report = report?;
     let saved = report_file::save(&report, options.report.as_deref());
     let _ = log.output.flush(LOG_PATIENCE);
-    screen.print(ledger_table(&report) + &time_table(&report));
+    screen.print(ledger_table(&report));
+    if options.verbose {
+        screen.print(time_table(&report));
+    }
     if let Err(reason) = screen.flush(LEDGER_PATIENCE)
         && options.report.is_none()
     {
@@ -174,7 +180,9 @@ async fn serve(
     // Only now: after a restart all clients connect at once, and operators must get through.
     control.admit_clients();
     let _ = log.output.flush(LOG_PATIENCE);
-    screen.print(announcement(&control, &config, rights, control_path.as_deref(), admin));
+    screen.print(
+        layout(&control, rights, options.verbose) + &announcement(&control, &config, control_path.as_deref(), admin),
+    );
     let mut status = Status { screen, line: StatusLine::default(), is_missing: false };
     let mut tick = tokio::time::interval(Duration::from_secs(1));
     tick.tick().await;

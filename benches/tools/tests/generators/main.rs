@@ -1,0 +1,4 @@
+//! The load generators send what they report.
+
+mod reports;
+mod stamping;

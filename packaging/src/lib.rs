@@ -1,0 +1,151 @@
+//! Debian packages of the engine and the gateway, built with Debian's own tools.
+//!
+//! ```text
+//! the program ─► its man pages, completions ┐
+//! packaging/ ─► unit, configuration, scripts ┼─► tree ─► dpkg-deb ─► eventstream_VERSION_ARCHITECTURE.deb
+//! dpkg-shlibdeps ─► libraries it needs ─────┘
+//! ```
+#![forbid(unsafe_code)]
+
+pub mod container;
+mod product;
+mod tree;
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, fs};
+
+use eventstream_support::process::{capture, find_program, tool, workspace_root};
+use eventstream_support::{Error, Result};
+
+use product::source;
+pub use product::{ENGINE, GATEWAY, Product};
+use tree::Tree;
+
+/// What a package is made of.
+#[derive(Clone, Debug)]
+pub struct Contents {
+    pub product: &'static Product,
+    pub program: PathBuf,
+    /// Writes the man pages and completions. The same program, unless that is older than them.
+    pub documented_by: PathBuf,
+    pub version: String,
+}
+
+/// Packages a program that is built. Returns the package's path.
+pub fn build(contents: &Contents, out: &Path) -> Result<PathBuf> {
+    check_tools()?;
+    let architecture = capture(tool("dpkg").arg("--print-architecture"))?.trim().to_owned();
+    let product = contents.product;
+    let tree = Tree::new(out.join(format!("tree-{}-{}", product.name, contents.version)))?;
+    fill(&tree, contents)?;
+    let control = format!(
+        "Package: {}\nVersion: {}\nArchitecture: {architecture}\nMaintainer: {}\nInstalled-Size: {}\nDepends: {}, adduser\n\
+         Section: net\nPriority: optional\nDescription: {}\n",
+        product.name,
+        contents.version,
+        maintainer(),
+        tree.kibibytes()?,
+        libraries(&tree, product)?,
+        product.description,
+    );
+    tree.file("DEBIAN/control", control.as_bytes())?;
+    if product.is_configured {
+        tree.file("DEBIAN/conffiles", format!("/{}\n", product.configuration()).as_bytes())?;
+    }
+    for script in ["postinst", "prerm", "postrm"] {
+        tree.script(&format!("DEBIAN/{script}"), &source(&format!("scripts/{script}")), ("@NAME@", product.name))?;
+    }
+    let package = out.join(format!("{}_{}_{architecture}.deb", product.name, contents.version));
+    let mut command = tool("dpkg-deb");
+    // Debian's default, xz, takes ten times as long for a quarter less.
+    command.args(["--root-owner-group", "-Zgzip", "--build"]).arg(tree.root()).arg(&package);
+    if let Some(time) = time_of_commit() {
+        command.env("SOURCE_DATE_EPOCH", time);
+    }
+    capture(&mut command)?;
+    Ok(package)
+}
+
+/// Fails if a tool that [`build`] needs is missing.
+pub fn check_tools() -> Result<()> {
+    let missing = ["dpkg-deb", "dpkg-shlibdeps", "strip"].into_iter().find(|name| find_program(name).is_none());
+    missing.map_or(Ok(()), |name| {
+        Err(Error::Prerequisites(format!("{name} is missing. On Debian or Ubuntu, run: apt install dpkg-dev binutils")))
+    })
+}
+
+/// Everything that is installed.
+fn fill(tree: &Tree, contents: &Contents) -> Result<()> {
+    let Contents { product, program, documented_by, .. } = contents;
+    let name = product.name;
+    let installed = tree.program(&format!("usr/bin/{name}"), program)?;
+    capture(tool("strip").arg(&installed))?;
+    tree.copy(&product.service(), &source(&format!("{name}.service")))?;
+    if product.is_configured {
+        tree.copy(&product.configuration(), &source(&format!("{name}.yaml")))?;
+    }
+    for (path, file) in product.files {
+        tree.copy(path, &source(file))?;
+    }
+    tree.copy(&format!("usr/share/doc/{name}/copyright"), &workspace_root().join("LICENSE"))?;
+    for example in product.examples {
+        let from = workspace_root().join("configs").join(example);
+        tree.copy(&format!("usr/share/doc/{name}/examples/{example}"), &from)?;
+    }
+    let pages = tree.folder("usr/share/man/man1")?;
+    capture(Command::new(documented_by).arg("man-pages").arg(&pages))?;
+    for page in fs::read_dir(&pages).into_iter().flatten().flatten() {
+        capture(tool("gzip").args(["-9", "--no-name"]).arg(page.path()))?;
+    }
+    for (shell, path) in [
+        ("bash", format!("usr/share/bash-completion/completions/{name}")),
+        ("zsh", format!("usr/share/zsh/vendor-completions/_{name}")),
+        ("fish", format!("usr/share/fish/vendor_completions.d/{name}.fish")),
+    ] {
+        let script = capture(Command::new(documented_by).args(["completions", shell]))?;
+        tree.file(&path, script.as_bytes())?;
+    }
+    Ok(())
+}
+
+/// The packages with the libraries that the program is linked with, each in the version that it needs.
+fn libraries(tree: &Tree, product: &Product) -> Result<String> {
+    // dpkg-shlibdeps wants the sources of a package around it.
+    let (sources, name) = (Tree::new(tree.root().with_extension("sources"))?, product.name);
+    let control = format!("Source: {name}\n\nPackage: {name}\nArchitecture: any\n");
+    sources.file("debian/control", control.as_bytes())?;
+    let program = absolute(&tree.root().join("usr/bin").join(name));
+    let said = capture(tool("dpkg-shlibdeps").arg("-O").arg(program).current_dir(sources.root()))?;
+    let found = said.lines().find_map(|line| line.strip_prefix("shlibs:Depends="));
+    found.map(ToOwned::to_owned).ok_or_else(|| Error::failed(format!("dpkg-shlibdeps names no packages: {said}")))
+}
+
+fn absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
+}
+
+/// The workspace's version, and behind it time and commit: a later commit is an upgrade.
+pub fn version() -> String {
+    let mut git = git(&["log", "-1", "--date=format-local:%Y%m%d%H%M%S", "--format=%cd.%h"]);
+    let commit = capture(git.env("TZ", "UTC")).ok();
+    let commit = commit.map_or_else(String::new, |commit| format!("+git{}", commit.trim()));
+    format!("{}{commit}", env!("CARGO_PKG_VERSION"))
+}
+
+/// With it the same sources give the same package.
+fn time_of_commit() -> Option<String> {
+    capture(&mut git(&["log", "-1", "--format=%ct"])).ok().map(|time| time.trim().to_owned())
+}
+
+fn git(arguments: &[&str]) -> Command {
+    let mut command = Command::new("git");
+    command.args(arguments).current_dir(workspace_root());
+    command
+}
+
+/// The package's maintainer, from the variables that Debian's tools read.
+fn maintainer() -> String {
+    let name = env::var("DEBFULLNAME").unwrap_or_else(|_| "The EventStreamCore authors".into());
+    env::var("DEBEMAIL").map_or_else(|_| name.clone(), |address| format!("{name} <{address}>"))
+}

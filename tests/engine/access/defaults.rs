@@ -1,0 +1,109 @@
+//! What holds without identities, and what `allow_anonymous` changes.
+
+use std::io::Write as _;
+use std::net::{TcpStream, UdpSocket};
+use std::process::{Command, Output};
+
+use eventstream::frame::Priority;
+use eventstream_client::{Endpoint, Publisher, Subscription};
+use eventstream_tests::certificates::Authority;
+use eventstream_tests::client::event;
+use eventstream_tests::engine_process::{Setup, count};
+use eventstream_tests::users::Users;
+use eventstream_tests::{binaries, http, ports};
+
+use super::{code, endpoint, is_allowed, publish, publisher, subscriber};
+
+/// What the engine says of a configuration, without opening a port.
+fn checked(config: &str) -> Output {
+    let users = Users::new();
+    let path = users.file().with_file_name("config.yaml");
+    std::fs::write(&path, config).unwrap();
+    Command::new(binaries::engine()).args(["run", "--check-config", "--config"]).arg(path).output().unwrap()
+}
+
+#[test]
+fn without_identities_everybody_may_do_everything() {
+    let engine = Setup::default().with_http().start();
+    let address = format!("127.0.0.1:{}", engine.tcp_port());
+    // A token is of no use, and does no harm.
+    for client in [Endpoint::new(&address), Endpoint::new(&address).token("esc_0")] {
+        assert!(is_allowed(&publisher(&client), "a"));
+        assert!(subscriber(&client, Subscription::new("#")).is_ok());
+    }
+    assert_eq!(http::get(engine.http_port(), "/report").unwrap().status, 200);
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert!(!ended.log.iter().any(|line| line.contains("allow_anonymous")), "{:#?}", ended.log);
+}
+
+#[test]
+fn udp_and_inputs_take_what_comes_with_users_as_without() {
+    let users = Users::new();
+    let port = ports::reserved();
+    let inputs = format!("inputs: [{{tcp_port: {port}, format: lines, topic: lines}}]\n");
+    let engine = Setup::default().config(&(users.section("") + &inputs)).start();
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.send_to(&event(Priority::Low, "datagram", b"1"), ("127.0.0.1", engine.udp_port())).unwrap();
+    TcpStream::connect(("127.0.0.1", port)).unwrap().write_all(b"a line\n").unwrap();
+    engine.wait_until("both events", |status| count(status, "/events/accepted") == 2);
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_port_that_is_open_to_everybody_is_warned_of_allowed_or_refused() {
+    let (authority, users) = (Authority::new(), Users::new());
+    let open = "listen: {tcp_address: 0.0.0.0}\nadmin: {address: '::'}\n";
+    let certificates = authority.sign("127.0.0.1").section(&format!("client_ca_file: {}", authority.file().display()));
+    let tcp = "listen: {tcp_address: 0.0.0.0}\n";
+    for (config, warnings) in [
+        (String::new(), &[][..]),
+        (open.to_owned(), &["listen.tcp_address", "admin.address"]),
+        (tcp.to_owned() + &certificates, &[]),
+        (tcp.to_owned() + &users.section(""), &[]),
+    ] {
+        let of = |allow: &str| match config.contains("access:") {
+            true => config.replace("yaml, ", &format!("yaml, allow_anonymous: {allow}")),
+            false => format!("{config}access: {{allow_anonymous: {allow}}}\n"),
+        };
+        let output = checked(&of("null"));
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{config}{said}");
+        assert_eq!(said.matches("access.allow_anonymous: true").count(), warnings.len(), "{config}{said}");
+        assert!(warnings.iter().all(|key| said.contains(key)), "{config}{said}");
+
+        let output = checked(&of("true"));
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() && !said.contains("allow_anonymous"), "{config}{said}");
+
+        let output = checked(&of("false"));
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.success(), warnings.is_empty(), "{config}{said}");
+        assert!(warnings.iter().all(|key| said.contains(key)), "{config}{said}");
+    }
+}
+
+#[test]
+fn anonymous_clients_are_served_beside_users_where_that_is_allowed() {
+    let users = Users::new();
+    let token = users.add("press", &["--publish", "press"]);
+    let engine = Setup::default().config(&users.section("allow_anonymous: true")).with_http().start();
+    let known = publisher(&endpoint(&engine, &token));
+    assert!(is_allowed(&known, "press") && !is_allowed(&known, "other"));
+    let anonymous = Endpoint::new(format!("127.0.0.1:{}", engine.tcp_port()));
+    // A client from before there were tokens.
+    let old = Publisher::new(&format!("127.0.0.1:{}", engine.tcp_port())).unwrap();
+    assert!(is_allowed(&old, "other"));
+    assert!(subscriber(&anonymous, Subscription::new("#")).is_ok());
+    assert_eq!(code(publish(&publisher(&anonymous.token("esc_0")), "a")), "auth_failed", "a mistake is told");
+    assert_eq!(http::get(engine.http_port(), "/report").unwrap().status, 200);
+
+    // From now on there are only users.
+    engine.rewrite_config(&users.section(""));
+    engine.ask(&["reload"]);
+    assert_eq!(code(publish(&old, "other")), "auth_required");
+    assert_eq!(http::get(engine.http_port(), "/report").unwrap().status, 401);
+    assert!(is_allowed(&known, "press"));
+    drop((known, old));
+    engine.drain().assert_balanced();
+}

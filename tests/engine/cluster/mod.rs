@@ -1,0 +1,118 @@
+//! Events of replicated topics are on all nodes, once and in the same order, whatever happens to some of them.
+
+mod failovers;
+mod hosts;
+mod members;
+mod names;
+mod nodes;
+mod partition;
+mod recovery;
+mod senders;
+
+use std::collections::BTreeSet;
+use std::io::Write as _;
+use std::net::UdpSocket;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use eventstream::frame::{FrameHeader, Priority, encode};
+use eventstream_tests::acks::{Reader, asking, wire_id};
+use eventstream_tests::client::connect;
+use eventstream_tests::publisher::{DUPLICATE, DURABLE, PROCESSED, Publisher, payload_of};
+
+use nodes::{Cluster, outcome};
+
+const EVENTS: u64 = 3000;
+
+/// The same feed comes to each node, as it does from senders that do not rely on one host.
+#[test]
+fn the_same_events_from_all_nodes_are_logged_once_and_read_alike_everywhere() {
+    let cluster = Cluster::of(3);
+    let ports: Vec<u16> = (0..3).map(|node| cluster.engine(node).tcp_port()).collect();
+    let publish = |port: u16| {
+        std::thread::spawn(move || {
+            let mut publisher = Publisher::new(7, u64::from(port), &["orders/a", "orders/b/c"]).limited(EVENTS);
+            assert!(publisher.publish(port, &AtomicBool::new(false)));
+            publisher
+        })
+    };
+    let publishers: Vec<Publisher> =
+        ports.into_iter().map(publish).collect::<Vec<_>>().into_iter().map(|thread| thread.join().unwrap()).collect();
+    for publisher in &publishers {
+        assert!(publisher.statuses().keys().all(|status| status & !DUPLICATE == DURABLE), "{:?}", publisher.statuses());
+    }
+    cluster.wait_for_all(&publishers[0].ids().collect::<Vec<_>>());
+    let stream = cluster.read(0);
+    stream.assert_each_once(publishers[0].ids());
+    (1..3).for_each(|node| assert_eq!(cluster.read(node), stream));
+    let ended = cluster.drain();
+    ended.iter().for_each(|ended| ended.assert_balanced());
+    let sum = |path: &str| ended.iter().map(|ended| ended.count(path)).sum::<u64>();
+    assert_eq!(sum("/events/forwarded"), sum("/events/accepted"));
+    assert!(sum("/events/processed/transactional") >= EVENTS);
+}
+
+#[test]
+fn log_commands_refuse_the_replicated_stream_or_say_that_they_leave_it_out() {
+    let mut cluster = Cluster::of(1);
+    cluster.drain_one(0).assert_balanced();
+    for (arguments, code, words) in [
+        (&["import", "--stream", "replicated"][..], 2, "only the cluster appends to stream replicated"),
+        (&["import", "--stream", "other"], 0, "is not replicated"),
+        (&["export"], 0, "the replicated stream is left out"),
+        (&["verify"], 0, "the replicated stream is left out"),
+    ] {
+        let (ended, text) = outcome(cluster.log_command(0, arguments));
+        assert!(ended == Some(code) && text.contains(words), "{arguments:?}: {ended:?}, {text}");
+    }
+}
+
+/// A datagram's frame.
+fn datagram(id: u64, topic: &str) -> Vec<u8> {
+    let mut frame = Vec::new();
+    let header = FrameHeader { id: Some(wire_id(id)), ..FrameHeader::new(Priority::Medium) };
+    encode(&mut frame, &header, topic.as_bytes(), &payload_of(id));
+    frame
+}
+
+#[test]
+fn a_node_without_a_majority_keeps_replicated_events_and_serves_all_others() {
+    let mut cluster = Cluster::of(3);
+    (1..3).for_each(|node| cluster.kill(node));
+    let engine = cluster.engine(0);
+    engine.wait_until("no leader", |status| status["cluster"]["leader"].is_null());
+    // More than the node has memory for: the rest becomes dead letters at once.
+    let count = 60_000;
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    for id in 0..count {
+        socket.send_to(&datagram(id, "orders/a"), ("127.0.0.1", engine.udp_port())).unwrap();
+        if id % 64 == 0 {
+            std::thread::sleep(Duration::from_micros(500));
+        }
+    }
+    let mut waiting = connect(engine.tcp_port());
+    waiting.write_all(&asking(Priority::Medium, Some(count), "orders/a", &payload_of(count))).unwrap();
+    let mut others = connect(engine.tcp_port());
+    let mut reader = Reader::new(&others);
+    for priority in [Priority::High, Priority::Medium, Priority::Batch] {
+        others.write_all(&asking(priority, None, "local", b".")).unwrap();
+        let status = reader.read(1).acks[0].status;
+        assert_eq!(status, if priority == Priority::High { PROCESSED } else { DURABLE });
+    }
+    let ended = cluster.drain_one(0);
+    ended.assert_balanced();
+    let received = ended.count("/datagrams/socket_received");
+    let letters = ended.count("/events/dead_lettered/no_quorum");
+    assert!(letters >= received && letters <= received + 1, "{letters} of {received}");
+    assert_eq!(ended.count("/events/accepted"), letters + 3);
+
+    (0..3).for_each(|node| cluster.start(node));
+    cluster.leader();
+    cluster.engine(0).ask(&["dlq", "replay", "--reason", "no_quorum"]);
+    cluster.engine(0).wait_until("the replay", |status| status["cluster"]["next_offset"].as_u64() >= Some(letters));
+    cluster.wait_until_equal();
+    let ids = cluster.read(1).ids;
+    assert_eq!(ids.len() as u64, letters);
+    assert_eq!(ids.into_iter().collect::<BTreeSet<_>>().len() as u64, letters, "an event is there twice");
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}

@@ -1,0 +1,152 @@
+//! Durable names and groups of the replicated stream: the leader serves them, and clients find it.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::{JoinHandle, sleep, spawn};
+use std::time::{Duration, Instant};
+
+use eventstream_client::{Delivery, Start, Subscriber, Subscription};
+use serde_json::Value;
+
+use super::nodes::{Cluster, outcome};
+use super::senders::Senders;
+
+const PATIENCE: Duration = Duration::from_secs(30);
+/// Positions are logged together, this often.
+const SAVED_WITHIN: Duration = Duration::from_millis(500);
+
+/// Members of a group that have each event done at once.
+struct Group {
+    stop: Arc<AtomicBool>,
+    /// Numbers of events that one of them had.
+    had: Arc<Mutex<HashSet<u64>>>,
+    members: Vec<JoinHandle<()>>,
+}
+
+impl Group {
+    fn join(addresses: &str, members: usize) -> Self {
+        let (stop, had) = (Arc::new(AtomicBool::new(false)), Arc::<Mutex<HashSet<u64>>>::default());
+        let member = |_| {
+            let (stop, had) = (stop.clone(), had.clone());
+            let subscription = Subscription::new("orders/#").group("billing").start(Start::Earliest);
+            let mut subscriber = Subscriber::new(addresses, subscription).expect("the leader serves the group");
+            let log = subscriber.log();
+            assert!(log.is_some());
+            spawn(move || {
+                while !stop.load(Ordering::Relaxed) {
+                    let delivery = subscriber.next_within(Duration::from_millis(100)).expect("one of the nodes leads");
+                    if let Some(Delivery::Event(event)) = delivery {
+                        // It is a part of each event's name.
+                        assert_eq!(subscriber.log(), log, "another node names another log");
+                        let number = u64::from_be_bytes(*event.payload.first_chunk().expect("a number"));
+                        had.lock().unwrap().insert(number);
+                        subscriber.done(&[&event]).expect("it is logged");
+                    }
+                }
+            })
+        };
+        let members = (0..members).map(member).collect();
+        Self { stop, had, members }
+    }
+
+    fn wait_for(&self, count: usize) {
+        let until = Instant::now() + PATIENCE;
+        while self.had.lock().unwrap().len() < count {
+            assert!(Instant::now() < until, "{} of {count}", self.had.lock().unwrap().len());
+            sleep(Duration::from_millis(20));
+        }
+    }
+
+    fn leave(self) -> HashSet<u64> {
+        self.stop.store(true, Ordering::Relaxed);
+        self.members.into_iter().for_each(|member| member.join().expect("it ends"));
+        Arc::into_inner(self.had).expect("they have ended").into_inner().unwrap()
+    }
+}
+
+/// The names that the leader lists.
+fn listed(cluster: &Cluster) -> Vec<Value> {
+    let text = cluster.at_leader(|leader| leader.ask(&["subscriptions", "list", "--json"]));
+    serde_json::from_str(&text).expect("a list")
+}
+
+/// Waits until the leader lists the group with zero in this field.
+fn wait_for_zero(cluster: &Cluster, field: &str) {
+    let until = Instant::now() + PATIENCE;
+    while listed(cluster)[0][field] != 0 {
+        assert!(Instant::now() < until, "{:?}", listed(cluster));
+        sleep(Duration::from_millis(50));
+    }
+}
+
+fn transfer_lead(cluster: &Cluster) {
+    cluster.engine(cluster.leader()).ask(&["cluster", "transfer-leader"]);
+}
+
+fn ports_and_addresses(cluster: &Cluster) -> (Vec<u16>, String) {
+    let ports: Vec<u16> = (0..3).map(|node| cluster.engine(node).tcp_port()).collect();
+    let addresses = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
+    (ports, addresses)
+}
+
+#[test]
+fn a_group_goes_on_with_each_new_leader() {
+    let mut cluster = Cluster::of(3);
+    let (ports, addresses) = ports_and_addresses(&cluster);
+    let senders = Senders::start(ports, 20_000);
+    let group = Group::join(&addresses, 2);
+    for round in 1..=3 {
+        group.wait_for(round * 4000);
+        let leader = cluster.leader();
+        cluster.kill(leader);
+        cluster.start(leader);
+        cluster.wait_until_caught_up();
+    }
+    let sent: HashSet<u64> = senders.wait().into_iter().collect();
+    group.wait_for(sent.len());
+
+    // What is done is done for every later leader, too, once it is logged. An election before that has the members do some events again.
+    let logged = || {
+        let before = cluster.engine(cluster.leader()).status()["cluster"]["term"].clone();
+        wait_for_zero(&cluster, "lag");
+        sleep(4 * SAVED_WITHIN);
+        cluster.engine(cluster.leader()).status()["cluster"]["term"] == before
+    };
+    assert!((0..5).any(|_| logged()), "no leader stays");
+    assert_eq!(group.leave(), sent);
+    transfer_lead(&cluster);
+    assert_eq!(listed(&cluster)[0]["lag"], 0);
+    let group = Group::join(&addresses, 1);
+    sleep(Duration::from_millis(500));
+    assert_eq!(group.leave().len(), 0, "delivered again");
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
+
+#[test]
+fn a_new_leader_lists_and_deletes_names_at_once_and_other_nodes_name_it() {
+    let cluster = Cluster::of(3);
+    Group::join(&ports_and_addresses(&cluster).1, 1).leave();
+    wait_for_zero(&cluster, "members");
+    for _ in 0..5 {
+        transfer_lead(&cluster);
+        assert_eq!(listed(&cluster).len(), 1);
+    }
+
+    let at_follower = |arguments: &[&str]| {
+        cluster.at_leader(|leader| {
+            let follower = (0..3).map(|node| cluster.engine(node)).find(|engine| engine.pid() != leader.pid());
+            outcome(follower.expect("there are three").command(arguments))
+        })
+    };
+    let (code, text) = at_follower(&["subscriptions", "list"]);
+    assert!(code == Some(0) && text.contains("only the cluster's leader lists") && !text.contains("billing"), "{text}");
+    let (code, text) = at_follower(&["subscriptions", "delete", "unknown"]);
+    assert!(code == Some(2) && text.contains("does not lead the cluster"), "{text}");
+
+    transfer_lead(&cluster);
+    let (_, text) = cluster.at_leader(|leader| outcome(leader.command(&["subscriptions", "delete", "billing"])));
+    transfer_lead(&cluster);
+    assert_eq!(listed(&cluster), [] as [Value; 0], "it is deleted for every later leader: {text}");
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}

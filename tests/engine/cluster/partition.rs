@@ -1,0 +1,96 @@
+//! The leader's host is cut off the network: its own topics go on, and replicated ones arrive after the network heals.
+//!
+//! For figures, with the engine of a release build:
+//!
+//! `EVENTSTREAM_TEST_PROGRAMS=$PWD/target/release CLUSTER_CUT_SECONDS=30 cargo test --package eventstream-tests --test engine_cluster
+//! partition -- --nocapture`
+
+use std::io::Write as _;
+use std::net::UdpSocket;
+use std::ops::Range;
+use std::thread::{scope, sleep};
+use std::time::{Duration, Instant};
+
+use eventstream::frame::Priority;
+use eventstream_support::Error;
+use eventstream_support::testbed::in_namespace;
+use eventstream_support::testbed::network::Network;
+use eventstream_tests::acks::{Reader, asking};
+use eventstream_tests::client::connect;
+use eventstream_tests::engine_process::Engine;
+use eventstream_tests::publisher::{DURABLE, PROCESSED};
+use eventstream_tests::subscriber::Subscriber;
+use eventstream_tests::{chosen, skipped};
+
+use super::datagram;
+use super::nodes::{Cluster, MANY_IDS};
+use super::senders::Senders;
+
+/// Events that a local publisher sends before it waits for their acks.
+const BURST: usize = 64;
+/// Replicated datagrams a second, and the interval between their bursts.
+const DATAGRAMS: u64 = 4000;
+const DATAGRAM_PAUSE: Duration = Duration::from_millis(5);
+
+/// Publishes bursts of a topic that is not replicated, each once the last is acknowledged and delivered. Returns rate and latency as text.
+fn publish_locally(port: u16, (topic, priority, status): (&str, Priority, u8), time: Duration) -> String {
+    let (mut publisher, mut subscriber) = (connect(port), Subscriber::connect(port));
+    subscriber.subscribe(&format!(r#"{{"sub": 1, "filter": "{topic}"}}"#));
+    let (mut acks, burst) = (Reader::new(&publisher), asking(priority, None, topic, &[0; 64]).repeat(BURST));
+    let (began, mut times) = (Instant::now(), Vec::new());
+    while began.elapsed() < time {
+        let sent = Instant::now();
+        publisher.write_all(&burst).unwrap();
+        assert!(acks.read(BURST).acks.iter().all(|ack| ack.status == status));
+        subscriber.events(BURST);
+        times.push(sent.elapsed());
+    }
+    times.sort_unstable();
+    let rate = (times.len() * BURST) as f64 / began.elapsed().as_secs_f64();
+    format!("{topic} {rate:.0} events/s, p99 {:.2?}", times[times.len() * 99 / 100])
+}
+
+/// Sends replicated datagrams with these ids, and local events for as long.
+fn load(engine: &Engine, ids: Range<u64>) -> String {
+    let (port, time) = (engine.tcp_port(), Duration::from_secs((ids.end - ids.start) / DATAGRAMS));
+    scope(|scope| {
+        let kinds = [("realtime", Priority::High, PROCESSED), ("logged", Priority::Medium, DURABLE)];
+        let publishers = kinds.map(|kind| scope.spawn(move || publish_locally(port, kind, time)));
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        for id in ids {
+            socket.send_to(&datagram(id, "orders/a"), ("127.0.0.1", engine.udp_port())).unwrap();
+            if id % (DATAGRAMS * DATAGRAM_PAUSE.as_millis() as u64 / 1000) == 0 {
+                sleep(DATAGRAM_PAUSE);
+            }
+        }
+        publishers.map(|publisher| publisher.join().unwrap()).join("; ")
+    })
+}
+
+#[test]
+fn a_host_that_is_cut_off_serves_its_own_topics_and_loses_no_replicated_event() {
+    const TEST: &str = "a_host_that_is_cut_off_serves_its_own_topics_and_loses_no_replicated_event";
+    let network = match Network::create(3) {
+        Err(Error::NotPermitted(why)) => return skipped(TEST, &why),
+        network => network.unwrap_or_else(|error| panic!("{error}")),
+    };
+    let cluster = Cluster::on_hosts(&network, 3, MANY_IDS);
+    let (host, count) = (cluster.leader(), chosen("CLUSTER_CUT_SECONDS", 2) * DATAGRAMS);
+    let engine = cluster.engine(host);
+    let on_host = || {
+        println!("connected: {}", load(engine, 0..count));
+        network.connect(host, false).unwrap();
+        let waiting = Senders::start(vec![engine.tcp_port()], 1000);
+        println!("cut off:   {}", load(engine, count..2 * count));
+        let status = engine.wait_until("no leader", |status| status["cluster"]["leader"].is_null());
+        assert!(status["cluster"]["next_offset"].as_u64() <= Some(count), "a minority has logged events");
+        network.connect(host, true).unwrap();
+        let sent: Vec<u64> = waiting.wait().into_iter().chain(0..2 * count).collect();
+        print!("{}", engine.ask(&["dlq", "replay", "--reason", "no_quorum"]));
+        engine.wait_until("all events", |status| status["cluster"]["next_offset"].as_u64() >= Some(sent.len() as u64));
+        cluster.wait_until_equal();
+        cluster.read(host).assert_each_once(sent);
+    };
+    in_namespace(network.namespace(host), on_host).unwrap();
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}

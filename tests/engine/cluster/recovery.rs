@@ -1,0 +1,86 @@
+//! The majority is lost for good, and the node that is left becomes a new cluster.
+
+use std::io::Write as _;
+use std::ops::Range;
+
+use eventstream::frame::Priority;
+use eventstream_client::{Delivery, Error, Position, Start, Subscriber, Subscription};
+use eventstream_tests::acks::{Reader, asking};
+use eventstream_tests::client::connect;
+use eventstream_tests::engine_process::Engine;
+use eventstream_tests::publisher::{DUPLICATE, DURABLE, payload_of};
+
+use super::nodes::{Cluster, MANY_IDS, outcome};
+
+const RECOVER: [&str; 3] = ["cluster", "recover", "--accept-loss"];
+
+/// Publishes events in order. Returns the number of duplicates among them.
+fn publish(engine: &Engine, ids: Range<u64>) -> usize {
+    let frames: Vec<_> = ids.map(|id| asking(Priority::Medium, Some(id), "orders/a", &payload_of(id))).collect();
+    let mut sender = connect(engine.tcp_port());
+    sender.write_all(&frames.concat()).unwrap();
+    let acks = Reader::new(&sender).read(frames.len()).acks;
+    assert!(acks.iter().all(|ack| ack.status & !DUPLICATE == DURABLE));
+    acks.iter().filter(|ack| ack.status & DUPLICATE != 0).count()
+}
+
+/// Epoch and offset of the first event of a subscription.
+fn first_event(engine: &Engine, subscription: Subscription) -> Result<(u32, u64), Error> {
+    let mut subscriber = Subscriber::new(&format!("127.0.0.1:{}", engine.tcp_port()), subscription)?;
+    match subscriber.next().expect("it is open")? {
+        Delivery::Event(event) => Ok((event.epoch, event.offset.expect("it is logged"))),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn from(epoch: u32, offset: u64) -> Subscription {
+    Subscription::new("orders/#").start(Start::At(Position { stream: "replicated".into(), epoch, offset }))
+}
+
+#[test]
+fn the_last_node_goes_on_with_its_events_ids_and_names_and_refuses_the_old_nodes() {
+    let mut cluster = Cluster::with(3, MANY_IDS);
+    publish(cluster.engine(0), 0..300);
+    assert_eq!(
+        first_event(cluster.engine(cluster.leader()), from(1, 120).stream("replicated").durable("billing")).unwrap(),
+        (1, 120)
+    );
+    cluster.wait_until_equal();
+    let (code, text) = outcome(cluster.offline(0, &RECOVER));
+    assert!(code == Some(2) && text.contains("in use by"), "{text}");
+
+    // The others acknowledge events that the first node never gets.
+    cluster.kill(0);
+    publish(cluster.engine(1), 1000..1100);
+    (1..3).for_each(|node| cluster.kill(node));
+    let (code, text) = outcome(cluster.offline(0, &RECOVER[..2]));
+    assert!(code == Some(1) && text.contains("before offset 300\nNot recovered"), "{text}");
+    let (code, text) = outcome(cluster.offline(0, &RECOVER));
+    assert!(code == Some(0) && text.contains("epoch 2 begins at offset 300"), "{text}");
+    cluster.start(0);
+    assert_eq!(publish(cluster.engine(0), 250..500), 50);
+
+    cluster.start(1);
+    let is_refused =
+        |status: &serde_json::Value| status["cluster"].to_string().contains("a recovery has left node 2 out");
+    cluster.engine(1).wait_until("the refusal", is_refused);
+    cluster.kill(1);
+
+    // Nodes that come later know both epochs, also when they lead.
+    (0..2).for_each(|_| cluster.add());
+    cluster.let_lead(3);
+    assert_eq!(publish(cluster.engine(4), 200..600), 300);
+    cluster.drain_one(4).assert_balanced();
+    cluster.start(4);
+    cluster.wait_for_all(&(0..600).collect::<Vec<_>>());
+    for node in [0, 3, 4] {
+        assert_eq!(cluster.read_recovered(node, 300).ids, (0..600).collect::<Vec<_>>());
+        let first = |epoch, offset| first_event(cluster.engine(node), from(epoch, offset));
+        assert_eq!([first(1, 299), first(1, 300), first(2, 350)].map(Result::unwrap), [(1, 299), (2, 300), (2, 350)]);
+        let lost = first(1, 350);
+        assert!(matches!(lost, Err(Error::SubscriptionRefused { first_valid: Some((2, 300)), .. })), "{lost:?}");
+    }
+    let durable = Subscription::new("orders/#").durable("billing");
+    assert_eq!(first_event(cluster.engine(cluster.leader()), durable).unwrap(), (1, 120));
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}

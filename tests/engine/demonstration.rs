@@ -1,0 +1,74 @@
+//! What `cargo xtask run` shows with the real engine on a link of its own: both queues on AF_XDP, every datagram that was sent
+//! in a counter, whichever generator sent it, and no line that is longer than a screen has room for.
+
+use std::fs;
+use std::path::Path;
+
+use eventstream_support::load::generator::choose;
+use eventstream_support::load::{Kind, Target};
+use eventstream_tests::veth::{self, Veth};
+use eventstream_tests::{binaries, skipped};
+use serde_json::Value;
+
+/// Lines that a new user has to read, including those of the setup.
+const LINES_MAX: usize = 70;
+/// Three or four lines of an ordinary terminal.
+const LINE_CHARS_MAX: usize = 300;
+
+#[test]
+fn all_that_is_sent_is_accounted_for_in_lines_that_fit_a_screen() {
+    const TEST: &str = "all_that_is_sent_is_accounted_for_in_lines_that_fit_a_screen";
+    let _turn = veth::turn();
+    let directory = tempfile::tempdir().unwrap();
+    let (config, report) = (directory.path().join("config.yaml"), directory.path().join("report.json"));
+    fs::write(&config, configuration(directory.path())).unwrap();
+    let mut run = binaries::xtask();
+    let output =
+        run.args(["run", "--seconds", "4", "--config"]).arg(config).arg("--report").arg(&report).output().unwrap();
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if let Some(reason) = said.lines().find(|line| line.contains("on loopback") || line.contains("EPERM")) {
+        return skipped(TEST, reason);
+    }
+    assert!(output.status.success(), "{said}");
+    let report: Value = serde_json::from_str(&fs::read_to_string(report).unwrap()).unwrap();
+
+    let modes: Vec<&Value> = report["queues"].as_array().unwrap().iter().map(|queue| &queue["mode"]).collect();
+    assert_eq!(modes, ["xdp-native-copy"; 2]);
+    let phases = report["phases"].as_array().unwrap();
+    assert_eq!(phases.len(), 3, "{said}");
+    for phase in phases {
+        assert!(phase["load"]["sent_datagrams"].as_u64() > Some(0), "{phase:#}");
+        assert_eq!(phase["unattributed"]["datagrams"], 0, "{phase:#}");
+    }
+    assert_eq!(said.lines().filter(|line| line.starts_with("Fastest generator here: `")).count(), 1, "{said}");
+    let long: Vec<&str> = said.lines().filter(|line| line.chars().count() > LINE_CHARS_MAX).collect();
+    assert!(long.is_empty(), "{long:#?}");
+    assert!(said.lines().count() <= LINES_MAX, "{said}");
+}
+
+#[test]
+fn a_generator_is_tried_without_sending_and_its_refusal_is_one_line() {
+    let Some(link) = Veth::create("a_generator_is_tried_without_sending_and_its_refusal_is_one_line") else { return };
+    let target = Target { link: Some(link.link().clone()), udp_port: 8082, tcp_port: 0 };
+    let chosen = |kind| choose(kind, binaries::blast(), &target).map(|load| load.kind);
+    let fastest = chosen(None).unwrap();
+    match chosen(Some(Kind::TestRun)) {
+        Ok(kind) => assert_eq!((kind, fastest), (Kind::TestRun, Kind::TestRun)),
+        Err(error) => {
+            let said = error.to_string();
+            assert!(said.starts_with("`testrun` does not work here: ") && said.lines().count() == 1, "{said}");
+            assert_ne!(fastest, Kind::TestRun);
+        }
+    }
+    assert_eq!(link.counters().unwrap().peer_tx_packets, 0);
+}
+
+/// Ports and a control socket that no other engine has.
+fn configuration(folder: &Path) -> String {
+    let socket = std::net::UdpSocket::bind("[::]:0").unwrap();
+    let (port, control) = (socket.local_addr().unwrap().port(), folder.join("control.sock"));
+    format!(
+        "admin: {{enabled: false}}\ncontrol: {{socket: {}}}\nlisten: {{udp_port: {port}, tcp_port: 0}}\n",
+        control.display()
+    )
+}

@@ -1,0 +1,124 @@
+//! `eventstream doctor` names what is planted on a host, and the commands that it gives mend it.
+
+use std::fs;
+use std::net::TcpListener;
+use std::process::Command;
+
+use eventstream_support::process::{capture, find_program};
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::veth::Veth;
+use eventstream_tests::{binaries, ports, skipped};
+use serde_json::Value;
+
+/// What it says, and its exit code.
+struct Findings {
+    code: Option<i32>,
+    said: Value,
+}
+
+impl Findings {
+    fn of(command: &mut Command) -> Self {
+        let output = command.arg("--json").output().unwrap();
+        let said = serde_json::from_slice(&output.stdout);
+        let said = said.unwrap_or_else(|error| panic!("{error}: {}", String::from_utf8_lossy(&output.stderr)));
+        Self { code: output.status.code(), said }
+    }
+
+    fn on(interface: &str) -> Self {
+        Self::of(doctor().args(["--iface", interface]))
+    }
+
+    /// The level of the first finding of a check, with what it costs and how it is mended.
+    fn finding(&self, check: &str) -> Option<(&str, &str)> {
+        let checks = self.said["checks"].as_array().unwrap();
+        let found = checks.iter().find(|found| found["check"] == check && found["level"] != "ok")?;
+        assert!(found["costs"].is_string(), "{found}");
+        Some((found["level"].as_str()?, found["fix"].as_str()?))
+    }
+}
+
+fn doctor() -> Command {
+    let mut command = Command::new(binaries::engine());
+    command.arg("doctor");
+    command
+}
+
+fn sh(script: &str) {
+    capture(Command::new("sh").args(["-c", script])).unwrap_or_else(|error| panic!("{error}"));
+}
+
+#[test]
+fn what_is_wrong_with_an_interface_is_found_and_mended_by_the_command_it_names() {
+    let Some(link) = Veth::create("what_is_wrong_with_an_interface_is_found_and_mended_by_the_command_it_names") else {
+        return;
+    };
+    let name = &link.iface;
+    let planted = [
+        ("nic link", "problem", format!("ip link set dev {name} down")),
+        ("nic mtu", "advice", format!("ip link set dev {name} mtu 3000")),
+        ("nic offloads", "advice", format!("ethtool -K {name} rxvlan on")),
+    ];
+    for (check, level, plant) in planted {
+        sh(&plant);
+        let findings = Findings::on(name);
+        let (found, fix) = findings.finding(check).unwrap_or_else(|| panic!("no {check} in {:#}", findings.said));
+        assert_eq!(found, level, "{check}");
+        if level == "problem" {
+            assert_eq!(findings.code, Some(1));
+        }
+        sh(fix);
+        let findings = Findings::on(name);
+        assert_eq!(findings.finding(check), None, "after {fix}");
+        assert_eq!(findings.code, Some(i32::from(findings.said["problems"] != 0)));
+    }
+    assert_eq!(Findings::on("no-such-nic").finding("nic").unwrap().0, "problem");
+}
+
+#[test]
+fn missing_rights_taken_ports_and_a_disk_without_room_are_problems() {
+    let folder = DataFolder::new();
+    // No other test gets the port when the listener has gone. The doctor does not see the reservation, which never listens.
+    let taken = ports::reserved();
+    let listener = TcpListener::bind(("127.0.0.1", taken)).unwrap();
+    let config = folder.path().with_file_name("config.yaml");
+    let listen = format!("listen: {{udp_port: 514, tcp_port: {taken}}}\n");
+    fs::write(&config, listen + &folder.storage("retention_bytes: 1125899906842624")).unwrap();
+    let stripped = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"];
+    let before = fs::read_dir(folder.path().parent().unwrap()).unwrap().count();
+    let findings = Findings::of(doctor().arg("--config").arg(&config));
+    assert_eq!(findings.code, Some(1));
+    let own = format!("(process {}) has port {taken}", std::process::id());
+    assert!(findings.said.to_string().contains(&own), "{:#}", findings.said);
+    assert_eq!(findings.finding("ports").unwrap().0, "problem");
+    let (level, fix) = findings.finding("disk space").unwrap();
+    assert!(level == "problem" && fix.starts_with("storage.retention_bytes: "), "{fix}");
+    assert_eq!(fs::read_dir(folder.path().parent().unwrap()).unwrap().count(), before, "it has made nothing");
+    drop(listener);
+    assert_eq!(Findings::of(doctor().arg("--config").arg(&config)).finding("ports"), None);
+
+    if find_program(stripped[0]).is_none() {
+        return skipped(
+            "missing_rights_taken_ports_and_a_disk_without_room_are_problems (rights)",
+            "there is no setpriv here",
+        );
+    }
+    let mut without = Command::new(stripped[0]);
+    without.args(&stripped[1..]).arg(binaries::engine()).args(["doctor", "--iface", "lo", "--config"]).arg(&config);
+    let findings = Findings::of(&mut without);
+    let (level, fix) = findings.finding("rights").unwrap();
+    assert!(level == "problem" && fix.starts_with("setcap cap_bpf,"), "{fix}");
+    assert!(fix.contains("cap_net_bind_service+ep"), "for port 514: {fix}");
+}
+
+#[test]
+fn people_read_a_list_and_a_wrong_configuration_is_refused_as_by_run() {
+    let text = String::from_utf8(doctor().output().unwrap().stdout).unwrap();
+    assert!(text.lines().any(|line| line.starts_with("advice   kernel")), "{text}");
+    assert!(text.lines().last().unwrap().starts_with("problems: "), "{text}");
+    let folder = DataFolder::new();
+    let config = folder.path().with_file_name("config.yaml");
+    fs::write(&config, "listen: {udp_prot: 1}\n").unwrap();
+    let refused = doctor().arg("--config").arg(&config).output().unwrap();
+    let said = String::from_utf8(refused.stderr).unwrap();
+    assert!(refused.status.code() == Some(2) && said.contains("udp_prot"), "{said}");
+}

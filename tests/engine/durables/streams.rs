@@ -1,0 +1,68 @@
+//! Which stream of the event log a durable name reads.
+
+use eventstream_support::process::capture;
+use eventstream_tests::consumer::Consumer;
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::engine_process::{Engine, Setup};
+use serde_json::{Value, json};
+
+use super::{LIMITS, publish};
+
+const STREAMS: &str = "segment_bytes: 1048576, streams: [{name: orders, topics: ['orders/#']}, {name: pay, topics: ['pay/#', 'orders/paid']}]";
+
+fn start(folder: &DataFolder) -> Engine {
+    Setup::default().config(&(folder.storage(STREAMS) + LIMITS)).start()
+}
+
+fn asked(filter: &str, name: &str) -> Value {
+    json!({"sub": 1, "filter": filter, "durable": name, "start": "earliest"})
+}
+
+#[test]
+fn a_new_name_reads_the_stream_to_which_its_topics_go() {
+    let folder = DataFolder::new();
+    let engine = start(&folder);
+    publish(&engine, "orders/new", &[b"order"]);
+    publish(&engine, "other/new", &[b"other"]);
+    for (filter, stream, left_out, first) in [
+        ("orders/#", "orders", json!(null), &b"order"[..]),
+        ("other/#", "default", json!(null), b"other"),
+        ("+/new", "default", json!(["orders", "pay"]), b"other"),
+    ] {
+        let mut consumer = Consumer::connect(engine.tcp_port());
+        let name = filter.replace(['/', '+', '#'], "-");
+        let answer = consumer.ask("$esc/subscribe", &asked(filter, &name)).unwrap();
+        assert_eq!((&answer["stream"], &answer["left_out"]), (&json!(stream), &left_out), "{filter}");
+        assert_eq!(consumer.take(1, 1)[0].payload, first, "{filter}");
+        // The engine notices a closed connection later, and the name is in use until then.
+        consumer.unsubscribe(1);
+        drop(consumer);
+        // It is known by its name, whatever the streams are by then.
+        Consumer::subscribed(engine.tcp_port(), asked(filter, &name));
+    }
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn tail_reads_a_durable_name_from_its_own_stream_and_names_those_left_out() {
+    let folder = DataFolder::new();
+    let engine = start(&folder);
+    publish(&engine, "orders/new", &[b"order"]);
+    publish(&engine, "pay/new", &[b"payment"]);
+    publish(&engine, "other/new", &[b"other"]);
+    let address = format!("127.0.0.1:{}", engine.tcp_port());
+    let tail = |more: &[&str]| {
+        let mut command = std::process::Command::new(eventstream_tests::binaries::engine());
+        command
+            .args(["tail", "--address", &address, "--start", "earliest", "-n", "1", "--timeout", "20", "-p"])
+            .args(more);
+        command
+    };
+    assert_eq!(capture(&mut tail(&["--durable", "d", "orders/#"])).unwrap().trim(), "order");
+    assert_eq!(capture(&mut tail(&["--group", "g", "--stream", "pay", "+/new"])).unwrap().trim(), "payment");
+    let output = tail(&["--durable", "all", "+/new"]).output().unwrap();
+    let said = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.stdout, b"other\n");
+    assert!(said.contains("stream default only") && said.contains("orders, pay"), "{said}");
+    engine.drain().assert_balanced();
+}

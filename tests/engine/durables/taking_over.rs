@@ -1,0 +1,113 @@
+//! A durable name belongs to one connection: who may have it next, and when.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use eventstream_support::process::bound_to_us;
+use eventstream_tests::consumer::{Consumer, Received};
+use eventstream_tests::data_folder::DataFolder;
+use serde_json::{Value, json};
+
+use super::{publish, start};
+
+fn durable(more: &Value) -> Value {
+    let mut asked = json!({"sub": 1, "filter": "a/+", "durable": "books", "start": "earliest"});
+    more.as_object().expect("an object").iter().for_each(|(key, value)| asked[key] = value.clone());
+    asked
+}
+
+#[test]
+fn a_client_can_take_over_a_name_and_the_other_gets_a_notice() {
+    let folder = DataFolder::new();
+    let engine = start(&folder, "");
+    let port = engine.tcp_port();
+    publish(&engine, "a/b", &[b"1", b"2"]);
+    let mut first = Consumer::subscribed(port, durable(&json!({})));
+    assert_eq!(first.take(1, 1)[0].payload, b"1");
+    // `done` has no answer. The answer to a later request shows that the engine has it before the name is taken over.
+    first.ask("$esc/count", &json!({"sub": 1})).unwrap();
+
+    let mut second = Consumer::connect(port);
+    let announced = json!({"version": 1, "features": ["taken_over"]});
+    let features = second.ask("$esc/hello", &announced).unwrap()["features"].clone();
+    assert!(features.as_array().unwrap().contains(&json!("take_over")), "{features}");
+    assert_eq!(second.refusal("$esc/subscribe", &durable(&json!({}))), "durable_in_use");
+    // A mistake costs the one that has it nothing.
+    let wrong = durable(&json!({"filter": "#", "take_over": true}));
+    assert_eq!(second.refusal("$esc/subscribe", &wrong), "durable_mismatch");
+    second.ask("$esc/subscribe", &durable(&json!({"take_over": true}))).unwrap();
+    let again = second.event().unwrap();
+    assert_eq!((&again.payload[..], again.delivery), (&b"2"[..], 2));
+    // The first one has the event that it did not do, and then the end.
+    assert!(matches!(first.received(), Ok(Received::Event(event)) if event.payload == b"2"));
+    assert!(first.received().is_err());
+
+    let mut third = Consumer::subscribed(port, durable(&json!({"take_over": true})));
+    assert_eq!(third.take(1, 1)[0].payload, b"2");
+    let Ok(Received::Control(topic, notice)) = second.received() else { panic!("no notice") };
+    assert_eq!((&topic[..], notice), ("$esc/taken_over", json!({"sub": 1, "name": "books"})));
+    assert!(second.received().is_err());
+    drop(third);
+    engine.drain().assert_balanced();
+}
+
+/// Subscribes, and from then on drops every packet that comes for its socket, as a machine without power does.
+const DEAF: &str = r#"
+import ctypes, json, socket, struct, sys, time
+def frame(topic, payload):
+    return struct.pack(">IBH", 3 + len(topic) + len(payload), 4, len(topic)) + topic + payload
+client = socket.create_connection(("127.0.0.1", int(sys.argv[1])))
+client.sendall(frame(b"$esc/subscribe", sys.argv[2].encode()))
+client.recv(1 << 16)
+nothing = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))  # BPF: return 0
+client.setsockopt(socket.SOL_SOCKET, 26, struct.pack("HP", 1, ctypes.addressof(nothing)))  # SO_ATTACH_FILTER
+print("deaf", flush=True)
+time.sleep(1000)
+"#;
+
+struct Deaf(Child);
+
+impl Deaf {
+    fn subscribed(port: u16, subscription: &Value) -> Self {
+        let mut command: Command = bound_to_us("python3");
+        command.args(["-c", DEAF, &port.to_string(), &subscription.to_string()]).stdout(Stdio::piped());
+        let mut child = command.spawn().expect("python3 runs");
+        let mut line = String::new();
+        BufReader::new(child.stdout.take().expect("piped")).read_line(&mut line).expect("it says so");
+        assert_eq!(line.trim(), "deaf");
+        Self(child)
+    }
+}
+
+impl Drop for Deaf {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn the_name_of_a_client_that_has_lost_power_is_free_after_45_seconds() {
+    let folder = DataFolder::new();
+    let engine = start(&folder, "");
+    let deaf = Deaf::subscribed(engine.tcp_port(), &durable(&json!({})));
+    // An idle client keeps its name, however long it has nothing to say.
+    let mut idle = Consumer::subscribed(engine.tcp_port(), durable(&json!({"durable": "idle", "filter": "b"})));
+    let began = Instant::now();
+    publish(&engine, "a/b", &[b"1"]);
+    let mut other = Consumer::connect(engine.tcp_port());
+    while let Err(refused) = other.ask("$esc/subscribe", &durable(&json!({}))) {
+        assert_eq!(refused["code"], "durable_in_use");
+        assert!(began.elapsed() < Duration::from_secs(60), "the name stays locked");
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    assert!(began.elapsed() > Duration::from_secs(40), "after {:?}", began.elapsed());
+    let event = other.event().unwrap();
+    assert_eq!((&event.payload[..], event.delivery), (&b"1"[..], 2));
+    let wants_idle = durable(&json!({"sub": 2, "durable": "idle", "filter": "b"}));
+    assert_eq!(other.refusal("$esc/subscribe", &wants_idle), "durable_in_use");
+    idle.ask("$esc/count", &json!({"sub": 1})).unwrap();
+    drop((deaf, other, idle));
+    engine.drain().assert_balanced();
+}

@@ -1,0 +1,233 @@
+//! Files that people bring, in the forms in which editors, spreadsheets and other systems save them: each is read as what it says, or
+//! refused with the cause.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+
+use eventstream::config::Config;
+use eventstream_support::process::workspace_root;
+use eventstream_tests::binaries;
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::forms::{same, windows_1252};
+
+const SHOP: &str = "# Größen und Preise
+topics:
+  - name: größe/neu
+    class: transactional
+    order: strict
+  - {name: clicks, class: batch, window: {max_events: 1000, max_ms: 50}}
+batch:
+  max_events: 500
+  max_bytes: 1_048_576
+";
+const NIC: &str = "xdp:
+  interface: eth0
+  queues: [0, 1]
+  multicast_groups: [239.1.2.3]
+listen: {udp_port: 514, tcp_address: '::'}
+control:
+  dropping: {loss_per_million: off}
+";
+const DATABASE: &str = "storage:
+  directory: /var/lib/eventstream
+  fsync: always
+  streams:
+    - name: orders
+      topics: ['orders/#']
+dedup: {window_ms: 3600000}
+";
+
+fn run(arguments: &[&str], input: &[u8]) -> Output {
+    let mut command = Command::new(binaries::engine());
+    let child = command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let mut child = child.expect("the program starts");
+    // It may end before it has read all.
+    let _ = child.stdin.take().expect("piped").write_all(input);
+    child.wait_with_output().expect("it ends")
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8(bytes.to_vec()).expect("text")
+}
+
+fn assert_ends(output: &Output, code: i32, says: &str) {
+    let said = text(&output.stderr);
+    assert!(output.status.code() == Some(code) && said.contains(says), "no `{says}`: {output:?}");
+}
+
+#[test]
+fn configurations_are_read_in_every_form() {
+    let folder = DataFolder::new();
+    fs::create_dir_all(folder.path()).unwrap();
+    let path = folder.path().join("engine.yaml");
+    let read = |name: &str| fs::read_to_string(workspace_root().join("configs").join(name)).unwrap();
+    let configurations = [read("default.yaml"), read("dedicated.yaml"), SHOP.into(), NIC.into(), DATABASE.into()];
+    for configuration in &configurations {
+        let wanted = Config::parse(configuration, "as it is").unwrap();
+        for form in same(configuration) {
+            fs::write(&path, &form.bytes).unwrap();
+            let loaded = Config::load(&path).unwrap_or_else(|errors| panic!("{}: {errors}", form.name));
+            assert_eq!(loaded, wanted, "{}", form.name);
+        }
+    }
+    fs::write(&path, windows_1252(SHOP)).unwrap();
+    let refused = Config::load(&path).unwrap_err().to_string();
+    assert!(refused.contains("engine.yaml:1:5: not UTF-8") && refused.contains("windows-1252"), "{refused}");
+}
+
+#[test]
+fn an_import_reads_every_form() {
+    let lines = "{\"class\": \"batch\", \"topic\": \"größe\", \"payload\": \"b3Blbg==\", \"time_ns\": 7}\n\
+                 {\"class\": \"transactional\", \"topic\": \"a/b\", \"payload_base64\": \"AAH/\", \"time_ns\": 8}\n";
+    let folder = DataFolder::new();
+    let mut exported = Vec::new();
+    for (number, form) in same(lines).into_iter().enumerate() {
+        let directory = folder.path().join(number.to_string());
+        let directory = directory.to_str().unwrap();
+        assert_ends(&run(&["log", "import", "--directory", directory], &form.bytes), 0, "");
+        exported.push((form.name, text(&run(&["log", "export", "--directory", directory], b"").stdout)));
+    }
+    let (_, first) = &exported[0];
+    assert_eq!(first.lines().count(), 2);
+    assert!(exported.iter().all(|(_, other)| other == first), "{exported:#?}");
+    let directory = folder.path().join("page");
+    let import = |more: &[&str]| {
+        let arguments = [&["log", "import", "--directory", directory.to_str().unwrap()], more].concat();
+        run(&arguments, &windows_1252(lines))
+    };
+    assert_ends(&import(&[]), 2, "line 1: not UTF-8 text");
+    assert_ends(&import(&["--encoding", "windows-1252"]), 0, "");
+    assert!(text(&run(&["log", "export", "--directory", directory.to_str().unwrap()], b"").stdout).contains("größe"));
+}
+
+fn send(engine: &Engine, arguments: &[&str], input: &[u8]) -> Output {
+    let address = format!("127.0.0.1:{}", engine.tcp_port());
+    run(&[&["send", "--address", &address], arguments].concat(), input)
+}
+
+/// The first payloads of a topic, as lines.
+fn payloads(engine: &Engine, topic: &str, count: usize) -> String {
+    let (address, count) = (format!("127.0.0.1:{}", engine.tcp_port()), count.to_string());
+    let arguments = ["tail", topic, "--address", &address, "--start", "earliest", "--payload", "-n", &count];
+    text(&run(&arguments, b"").stdout)
+}
+
+#[test]
+fn lines_are_sent_as_they_are_in_every_form() {
+    let folder = DataFolder::new();
+    let engine = Setup::default().config(&folder.storage("fsync: always")).start();
+    let lines = "Größe 7\n\n  zwei Worte \nletzte\n";
+    for (number, form) in same(lines).into_iter().enumerate() {
+        let topic = format!("form/{number}");
+        assert_ends(&send(&engine, &[&topic, "--lines"], &form.bytes), 0, "");
+        // One more than there are would not come: what follows on the topic is this.
+        assert_ends(&send(&engine, &[&topic, "end"], b""), 0, "");
+        assert_eq!(payloads(&engine, &topic, 5), format!("{lines}end\n"), "{}", form.name);
+    }
+    // A code page stays as it is, which is said, or is named.
+    assert_ends(&send(&engine, &["page", "--lines"], &windows_1252(lines)), 0, "standard input:1: not UTF-8");
+    let named = ["page", "--lines", "--encoding", "windows-1252"];
+    assert_ends(&send(&engine, &named, &windows_1252(lines)), 0, "");
+    let tail = ["tail", "page", "--start", "earliest", "--payload", "-n", "8"];
+    let address = format!("127.0.0.1:{}", engine.tcp_port());
+    let got = run(&[&tail[..], &["--address", &address]].concat(), b"").stdout;
+    assert_eq!(got, [windows_1252(lines), lines.as_bytes().to_vec()].concat());
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_bad_line_costs_no_good_one() {
+    let folder = DataFolder::new();
+    let engine = Setup::default().config(&folder.storage("fsync: always")).start();
+    let event = |number: usize| format!("{{\"topic\": \"json\", \"payload\": \"{number}\"}}\n");
+    let lines: String =
+        (1..=1000).map(|number| if number == 873 { "{\"topic\n".to_owned() } else { event(number) }).collect();
+    let sent = send(&engine, &["--json"], lines.as_bytes());
+    assert_ends(&sent, 2, "standard input:873: ");
+    assert_eq!(text(&sent.stdout).lines().count(), 872, "each good line before it is acknowledged");
+    let sent = send(&engine, &["--json", "--skip-bad"], lines.as_bytes());
+    assert_ends(&sent, 0, "standard input:873: ");
+    assert_eq!(text(&sent.stdout).lines().count(), 999);
+    // One that only the engine refuses is named as well.
+    let long = format!("one\n{}\nthree\n", "x".repeat(2 << 20));
+    assert_ends(&send(&engine, &["lines", "--lines"], long.as_bytes()), 2, "standard input:2: ");
+    assert_ends(&send(&engine, &["lines", "--lines", "--skip-bad"], long.as_bytes()), 0, "standard input:2: ");
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert!(ended.processed() >= 872 + 999 + 3, "{}", ended.processed());
+}
+
+#[test]
+fn what_one_command_prints_another_reads() {
+    let (folder, copy) = (DataFolder::new(), DataFolder::new());
+    let engine = Setup::default().config(&folder.storage("fsync: always")).start();
+    let lines = "{\"topic\": \"a/text\", \"payload\": \"open\", \"priority\": \"batch\"}\n\
+                 {\"topic\": \"a/bytes\", \"payload_base64\": \"/wA=\", \"id\": \"000102030405060708090a0b0c0d0e0f\"}\n";
+    assert_ends(&send(&engine, &["--json"], lines.as_bytes()), 0, "");
+    let address = format!("127.0.0.1:{}", engine.tcp_port());
+    let tail = ["tail", "--json", "a/#", "--start", "earliest", "-n", "2", "--address", &address];
+    let printed = run(&tail, b"").stdout;
+    let other = Setup::default().config(&copy.storage("fsync: always")).start();
+    assert_ends(&send(&other, &["--json"], &printed), 0, "");
+    let without = |line: &str| {
+        let mut line: serde_json::Value = serde_json::from_str(line).unwrap();
+        for key in ["offset", "sent_time_ns", "received_time_ns"] {
+            line[key].take();
+        }
+        line
+    };
+    // Workers of different classes may write the two in either order, so offsets differ too.
+    let lines_of = |bytes: &[u8]| {
+        let mut lines: Vec<_> = text(bytes).lines().map(without).collect();
+        lines.sort_by_key(|line| line["topic"].to_string());
+        lines
+    };
+    let address = format!("127.0.0.1:{}", other.tcp_port());
+    let again = run(&[&tail[..8], &[&address]].concat(), b"").stdout;
+    assert_eq!(lines_of(&again), lines_of(&printed), "class, priority and id are kept");
+    other.drain().assert_balanced();
+    engine.drain().assert_balanced();
+
+    // The event log on disk in the same lines, and back.
+    let directory = |path: &Path| path.to_str().unwrap().to_owned();
+    let exported = run(&["log", "export", "--text", "--directory", &directory(&folder.path())], b"").stdout;
+    assert!(text(&exported).contains(r#""payload":"open""#) && text(&exported).contains(r#""payload_base64":"/wA=""#));
+    let third = directory(&copy.path().join("third"));
+    assert_ends(&run(&["log", "import", "--text", "--directory", &third], &exported), 0, "");
+    assert_eq!(run(&["log", "export", "--text", "--directory", &third], b"").stdout, exported);
+    // Without --text such a line is refused, and a text that happens to be base64 is not passed over in silence.
+    assert_ends(&run(&["log", "import", "--directory", &third], &exported), 2, "--text");
+    let open = br#"{"class": "batch", "topic": "a", "payload": "open"}"#;
+    assert_ends(&run(&["log", "import", "--directory", &third], open), 0, "line 1: a payload is read as base64");
+}
+
+#[test]
+fn a_repeated_import_stores_nothing_twice() {
+    let folder = DataFolder::new();
+    let directory = folder.path().to_str().unwrap().to_owned();
+    let line = |number: usize| {
+        format!("{{\"class\": \"batch\", \"topic\": \"t\", \"payload\": \"\", \"time_ns\": {}}}\n", number / 2 + 1)
+    };
+    let good: Vec<String> = (0..10).map(line).collect();
+    let import = |lines: &str| run(&["log", "import", "--directory", &directory], lines.as_bytes());
+    let count = || text(&run(&["log", "export", "--directory", &directory], b"").stdout).lines().count();
+    for (broken, stored) in [(4, 4), (7, 7)] {
+        let mut lines = good.clone();
+        lines.insert(broken, "{\"class\": \"batch\", \"topic\": \"a/+\", \"payload\": \"\"}\n".to_owned());
+        assert_ends(&import(&lines.concat()), 2, &format!("line {}: topic `a/+`", broken + 1));
+        assert_eq!(count(), stored);
+    }
+    let imported = import(&good.concat());
+    assert_ends(&imported, 0, "");
+    assert!(
+        text(&imported.stdout).contains("3 records imported") && text(&imported.stdout).contains("; 7 are there"),
+        "{imported:?}"
+    );
+    assert_eq!(count(), 10);
+    // It is over: the same lines are new ones now.
+    assert_ends(&import(&good.concat()), 0, "");
+    assert_eq!(count(), 20);
+}

@@ -1,0 +1,22 @@
+//! What is no frame comes in by its port: datagrams, lines and streams of lines, each an event of the right topic, all of them counted.
+
+mod feeds;
+mod formats;
+mod reload;
+mod steered;
+
+use eventstream_tests::engine_process::Engine;
+use serde_json::Value;
+
+/// What the ledger says of an input: datagrams received, parsed and malformed, events.
+fn flow(report: &Value, name: &str) -> [u64; 4] {
+    let inputs = report["ledger"]["inputs"].as_array().expect("inputs are reported");
+    let input = inputs.iter().find(|input| input["name"] == name).unwrap_or_else(|| panic!("no input {name}"));
+    let number = |path: &str| input.pointer(path).and_then(Value::as_u64).unwrap_or(0);
+    [number("/datagrams/received"), number("/datagrams/parsed"), number("/datagrams/malformed"), number("/events")]
+}
+
+/// Waits until an input has given `count` events.
+fn wait_for_events(engine: &Engine, name: &str, count: u64) {
+    engine.wait_until(&format!("{count} events of {name}"), |report| flow(report, name)[3] >= count);
+}

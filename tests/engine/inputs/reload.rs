@@ -1,0 +1,101 @@
+//! A reload adds, changes and removes inputs, and the others lose nothing.
+
+use std::io::Write as _;
+use std::net::{Ipv4Addr, TcpStream, UdpSocket};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::ports::free_ports;
+use eventstream_tests::subscriber::Subscriber;
+
+use super::{flow, wait_for_events};
+
+const BASE: &str = "udp: {sockets: 2}\ntcp: {agents: 2}\n";
+
+/// Gives the engine other inputs, which it serves when this returns.
+fn reload(engine: &Engine, inputs: &str) {
+    engine.rewrite_config(&format!("{BASE}inputs: [{inputs}]\n"));
+    engine.ask(&["reload"]);
+}
+
+/// Ends the load also when the test fails.
+struct Over<'a>(&'a AtomicBool);
+
+impl Drop for Over<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn a_reload_changes_inputs_and_the_others_lose_nothing() {
+    let [steady, second, stream] = free_ports();
+    let input = |port, topic: &str| format!("{{udp_port: {port}, format: datagram, topic: {topic}, name: n{port}}}");
+    let lines = |topic: &str| format!("{{tcp_port: {stream}, format: lines, topic: {topic}, name: stream}}");
+    let engine = Setup::default().config(&format!("{BASE}inputs: [{}]\n", input(steady, "steady"))).start();
+    let mut subscriber = Subscriber::connect(engine.tcp_port());
+    subscriber.subscribe(r#"{"sub":1,"filter":"changed/#"}"#);
+    let (is_over, sent) = (AtomicBool::new(false), AtomicU64::new(0));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
+                // From many ports, so that each of the port's sockets has its share.
+                let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+                for _ in 0..10 {
+                    socket.send_to(b"message", (Ipv4Addr::LOCALHOST, steady)).unwrap();
+                    sent.fetch_add(1, Ordering::Relaxed);
+                }
+                std::thread::sleep(std::time::Duration::from_micros(500));
+            }
+        });
+        let _over = Over(&is_over);
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let send = || socket.send_to(b"datagram", (Ipv4Addr::LOCALHOST, second)).unwrap();
+        for round in 0..5_u64 {
+            let topic = format!("changed/{round}");
+            reload(&engine, &[input(steady, "steady"), input(second, &topic), lines(&topic)].join(", "));
+            let mut client = TcpStream::connect((Ipv4Addr::LOCALHOST, stream)).unwrap();
+            client.write_all(b"before\n").unwrap();
+            send();
+            let heard = subscriber.events(2);
+            assert!(heard.iter().all(|event| event.topic == topic), "{heard:?}");
+            // An open connection gets the new topic too.
+            reload(
+                &engine,
+                &[input(steady, "steady"), input(second, "changed/again"), lines("changed/again")].join(", "),
+            );
+            let mut topic = String::new();
+            while topic != "changed/again" {
+                client.write_all(b"after\n").unwrap();
+                topic = subscriber.event().topic;
+            }
+            client.write_all(b"the last").unwrap();
+            reload(&engine, &input(steady, "steady"));
+            // Its port is closed once what it had is taken in.
+            engine.wait_until("the end of the port", |_| TcpStream::connect((Ipv4Addr::LOCALHOST, stream)).is_err());
+            engine.wait_until("the end of the other", |_| UdpSocket::bind(("::", second)).is_ok());
+        }
+    });
+    let sent = sent.into_inner();
+    wait_for_events(&engine, &format!("n{steady}"), sent);
+    drop(subscriber);
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!(flow(&ended.report, &format!("n{steady}")), [sent, sent, 0, sent]);
+    assert_eq!(flow(&ended.report, &format!("n{second}"))[0], 5);
+}
+
+#[test]
+fn a_reload_that_cannot_be_served_changes_nothing() {
+    let [port, taken] = free_ports();
+    let _holder = UdpSocket::bind(("::", taken)).unwrap();
+    let good = format!("{{udp_port: {port}, format: datagram, topic: good, name: good}}");
+    let engine = Setup::default().config(&format!("{BASE}inputs: [{good}]\n")).start();
+    engine.rewrite_config(&format!("{BASE}inputs: [{{udp_port: {taken}, format: datagram, topic: bad}}]\n"));
+    let refused = engine.command(&["reload"]).output().unwrap();
+    let why = String::from_utf8_lossy(&refused.stderr);
+    assert!(refused.status.code() == Some(2) && why.contains(&format!("input udp-{taken}: ")), "{why}");
+    UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().send_to(b"still", (Ipv4Addr::LOCALHOST, port)).unwrap();
+    wait_for_events(&engine, "good", 1);
+    engine.drain().assert_balanced();
+}

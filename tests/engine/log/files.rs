@@ -1,0 +1,63 @@
+//! The files in a data directory, for those who copy it and those who run commands on it.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use eventstream::frame::Priority;
+use eventstream_support::process::capture;
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::engine_process::Setup;
+use eventstream_tests::publisher::DURABLE;
+use eventstream_tests::skipped;
+
+use super::config;
+use super::restart::statuses;
+
+const NOBODY: u32 = 65534;
+
+fn files_below(folder: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    entries
+        .flat_map(|path| if path.is_dir() { [files_below(&path), vec![path]].concat() } else { vec![path] })
+        .collect()
+}
+
+/// Otherwise the engine, which runs as the owner, could not open them any more.
+#[test]
+fn what_root_makes_belongs_to_the_owner_of_the_directory() {
+    let folder = DataFolder::new();
+    fs::create_dir(folder.path()).unwrap();
+    if let Err(error) = chown(folder.path(), Some(NOBODY), Some(NOBODY)) {
+        return skipped("what_root_makes_belongs_to_the_owner_of_the_directory", &error.to_string());
+    }
+    let engine = Setup::default().config(&config(&folder, "fsync: always")).start();
+    assert_eq!(statuses(&engine, Priority::Medium, "log/transactional", 0..10), [DURABLE]);
+    engine.drain().assert_balanced();
+    let files = files_below(&folder.path());
+    let of_others: Vec<_> = files.iter().filter(|path| fs::metadata(path).unwrap().uid() != NOBODY).collect();
+    assert!(files.len() > 4 && of_others.is_empty(), "{of_others:#?} of {files:#?}");
+}
+
+#[test]
+fn a_backup_that_is_mounted_read_only_can_be_read() {
+    const MOUNTED: &str = r#"mount --bind "$0" "$0" && mount -o remount,bind,ro "$0""#;
+    let folder = DataFolder::new();
+    let data = folder.path();
+    let engine = Setup::default().config(&config(&folder, "fsync: always")).start();
+    assert_eq!(statuses(&engine, Priority::Medium, "log/transactional", 0..10), [DURABLE]);
+    let program = engine.command(&[]).get_program().to_owned();
+    engine.drain().assert_balanced();
+    // A mount of its own, which ends with the command.
+    let mounted = |then: &str| {
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", &format!("{MOUNTED} && {then}")]).arg(&data).arg(&program);
+        capture(&mut command)
+    };
+    if let Err(error) = mounted("! touch \"$0/new\"") {
+        return skipped("a_backup_that_is_mounted_read_only_can_be_read", &error.to_string());
+    }
+    let exported = mounted(r#""$1" log verify --directory "$0" >&2 && "$1" log export --directory "$0""#).unwrap();
+    assert_eq!(exported.matches("log/transactional").count(), 10, "{exported}");
+}

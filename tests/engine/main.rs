@@ -1,0 +1,36 @@
+//! The engine as a real process, with real clients, disks and packets. Tests with XDP need root.
+
+mod access;
+mod acks;
+mod allocations;
+mod client_libraries;
+mod clients;
+mod cluster;
+mod commands;
+mod dead_letters;
+mod demonstration;
+mod doctor;
+mod durables;
+mod embedded;
+mod faults;
+mod files;
+mod inputs;
+mod layout;
+mod lifecycle;
+mod limits;
+mod log;
+mod loss;
+mod messages;
+mod output;
+mod overload;
+mod overview;
+mod ports;
+mod power_cut;
+mod readiness;
+mod recovery;
+mod report;
+mod rights;
+mod subscriptions;
+mod supervised;
+mod tls;
+mod tracing;

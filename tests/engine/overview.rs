@@ -1,0 +1,194 @@
+//! What an operator sees: `eventstream top` and the web page name what is wrong in a running engine.
+
+use std::net::UdpSocket;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use eventstream::admin::Watcher;
+use eventstream::engine::Engine;
+use eventstream::frame::{Class, FrameHeader, Priority};
+use eventstream::worker::Outcome;
+use eventstream_tests::blast::Blast;
+use eventstream_tests::client::{PATIENCE, publish};
+use eventstream_tests::consumer::Consumer;
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::engine_process::{Engine as EngineProcess, Setup};
+use eventstream_tests::handler::FnHandler;
+use eventstream_tests::http;
+use eventstream_tests::local::config;
+use eventstream_tests::pipeline::datagram;
+use eventstream_tests::veth::Veth;
+use serde_json::json;
+
+/// Prints the screen until it has a text.
+fn wait_for(engine: &EngineProcess, text: &str) -> String {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let screen = engine.ask(&["top", "--once"]);
+        if screen.contains(text) {
+            return screen;
+        }
+        assert!(Instant::now() < deadline, "no `{text}` in:\n{screen}");
+    }
+}
+
+/// The same over HTTP, where looks are remembered.
+fn wait_for_overview(engine: &EngineProcess, text: &str) {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let overview = http::get(engine.http_port(), "/overview").unwrap().body;
+        if overview.contains(text) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "no `{text}` in {overview}");
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
+/// Does something again and again until it is dropped.
+struct Repeated(Arc<AtomicBool>, Option<std::thread::JoinHandle<u64>>);
+
+impl Repeated {
+    fn start(mut act: impl FnMut() -> u64 + Send + 'static) -> Self {
+        let is_over = Arc::new(AtomicBool::new(false));
+        let seen = is_over.clone();
+        let run = move || {
+            let mut count = 0;
+            while !seen.load(Ordering::Relaxed) {
+                count += act();
+            }
+            count
+        };
+        Self(is_over, Some(std::thread::spawn(run)))
+    }
+
+    /// Returns the sum of what it did.
+    fn end(mut self) -> u64 {
+        self.0.store(true, Ordering::Relaxed);
+        self.1.take().expect("it ends once").join().unwrap()
+    }
+}
+
+#[test]
+fn the_screen_of_a_healthy_engine_shows_its_traffic() {
+    let engine = Setup::default().start();
+    let port = engine.tcp_port();
+    let load = Repeated::start(move || {
+        publish(port, Priority::Medium, 500);
+        std::thread::sleep(Duration::from_millis(5));
+        500
+    });
+    let screen = wait_for(&engine, "good/client");
+    assert!(screen.contains("✓ Nothing is wrong."), "{screen}");
+    for name in ["received", "accepted", "dispatched", "processed", "Queues and sockets", "Topics (1)"] {
+        assert!(screen.contains(name), "no {name} in:\n{screen}");
+    }
+    let sent = load.end();
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!(ended.processed(), sent);
+}
+
+#[test]
+fn a_full_disk_is_named() {
+    let mut folder = DataFolder::new();
+    let config = folder.storage("fsync: always, buffer_bytes: 2097152");
+    let engine = Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &folder.next_run()).start();
+    folder.fault("write=ENOSPC");
+    publish(engine.tcp_port(), Priority::Medium, 10);
+    let screen = wait_for(&engine, "✗ The disk is full.");
+    assert!(screen.contains("event log default") && !screen.contains("handler is too slow"), "{screen}");
+    folder.fault("");
+    wait_for(&engine, "✓ Nothing is wrong.");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_consumer_that_hangs_is_named() {
+    let folder = DataFolder::new();
+    let engine = Setup::default().with_http().config(&folder.storage("fsync: always")).start();
+    let wanted = json!({"sub": 1, "filter": "#", "group": "billing", "start": "earliest", "ack_wait_ms": 300_000});
+    let mut consumer = Consumer::subscribed(engine.tcp_port(), wanted);
+    publish(engine.tcp_port(), Priority::Medium, 20);
+    let offsets: Vec<u64> = (0..20).map(|_| consumer.event().unwrap().offset).collect();
+    // It is noticed after some seconds, which a single screen does not have.
+    wait_for_overview(&engine, "\"title\":\"A consumer hangs: group billing\"");
+    wait_for_overview(&engine, "1 of 1 clients acknowledge nothing; 20 events wait, 20 are with clients.");
+    consumer.done(1, &offsets).unwrap();
+    wait_for_overview(&engine, "\"findings\":[]");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_sender_that_floods_is_named() {
+    let engine = Setup::default().start();
+    let port = engine.udp_port();
+    let event = datagram(&FrameHeader::new(Priority::Medium), "t", b"payload");
+    // Loopback has a whole network of addresses.
+    let sockets = [1, 2, 3].map(|host| UdpSocket::bind((format!("127.0.0.{host}"), 0)).unwrap());
+    let load = Repeated::start(move || {
+        for (socket, count) in sockets.iter().zip([1, 1, 100]) {
+            for _ in 0..count {
+                socket.send_to(&event, ("127.0.0.1", port)).unwrap();
+            }
+        }
+        std::thread::sleep(Duration::from_millis(5));
+        102
+    });
+    let screen = wait_for(&engine, "! One sender floods the engine: 127.0.0.3.");
+    assert!(screen.contains("2 others share the rest"), "{screen}");
+    let sent = load.end();
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!(ended.processed() + ended.count("/datagrams/socket_dropped"), sent);
+}
+
+#[test]
+fn a_hot_receive_queue_is_named() {
+    let Some(link) = Veth::create("a_hot_receive_queue_is_named") else { return };
+    let engine = Setup::default().interface(&link.iface).start();
+    // One flow, hence one queue.
+    let load = Blast::datagrams(&link, engine.udp_port(), "--datagram-rate 5000 --seconds 60");
+    let screen = wait_for(&engine, "! One NIC queue is hot: ");
+    assert!(screen.contains("1 other"), "{screen}");
+    let sent = load.stop();
+    engine.wait_until("all are in", |report| {
+        report["ledger"]["datagrams"]["parsed"].as_u64() >= Some(sent.datagrams - sent.link_dropped)
+    });
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_slow_handler_is_named() {
+    let is_slow = Arc::new(AtomicBool::new(true));
+    let seen = is_slow.clone();
+    let handlers = move |_: Class, _: usize| {
+        let is_slow = seen.clone();
+        FnHandler::new(move |_, _| {
+            if is_slow.load(Ordering::Relaxed) {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            Outcome::Done
+        })
+    };
+    let engine = Engine::builder().config(config("")).handlers(handlers).start().unwrap();
+    let control = engine.control();
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let event = datagram(&FrameHeader::new(Priority::Medium), "t", b"payload");
+    let (mut watcher, deadline, mut sent) = (Watcher::default(), Instant::now() + PATIENCE, 0);
+    loop {
+        for _ in 0..200 {
+            socket.send_to(&event, ("127.0.0.1", control.ports().udp)).unwrap();
+        }
+        sent += 200;
+        let findings = watcher.look(&control.report(), Vec::new()).findings;
+        if findings.iter().any(|finding| finding.title == "A handler is too slow") {
+            break;
+        }
+        assert!(Instant::now() < deadline, "{sent} sent: {findings:?}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    is_slow.store(false, Ordering::Relaxed);
+    assert!(engine.drain().ledger.balanced);
+}

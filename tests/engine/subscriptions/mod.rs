@@ -1,0 +1,47 @@
+//! Events come out as they are asked for: by topic and class, live and from the log, to all who asked, whether others read or
+//! not; and the ledger says of each what became of it.
+
+mod live;
+mod logged;
+mod refusals;
+mod slow;
+
+use std::io::Write as _;
+use std::net::{Shutdown, TcpStream};
+
+use eventstream::frame::Priority;
+use eventstream_tests::client::{connect, event, read_answers};
+use eventstream_tests::engine_process::Setup;
+
+/// Publishes events whose payloads begin with these numbers.
+fn publish(stream: &mut TcpStream, priority: Priority, topic: &str, numbers: std::ops::Range<u64>) {
+    let mut bytes = Vec::new();
+    for number in numbers {
+        bytes.extend(event(priority, topic, &number.to_be_bytes()));
+        if bytes.len() > 1 << 16 {
+            stream.write_all(&bytes).expect("the engine reads");
+            bytes.clear();
+        }
+    }
+    stream.write_all(&bytes).expect("the engine reads");
+}
+
+/// Two threads answer. The events behind the requests keep the first one busy while the second one has its answer ready.
+#[test]
+fn the_greeting_comes_before_the_answer_to_a_subscription() {
+    let engine = Setup::default().start();
+    let hello = event(Priority::Medium, "$esc/hello", br#"{"version": 1}"#);
+    let subscribe = event(Priority::Medium, "$esc/subscribe", br#"{"sub": 1, "filter": "a"}"#);
+    let bytes = [hello, subscribe, event(Priority::Medium, "b", b"").repeat(2000)].concat();
+    for _ in 0..100 {
+        let mut client = connect(engine.tcp_port());
+        client.write_all(&bytes).unwrap();
+        client.peek(&mut [0]).unwrap();
+        client.shutdown(Shutdown::Write).unwrap();
+        let answers = read_answers(&mut client);
+        assert!(answers[0].1["version"].is_u64(), "{answers:?}");
+    }
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!(ended.processed(), 100 * 2000);
+}

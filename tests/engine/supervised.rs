@@ -1,0 +1,60 @@
+//! An engine under a supervisor such as systemd: it says that it is ready, how it is, and that it ends, and feeds the watchdog while
+//! its data threads turn.
+
+use eventstream::frame::Priority;
+use eventstream_tests::client::{PATIENCE, publish};
+use eventstream_tests::engine_process::Setup;
+use eventstream_tests::held::Held;
+use eventstream_tests::supervisor::Supervisor;
+
+/// Everything on one data thread, which the watchdog waits for at most a minute.
+fn setup(supervisor: &Supervisor) -> Setup {
+    Setup::default()
+        .config("layout: {mode: shared, cpus: [0]}\n")
+        .environment("NOTIFY_SOCKET", &supervisor.path().display().to_string())
+        .environment("WATCHDOG_USEC", "60000000")
+}
+
+#[test]
+fn the_supervisor_learns_how_the_engine_is() {
+    let supervisor = Supervisor::new();
+    let engine = setup(&supervisor).start();
+    let ready = supervisor.wait_for("READY=1");
+    assert!(ready.contains("\nSTATUS=") && ready.contains("running") && ready.contains("events/s"), "{ready}");
+    publish(engine.tcp_port(), Priority::Medium, 10);
+    engine.drain().assert_balanced();
+    let end = supervisor.wait_for("STOPPING=1");
+    assert!(end.contains("EXTEND_TIMEOUT_USEC=45000000"), "five seconds for the drain, and what comes then: {end}");
+}
+
+#[test]
+fn the_watchdog_is_fed_only_while_every_data_thread_turns() {
+    let supervisor = Supervisor::new();
+    let engine = setup(&supervisor).start();
+    (0..3).for_each(|_| drop(supervisor.wait_for("WATCHDOG=1")));
+    let held = Held::data_thread(&engine);
+    // The thread may have turned since the last message.
+    supervisor.wait_for("standing still: data");
+    for _ in 0..3 {
+        let message = supervisor.next();
+        assert!(message.contains("standing still: data") && !message.contains("WATCHDOG"), "{message}");
+    }
+    drop(held);
+    supervisor.wait_for("WATCHDOG=1");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_supervisor_that_reads_nothing_or_is_gone_costs_nothing() {
+    let supervisor = Supervisor::new();
+    // So often that its socket is full soon.
+    let engine = setup(&supervisor).environment("WATCHDOG_USEC", "2000").start();
+    assert!(engine.heard("cannot tell the supervisor", PATIENCE).is_some());
+    publish(engine.tcp_port(), Priority::Medium, 10);
+    engine.drain().assert_balanced();
+    drop(supervisor);
+    let engine = Setup::default().environment("NOTIFY_SOCKET", "/nonexistent/notify").start();
+    assert!(engine.heard("/nonexistent/notify", PATIENCE).is_some());
+    publish(engine.tcp_port(), Priority::Medium, 10);
+    engine.drain().assert_balanced();
+}

@@ -1,0 +1,144 @@
+//! Certificates that are renewed, wrong or missing while clients are connected.
+
+use std::fs;
+
+use eventstream_client::{Error, Message, Options, Publisher, Status, Tls};
+use eventstream_support::process::capture;
+use eventstream_tests::certificates::{Authority, Signed};
+use eventstream_tests::client::PATIENCE;
+use eventstream_tests::engine_process::{Engine, Setup};
+
+use super::publisher;
+
+/// Publishes one event. Returns what has become of it.
+fn publish(publisher: &Publisher) -> Result<Status, Error> {
+    let receipt = publisher.publish(Message::new("tls/one", "1")).unwrap();
+    receipt.wait_for(PATIENCE).expect("an answer in time").map(|answer| answer.status)
+}
+
+fn copy(from: &Signed, to: &Signed) {
+    fs::copy(&from.certificate, &to.certificate).unwrap();
+    fs::copy(&from.key, &to.key).unwrap();
+}
+
+fn reload_error(engine: &Engine) -> String {
+    capture(&mut engine.command(&["reload"])).unwrap_err().to_string()
+}
+
+#[test]
+fn a_reload_takes_renewed_certificates_and_keeps_connections() {
+    let (old, new) = (Authority::new(), Authority::new());
+    let (files, renewed) = (old.sign("127.0.0.1"), new.sign("127.0.0.1"));
+    let engine = Setup::default().config(&files.section("")).start();
+    let connected = publisher(&engine, old.trusted());
+    assert_eq!(publish(&connected), Ok(Status::Processed));
+
+    copy(&renewed, &files);
+    engine.ask(&["reload"]);
+    assert_eq!(publish(&connected), Ok(Status::Processed), "on the old connection");
+    assert_eq!(publish(&publisher(&engine, new.trusted())), Ok(Status::Processed));
+    let refused = publish(&publisher(&engine, old.trusted())).unwrap_err().to_string();
+    assert!(refused.contains("an authority that this client does not trust"), "{refused}");
+
+    // Each of these is refused by its name, and changes nothing.
+    fs::copy(old.sign("other").key, &files.key).unwrap();
+    let error = reload_error(&engine);
+    assert!(error.contains("tls.key_file") && error.contains("is not the key of the certificate"), "{error}");
+    copy(&new.sign_until("127.0.0.1", 2021), &files);
+    let error = reload_error(&engine);
+    assert!(error.contains("tls.cert_file") && error.contains("expired on"), "{error}");
+    fs::write(&files.certificate, "no certificate").unwrap();
+    let error = reload_error(&engine);
+    assert!(error.contains(&files.certificate.display().to_string()) && error.contains("no certificate"), "{error}");
+    fs::remove_file(&files.certificate).unwrap();
+    let error = reload_error(&engine);
+    assert!(error.contains("cannot be read"), "{error}");
+    assert!(engine.heard("the engine keeps its configuration", PATIENCE).is_some());
+    assert_eq!(publish(&publisher(&engine, new.trusted())), Ok(Status::Processed), "with the last good certificate");
+    assert_eq!(publish(&connected), Ok(Status::Processed), "on the first connection");
+    drop(connected);
+
+    engine.rewrite_config("");
+    let said = engine.ask(&["reload"]);
+    assert!(said.contains("need a restart: tls.cert_file, tls.key_file"), "{said}");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn clients_need_a_certificate_where_the_engine_asks_for_one() {
+    let (authority, stranger) = (Authority::new(), Authority::new());
+    for versions in ["min_version: TLSv1.3", "min_version: TLSv1.2"] {
+        let more = format!("{versions}, client_ca_file: {}", authority.file().display());
+        let engine = Setup::default().config(&authority.sign("127.0.0.1").section(&more)).start();
+        let with = |signed: Signed| authority.trusted().client_certificate(signed.certificate, signed.key);
+        assert_eq!(publish(&publisher(&engine, with(authority.sign("client")))), Ok(Status::Processed));
+        let refused = |tls: Tls| match publish(&publisher(&engine, tls)) {
+            Err(Error::Socket(why)) => why,
+            other => panic!("{other:?}"),
+        };
+        let why = refused(authority.trusted());
+        assert!(why.contains("asks for a client certificate"), "{why}");
+        assert!(engine.heard("it has no certificate, and tls.client_ca_file asks for one", PATIENCE).is_some());
+        let why = refused(with(authority.sign_until("client", 2021)));
+        assert!(why.contains("this client's certificate has expired"), "{why}");
+        let why = refused(with(stranger.sign("client")));
+        assert!(why.contains("an authority that the engine does not trust"), "{why}");
+        let ended = engine.drain();
+        ended.assert_balanced();
+        assert_eq!(ended.count("/events/accepted"), 1);
+        assert_eq!(ended.report["counters"]["tls_handshakes_failed"], 3);
+    }
+}
+
+#[test]
+fn a_client_refuses_an_engine_of_another_name() {
+    let authority = Authority::new();
+    let engine = Setup::default().config(&authority.sign("engine.example").section("")).start();
+    let refused = publish(&publisher(&engine, authority.trusted())).unwrap_err().to_string();
+    assert!(refused.contains("for another name") && refused.contains("engine.example"), "{refused}");
+    assert_eq!(publish(&publisher(&engine, authority.trusted().server_name("engine.example"))), Ok(Status::Processed));
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_client_says_that_an_engine_uses_an_authoritys_certificate() {
+    let authority = Authority::new();
+    let engine = Setup::default().config(&authority.itself().section("")).start();
+    let refused = publish(&publisher(&engine, authority.trusted())).unwrap_err().to_string();
+    assert!(refused.contains("basicConstraints=CA:FALSE"), "{refused}");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn wrong_files_are_named_before_anything_is_sent() {
+    let authority = Authority::new();
+    let (own, other) = (authority.sign("client"), authority.sign("other"));
+    let refused = |tls: Tls| match Publisher::with_tls("127.0.0.1:1", Options::default(), tls) {
+        Err(Error::Usage(why)) => why,
+        other => panic!("{other:?}"),
+    };
+    let why = refused(Tls::new().ca_file("/no/such/file"));
+    assert!(why.contains("/no/such/file"), "{why}");
+    let why = refused(authority.trusted().client_certificate(&own.certificate, &other.key));
+    assert!(why.contains("is not the key of the certificate"), "{why}");
+    let why = refused(authority.trusted().server_name("a b"));
+    assert!(why.contains("`a b` is neither a host name nor an IP address"), "{why}");
+}
+
+#[test]
+fn an_engine_with_half_a_certificate_does_not_start() {
+    let authority = Authority::new();
+    let signed = authority.sign("127.0.0.1");
+    let expired = authority.sign_until("127.0.0.1", 2021);
+    for (config, why) in [
+        (expired.section(""), "the certificate expired on"),
+        (format!("tls: {{cert_file: {}}}\n", signed.certificate.display()), "tls.cert_file needs tls.key_file"),
+        (
+            format!("tls: {{client_ca_file: {}}}\n", authority.file().display()),
+            "tls.client_ca_file needs tls.cert_file",
+        ),
+    ] {
+        let (status, said) = Setup::default().config(&config).launch().refused();
+        assert!(!status.success() && said.contains(why), "{said}");
+    }
+}

@@ -1,0 +1,176 @@
+//! TLS for TCP clients: what works without it works with it, and what is refused is refused in words.
+
+mod certificates;
+mod refusals;
+
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use eventstream::frame::{FrameHeader, Priority, encode};
+use eventstream_client::{
+    Delivery, Message, Options, Publisher, Receipt, Start, Status, Subscriber, Subscription, Tls,
+};
+use eventstream_tests::certificates::Authority;
+use eventstream_tests::client::PATIENCE;
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::engine_process::{Engine, Setup, count};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+
+fn address(engine: &Engine) -> String {
+    format!("127.0.0.1:{}", engine.tcp_port())
+}
+
+fn publisher(engine: &Engine, tls: Tls) -> Publisher {
+    let options = Options { give_up_after: Some(PATIENCE), ..Options::default() };
+    Publisher::with_tls(&address(engine), options, tls).unwrap()
+}
+
+fn statuses(receipts: &[Receipt]) -> Vec<Status> {
+    receipts.iter().map(|receipt| receipt.wait_for(PATIENCE).expect("an answer in time").unwrap().status).collect()
+}
+
+fn next(subscriber: &mut Subscriber) -> Vec<u8> {
+    match subscriber.next_within(PATIENCE).unwrap() {
+        Some(Delivery::Event(event)) => event.payload,
+        other => panic!("{other:?} instead of an event"),
+    }
+}
+
+#[test]
+fn events_of_all_sizes_are_published_and_come_back_in_order() {
+    let (authority, folder) = (Authority::new(), DataFolder::new());
+    let config = authority.sign("127.0.0.1").section("") + &folder.storage("fsync: every");
+    let engine = Setup::default().config(&config).start();
+    let publisher = publisher(&engine, authority.trusted());
+    // Above a record, a slot, and what sockets take at once.
+    let sizes = [0, 1, 1000, 20_000, 100_000, 900_000];
+    let payloads: Vec<Vec<u8>> = (0..60).map(|n: usize| vec![n as u8; sizes[n % sizes.len()]]).collect();
+    let receipts: Vec<_> =
+        payloads.iter().map(|payload| publisher.publish(Message::new("tls/all", payload)).unwrap()).collect();
+    assert_eq!(statuses(&receipts), vec![Status::Durable; payloads.len()]);
+    let wanted = Subscription::new("tls/#").start(Start::Earliest);
+    let mut subscriber = Subscriber::with_tls(&address(&engine), wanted, Some(PATIENCE), authority.trusted()).unwrap();
+    for payload in &payloads {
+        assert!(next(&mut subscriber) == *payload, "{} bytes", payload.len());
+    }
+    drop((publisher, subscriber));
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!(ended.count("/events/accepted"), payloads.len() as u64);
+    assert_eq!(ended.report["counters"]["tls_handshakes"], 2);
+}
+
+#[test]
+fn a_durable_name_keeps_what_a_client_has_done_last() {
+    let (authority, folder) = (Authority::new(), DataFolder::new());
+    let config = authority.sign("127.0.0.1").section("") + &folder.storage("fsync: every");
+    let engine = Setup::default().config(&config).start();
+    let publisher = publisher(&engine, authority.trusted());
+    let receipts: Vec<_> = (0..20u8).map(|n| publisher.publish(Message::new("tls/durable", &[n])).unwrap()).collect();
+    assert_eq!(statuses(&receipts), [Status::Durable; 20]);
+    let subscribe = |take_over: bool| {
+        let wanted = Subscription::new("tls/#").start(Start::Earliest).durable("billing");
+        let wanted = if take_over { wanted.take_over() } else { wanted };
+        Subscriber::with_tls(&address(&engine), wanted, Some(PATIENCE), authority.trusted()).unwrap()
+    };
+    for first in [0, 10] {
+        let mut subscriber = subscribe(false);
+        for n in first..first + 10 {
+            let Some(Delivery::Event(event)) = subscriber.next_within(PATIENCE).unwrap() else {
+                panic!("no event {n}")
+            };
+            assert_eq!(event.payload, [n]);
+            subscriber.done(&[&event]).unwrap();
+        }
+        // It ends its side, and the engine reads to the end: nothing is delivered again.
+    }
+    let held = subscribe(false);
+    let mut taken = subscribe(true);
+    publisher.publish(Message::new("tls/durable", "more")).unwrap();
+    assert_eq!(next(&mut taken), b"more");
+    drop((held, taken, publisher));
+    engine.drain().assert_balanced();
+}
+
+/// A client that writes frames itself.
+fn raw(engine: &Engine, authority: &Authority) -> StreamOwned<ClientConnection, TcpStream> {
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(authority.file()).unwrap()).unwrap();
+    #[allow(deprecated)] // the alternative takes far longer to build
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let config = Arc::new(config.with_root_certificates(roots).with_no_client_auth());
+    let session = ClientConnection::new(config, std::net::Ipv4Addr::LOCALHOST.into()).unwrap();
+    StreamOwned::new(session, TcpStream::connect(address(engine)).unwrap())
+}
+
+/// Waits until `holds` accepts the kernel's columns for the socket at port `local` that is connected to port `remote`. One port alone
+/// also matches closed connections of other tests, and the table may leave a row out while other sockets come and go.
+fn wait_for_kernel_row(local: u16, remote: u16, what: &str, holds: impl Fn(&[&str]) -> bool) {
+    let (local, remote) = (format!(":{local:04X}"), format!(":{remote:04X}"));
+    let is_wanted = |line: &str| {
+        let row: Vec<&str> = line.split_whitespace().collect();
+        row[1].ends_with(&local) && row[2].ends_with(&remote) && holds(&row)
+    };
+    let started = Instant::now();
+    while !std::fs::read_to_string("/proc/net/tcp").unwrap().lines().any(is_wanted) {
+        assert!(started.elapsed() < PATIENCE, "waited in vain: {what}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+/// Waits until the engine's host has everything that the client has sent.
+fn wait_for_arrival(client: &TcpStream) {
+    let (local, remote) = (client.local_addr().unwrap().port(), client.peer_addr().unwrap().port());
+    // Bytes without an ACK come first in their column.
+    wait_for_kernel_row(local, remote, "the engine's host takes all", |row| row[4].starts_with("00000000:"));
+}
+
+#[test]
+fn a_drain_takes_in_what_clients_had_sent() {
+    // More than one socket buffer holds, so that some of it is still encrypted.
+    const EVENTS: u64 = 2000;
+    let authority = Authority::new();
+    let engine = Setup::default().config(&authority.sign("127.0.0.1").section("")).start();
+    let mut client = raw(&engine, &authority);
+    let send = |client: &mut StreamOwned<ClientConnection, TcpStream>, count| {
+        let mut frames = Vec::new();
+        for _ in 0..count {
+            encode(&mut frames, &FrameHeader::new(Priority::Critical), b"tls/last", &[7; 100]);
+        }
+        client.write_all(&frames).unwrap();
+        client.flush().unwrap();
+        wait_for_arrival(&client.sock);
+    };
+    send(&mut client, 1);
+    engine.wait_until("the first event", |status| count(status, "/events/accepted") == 1);
+    // A keepalive timer runs: clients that vanish are found out. The kernel shows it once the engine's last bytes have their ACK.
+    let client_port = client.sock.local_addr().unwrap().port();
+    wait_for_kernel_row(engine.tcp_port(), client_port, "a keepalive timer", |row| row[5].starts_with("02:"));
+    engine.set_state("paused");
+    send(&mut client, EVENTS - 1);
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!(ended.count("/events/accepted"), EVENTS);
+}
+
+#[test]
+fn a_program_publishes_to_its_own_engine_without_a_certificate() {
+    let authority = Authority::new();
+    let config = eventstream_tests::local::config(&authority.sign("127.0.0.1").section("client_ca_file: /dev/null"));
+    let Err(error) = eventstream::engine::Engine::builder().config(config).start() else { panic!("no authority") };
+    assert!(error.0.contains("tls.client_ca_file") && error.0.contains("has no certificate"), "{error}");
+
+    let more = format!("client_ca_file: {}", authority.file().display());
+    let config = eventstream_tests::local::config(&authority.sign("127.0.0.1").section(&more));
+    let engine = eventstream::engine::Engine::builder().config(config).start().unwrap();
+    let publisher = engine.control().publisher().unwrap();
+    let receipts: Vec<_> = (0..100u8).map(|n| publisher.publish(Message::new("own", &[n])).unwrap()).collect();
+    assert_eq!(statuses(&receipts), [Status::Processed; 100]);
+    drop(publisher);
+    assert!(engine.drain().ledger.balanced);
+}

@@ -1,0 +1,147 @@
+//! Kafka, with brokers that are taken down.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use eventstream_tests::bridge::{Gateway, Load, TOPICS, engine, group, publish, wait_until};
+use eventstream_tests::data_folder::DataFolder;
+use rdkafka::config::ClientConfig;
+use rdkafka::consumer::{BaseConsumer, Consumer as _};
+use rdkafka::message::{Headers as _, Message as _};
+use rdkafka::{Offset, TopicPartitionList};
+
+use super::brokers::{Brokers, PARTITIONS};
+
+const LANES: u64 = 2;
+
+/// What the reader has found.
+#[derive(Default)]
+struct Found {
+    /// The payload that each key came with.
+    payloads: HashMap<String, u64>,
+    /// By topic, the payload of its last new record.
+    last: HashMap<String, u64>,
+    repeated: u64,
+}
+
+impl Found {
+    /// Events go round the topics, so the next payload of each is known.
+    fn add(&mut self, topic: String, key: String, payload: u64) {
+        if let Some(first) = self.payloads.insert(key, payload) {
+            assert_eq!(first, payload, "two events have one key");
+            self.repeated += 1;
+        } else {
+            assert_eq!(self.last.insert(topic, payload), payload.checked_sub(TOPICS), "before {payload} in its topic");
+        }
+    }
+}
+
+/// Reads all topics as they grow: the cluster keeps little.
+struct Reader {
+    found: Arc<Mutex<Found>>,
+    is_done: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Reader {
+    fn start(brokers: &str) -> Self {
+        let mut settings = ClientConfig::new();
+        settings
+            .set("bootstrap.servers", brokers)
+            .set("group.id", "reader")
+            .set("enable.auto.commit", "false")
+            // The cluster waits the whole time, also when records come meanwhile.
+            .set("fetch.wait.max.ms", "10")
+            .set("fetch.queue.backoff.ms", "10")
+            .set("socket.timeout.ms", "2000")
+            .set("reconnect.backoff.max.ms", "200");
+        let consumer: BaseConsumer = settings.create().unwrap();
+        let mut partitions = TopicPartitionList::new();
+        for (topic, partition) in (0..TOPICS).flat_map(|topic| (0..PARTITIONS).map(move |partition| (topic, partition)))
+        {
+            partitions.add_partition_offset(&format!("orders.{topic}"), partition, Offset::Beginning).unwrap();
+        }
+        consumer.assign(&partitions).unwrap();
+        let (found, is_done) = (Arc::<Mutex<Found>>::default(), Arc::<AtomicBool>::default());
+        let (read, is_over) = (found.clone(), is_done.clone());
+        let thread = std::thread::spawn(move || {
+            while !is_over.load(Ordering::Relaxed) {
+                // Errors are those of brokers that are down.
+                let Some(Ok(message)) = consumer.poll(Duration::from_millis(50)) else { continue };
+                let headers = message.headers().unwrap();
+                let header =
+                    |name: &str| headers.iter().find(|header| header.key == name).unwrap().value.unwrap().to_vec();
+                let topic = String::from_utf8(header("eventstream-topic")).unwrap();
+                assert_eq!(message.key(), Some(topic.as_bytes()));
+                assert_eq!(message.topic(), topic.replace('/', "."));
+                let payload = std::str::from_utf8(message.payload().unwrap()).unwrap().parse().unwrap();
+                let key = String::from_utf8(header("eventstream-key")).unwrap();
+                read.lock().unwrap().add(topic, key, payload);
+            }
+        });
+        Self { found, is_done, thread: Some(thread) }
+    }
+
+    /// Of different events.
+    fn count(&self) -> u64 {
+        self.found.lock().unwrap().payloads.len() as u64
+    }
+
+    fn end(mut self) -> Found {
+        self.is_done.store(true, Ordering::Relaxed);
+        self.thread.take().unwrap().join().unwrap();
+        std::mem::take(&mut *self.found.lock().unwrap())
+    }
+}
+
+#[test]
+fn kafka_has_every_event_in_order_whatever_fails() {
+    let Load { events, kills } = Load::chosen();
+    let mut brokers = Brokers::start();
+    let reader = Reader::start(&brokers.addresses);
+    let folder = DataFolder::new();
+    let engine = engine(&folder);
+    let target = format!("kafka: {{brokers: '{}'}}", brokers.addresses);
+    // The cluster holds small answers back for up to 40 ms, so a run has at most 1250 full batches.
+    let batch = (events / 1250).max(200);
+    let start = || Gateway::start(&engine, &format!("batch: {{events: {batch}}}\n  lanes: {LANES}"), &target);
+    let mut gateway = start();
+    // Each part begins with the first topic.
+    let before = |part: u64| if part > kills { events } else { part * events / (kills + 1) / TOPICS * TOPICS };
+    let part = |number: u64| (before(number)..before(number + 1)).map(|number| number.to_string());
+    for kill in 0..kills {
+        // The cluster forgets what nobody has read in time.
+        wait_until("the reader", || reader.count() >= before(kill));
+        if kill % 2 == 0 {
+            publish(&engine, part(kill));
+            wait_until("progress", || reader.count() > before(kill));
+            gateway.kill();
+            // A member that joins beside the dead one gets later events before those that the dead one holds.
+            wait_until("an empty group", || group(&engine)["members"] == 0);
+            gateway = start();
+        } else {
+            brokers.set_up(false);
+            publish(&engine, part(kill));
+            wait_until("an explanation", || gateway.readiness().contains("the target fails"));
+            brokers.set_up(true);
+        }
+    }
+    publish(&engine, part(kills));
+    wait_until("the last event", || gateway.metric("held_events") == 0 && reader.count() >= events);
+    assert_eq!(engine.ask(&["dlq", "list"]), "");
+    assert!(gateway.stop().status.success());
+    engine.drain().assert_balanced();
+
+    let Found { payloads, repeated, .. } = reader.end();
+    let mut there: Vec<u64> = payloads.into_values().collect();
+    there.sort_unstable();
+    assert_eq!(there, (0..events).collect::<Vec<_>>());
+    println!("Kafka: {events} events, {repeated} of them twice after {kills} faults");
+    assert!(
+        repeated <= Load::chosen().repeated_max(LANES * batch),
+        "{repeated} are there twice: more than were under way"
+    );
+}

@@ -1,0 +1,128 @@
+//! The gateway between a real engine and real targets: what comes through, also when the target or the gateway is killed.
+
+mod brokers;
+mod kafka;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use eventstream_tests::bridge::web::{Answered, Server};
+use eventstream_tests::bridge::{Gateway, Load, check, dead_letters, engine, publish, wait_until};
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::forms;
+use serde_json::Value;
+
+#[test]
+fn an_http_target_has_every_event_when_it_is_down_or_the_gateway_is_killed() {
+    #[derive(serde::Deserialize)]
+    struct Line<'a> {
+        payload: &'a str,
+    }
+    let Load { events, kills } = Load::chosen();
+    let (folder, server) = (DataFolder::new(), Server::new());
+    let (engine, target) = (engine(&folder), format!("http: {{url: '{}'}}", server.url()));
+    // The server goes down whenever it has `limit` events, so that no fault comes too late.
+    let (seen, counts) = (Mutex::new(vec![false; events as usize]), Arc::<[AtomicU64; 3]>::default());
+    let ([different, repeated, limit], shared) = (&*counts, counts.clone());
+    server.listen(move |request| {
+        let ([different, repeated, limit], mut seen) = (&*shared, seen.lock().unwrap());
+        if different.load(Relaxed) >= limit.load(Relaxed) {
+            return Answered { status: 503, body: String::new() };
+        }
+        for line in request.body.lines() {
+            let number: usize = serde_json::from_str::<Line<'_>>(line).unwrap().payload.parse().unwrap();
+            (if std::mem::replace(&mut seen[number], true) { repeated } else { different }).fetch_add(1, Relaxed);
+        }
+        Answered { status: 200, body: String::new() }
+    });
+    publish(&engine, (0..events).map(|number| number.to_string()));
+    let start = || Gateway::start(&engine, "batch: {events: 200}\n  lanes: 2", &target);
+    let mut gateway = start();
+    for kill in (1..=kills).step_by(2) {
+        limit.store((kill + 1) * events / (kills + 2), Relaxed);
+        wait_until("progress", || different.load(Relaxed) >= kill * events / (kills + 2));
+        gateway.kill();
+        gateway = start();
+        wait_until("an explanation", || gateway.readiness().contains("status 503"));
+    }
+    limit.store(u64::MAX, Relaxed);
+    wait_until("the last event", || different.load(Relaxed) == events);
+    assert!(gateway.stop().status.success());
+    println!("HTTP: {events} events, {repeated:?} of them twice after {kills} faults");
+    assert!(repeated.load(Relaxed) <= Load::chosen().repeated_max(2 * 200), "more are there twice than were under way");
+    assert_eq!(engine.ask(&["dlq", "list"]), "");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn each_document_has_its_own_fate_in_elasticsearch() {
+    let (folder, server) = (DataFolder::new(), Server::new());
+    let engine = engine(&folder);
+    publish(
+        &engine,
+        (0..300).map(|number| match number {
+            50 => "bad".to_owned(),
+            60 => "busy".to_owned(),
+            _ => number.to_string(),
+        }),
+    );
+    let target = format!("http: {{url: '{}', format: elasticsearch, index: 'events-{{2}}'}}", server.url());
+    // Nobody answers yet, for more than twice as long as the engine waits for a member that says nothing. The gateway
+    // asks for more time within half of that wait; the other half is for stalls, which must cause no redelivery.
+    let gateway = Gateway::start(&engine, "ack_wait_ms: 2000", &target);
+    wait_until("an attempt", || gateway.metric("failed_attempts_total") > 0);
+    std::thread::sleep(Duration::from_secs(5));
+    assert!(gateway.readiness().contains("the target fails"), "{}", gateway.readiness());
+    assert_eq!(engine.ask(&["dlq", "list"]), "", "events wait");
+    let mut was_busy = false;
+    let server = server.answer(move |body| {
+        let documents: Vec<Value> = body.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        let items: Vec<Value> = documents.chunks(2).map(|document| {
+            let status = match document[1]["payload"].as_str() {
+                Some("bad") => 400,
+                Some("busy") if !std::mem::replace(&mut was_busy, true) => 429,
+                _ => 201,
+            };
+            serde_json::json!({"create": {"status": status, "error": {"type": "mapper_parsing_exception", "reason": "no number"}}})
+        }).collect();
+        Answered { status: 200, body: serde_json::json!({"errors": true, "items": items}).to_string() }
+    });
+    wait_until("the other documents", || gateway.metric("events_delivered_total") == 299);
+    wait_until("the rejection", || gateway.metric("events_rejected_total") == 1);
+    let letters = dead_letters(&engine);
+    assert_eq!(letters.lines().count(), 1, "{letters}");
+    assert!(letters.contains("mapper_parsing_exception: no number"), "{letters}");
+    let mut sent = BTreeMap::<String, u32>::new();
+    for request in server.requests() {
+        assert_eq!(request.path, "/_bulk");
+        for lines in request.body.lines().collect::<Vec<_>>().chunks(2) {
+            let (action, document): (Value, Value) =
+                (serde_json::from_str(lines[0]).unwrap(), serde_json::from_str(lines[1]).unwrap());
+            let topic = document["topic"].as_str().unwrap();
+            assert_eq!(action["create"]["_index"], topic.replace("orders/", "events-"));
+            *sent.entry(document["payload"].as_str().unwrap().to_owned()).or_default() += 1;
+        }
+    }
+    assert_eq!(
+        (sent.len(), sent["busy"], sent.values().sum::<u32>()),
+        (300, 2, 301),
+        "only the busy one was sent again"
+    );
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_configuration_is_read_as_people_save_it() {
+    let text = "engine: {address: '127.0.0.1:1'}\nbridges:\n- name: straße\n  filter: 'orders/#'\n  target: {http: {url: 'http://127.0.0.1:1'}}\n";
+    for form in forms::same(text) {
+        let (status, said) = check(&form.bytes);
+        assert!(status.success() && said.contains("valid, 1 bridges"), "{}: {said}", form.name);
+    }
+    let (status, said) = check(&forms::windows_1252(text));
+    assert!(status.code() == Some(2) && said.contains("windows-1252"), "{said}");
+    let (status, said) = check(text.replace("filter", "filtre").as_bytes());
+    assert!(status.code() == Some(2) && said.contains("filtre") && said.contains("gateway.yaml"), "{said}");
+}

@@ -1,0 +1,241 @@
+//! Clients over gRPC: what they publish and what they receive.
+
+use std::sync::Arc;
+
+use eventstream_tests::bridge::engine;
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::engine_process::Setup;
+use eventstream_tests::serve::Gateway;
+use futures_util::stream::{self, Stream, StreamExt as _};
+use serde_json::Value;
+use tokio::runtime::Runtime;
+use tonic::client::Grpc;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status, Streaming};
+use tonic_prost::ProstCodec;
+
+use super::lines;
+
+/// Some fields of `gateway/proto/eventstream.proto`, by their numbers there.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct NewEvent {
+    #[prost(string, tag = "1")]
+    pub topic: String,
+    #[prost(bytes = "vec", tag = "2")]
+    pub payload: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct PublishRequest {
+    #[prost(message, repeated, tag = "1")]
+    pub events: Vec<NewEvent>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Answer {
+    #[prost(int32, tag = "1")]
+    pub outcome: i32,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct PublishResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub answers: Vec<Answer>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Subscription {
+    #[prost(string, tag = "1")]
+    filter: String,
+    #[prost(string, tag = "2")]
+    start: String,
+    #[prost(string, tag = "5")]
+    durable: String,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Offsets {
+    #[prost(uint64, repeated, tag = "1")]
+    offsets: Vec<u64>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct SubscribeRequest {
+    #[prost(message, optional, tag = "1")]
+    subscription: Option<Subscription>,
+    #[prost(message, optional, tag = "2")]
+    done: Option<Offsets>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Event {
+    #[prost(bytes = "vec", tag = "2")]
+    payload: Vec<u8>,
+    #[prost(uint64, optional, tag = "9")]
+    offset: Option<u64>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct SubscribeResponse {
+    #[prost(message, repeated, tag = "1")]
+    events: Vec<Event>,
+}
+
+/// A connection to the gateway.
+pub struct Client(Grpc<Channel>);
+
+impl Client {
+    pub async fn connect(gateway: &Gateway) -> Self {
+        Self(Grpc::new(Channel::from_shared(gateway.url("")).unwrap().connect().await.unwrap()))
+    }
+
+    async fn call<Q, A>(
+        &mut self,
+        method: &str,
+        requests: impl Stream<Item = Q> + Send + 'static,
+    ) -> Result<Streaming<A>, Status>
+    where
+        Q: prost::Message + 'static,
+        A: prost::Message + Default + 'static,
+    {
+        self.0.ready().await.unwrap();
+        let path = format!("/{method}").parse().unwrap();
+        let answers = self.0.streaming(Request::new(requests), path, ProstCodec::<Q, A>::default()).await?;
+        Ok(answers.into_inner())
+    }
+
+    pub async fn publish(
+        &mut self,
+        requests: impl Stream<Item = PublishRequest> + Send + 'static,
+    ) -> Result<Streaming<PublishResponse>, Status> {
+        self.call("eventstream.v1.EventStream/Publish", requests).await
+    }
+}
+
+#[test]
+fn events_that_are_not_done_come_again_over_grpc() {
+    let folder = DataFolder::new();
+    let engine = engine(&folder);
+    let gateway = Gateway::start(&engine, "");
+    assert_eq!(gateway.post("/v1/events/lines", &lines((0..10).map(|number| number.to_string()))).status, 200);
+    Runtime::new().unwrap().block_on(async {
+        let wanted = Subscription { filter: "orders/#".into(), start: "earliest".into(), durable: "billing".into() };
+        for first in [0, 6] {
+            let (say, said) = tokio::sync::mpsc::unbounded_channel();
+            say.send(SubscribeRequest { subscription: Some(wanted.clone()), done: None }).unwrap();
+            let requests = stream::unfold(said, |mut said| async move { Some((said.recv().await?, said)) });
+            let mut client = Client::connect(&gateway).await;
+            let mut answers: Streaming<SubscribeResponse> =
+                client.call("eventstream.v1.EventStream/Subscribe", requests).await.unwrap();
+            let mut events = Vec::new();
+            while events.len() < 10 - first {
+                events.extend(answers.message().await.unwrap().unwrap().events);
+            }
+            let payloads: Vec<String> =
+                events.iter().map(|event| String::from_utf8_lossy(&event.payload).into()).collect();
+            assert_eq!(payloads, (first..10).map(|number| number.to_string()).collect::<Vec<_>>());
+            let done = events.iter().take(6).filter_map(|event| event.offset).collect();
+            say.send(SubscribeRequest { subscription: None, done: Some(Offsets { offsets: done }) }).unwrap();
+            let left = if first == 0 { "4" } else { "0" };
+            engine.wait_until("the engine to know what is done", |_| {
+                let names = engine.ask(&["subscriptions", "list"]);
+                // Kind, name, stream, epoch, offset, lag.
+                names.lines().any(|line| line.contains("billing") && line.split_whitespace().nth(5) == Some(left))
+            });
+            // The name is refused to the next call until the engine has seen this one end.
+            drop((say, answers, client));
+            engine.wait_until("the name to be free", |_| {
+                let names: Value = serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();
+                names[0]["members"] == 0
+            });
+        }
+    });
+}
+
+#[test]
+fn a_wrong_event_ends_the_call_behind_the_answers_of_others() {
+    let engine = Setup::default().start();
+    let gateway = Gateway::start(&engine, "");
+    Runtime::new().unwrap().block_on(async {
+        let request =
+            |topic: &str| PublishRequest { events: vec![NewEvent { topic: topic.into(), payload: Vec::new() }] };
+        let mut client = Client::connect(&gateway).await;
+        let mut answers = client.publish(stream::iter([request("a"), request("a/#")])).await.unwrap();
+        assert_eq!(answers.message().await.unwrap().unwrap().answers, [Answer { outcome: 3 }]);
+        let status = answers.message().await.unwrap_err();
+        assert!(
+            status.code() == Code::InvalidArgument && status.message().starts_with("events[0]: topic: "),
+            "{status:?}"
+        );
+    });
+    assert_eq!(engine.drain().processed(), 1);
+}
+
+/// Publishes this request again and again, with this many calls at the same time.
+pub fn publish_often(gateway: &Gateway, request: &PublishRequest, calls: usize, requests: usize) {
+    Runtime::new().unwrap().block_on(async {
+        let request = Arc::new(request.clone());
+        let calls = (0..calls).map(|_| {
+            let request = request.clone();
+            async {
+                let mut client = Client::connect(gateway).await;
+                let requests = stream::repeat_with(move || (*request).clone()).take(requests);
+                let mut answers = client.publish(requests).await.unwrap();
+                let mut count = 0;
+                while let Some(answer) = answers.message().await.unwrap() {
+                    count += answer.answers.iter().filter(|answer| answer.outcome == 3).count();
+                }
+                count
+            }
+        });
+        let published: usize =
+            stream::iter(calls).buffer_unordered(64).fold(0, |sum, count| async move { sum + count }).await;
+        assert!(published > 0);
+    });
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct HealthAnswer {
+    #[prost(int32, tag = "1")]
+    status: i32,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct ReflectionRequest {
+    #[prost(string, optional, tag = "7")]
+    list_services: Option<String>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct ReflectionAnswer {
+    #[prost(message, optional, tag = "6")]
+    services: Option<Services>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Services {
+    /// Each has its name as field 1, as a topic has in an event.
+    #[prost(message, repeated, tag = "1")]
+    names: Vec<NewEvent>,
+}
+
+#[test]
+fn tools_find_the_service_and_its_health() {
+    let engine = Setup::default().start();
+    let gateway = Gateway::start(&engine, "");
+    Runtime::new().unwrap().block_on(async {
+        let mut client = Client::connect(&gateway).await;
+        let service = "eventstream.v1.EventStream".to_owned();
+        let asked = NewEvent { topic: service.clone(), payload: Vec::new() };
+        let mut health: Streaming<HealthAnswer> =
+            client.call("grpc.health.v1.Health/Check", stream::iter([asked])).await.unwrap();
+        assert_eq!(health.message().await.unwrap().unwrap().status, 1, "it serves");
+        for version in ["v1", "v1alpha"] {
+            let method = format!("grpc.reflection.{version}.ServerReflection/ServerReflectionInfo");
+            let asked = ReflectionRequest { list_services: Some(String::new()) };
+            let mut answers: Streaming<ReflectionAnswer> = client.call(&method, stream::iter([asked])).await.unwrap();
+            let names = answers.message().await.unwrap().unwrap().services.unwrap().names;
+            assert!(names.iter().any(|one| one.topic == service), "{version}: {names:?}");
+        }
+    });
+}

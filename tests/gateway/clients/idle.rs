@@ -1,0 +1,55 @@
+//! Many subscribers at once. The figures are printed; `GATEWAY_SUBSCRIBERS` says how many wait:
+//!
+//! `GATEWAY_SUBSCRIBERS=10000 cargo test --package eventstream-tests --test gateway_clients many -- --nocapture`
+
+use std::time::Instant;
+
+use eventstream_tests::engine_process::Setup;
+use eventstream_tests::serve::Gateway;
+
+const BUSY: usize = 200;
+const EVENTS: usize = 200;
+/// Events that are published before all subscribers must have read them. The gateway keeps 64 for one that stalls.
+const ROUND: usize = 50;
+
+fn resident_bytes(pid: u32) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+    line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024
+}
+
+#[test]
+fn many_wait_while_others_are_busy() {
+    let idle: usize = std::env::var("GATEWAY_SUBSCRIBERS").map_or(1000, |text| text.parse().expect("a number"));
+    let engine = Setup::default().start();
+    let gateway = Gateway::start(&engine, "");
+    // What the first subscriber costs is not for one.
+    let _first = gateway.subscribe("/v1/events?filter=idle", &[]);
+    let before = resident_bytes(gateway.pid());
+    let waiting: Vec<_> = (0..idle).map(|_| gateway.subscribe("/v1/events?filter=idle", &[])).collect();
+    let each = (resident_bytes(gateway.pid()) - before) / idle as u64;
+    let mut busy: Vec<_> = (0..BUSY).map(|_| gateway.subscribe("/v1/events?filter=orders/%23", &[])).collect();
+    let begin = Instant::now();
+    for first in (0..EVENTS).step_by(ROUND) {
+        std::thread::scope(|scope| {
+            for one in &mut busy {
+                scope.spawn(move || {
+                    for number in first..first + ROUND {
+                        assert_eq!(one.next().unwrap().data["payload"], number.to_string(), "each gets all, in order");
+                    }
+                });
+            }
+            for number in first..first + ROUND {
+                assert_eq!(gateway.post("/v1/events?topic=orders/new", &number.to_string()).status, 200);
+            }
+        });
+    }
+    let rate = (BUSY * EVENTS) as f64 / begin.elapsed().as_secs_f64();
+    println!(
+        "{idle} idle subscribers, {each} bytes of the gateway's memory each; {BUSY} busy ones got {rate:.0} events/s"
+    );
+    for mut one in waiting.into_iter().take(3) {
+        assert_eq!(gateway.post("/v1/events?topic=idle", "now").status, 200);
+        assert_eq!(one.next().unwrap().data["payload"], "now");
+    }
+}

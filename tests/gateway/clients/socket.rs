@@ -1,0 +1,129 @@
+//! Subscriptions by WebSocket under a name, whose events are done when the caller says so.
+
+use std::net::TcpStream;
+
+use eventstream_tests::bridge::engine;
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::engine_process::Setup;
+use eventstream_tests::serve::Gateway;
+use eventstream_tests::users::Users;
+use serde_json::{Value, json};
+use tungstenite::client::IntoClientRequest as _;
+use tungstenite::handshake::HandshakeError;
+use tungstenite::{Message, WebSocket};
+
+use super::lines;
+
+struct Socket(WebSocket<TcpStream>);
+
+impl Socket {
+    fn open(gateway: &Gateway, query: &str) -> Self {
+        Self::open_as(gateway, query, None).unwrap()
+    }
+
+    /// As a browser does, which can send a token only as a subprotocol. An error: the status of the refusal.
+    fn open_as(gateway: &Gateway, query: &str, token: Option<&str>) -> Result<Self, u16> {
+        let stream = TcpStream::connect(("127.0.0.1", gateway.port())).unwrap();
+        let url = format!("ws://127.0.0.1:{}/v1/socket?{query}", gateway.port());
+        let mut request = url.into_client_request().unwrap();
+        if let Some(token) = token {
+            let protocols = format!("eventstream, {token}").parse().unwrap();
+            request.headers_mut().insert("sec-websocket-protocol", protocols);
+        }
+        match tungstenite::client(request, stream) {
+            Ok((socket, response)) => {
+                let chosen = response.headers().get("sec-websocket-protocol").map(|name| name.to_str().unwrap());
+                assert_eq!(chosen, token.map(|_| "eventstream"), "a browser insists on one that it has offered");
+                Ok(Self(socket))
+            }
+            Err(HandshakeError::Failure(tungstenite::Error::Http(response))) => Err(response.status().as_u16()),
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    fn next(&mut self) -> Value {
+        loop {
+            match self.0.read().unwrap() {
+                Message::Text(text) => return serde_json::from_str(&text).unwrap(),
+                Message::Close(frame) => return json!({"closed": frame.map(|frame| u16::from(frame.code))}),
+                _ => {}
+            }
+        }
+    }
+
+    fn say(&mut self, request: &Value) {
+        self.0.send(Message::text(request.to_string())).unwrap();
+    }
+}
+
+#[test]
+fn events_that_are_not_done_come_again() {
+    let folder = DataFolder::new();
+    let engine = engine(&folder);
+    let gateway = Gateway::start(&engine, "");
+    assert_eq!(gateway.post("/v1/events/lines", &lines((0..10).map(|number| number.to_string()))).status, 200);
+    let query = "filter=orders/%23&durable=billing&start=earliest";
+    let mut first = Socket::open(&gateway, query);
+    assert_eq!(first.next()["subscribed"]["stream"], "default");
+    let events: Vec<Value> = (0..10).map(|_| first.next()).collect();
+    let offsets: Vec<&Value> = events.iter().map(|event| &event["offset"]).collect();
+    first.say(&json!({"done": offsets[..6]}));
+    first.say(&json!({"reject": {"offset": offsets[6], "reason": "no such card"}}));
+    engine.wait_until("the dead letter", |_| engine.ask(&["dlq", "list"]).contains("no such card"));
+
+    let mut second = Socket::open(&gateway, &format!("{query}&take_over=true"));
+    assert_eq!(first.next()["error"]["code"], "taken_over");
+    assert!(second.next()["subscribed"].is_object());
+    let again: Vec<Value> = (0..3).map(|_| second.next()["payload"].clone()).collect();
+    assert_eq!(again, ["7", "8", "9"]);
+
+    second.say(&json!({"finished": [1]}));
+    let problem = second.next()["error"]["message"].as_str().unwrap_or_default().to_owned();
+    assert!(
+        problem.contains("unknown variant `finished`") && problem.contains("{\"done\": [OFFSET, ...]}"),
+        "{problem}"
+    );
+    assert_eq!(second.next()["closed"], 1008);
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn live_events_come_without_a_name() {
+    let folder = DataFolder::new();
+    let engine = engine(&folder);
+    let gateway = Gateway::start(&engine, "");
+    let mut socket = Socket::open(&gateway, "filter=orders/%23");
+    assert_eq!(socket.next(), json!({"subscribed": {}}));
+    assert_eq!(gateway.post("/v1/events?topic=orders/new", "1").status, 200);
+    assert_eq!(socket.next()["payload"], "1");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_browser_shows_its_token_as_a_subprotocol() {
+    let users = Users::new();
+    let token = users.add("shop", &["--publish", "orders/#", "--subscribe", "orders/#"]);
+    let engine = Setup::default().config(&users.section("")).start();
+    let gateway = Gateway::start(&engine, "");
+    let mut socket = Socket::open_as(&gateway, "filter=orders/%23", Some(&token)).unwrap();
+    assert_eq!(socket.next(), json!({"subscribed": {}}));
+    let headers = [("authorization", &*format!("Bearer {token}"))];
+    assert_eq!(gateway.post_with("/v1/events?topic=orders/new", "1", &headers).status, 200);
+    assert_eq!(socket.next()["payload"], "1");
+    for (token, status) in [(None, 401), (Some("esc_wrong"), 401)] {
+        assert_eq!(Socket::open_as(&gateway, "filter=orders/%23", token).err(), Some(status));
+    }
+    assert_eq!(Socket::open_as(&gateway, "filter=%23", Some(&token)).err(), Some(403));
+}
+
+#[test]
+fn a_caller_too_many_is_told() {
+    let engine = Setup::default().start();
+    let gateway = Gateway::start(&engine, "limits: {connections: 1}");
+    let mut socket = Socket::open(&gateway, "filter=a");
+    assert_eq!(socket.next(), json!({"subscribed": {}}));
+    let (head, _) = gateway.get("/livez", &[]);
+    assert!(head.contains(" 503 ") && head.contains("retry-after: 1"), "{head}");
+    drop(socket);
+    engine.wait_until("a free place", |_| gateway.get("/livez", &[]).0.contains(" 200 "));
+}

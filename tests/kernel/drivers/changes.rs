@@ -1,0 +1,198 @@
+//! What happens to the NIC and to the engine under load: link, queues and driver change, the engine is killed, paused and drained.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use eventstream_support::process::capture;
+use eventstream_tests::client::PATIENCE;
+use eventstream_tests::engine_process::{Engine, Setup, count, sum};
+use eventstream_tests::held::Held;
+use serde_json::Value;
+
+use super::wire::{ENGINE_MAC, Wire, ip};
+use super::{assert_all_steered, modes};
+
+/// Between two datagrams of a flood, in nanoseconds: the guest keeps up with it.
+const PACE: u32 = 200_000;
+/// Few frames, so that a queue that loses some soon has none: 512 on each of four queues.
+const FEW_FRAMES: &str = "xdp: {frames: 512, rx_ring: 512}\n";
+const ALL_FRAMES: u64 = 4 * 512;
+const ONE_DATA_THREAD: &str = "layout: {mode: shared, cpus: [3]}\n";
+
+fn consumed(report: &Value) -> u64 {
+    count(report, "/datagrams/consumed")
+}
+
+/// Waits until more datagrams have been taken in than there are frames: each frame has been used again.
+fn wait_for_every_frame(engine: &Engine, when: &str) {
+    let before = consumed(&engine.status());
+    engine.wait_until(&format!("datagrams in every frame {when}"), |report| consumed(report) > before + ALL_FRAMES);
+}
+
+/// Steered packets that the engine has yet to read.
+fn in_the_rings(report: &Value) -> u64 {
+    // A packet for which there was no frame was not steered.
+    let lost = sum(report, "/datagrams/kernel") - count(report, "/datagrams/kernel/fill_ring_empty");
+    let taken = consumed(report) + lost;
+    count(report, "/datagrams/steered").saturating_sub(taken)
+}
+
+#[test]
+#[ignore = "runs in the emulated machine: cargo xtask vm"]
+fn a_link_that_goes_down_under_load_is_served_when_it_is_up() {
+    let wire = Wire::to("nic1");
+    let engine = Setup::default().interface("nic1").config(FEW_FRAMES).start();
+    let flood = wire.flood(engine.udp_port(), 0, PACE);
+    for _ in 0..2 {
+        wait_for_every_frame(&engine, "while the link is up");
+        ip("link set nic1 down");
+        assert!(engine.heard("the interface is down", PATIENCE).is_some());
+        ip("link set nic1 up");
+    }
+    wait_for_every_frame(&engine, "after the link was down");
+    assert!(wire.answers());
+    assert_eq!(modes(&engine), ["xdp-native-zerocopy"; 4]);
+    let sent = flood.stop();
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert!(ended.count("/datagrams/consumed") <= sent);
+}
+
+/// Four queues again, however a test ends.
+struct Queues;
+
+impl Queues {
+    fn set(count: u32) {
+        capture(Command::new("ethtool").args(["-L", "nic1", "combined", &count.to_string()])).unwrap();
+    }
+}
+
+impl Drop for Queues {
+    fn drop(&mut self) {
+        let _ = Command::new("ethtool").args(["-L", "nic1", "combined", "4"]).status();
+    }
+}
+
+/// The driver changes them only where no program is attached to itself.
+#[test]
+#[ignore = "runs in the emulated machine: cargo xtask vm"]
+fn queues_that_come_and_go_under_load_are_served_or_left_to_the_kernel() {
+    let wire = Wire::to("nic1");
+    let _queues = Queues;
+    Queues::set(2);
+    let engine = Setup::default().interface("nic1").config("xdp: {mode: generic}\n").start();
+    assert_eq!(modes(&engine), ["xdp-generic-copy"; 2]);
+    let flood = wire.flood(engine.udp_port(), 0, PACE);
+    engine.wait_until("load", |report| consumed(report) > 1_000);
+    Queues::set(4);
+    assert!(engine.heard("new receive queues", PATIENCE).is_some());
+    assert_eq!(modes(&engine), ["xdp-generic-copy", "xdp-generic-copy", "socket", "socket"]);
+    engine.wait_until("datagrams on the new queues", |report| count(report, "/datagrams/socket_received") > 1_000);
+    Queues::set(2);
+    let before = consumed(&engine.status());
+    engine.wait_until("datagrams on the first queues", |report| consumed(report) > before + 1_000);
+    let sent = flood.stop();
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert!(ended.count("/datagrams/consumed") + ended.count("/datagrams/socket_received") <= sent);
+}
+
+#[test]
+#[ignore = "runs in the emulated machine: cargo xtask vm"]
+fn after_a_kill_under_load_the_same_command_has_zero_copy_again() {
+    let wire = Wire::to("nic1");
+    let setup = Setup::default().interface("nic1").config(FEW_FRAMES);
+    let killed = setup.start();
+    let flood = wire.flood(killed.udp_port(), 0, PACE);
+    wait_for_every_frame(&killed, "before the kill");
+    killed.kill();
+    let engine = setup.start();
+    assert_eq!(modes(&engine), ["xdp-native-zerocopy"; 4], "{:?}", engine.modes());
+    wait_for_every_frame(&engine, "after the kill");
+    drop(flood);
+    engine.drain().assert_balanced();
+}
+
+#[test]
+#[ignore = "runs in the emulated machine: cargo xtask vm"]
+fn packets_in_the_rings_outlast_a_pause_and_a_drain() {
+    let wire = Wire::to("nic1");
+    let engine = Setup::default().interface("nic1").config(&[ONE_DATA_THREAD, FEW_FRAMES].concat()).start();
+    let flood = wire.flood(engine.udp_port(), 0, PACE);
+    let wait_for_packets = || engine.wait_until("packets in the rings", |report| in_the_rings(report) > 100);
+    wait_for_every_frame(&engine, "before the pause");
+    let held = Held::data_thread(&engine);
+    wait_for_packets();
+    engine.set_state("paused");
+    drop(held);
+    engine.wait_until("empty rings while paused", |report| in_the_rings(report) == 0);
+    engine.wait_until("all frames free or in the fill rings while paused", |report| {
+        let pools = report["frames"]["pools"].as_array().expect("a list of pools");
+        let mut umems =
+            pools.iter().filter(|pool| pool["owner"].as_str().is_some_and(|owner| owner.starts_with("xdp-")));
+        umems.all(|pool| {
+            pool["free"].as_u64().zip(pool["kernel"].as_u64()).map(|(a, b)| a + b) == pool["slots"].as_u64()
+        })
+    });
+    engine.set_state("running");
+    wait_for_every_frame(&engine, "after the pause");
+
+    let held = Held::data_thread(&engine);
+    let waiting = in_the_rings(&wait_for_packets());
+    rustix::process::kill_process(engine.pid(), rustix::process::Signal::TERM).unwrap();
+    // The engine refuses new packets before it waits for those it has.
+    std::thread::sleep(Duration::from_millis(200));
+    drop(held);
+    let ended = engine.drain();
+    ended.assert_balanced();
+    let ledger = &ended.report["ledger"];
+    assert_eq!(in_the_rings(&ended.report), 0, "{waiting} packets were in the rings: {ledger:#}");
+    drop(flood);
+}
+
+#[test]
+#[ignore = "runs in the emulated machine: cargo xtask vm"]
+fn a_data_thread_that_stands_still_does_not_take_the_interface_from_the_host() {
+    let wire = Wire::to("nic1");
+    let engine = Setup::default().interface("nic1").config(&[ONE_DATA_THREAD, FEW_FRAMES].concat()).start();
+    assert_eq!(modes(&engine), ["xdp-native-zerocopy"; 4]);
+    let flood = wire.flood(engine.udp_port(), 0, PACE);
+    engine.wait_until("load", |report| consumed(report) > 1_000);
+    let held = Held::data_thread(&engine);
+    assert!(engine.heard("stands still", PATIENCE).is_some());
+    // By now the flood has sent more packets than there are frames.
+    assert!((0..3).all(|_| wire.answers()), "the interface is offline");
+    drop(held);
+    engine.wait_until("zero-copy", |report| {
+        report["queues"].as_array().unwrap().iter().all(|queue| queue["mode"] == "xdp-native-zerocopy")
+    });
+    drop(flood);
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert!(ended.count("/datagrams/consumed") > 1_000);
+}
+
+#[test]
+#[ignore = "runs in the emulated machine: cargo xtask vm"]
+fn a_driver_that_comes_back_is_served_again() {
+    let wire = Wire::to("nic1");
+    let engine = Setup::default().interface("nic1").start();
+    wire.send(&engine, 1_000);
+    let device = fs::read_link("/sys/class/net/nic1/device").unwrap();
+    let device = device.file_name().unwrap().to_str().unwrap();
+    fs::write("/sys/bus/virtio/drivers/virtio_net/unbind", device).unwrap();
+    assert!(engine.heard("the interface is gone", PATIENCE).is_some());
+    fs::write("/sys/bus/virtio/drivers/virtio_net/bind", device).unwrap();
+    let has_address =
+        |path: &std::path::Path| fs::read_to_string(path.join("address")).is_ok_and(|text| text.trim() == ENGINE_MAC);
+    let new =
+        fs::read_dir("/sys/class/net").unwrap().flatten().map(|entry| entry.path()).find(|path| has_address(path));
+    let new = new.expect("the interface has another name now");
+    ip(&format!("link set {} name nic1", new.file_name().unwrap().to_str().unwrap()));
+    ip("address add 198.18.50.1/24 dev nic1");
+    ip("link set nic1 up");
+    assert!(engine.heard("AF_XDP serves the interface again", PATIENCE).is_some());
+    wire.send(&engine, 1_000);
+    assert_all_steered(engine, 2_000);
+}

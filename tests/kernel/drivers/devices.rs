@@ -1,0 +1,105 @@
+//! Devices over the NIC: a VLAN, a macvlan device, a bridge, a bond.
+//!
+//! The engine serves either the NIC itself, whose XDP program takes the packets for the device above as well, or the device, where only
+//! generic XDP sees them on the right queues.
+
+use std::process::Command;
+
+use eventstream_tests::client::PATIENCE;
+use eventstream_tests::engine_process::{Setup, count};
+
+use super::wire::{ENGINE_MAC, Wire, ip};
+use super::{assert_all_steered, modes};
+
+/// A device that goes with this; the NIC is then as before.
+struct Device(&'static str);
+
+impl Device {
+    fn add(name: &'static str, options: &str) -> Self {
+        ip(&format!("link add {options}"));
+        Self(name)
+    }
+}
+
+impl Drop for Device {
+    fn drop(&mut self) {
+        for arguments in [&["link", "delete", self.0][..], &["link", "set", "nic1", "up"]] {
+            let _ = Command::new("ip").args(arguments).status();
+        }
+    }
+}
+
+/// Sends to the device's address while the engine serves the NIC, and then while it serves the device.
+fn assert_served_from_either(wire: &Wire, device: &str) {
+    for (interface, mode) in [("nic1", "xdp-native-zerocopy"), (device, "xdp-generic-copy")] {
+        let engine = Setup::default().interface(interface).start();
+        let modes = engine.modes();
+        assert!(modes.iter().all(|(got, _)| got == mode), "{interface}: {modes:?}");
+        wire.send(&engine, 1_000);
+        assert_all_steered(engine, 1_000);
+    }
+}
+
+#[test]
+#[ignore = "runs in the emulated machine: cargo xtask vm"]
+fn a_vlan_is_served_from_the_nic_and_from_its_device() {
+    let _device = Device::add("nic1.42", "link nic1 name nic1.42 type vlan id 42");
+    let wire = Wire::between("nic0.42", "nic1.42");
+    assert_served_from_either(&wire, "nic1.42");
+}
+
+#[test]
+#[ignore = "runs in the emulated machine: cargo xtask vm"]
+fn a_macvlan_device_is_served_from_the_nic_and_by_itself() {
+    let _device = Device::add("macvlan9", "link nic1 name macvlan9 address 52:54:00:00:00:19 type macvlan");
+    let wire = Wire::to("macvlan9");
+    assert_served_from_either(&wire, "macvlan9");
+}
+
+#[test]
+#[ignore = "runs in the emulated machine: cargo xtask vm"]
+fn a_bridge_is_served_from_its_port_and_by_itself() {
+    let _device = Device::add("br9", "name br9 address 52:54:00:00:00:29 type bridge");
+    ip("link set nic1 master br9");
+    let wire = Wire::to("br9");
+    assert_served_from_either(&wire, "br9");
+}
+
+/// The second NIC as the only member of a bond.
+fn bond() -> Device {
+    ip("link set nic1 down");
+    let bond =
+        Device::add("bond9", &format!("name bond9 address {ENGINE_MAC} type bond mode active-backup miimon 100"));
+    ip("link set nic1 master bond9");
+    bond
+}
+
+#[test]
+#[ignore = "runs in the emulated machine: cargo xtask vm"]
+fn a_bond_is_served_where_its_packets_are_seen() {
+    let _device = bond();
+    let wire = Wire::to("bond9");
+    let engine = Setup::default().interface("bond9").start();
+    let modes = engine.modes();
+    assert!(modes.iter().all(|(mode, _)| mode == "xdp-generic-copy"), "{modes:?}");
+    wire.send(&engine, 2_000);
+    assert_all_steered(engine, 2_000);
+}
+
+#[test]
+#[ignore = "runs in the emulated machine: cargo xtask vm"]
+fn a_bond_whose_packets_reach_no_socket_is_left_to_the_kernel() {
+    let _device = bond();
+    let wire = Wire::to("bond9");
+    // Native XDP sees the packets on the member's queues, and the sockets are bound to the bond's.
+    let engine = Setup::default().interface("bond9").config("xdp: {mode: native}\n").start();
+    wire.send(&engine, 500);
+    assert!(engine.heard("steered packets do not reach their sockets", PATIENCE).is_some());
+    assert!(modes(&engine).iter().all(|mode| mode == "socket"));
+    wire.send(&engine, 500);
+    engine.wait_until("the second half", |report| count(report, "/datagrams/socket_received") >= 500);
+    let ended = engine.drain();
+    ended.assert_balanced();
+    let lost = ended.count("/datagrams/kernel/redirect_failed");
+    assert!(lost > 0 && lost + ended.count("/datagrams/socket_received") == 1_000, "{:#}", ended.report["ledger"]);
+}

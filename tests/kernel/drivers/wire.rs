@@ -1,0 +1,175 @@
+//! The wire between the emulated machine's two NICs, and what goes over it.
+
+use std::fs;
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+use eventstream_support::process::capture;
+use eventstream_support::testbed::Link;
+use eventstream_tests::blast::Blast;
+use eventstream_tests::client::PATIENCE;
+use eventstream_tests::engine_process::Engine;
+
+const ENGINE_IP: &str = "198.18.50.1";
+pub const ENGINE_MAC: &str = "52:54:00:00:00:02";
+/// What the guest's emulated CPUs send without loss, in datagrams a second.
+const RATE: u32 = 2_000;
+
+pub fn ip(arguments: &str) -> String {
+    capture(Command::new("ip").args(arguments.split_whitespace())).unwrap_or_else(|error| panic!("{error}"))
+}
+
+/// The wire: one end has the engine's address, the other is the senders' in a namespace of its own. Dropped, both NICs are in this
+/// namespace again, without addresses.
+pub struct Wire(Link);
+
+impl Wire {
+    /// With the engine's address on `interface`: the second NIC, or a device over it.
+    pub fn to(interface: &str) -> Self {
+        Self::between("nic0", interface)
+    }
+
+    /// The same with the senders' address on `peer`: the first NIC, or a VLAN on it.
+    pub fn between(peer: &str, interface: &str) -> Self {
+        ip("netns add senders");
+        ip("link set nic0 netns senders");
+        ip("-netns senders link set lo up");
+        ip("-netns senders link set nic0 up");
+        if let Some(vlan) = peer.strip_prefix("nic0.") {
+            ip(&format!("-netns senders link add link nic0 name {peer} type vlan id {vlan}"));
+            ip(&format!("-netns senders link set {peer} up"));
+        }
+        ip(&format!("-netns senders address add 198.18.50.2/24 dev {peer}"));
+        ip(&format!("address replace {ENGINE_IP}/24 dev {interface}"));
+        ip("link set nic1 up");
+        ip(&format!("link set {interface} up"));
+        let wire = Self(Link {
+            iface: interface.to_owned(),
+            peer: peer.to_owned(),
+            namespace: "senders".to_owned(),
+            engine_mac: ENGINE_MAC.to_owned(),
+            peer_mac: "52:54:00:00:00:01".to_owned(),
+            engine_ip: ENGINE_IP.parse().unwrap(),
+            peer_ip: "198.18.50.2".parse().unwrap(),
+            engine_ip6: "fd00::1".parse().unwrap(),
+            peer_ip6: "fd00::2".parse().unwrap(),
+        });
+        let deadline = Instant::now() + PATIENCE;
+        while !wire.answers() {
+            assert!(Instant::now() < deadline, "the wire carries nothing");
+        }
+        wire
+    }
+
+    /// Runs a line of shell at the senders' end.
+    fn senders(&self, line: &str) -> Command {
+        let mut command = Command::new("ip");
+        command.args(["netns", "exec", &self.0.namespace, "sh", "-c", line]);
+        command
+    }
+
+    pub fn answers(&self) -> bool {
+        self.senders(&format!("ping -c 1 -W 5 {ENGINE_IP}")).output().unwrap().status.success()
+    }
+
+    /// Sends datagrams of one event each over ordinary sockets; none is lost on the way to the NIC.
+    pub fn send(&self, engine: &Engine, datagrams: u32) {
+        let load = format!("--datagram-rate {RATE} --events-per-datagram 1 --count {datagrams} --seconds 60");
+        let sent = Blast::datagrams(&self.0, engine.udp_port(), &load).finish();
+        assert_eq!((sent.datagrams, sent.link_dropped), (u64::from(datagrams), 0));
+    }
+
+    /// The load generator's way to the kernel's.
+    pub fn send_pktgen(&self, engine: &Engine, datagrams: u32) {
+        // Of the emulated machine's own.
+        let load = format!("pktgen --i-own-this-network --rate {RATE} --count {datagrams} --seconds 60");
+        assert_eq!(Blast::packets(&self.0, engine.udp_port(), &load).finish().datagrams, u64::from(datagrams));
+    }
+
+    /// Starts the kernel's generator: 64 senders, one datagram each `delay_ns`. It ends after `count`, or with 0 when it is stopped.
+    pub fn flood(&self, port: u16, count: u32, delay_ns: u32) -> Flood<'_> {
+        self.flood_with(port, count, delay_ns, 0)
+    }
+
+    /// The same with each packet sent `copies` times more.
+    pub fn flood_with(&self, port: u16, count: u32, delay_ns: u32, copies: u32) -> Flood<'_> {
+        let settings = [
+            format!("clone_skb {copies}"),
+            format!("count {count}"),
+            format!("delay {delay_ns}"),
+            "pkt_size 60".to_owned(),
+            format!("dst_min {ENGINE_IP}"),
+            format!("dst_max {ENGINE_IP}"),
+            "src_min 198.18.50.10".to_owned(),
+            "src_max 198.18.50.73".to_owned(),
+            format!("dst_mac {ENGINE_MAC}"),
+            "udp_src_min 9000".to_owned(),
+            "udp_src_max 9063".to_owned(),
+            format!("udp_dst_min {port}"),
+            format!("udp_dst_max {port}"),
+            "flag UDPSRC_RND".to_owned(),
+            "flag IPSRC_RND".to_owned(),
+        ];
+        let mut script =
+            "cd /proc/net/pktgen; echo rem_device_all > kpktgend_0; echo add_device nic0 > kpktgend_0\n".to_owned();
+        for setting in settings {
+            script += &format!("echo '{setting}' > nic0\n");
+        }
+        capture(&mut self.senders(&script)).unwrap();
+        let writer = self.senders("echo start > /proc/net/pktgen/pgctrl").spawn().unwrap();
+        Flood { wire: self, writer }
+    }
+}
+
+impl Drop for Wire {
+    fn drop(&mut self) {
+        // Its NIC comes back to the first namespace.
+        let _ = Command::new("ip").args(["netns", "delete", &self.0.namespace]).status();
+        let _ = Command::new("ip").args(["address", "flush", "dev", &self.0.iface]).status();
+        let deadline = Instant::now() + PATIENCE;
+        while !fs::exists("/sys/class/net/nic0").unwrap_or(false) && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+}
+
+/// The kernel's generator at work. Dropped, it is stopped.
+pub struct Flood<'a> {
+    wire: &'a Wire,
+    /// Its write to the generator returns when the last packet is sent.
+    writer: Child,
+}
+
+impl Flood<'_> {
+    /// Waits for a flood's own end; returns how many datagrams it has sent.
+    pub fn finish(mut self) -> u64 {
+        assert!(self.writer.wait().unwrap().success());
+        self.sent()
+    }
+
+    /// Ends a flood; returns how many datagrams it has sent.
+    pub fn stop(mut self) -> u64 {
+        self.end();
+        self.sent()
+    }
+
+    fn end(&mut self) {
+        let _ = self.wire.senders("echo stop > /proc/net/pktgen/pgctrl").status();
+        let _ = self.writer.wait();
+    }
+
+    /// By the generator's own count: `pkts-sofar: 20000  errors: 0`.
+    fn sent(&self) -> u64 {
+        let said = capture(&mut self.wire.senders("cat /proc/net/pktgen/nic0")).unwrap();
+        let mut words = said.split_whitespace().skip_while(|word| *word != "pkts-sofar:").skip(1);
+        words.next().and_then(|count| count.parse().ok()).unwrap_or_else(|| panic!("no count in {said}"))
+    }
+}
+
+impl Drop for Flood<'_> {
+    fn drop(&mut self) {
+        if !matches!(self.writer.try_wait(), Ok(Some(_))) {
+            self.end();
+        }
+    }
+}

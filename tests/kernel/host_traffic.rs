@@ -1,0 +1,255 @@
+//! The steering program takes only the host's own traffic, and follows what the host has: MAC addresses, a bridge, other
+//! sockets on the engine's port. What it leaves arrives where it would without the engine.
+//!
+//! Each test has a veth pair between two namespaces of its own. Without the rights for that it says so and passes.
+
+use std::net::{IpAddr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use eventstream::nic::{self, ChecksumPolicy, Mode, XdpOptions};
+use eventstream_steer::Verdict;
+use eventstream_tests::skipped;
+use rustix::thread::{CapabilitySet, CapabilitySets};
+
+use crate::link::{ENGINE, Link, RawSender, SENDER, ip, with_link};
+use crate::packets::{OWN_V4, PORT, UdpPacket, VLAN};
+use crate::receiver::Receiver;
+
+/// Runs a test, or says why not.
+fn on_link(test: &str, body: impl FnOnce(Link) + Send) {
+    if let Err(reason) = with_link(1, body) {
+        skipped(test, &reason);
+    }
+}
+
+/// Opens the interface; `None`, said, where the host has no AF_XDP for us.
+fn receiver(test: &str, options: &XdpOptions) -> Option<Receiver> {
+    let setup = nic::open(options).expect("the interface exists");
+    if setup.program.is_none() {
+        skipped(test, &setup.modes[0].reason);
+        return None;
+    }
+    Some(Receiver::new(setup))
+}
+
+fn count(receiver: &Receiver, verdict: Verdict) -> u64 {
+    receiver.verdicts().iter().map(|(_, verdicts)| verdicts.count(verdict)).sum()
+}
+
+/// What the control thread does at each look.
+fn follow(receiver: &mut Receiver) {
+    receiver.watch.poll().unwrap();
+    receiver.program.follow(&receiver.watch).unwrap();
+}
+
+/// A socket of another service, and how many datagrams it has got.
+struct Service(UdpSocket);
+
+impl Service {
+    fn bind(address: &str) -> Self {
+        let socket = UdpSocket::bind(address).unwrap();
+        socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+        Self(socket)
+    }
+
+    fn received(&self) -> usize {
+        let mut bytes = [0; 2048];
+        std::iter::from_fn(|| self.0.recv(&mut bytes).ok()).count()
+    }
+}
+
+fn send(link: &Link, to: &'static str, count: usize) {
+    link.at_sender(move || {
+        let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+        socket.set_broadcast(true).unwrap();
+        for _ in 0..count {
+            socket.send_to(b"a datagram", to).unwrap();
+        }
+    });
+}
+
+#[test]
+fn packets_to_a_bridge_or_a_new_address_are_ours_and_a_virtual_machines_are_not() {
+    const TEST: &str = "packets_to_a_bridge_or_a_new_address_are_ours_and_a_virtual_machines_are_not";
+    on_link(TEST, |link| {
+        let Some(mut receiver) = receiver(TEST, &XdpOptions::new(ENGINE, PORT)) else { return };
+        let sender = link.at_sender(|| RawSender::new(SENDER)).unwrap();
+        let check = |receiver: &mut Receiver, last: u8, verdict: Verdict| {
+            follow(receiver);
+            let before = count(receiver, verdict);
+            let packet = UdpPacket { mac: [2, 0, 0, 0, 0, last], ..UdpPacket::new(OWN_V4, 64) };
+            sender.send(&packet.build()).unwrap();
+            receiver.step_until(&format!("{verdict:?} for {last}"), |r| count(r, verdict) > before);
+        };
+        check(&mut receiver, 1, Verdict::Steered);
+        check(&mut receiver, 7, Verdict::OtherMac);
+        ip("link add br0 address 02:00:00:00:00:07 type bridge").unwrap();
+        ip(&format!("link set {ENGINE} master br0")).unwrap();
+        check(&mut receiver, 7, Verdict::Steered);
+        check(&mut receiver, 9, Verdict::OtherMac);
+        ip(&format!("link set {ENGINE} nomaster")).unwrap();
+        check(&mut receiver, 7, Verdict::OtherMac);
+        ip(&format!("link set {ENGINE} address 02:00:00:00:00:09")).unwrap();
+        check(&mut receiver, 9, Verdict::Steered);
+        check(&mut receiver, 1, Verdict::OtherMac);
+        receiver.check_balance();
+    });
+}
+
+#[test]
+fn a_vlan_is_ours_while_the_host_has_it() {
+    const TEST: &str = "a_vlan_is_ours_while_the_host_has_it";
+    on_link(TEST, |link| {
+        if let Err(reason) = ip(&format!("link add link {ENGINE} name vlan42 type vlan id {VLAN}")) {
+            return skipped(TEST, &reason);
+        }
+        let Some(mut receiver) = receiver(TEST, &XdpOptions::new(ENGINE, PORT)) else { return };
+        let sender = link.at_sender(|| RawSender::new(SENDER)).unwrap();
+        let check = |receiver: &mut Receiver, vlan: u16, verdict: Verdict| {
+            follow(receiver);
+            let before = count(receiver, verdict);
+            let packet = UdpPacket { tags: vec![0x8100], vlan, ..UdpPacket::new(OWN_V4, 64) };
+            sender.send(&packet.build()).unwrap();
+            receiver.step_until(&format!("{verdict:?} in VLAN {vlan}"), |r| count(r, verdict) > before);
+        };
+        check(&mut receiver, VLAN, Verdict::OtherVlan);
+        ip("link set vlan42 up").unwrap();
+        check(&mut receiver, VLAN, Verdict::Steered);
+        check(&mut receiver, VLAN + 1, Verdict::OtherVlan);
+        ip("link del vlan42").unwrap();
+        check(&mut receiver, VLAN, Verdict::OtherVlan);
+        receiver.check_balance();
+    });
+}
+
+#[test]
+fn another_service_keeps_the_datagrams_to_its_address() {
+    const TEST: &str = "another_service_keeps_the_datagrams_to_its_address";
+    on_link(TEST, |link| {
+        ip(&format!("addr add 198.18.0.5/24 dev {ENGINE}")).unwrap();
+        // The engine's own socket is on all addresses, or on loopback; then on its own, where nobody need be asked.
+        for address in ["::", "127.0.0.1", "198.18.0.1"] {
+            let udp_address: IpAddr = address.parse().unwrap();
+            let options = XdpOptions { udp_address, ..XdpOptions::new(ENGINE, PORT) };
+            let service = Service::bind("198.18.0.5:8082");
+            let Some(mut receiver) = receiver(TEST, &options) else { return };
+            send(&link, "198.18.0.5:8082", 20);
+            send(&link, "198.18.0.1:8082", 20);
+            receiver.step_until("our own", |r| r.steered() == 20);
+            assert_eq!((service.received(), count(&receiver, Verdict::OtherAddress)), (20, 20), "{address}");
+            drop(service);
+            if address == "198.18.0.1" {
+                continue;
+            }
+            // Now the address is nobody's, and then again a service's.
+            let expected = |receiver: &mut Receiver, verdict| {
+                let start = Instant::now();
+                let before = count(receiver, verdict);
+                while count(receiver, verdict) == before {
+                    assert!(start.elapsed() < Duration::from_secs(5), "{address}: no packet {verdict:?}");
+                    follow(receiver);
+                    send(&link, "198.18.0.5:8082", 1);
+                    receiver.step();
+                }
+            };
+            expected(&mut receiver, Verdict::Steered);
+            let _service = Service::bind("198.18.0.5:8082");
+            expected(&mut receiver, Verdict::OtherAddress);
+            receiver.check_balance();
+        }
+    });
+}
+
+#[test]
+fn a_broadcast_is_the_kernels_to_give_to_everybody() {
+    const TEST: &str = "a_broadcast_is_the_kernels_to_give_to_everybody";
+    on_link(TEST, |link| {
+        ip(&format!("addr add 198.18.3.1/24 broadcast 198.18.3.255 dev {ENGINE}")).unwrap();
+        link.at_sender(|| {
+            ip(&format!("addr add 198.18.3.2/24 broadcast 198.18.3.255 dev {SENDER}")).unwrap();
+            ip(&format!("route add default dev {SENDER}")).unwrap();
+        });
+        let Some(mut receiver) = receiver(TEST, &XdpOptions::new(ENGINE, PORT)) else { return };
+        let kernel_socket = Service::bind("0.0.0.0:8082");
+        for address in ["198.18.0.255:8082", "198.18.3.255:8082", "255.255.255.255:8082"] {
+            send(&link, address, 10);
+            assert_eq!(kernel_socket.received(), 10, "{address}");
+        }
+        assert_eq!((receiver.steered(), count(&receiver, Verdict::OtherAddress)), (0, 30));
+        receiver.check_balance();
+    });
+}
+
+#[test]
+fn a_checksum_that_a_local_sender_left_unfinished_is_the_kernels_to_judge() {
+    const TEST: &str = "a_checksum_that_a_local_sender_left_unfinished_is_the_kernels_to_judge";
+    on_link(TEST, |link| {
+        if let Err(reason) = ip(&format!("link add macvlan0 link {ENGINE} address 02:00:00:00:00:08 type macvlan")) {
+            return skipped(TEST, &reason);
+        }
+        ip("link set macvlan0 up").unwrap();
+        ip("addr add 198.18.4.1/24 dev macvlan0").unwrap();
+        link.at_sender(|| {
+            ip(&format!("route add 198.18.4.0/24 dev {SENDER}")).unwrap();
+            ip(&format!("neigh add 198.18.4.1 lladdr 02:00:00:00:00:08 dev {SENDER}")).unwrap();
+        });
+        let kernel_socket = Service::bind("198.18.4.1:8082");
+        for (verify_udp_checksum, verdict) in
+            [(ChecksumPolicy::Auto, Verdict::WrongChecksum), (ChecksumPolicy::Always, Verdict::Filtered)]
+        {
+            let udp_address = "198.18.4.1".parse().unwrap();
+            let options = XdpOptions { verify_udp_checksum, udp_address, ..XdpOptions::new("macvlan0", PORT) };
+            let Some(mut receiver) = receiver(TEST, &options) else { return };
+            send(&link, "198.18.4.1:8082", 10);
+            let passed = if verdict == Verdict::WrongChecksum { 10 } else { 0 };
+            assert_eq!((kernel_socket.received(), count(&receiver, verdict)), (passed, 10), "{verify_udp_checksum:?}");
+            receiver.check_balance();
+        }
+    });
+}
+
+#[test]
+fn a_driver_that_refuses_the_program_says_why() {
+    const TEST: &str = "a_driver_that_refuses_the_program_says_why";
+    on_link(TEST, |link| {
+        ip(&format!("link set {ENGINE} mtu 9000")).unwrap();
+        link.at_sender(|| ip(&format!("link set {SENDER} mtu 9000"))).unwrap();
+        let setup = nic::open(&XdpOptions::new(ENGINE, PORT)).unwrap();
+        let got = &setup.modes[0];
+        if got.mode == Mode::Socket {
+            return skipped(TEST, &got.reason);
+        }
+        assert_eq!(got.mode, Mode::GenericCopy, "{got:?}");
+        assert!(got.reason.contains("Peer MTU is too large to set XDP: ERANGE"), "{got:?}");
+    });
+}
+
+#[test]
+fn a_missing_right_is_named() {
+    const TEST: &str = "a_missing_right_is_named";
+    on_link(TEST, |_link| {
+        let own = rustix::thread::capabilities(None).unwrap();
+        let needed = [
+            ("CAP_BPF", CapabilitySet::BPF),
+            ("CAP_PERFMON", CapabilitySet::PERFMON),
+            ("CAP_NET_ADMIN", CapabilitySet::NET_ADMIN),
+            ("CAP_NET_RAW", CapabilitySet::NET_RAW),
+        ];
+        let options = XdpOptions::new(ENGINE, PORT);
+        if let Some(reason) =
+            nic::open(&options).map(|setup| setup.modes[0].clone()).ok().filter(|got| got.mode == Mode::Socket)
+        {
+            return skipped(TEST, &reason.reason);
+        }
+        for (name, right) in needed {
+            let effective = own.effective.difference(right | CapabilitySet::SYS_ADMIN);
+            rustix::thread::set_capabilities(None, CapabilitySets { effective, ..own }).unwrap();
+            let setup = nic::open(&options);
+            rustix::thread::set_capabilities(None, own).unwrap();
+            let got = setup.unwrap().modes[0].clone();
+            // CAP_SYS_ADMIN was missing, too, which stands for two of them.
+            let said = got.reason.split("the process lacks ").nth(1).unwrap_or_default();
+            assert_eq!(said.split(';').next(), Some(name), "{got:?}");
+        }
+    });
+}

@@ -1,0 +1,10 @@
+//! The XDP programs and AF_XDP sockets in the real kernel. These tests need root.
+
+mod afxdp;
+mod drivers;
+mod host_traffic;
+mod link;
+mod packets;
+mod receiver;
+mod senders;
+mod steering;

@@ -1,0 +1,71 @@
+//! Fixtures for tests of the gateway's bridges: the gateway process, an HTTP target, and load.
+
+mod process;
+pub mod web;
+
+use std::time::{Duration, Instant};
+
+use eventstream_client::{Message, Options, Publisher};
+use serde_json::Value;
+
+pub use self::process::{Gateway, check};
+use crate::chosen;
+use crate::data_folder::DataFolder;
+use crate::engine_process::{Engine, Setup};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Topics with events: enough for lanes to have equal shares.
+pub const TOPICS: u64 = 64;
+
+/// How much the tests do in which something is killed.
+pub struct Load {
+    pub events: u64,
+    pub kills: u64,
+}
+
+impl Load {
+    /// A little, unless the environment asks for more, in `BRIDGE_EVENTS` and `BRIDGE_KILLS`.
+    pub fn chosen() -> Self {
+        Self { events: chosen("BRIDGE_EVENTS", 40_000), kills: chosen("BRIDGE_KILLS", 6) }
+    }
+
+    /// The most events that a target may get twice, with one batch for each lane having `events` together. Every other fault kills the
+    /// gateway, which holds four batches a lane; the others make it repeat one.
+    pub fn repeated_max(&self, events: u64) -> u64 {
+        (4 * self.kills.div_ceil(2) + self.kills / 2) * events
+    }
+}
+
+pub fn engine(folder: &DataFolder) -> Engine {
+    Setup::default().config(&folder.storage("fsync: every")).start()
+}
+
+pub fn publish(engine: &Engine, payloads: impl Iterator<Item = String>) {
+    let options = Options { max_outstanding: 32_768, ..Options::default() };
+    let publisher = Publisher::with_options(&format!("127.0.0.1:{}", engine.tcp_port()), options).unwrap();
+    for (number, payload) in payloads.enumerate() {
+        let topic = format!("orders/{}", number as u64 % TOPICS);
+        publisher.publish(Message::new(&topic, &payload)).unwrap();
+    }
+    publisher.flush().unwrap();
+}
+
+pub fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !is_so() {
+        assert!(Instant::now() < deadline, "{what} has not come about in {PATIENCE:?}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// The bridge's group, as the engine lists it.
+pub fn group(engine: &Engine) -> Value {
+    let names: Value = serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();
+    names[0].clone()
+}
+
+/// The engine's dead letters, once it has one. The gateway counts a rejection before it tells the engine.
+pub fn dead_letters(engine: &Engine) -> String {
+    wait_until("the dead letter", || !engine.ask(&["dlq", "list"]).is_empty());
+    engine.ask(&["dlq", "list"])
+}

@@ -1,0 +1,103 @@
+//! The gateway as a child process with one bridge.
+
+use std::io::{BufRead as _, BufReader, Read as _};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use eventstream_support::process::bound_to_us;
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::engine_process::Engine;
+use crate::{binaries, http};
+
+pub struct Gateway {
+    child: Child,
+    port: u16,
+    file: PathBuf,
+}
+
+/// A gateway that has ended by itself.
+#[derive(Debug)]
+pub struct Ended {
+    pub status: ExitStatus,
+}
+
+fn new_file(bytes: &[u8]) -> PathBuf {
+    static NUMBER: AtomicU32 = AtomicU32::new(0);
+    let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+    let folder = std::env::temp_dir().join(format!("esc-gateway-test-{}-{number}", std::process::id()));
+    std::fs::create_dir_all(&folder).unwrap();
+    let file = folder.join("gateway.yaml");
+    std::fs::write(&file, bytes).unwrap();
+    file
+}
+
+fn remove(file: &Path) {
+    let _ = file.parent().map(std::fs::remove_dir_all);
+}
+
+/// What the gateway says to a configuration.
+pub fn check(config: &[u8]) -> (ExitStatus, String) {
+    let file = new_file(config);
+    let output =
+        Command::new(binaries::gateway()).args(["bridge", "--check-config", "--config"]).arg(&file).output().unwrap();
+    remove(&file);
+    (output.status, String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+}
+
+impl Gateway {
+    /// Bridges `orders/#`, and waits until it says that it runs.
+    pub fn start(engine: &Engine, options: &str, target: &str) -> Self {
+        let config = format!(
+            "engine: {{address: '127.0.0.1:{}'}}\nstatus: {{address: '127.0.0.1:0'}}\nbridges:\n- name: archive\n  filter: 'orders/#'\n  {options}\n  target:\n    {target}\n",
+            engine.tcp_port()
+        );
+        let file = new_file(config.as_bytes());
+        let mut command = bound_to_us(binaries::gateway());
+        command.args(["bridge", "--config"]).arg(&file).env_remove("http_proxy").env_remove("HTTP_PROXY");
+        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut ready = String::new();
+        BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut ready).unwrap();
+        let port = ready.trim().rsplit(':').next().and_then(|port| port.parse().ok());
+        Self { port: port.unwrap_or_else(|| panic!("not ready: {ready:?}")), child, file }
+    }
+
+    pub fn metrics(&self) -> String {
+        http::get(self.port, "/metrics").unwrap().body
+    }
+
+    pub fn metric(&self, name: &str) -> u64 {
+        let metrics = self.metrics();
+        let line = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix(&format!("eventstream_gateway_{name}{{bridge=\"archive\"}} ")));
+        line.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("no {name} in {metrics}"))
+    }
+
+    /// What keeps events from flowing.
+    pub fn readiness(&self) -> String {
+        http::get(self.port, "/readyz").unwrap().body
+    }
+
+    pub fn kill(mut self) {
+        self.child.kill().unwrap();
+        self.child.wait().unwrap();
+    }
+
+    /// As a supervisor does.
+    pub fn stop(mut self) -> Ended {
+        kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
+        let mut rest = String::new();
+        self.child.stdout.take().unwrap().read_to_string(&mut rest).unwrap();
+        Ended { status: self.child.wait().unwrap() }
+    }
+}
+
+impl Drop for Gateway {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        remove(&self.file);
+    }
+}

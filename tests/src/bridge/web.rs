@@ -1,0 +1,103 @@
+//! A server that takes HTTP requests as the test says, and remembers them.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// An address where nobody listens yet.
+pub struct Server {
+    address: SocketAddr,
+}
+
+pub struct Serving {
+    requests: Arc<Mutex<Vec<Request>>>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Request {
+    pub path: String,
+    pub body: String,
+}
+
+pub struct Answered {
+    pub status: u16,
+    pub body: String,
+}
+
+impl Default for Server {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl Server {
+    pub fn new() -> Self {
+        Self { address: SocketAddr::from(([127, 0, 0, 1], crate::ports::reserved())) }
+    }
+
+    pub fn url(&self) -> String {
+        format!("http://{}", self.address)
+    }
+
+    /// Answers from now on, until the test ends.
+    pub fn answer(self, answer: impl FnMut(&str) -> Answered + Send + 'static) -> Serving {
+        let requests = Arc::<Mutex<Vec<Request>>>::default();
+        let (seen, answer) = (requests.clone(), Mutex::new(answer));
+        self.listen(move |request| {
+            let answered = answer.lock().unwrap_or_else(PoisonError::into_inner)(&request.body);
+            seen.lock().unwrap_or_else(PoisonError::into_inner).push(request);
+            answered
+        });
+        Serving { requests }
+    }
+
+    /// Takes every request, and keeps only the number of lines: to remember gigabytes would take longer than to send them.
+    pub fn count_lines(self) -> Arc<AtomicU64> {
+        let lines = Arc::<AtomicU64>::default();
+        let counted = lines.clone();
+        self.listen(move |request| {
+            counted.fetch_add(request.body.lines().count() as u64, Ordering::Relaxed);
+            Answered { status: 200, body: String::new() }
+        });
+        lines
+    }
+
+    /// Answers from now on, and remembers nothing.
+    pub fn listen(self, answer: impl Fn(Request) -> Answered + Send + Sync + 'static) {
+        let (listener, answer) = (TcpListener::bind(self.address).unwrap(), Arc::new(answer));
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let answer = answer.clone();
+                std::thread::spawn(move || serve(stream, &*answer));
+            }
+        });
+    }
+}
+
+impl Serving {
+    pub fn requests(&self) -> Vec<Request> {
+        self.requests.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// One connection, until the client closes it. `None`: it has.
+fn serve(stream: TcpStream, answer: impl Fn(Request) -> Answered) -> Option<()> {
+    let mut reader = BufReader::new(stream);
+    loop {
+        let mut head = Vec::new();
+        while !head.ends_with(&[String::new()]) {
+            let mut line = String::new();
+            (reader.read_line(&mut line).ok()? > 0).then_some(())?;
+            head.push(line.trim_end().to_owned());
+        }
+        let length = head.iter().find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok())?;
+        let mut body = vec![0; length];
+        reader.read_exact(&mut body).ok()?;
+        let (path, body) = (head[0].split(' ').nth(1)?.to_owned(), String::from_utf8(body).ok()?);
+        let Answered { status, body } = answer(Request { path, body });
+        // In one packet: the client's kernel acknowledges the first of several late.
+        let answer = format!("HTTP/1.1 {status} -\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        reader.get_mut().write_all(answer.as_bytes()).ok()?;
+    }
+}

@@ -1,0 +1,171 @@
+//! The gateway as a child process that serves clients, and a client over HTTP.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::{Child, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use eventstream_support::process::bound_to_us;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+use crate::binaries;
+use crate::engine_process::Engine;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+pub struct Gateway {
+    child: Child,
+    port: u16,
+    /// Of metrics and readiness, if they are configured.
+    status_port: Option<u16>,
+    folder: PathBuf,
+}
+
+#[derive(Debug)]
+pub struct Answer {
+    pub status: u16,
+    pub body: String,
+}
+
+impl Answer {
+    pub fn json(&self) -> Value {
+        serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
+    }
+}
+
+/// One server-sent event.
+#[derive(Clone, Debug)]
+pub struct Sent {
+    pub id: Option<String>,
+    pub data: Value,
+}
+
+/// A client that reads only when it is asked for the next event.
+pub struct Subscriber(BufReader<TcpStream>);
+
+impl Gateway {
+    /// With further configuration.
+    pub fn start(engine: &Engine, config: &str) -> Self {
+        Self::start_with(engine, "", "", config)
+    }
+
+    /// The same with further keys of the sections `engine` and `listen`.
+    pub fn start_with(engine: &Engine, engine_keys: &str, listen_keys: &str, config: &str) -> Self {
+        static NUMBER: AtomicU32 = AtomicU32::new(0);
+        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+        let folder = std::env::temp_dir().join(format!("esc-gateway-serve-test-{}-{number}", std::process::id()));
+        std::fs::create_dir_all(&folder).unwrap();
+        let file = folder.join("serve.yaml");
+        let port = engine.tcp_port();
+        let text = format!(
+            "engine: {{address: '127.0.0.1:{port}'{engine_keys}}}\nlisten: {{address: '127.0.0.1:0'{listen_keys}}}\n{config}\n"
+        );
+        std::fs::write(&file, text).unwrap();
+        let mut command = bound_to_us(binaries::gateway());
+        let mut child = command.args(["serve", "--config"]).arg(&file).stdout(Stdio::piped()).spawn().unwrap();
+        let mut ready = String::new();
+        BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut ready).unwrap();
+        let mut ports = ready.trim().split(',').map(|address| address.rsplit(':').next()?.parse::<u16>().ok());
+        let port = ports.next().flatten().unwrap_or_else(|| panic!("not ready: {ready:?}"));
+        Self { port, status_port: ports.next().flatten(), child, folder }
+    }
+
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    pub fn url(&self, path: &str) -> String {
+        format!("http://127.0.0.1:{}{path}", self.port)
+    }
+
+    /// Asks for metrics or readiness.
+    pub fn status(&self, path: &str) -> Answer {
+        let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false);
+        let agent: ureq::Agent = config.build().into();
+        let port = self.status_port.expect("status.address is configured");
+        let mut response = agent.get(format!("http://127.0.0.1:{port}{path}")).call().unwrap();
+        Answer { status: response.status().as_u16(), body: response.body_mut().read_to_string().unwrap() }
+    }
+
+    pub fn post(&self, path: &str, body: &str) -> Answer {
+        self.post_with(path, body, &[])
+    }
+
+    pub fn post_with(&self, path: &str, body: &str, headers: &[(&str, &str)]) -> Answer {
+        // A proxy in the environment is not for loopback.
+        let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false);
+        let agent: ureq::Agent = config.timeout_global(Some(PATIENCE)).build().into();
+        let request =
+            headers.iter().fold(agent.post(self.url(path)), |request, (name, value)| request.header(*name, *value));
+        let mut response = request.send(body).unwrap();
+        Answer { status: response.status().as_u16(), body: response.body_mut().read_to_string().unwrap() }
+    }
+
+    /// Asks for a path. Returns what comes before the body, too.
+    pub fn get(&self, path: &str, headers: &[(&str, &str)]) -> (String, BufReader<TcpStream>) {
+        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+        // HTTP/1.0: the body is not in chunks.
+        let request = format!("GET {path} HTTP/1.0\r\n{headers}\r\n");
+        // Written at once: the gateway may answer and close before it has read all.
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut reader = BufReader::new(stream);
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            assert!(reader.read_line(&mut head).unwrap() > 0, "cut off: {head:?}");
+        }
+        (head, reader)
+    }
+
+    /// Returns once the engine has accepted the subscription.
+    pub fn subscribe(&self, path: &str, headers: &[(&str, &str)]) -> Subscriber {
+        let (head, mut reader) = self.get(path, headers);
+        assert!(head.contains(" 200 ") && head.contains("text/event-stream"), "{head}");
+        let mut greeting = String::new();
+        reader.read_line(&mut greeting).unwrap();
+        assert_eq!(greeting, ": subscribed\n");
+        Subscriber(reader)
+    }
+
+    /// As a supervisor does.
+    pub fn stop(mut self) -> ExitStatus {
+        kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
+        self.child.wait().unwrap()
+    }
+}
+
+impl Drop for Gateway {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        let _ = std::fs::remove_dir_all(&self.folder);
+    }
+}
+
+impl Iterator for Subscriber {
+    type Item = Sent;
+
+    /// Returns `None` once the gateway has closed the subscription.
+    fn next(&mut self) -> Option<Sent> {
+        let mut id = None;
+        loop {
+            let mut line = String::new();
+            if self.0.read_line(&mut line).unwrap() == 0 {
+                return None;
+            }
+            if let Some(text) = line.strip_prefix("id: ") {
+                id = Some(text.trim_end().to_owned());
+            } else if let Some(text) = line.strip_prefix("data: ") {
+                return Some(Sent { id, data: serde_json::from_str(text).unwrap() });
+            }
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Processes, test networks, load and Debian packages, for the tests, the benchmarks and `cargo xtask`.
+//!
+//! This crate must not depend on the engine or on a C library: `cargo xtask` builds it before it installs anything.
+#![forbid(unsafe_code)]
+
+pub mod cpus;
+pub mod debian;
+mod error;
+pub mod load;
+pub mod process;
+pub mod python;
+pub mod signals;
+pub mod testbed;
+pub mod totals;
+
+use std::io::{self, Write as _};
+
+pub use error::{Error, Result};
+
+/// The engine's default UDP port.
+pub const UDP_PORT: u16 = 8082;
+/// The engine's default TCP port.
+pub const TCP_PORT: u16 = 8081;
+
+/// Environment variable that names a directory with the binaries under test. If it is set, nothing builds them again.
+pub const PROGRAMS_VARIABLE: &str = "EVENTSTREAM_TEST_PROGRAMS";
+
+/// Thresholds for the `control` section that turn load shedding off, however busy the machine is.
+pub const NO_SHEDDING: &str = "dropping: {queue_depth_percent: off, pool_used_percent: off, worker_latency_ms: off, \
+    loss_per_million: off}, emergency: {queue_depth_percent: off, pool_used_percent: off, worker_latency_ms: off, \
+    loss_per_million: off}";
+
+/// Start of the line by which a test reports that it cannot run here.
+pub const SKIPPED: &str = "SKIPPED: ";
+
+/// Reports that `test` cannot run here. The test then returns, and `cargo xtask` counts it as skipped.
+pub fn skipped(test: &str, reason: &str) {
+    // Not `println!`: the test harness hides the output of tests that pass.
+    writeln!(io::stdout(), "{SKIPPED}{test}: {reason}").expect("standard output is writable");
+}

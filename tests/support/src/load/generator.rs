@@ -1,0 +1,164 @@
+//! Which generator sends load as fast as it goes: the fastest that this kernel allows.
+//!
+//! From one CPU over a veth pair, 1472 bytes a datagram: live frames 7 M datagrams/s; in one run on a kernel that refuses
+//! those, a socket with segmentation offload 0.46 M, AF_XDP 0.30 M from one queue or from two, sendmmsg 0.20 M. A second
+//! sending thread would need the CPU that the engine has.
+
+use std::fmt;
+use std::path::Path as FilePath;
+
+use super::{Kind, Load, Path, Rate, Slot, Target};
+use crate::cpus::allowed_cpus;
+use crate::process::shown;
+use crate::{Error, Result};
+
+/// Fastest first.
+const BY_SPEED: [Kind; 4] = [Kind::TestRun, Kind::Gso, Kind::AfXdp, Kind::Udp];
+
+/// Events a datagram from all but live frames, whose datagrams are fewer: as many of 42 bytes, the least with an id, as the
+/// demonstration's link has room for. That keeps the engine busy for 98 to 100 % of the time; 23 of 64 bytes, for 60 %.
+const SMALL_EVENTS: u32 = 41;
+
+/// The generator for load as fast as it goes, and why no faster one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Generator {
+    pub kind: Kind,
+    /// The reasons of the faster ones.
+    refused: Vec<String>,
+}
+
+impl Generator {
+    /// Tries them one after the other. Nothing is sent.
+    pub fn fastest(blast: &FilePath, target: &Target) -> Result<Self> {
+        let mut refused = Vec::new();
+        for kind in BY_SPEED {
+            if check_reach(kind, target).is_err() {
+                continue;
+            }
+            match attempt(blast, kind, target) {
+                Ok(()) => return Ok(Self { kind, refused }),
+                Err(error) => refused.push(error.to_string()),
+            }
+        }
+        Err(Error::failed(refused.join("; ")))
+    }
+
+    /// This generator in the place of live frames; any other load stays as it is.
+    pub fn in_place_of(&self, load: &Load) -> Load {
+        match (load.kind, self.kind) {
+            (Kind::TestRun, Kind::TestRun) => *load,
+            (Kind::TestRun, kind) => Load { kind, events_per_datagram: SMALL_EVENTS, ..*load },
+            _ => *load,
+        }
+    }
+}
+
+impl fmt::Display for Generator {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "Fastest generator here: `{}`", self.kind.name())?;
+        self.refused.iter().try_for_each(|reason| write!(out, "; {reason}"))
+    }
+}
+
+/// The load of the generator that was asked for, if it works here; the fastest one's if none was.
+pub fn choose(kind: Option<Kind>, blast: &FilePath, target: &Target) -> Result<Load> {
+    let Some(kind) = kind else {
+        let generator = Generator::fastest(blast, target)?;
+        println!("{generator}");
+        return Ok(generator.in_place_of(&load_of(Kind::TestRun)));
+    };
+    check_reach(kind, target)?;
+    // Sockets work everywhere, and a stream needs the engine, which may not run yet.
+    if kind.writes_packets() {
+        let advice = "without a name, the fastest that works is taken";
+        attempt(blast, kind, target).map_err(|error| Error::failed(format!("{error}; {advice}")))?;
+    }
+    Ok(load_of(kind))
+}
+
+/// Packets written past the kernel's sockets need a device to be written to.
+pub fn check_reach(kind: Kind, target: &Target) -> Result<()> {
+    match kind {
+        kind if kind.writes_packets() && target.link.is_none() => Err(Error::failed(format!(
+            "generator `{}` needs a network device, but the engine is on loopback; use gso, udp or tcp",
+            kind.name()
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// What a kind of load does unless told otherwise: the demonstration's mix.
+pub fn load_of(kind: Kind) -> Load {
+    let path = if kind == Kind::Tcp { Path::Loopback } else { Path::Link };
+    Load { kind, path, queues: "0", rate: Rate::Max, events_per_datagram: 23, duplicates: 0.01, tick_ms: None }
+}
+
+/// Lets a generator prepare everything and send nothing. An error names the generator and its reason.
+pub fn attempt(blast: &FilePath, kind: Kind, target: &Target) -> Result<()> {
+    let load = load_of(kind);
+    let slot = Slot { seconds: 1.0, rate: None, producer: 1, cpu: allowed_cpus()[0] };
+    let mut command = super::command(blast, target, load.path);
+    command.args(super::arguments(&load, target, &slot)).args(["--count", "0"]);
+    let output = command.output().map_err(|error| Error::failed(format!("`{}`: {error}", shown(&command))))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let said = String::from_utf8_lossy(&output.stderr);
+    let reason = said.lines().rfind(|line| !line.trim().is_empty()).map(|line| line.trim_start_matches("blast: "));
+    let reason = reason.map_or_else(|| output.status.to_string(), str::to_owned);
+    Err(Error::failed(format!("`{}` does not work here: {reason}", kind.name())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::process::write_script;
+
+    /// The first that works on loopback, of a load generator that does what `script` says.
+    fn fastest(name: &str, script: &str) -> Result<Generator> {
+        let blast = std::env::temp_dir().join(format!("esc-generator-{name}-{}", std::process::id()));
+        write_script(&blast, script);
+        let found = Generator::fastest(&blast, &Target { link: None, udp_port: 1, tcp_port: 2 });
+        std::fs::remove_file(blast).unwrap();
+        found
+    }
+
+    #[test]
+    fn the_next_one_takes_the_place_of_one_that_does_not_work_and_the_reason_is_said() {
+        let refuses_gso = r#"[ $1 != gso ] || { echo "blast: UDP_SEGMENT: no such option" >&2; exit 2; }"#;
+        let found = fastest("second", refuses_gso).unwrap();
+        assert_eq!(found.kind, Kind::Udp);
+        let said = found.to_string();
+        assert_eq!(said, "Fastest generator here: `udp`; `gso` does not work here: UDP_SEGMENT: no such option");
+        assert_eq!(fastest("first", "exit 0").unwrap().to_string(), "Fastest generator here: `gso`");
+        assert!(fastest("none", "exit 2").unwrap_err().to_string().contains("`udp` does not work here"));
+    }
+
+    #[test]
+    fn nothing_is_sent_to_find_out() {
+        let counted = r#"case "$*" in *"--count 0") exit 0;; esac; exit 1"#;
+        assert_eq!(fastest("count", counted).unwrap().kind, Kind::Gso);
+    }
+
+    #[test]
+    fn only_live_frames_are_replaced_and_by_datagrams_of_more_events() {
+        let (ceiling, ordinary) = (&load_of(Kind::TestRun), &load_of(Kind::Udp));
+        let live = Generator { kind: Kind::TestRun, refused: Vec::new() };
+        assert_eq!(live.in_place_of(ceiling), *ceiling);
+        let other = Generator { kind: Kind::Gso, ..live };
+        let replaced = other.in_place_of(ceiling);
+        assert_eq!((replaced.kind, replaced.events_per_datagram), (Kind::Gso, SMALL_EVENTS));
+        assert_eq!(other.in_place_of(ordinary), *ordinary);
+    }
+
+    #[test]
+    fn only_sockets_reach_loopback() {
+        let target = Target { link: None, udp_port: 1, tcp_port: 2 };
+        for kind in [Kind::Gso, Kind::Udp, Kind::Tcp] {
+            assert!(check_reach(kind, &target).is_ok());
+        }
+        for kind in [Kind::TestRun, Kind::AfXdp, Kind::Pktgen] {
+            assert!(check_reach(kind, &target).unwrap_err().to_string().contains("loopback"));
+        }
+    }
+}

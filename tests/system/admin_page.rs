@@ -1,0 +1,61 @@
+//! The web page, in a real browser.
+
+use std::io::Write as _;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use eventstream::frame::Priority;
+use eventstream_support::process::capture;
+use eventstream_tests::client::{PATIENCE, event};
+use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::{browser, http, skipped};
+
+/// The page as it is after a few seconds.
+fn page(mut browser: Command, engine: &Engine) -> String {
+    browser.arg("--virtual-time-budget=3000");
+    capture(browser.arg("--dump-dom").arg(format!("http://127.0.0.1:{}/", engine.http_port()))).unwrap()
+}
+
+#[test]
+fn a_browser_shows_what_is_wrong_and_runs_nothing_that_senders_wrote() {
+    let profile = std::env::temp_dir().join(format!("eventstream-browser-{}", std::process::id()));
+    if let Err(reason) = browser::command(&profile) {
+        return skipped("a_browser_shows_what_is_wrong_and_runs_nothing_that_senders_wrote", reason);
+    }
+    let engine = Setup::default().with_http().start();
+    let topic = "<img src=x onerror=document.title='run'>";
+    let mut client = eventstream_tests::client::connect(engine.tcp_port());
+    let frame = event(Priority::Medium, topic, b"payload");
+    // Virtual time passes faster than the engine's: the first page may show what was before.
+    let mut wait_for = |texts: [&str; 2]| {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            client.write_all(&frame.repeat(100)).unwrap();
+            let shown = page(browser::command(&profile).unwrap(), &engine);
+            if texts.iter().all(|text| shown.contains(text)) {
+                return shown;
+            }
+            assert!(Instant::now() < deadline, "{texts:?} in {shown}");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    };
+    let shown = wait_for(["Nothing is wrong", "&lt;img src=x onerror="]);
+    assert!(shown.contains("<title>EventStreamCore</title>") && !shown.contains("<img"), "{shown}");
+    engine.set_state("paused");
+    wait_for(["The engine is paused", "paused for"]);
+    std::fs::remove_dir_all(profile).unwrap();
+    drop(client);
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn the_page_loads_nothing_from_elsewhere() {
+    let engine = Setup::default().with_http().start();
+    for path in ["/", "/page.css", "/page.js"] {
+        let answer = http::get(engine.http_port(), path).unwrap();
+        assert_eq!(answer.status, 200, "{path}");
+        let others = answer.body.matches("http").count() - answer.body.matches("http://www.w3.org/2000/svg").count();
+        assert_eq!(others, 0, "{path} names an address");
+    }
+    engine.drain().assert_balanced();
+}

@@ -1,0 +1,118 @@
+//! A PostgreSQL server of the test's own, on loopback, that can be killed.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+use eventstream_support::process::{capture, find_program};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+/// The server refuses to run as root.
+const NOBODY: u32 = 65_534;
+
+pub struct Postgres {
+    programs: PathBuf,
+    folder: PathBuf,
+    port: u16,
+    server: Child,
+}
+
+/// The folder with the server's programs, which Debian keeps out of `PATH`.
+fn programs() -> Result<PathBuf, String> {
+    let by_version = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let found = by_version.map(|version| version.path().join("bin")).find(|folder| folder.join("initdb").exists());
+    let on_path = || find_program("initdb").and_then(|path| path.parent().map(Path::to_path_buf));
+    let folder = found.or_else(on_path).ok_or("no PostgreSQL server is installed")?;
+    find_program("psql").ok_or("psql is not installed")?;
+    Ok(folder)
+}
+
+/// As another user than root.
+fn command(program: &Path) -> Command {
+    let mut command = Command::new("setpriv");
+    if rustix::process::geteuid().is_root() {
+        let user = NOBODY.to_string();
+        command.args(["--reuid", &user, "--regid", &user, "--clear-groups"]);
+    }
+    command.args(["--pdeathsig", "KILL", "--"]).arg(program).stdin(Stdio::null());
+    command
+}
+
+impl Postgres {
+    /// An error: why there is none here.
+    pub fn start() -> Result<Self, String> {
+        static NUMBER: AtomicU32 = AtomicU32::new(0);
+        let programs = programs()?;
+        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+        let folder = std::env::temp_dir().join(format!("esc-postgres-test-{}-{number}", std::process::id()));
+        fs::create_dir_all(&folder).map_err(|error| error.to_string())?;
+        if rustix::process::geteuid().is_root() {
+            std::os::unix::fs::chown(&folder, Some(NOBODY), Some(NOBODY)).map_err(|error| error.to_string())?;
+        }
+        let mut made = command(&programs.join("initdb"));
+        made.args(["--auth", "trust", "--username", "test", "--no-sync", "--no-locale", "--encoding", "UTF8", "-D"]);
+        capture(made.arg(folder.join("data")).current_dir(&folder)).map_err(|error| error.to_string())?;
+        let port = eventstream_tests::ports::reserved();
+        let server = serve(&programs, &folder, port);
+        let mut database = Self { programs, folder, port, server };
+        database.wait();
+        Ok(database)
+    }
+
+    pub fn url(&self) -> String {
+        format!("postgresql://test@127.0.0.1:{}/postgres", self.port)
+    }
+
+    fn try_ask(&self, question: &str) -> Result<String, String> {
+        let mut psql = Command::new("psql");
+        psql.args(["--no-psqlrc", "-v", "ON_ERROR_STOP=1", "-Atqc", question]).arg(self.url());
+        capture(&mut psql).map(|answer| answer.trim().to_owned()).map_err(|error| error.to_string())
+    }
+
+    pub fn ask(&self, question: &str) -> String {
+        self.try_ask(question).unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    /// Rows of a table; 0 while the server starts.
+    pub fn count(&self, table: &str) -> u64 {
+        self.try_ask(&format!("SELECT count(*) FROM {table}")).ok().and_then(|count| count.parse().ok()).unwrap_or(0)
+    }
+
+    /// Kills the server, and starts it again.
+    pub fn kill(&mut self) {
+        self.server.kill().expect("it runs");
+        let _ = self.server.wait();
+        self.server = serve(&self.programs, &self.folder, self.port);
+        self.wait();
+    }
+
+    /// Until the server answers. A killed server leaves processes that end a little later; a new server exits while
+    /// they are there, and is started again.
+    fn wait(&mut self) {
+        let deadline = Instant::now() + PATIENCE;
+        while let Err(error) = self.try_ask("SELECT 1") {
+            assert!(Instant::now() < deadline, "{error}");
+            std::thread::sleep(Duration::from_millis(50));
+            if self.server.try_wait().expect("a child of ours").is_some() {
+                self.server = serve(&self.programs, &self.folder, self.port);
+            }
+        }
+    }
+}
+
+fn serve(programs: &Path, folder: &Path, port: u16) -> Child {
+    let mut server = command(&programs.join("postgres"));
+    server.arg("-D").arg(folder.join("data")).args(["-p", &port.to_string(), "-c", "listen_addresses=127.0.0.1"]);
+    server.arg("-k").arg(folder).stdout(Stdio::null()).stderr(Stdio::null()).current_dir(folder);
+    server.spawn().expect("setpriv is part of every Linux")
+}
+
+impl Drop for Postgres {
+    fn drop(&mut self) {
+        let _ = self.server.kill();
+        let _ = self.server.wait();
+        let _ = fs::remove_dir_all(&self.folder);
+    }
+}

@@ -1,0 +1,233 @@
+//! How fast bridges are, beside the target's own client that writes alone: the same messages, and bare ones without key, id and
+//! time. The figures are printed:
+//!
+//! `EVENTSTREAM_TEST_PROGRAMS=$PWD/target/release BRIDGE_EVENTS=3000000 cargo test --release --package eventstream-tests
+//! --test system rates -- --nocapture --test-threads 1`
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use async_nats::jetstream::{self, stream};
+use eventstream_tests::bridge::web::Server;
+use eventstream_tests::bridge::{Gateway, Load, TOPICS, engine, publish, wait_until};
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::{binaries, skipped};
+use rdkafka::ClientContext;
+use rdkafka::config::{ClientConfig, FromClientConfigAndContext as _};
+use rdkafka::message::{DeliveryResult, Header, OwnedHeaders};
+use rdkafka::mocking::MockCluster;
+use rdkafka::producer::{BaseRecord, ProducerContext, ThreadedProducer};
+use serde_json::json;
+
+use super::nats;
+use super::postgres_server::Postgres;
+
+/// Lanes of a bridge, and events in a batch: as many are under way, with the client alone, too.
+const LANES: usize = 4;
+const BATCH: usize = 1000;
+const UNDER_WAY: usize = LANES * BATCH;
+
+/// A line as a log has it.
+fn payload(number: u64) -> String {
+    format!(
+        "{number:08} GET /orders/{} HTTP/1.1 200 {} 0.0{:02} curl/8.5.0",
+        number * 7919 % 100_000,
+        number % 4096,
+        number % 100
+    )
+}
+
+fn topic(number: u64) -> u64 {
+    number % TOPICS
+}
+
+/// What a client that writes alone puts into its messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Content {
+    /// All that a bridge does.
+    Same,
+    Bare,
+}
+
+const LOG: &str = "5f0c2a9e71d3b648c41e07ab92f6d385";
+
+/// An event's key, topic and id, as a bridge has them in headers.
+fn headers(number: u64) -> [String; 3] {
+    [format!("{LOG}.default.1.{number}"), format!("orders/{}", topic(number)), id(number)]
+}
+
+fn id(number: u64) -> String {
+    format!("9d27e4b0a3c8165f{number:016x}")
+}
+
+/// Prints a bridge's rate beside those of the client alone.
+fn compare(target: &str, events: u64, bridged: Duration, alone: impl Fn(Content)) {
+    for content in [Content::Same, Content::Bare] {
+        let begin = Instant::now();
+        alone(content);
+        print(&format!("{target}, {content:?}"), events, bridged, begin.elapsed());
+    }
+}
+
+/// How long a bridge takes for events that the engine has already.
+fn bridged(target: &str, events: u64) -> Duration {
+    let folder = DataFolder::new();
+    let engine = engine(&folder);
+    publish(&engine, (0..events).map(payload));
+    let _ = binaries::gateway(); // built
+    let begin = Instant::now();
+    let gateway = Gateway::start(&engine, &format!("lanes: {LANES}"), target);
+    wait_until("all events", || gateway.metric("events_delivered_total") == events);
+    let took = begin.elapsed();
+    assert!(gateway.stop().status.success());
+    engine.drain().assert_balanced();
+    took
+}
+
+fn print(target: &str, events: u64, bridged: Duration, alone: Duration) {
+    let rate = |took: Duration| events as f64 / took.as_secs_f64() / 1e3;
+    let ratio = alone.as_secs_f64() / bridged.as_secs_f64();
+    println!("{target}: bridge {:.0} k/s, client alone {:.0} k/s, ratio {ratio:.2}", rate(bridged), rate(alone));
+}
+
+#[test]
+fn rates_of_postgres() {
+    let database = match Postgres::start() {
+        Ok(database) => database,
+        Err(reason) => return skipped("rates_of_postgres", &reason),
+    };
+    let events = Load::chosen().events;
+    let columns = "(log text, stream text, epoch bigint, \"offset\" bigint, topic text, payload text, received timestamptz, PRIMARY KEY (log, stream, epoch, \"offset\"))";
+    database.ask(&format!("CREATE TABLE events {columns}; CREATE TABLE alone {columns}"));
+    let bridged = bridged(&format!("postgres: {{url: '{}', table: events}}", database.url()), events);
+    let rows = DataFolder::new();
+    let file = rows.path().display().to_string();
+    database.ask(&format!("\\copy events to '{file}'"));
+    let begin = Instant::now();
+    database.ask(&format!("\\copy alone from '{file}'"));
+    print("PostgreSQL", events, bridged, begin.elapsed());
+    assert_eq!([database.count("events"), database.count("alone")], [events; 2]);
+}
+
+#[test]
+fn rates_of_nats() {
+    let server = match nats::Server::start() {
+        Ok(server) => server,
+        Err(error) => return skipped("rates_of_nats", &error.to_string()),
+    };
+    let events = Load::chosen().events;
+    wait_until("the stream", || server.is_ready());
+    let bridged = bridged(&format!("nats: {{url: '{}'}}", server.url()), events);
+    compare("NATS JetStream", events, bridged, |content| {
+        server.runtime().block_on(nats_alone(&server, events, content))
+    });
+    assert_eq!(server.messages(), events);
+}
+
+async fn nats_alone(server: &nats::Server, events: u64, content: Content) {
+    let client = async_nats::connect(server.url()).await.unwrap();
+    let context = jetstream::context::ContextBuilder::new()
+        .max_ack_inflight(UNDER_WAY)
+        .backpressure_on_inflight(true)
+        .build(client);
+    let config = stream::Config { name: "alone".into(), subjects: vec!["alone.>".into()], ..Default::default() };
+    context.create_stream(config).await.unwrap();
+    for number in 0..events {
+        let message = jetstream::message::PublishMessage::build().payload(payload(number).into());
+        let message = if content == Content::Same {
+            let [key, topic, id] = headers(number);
+            message.message_id(key).header("Eventstream-Topic", topic).header("Eventstream-Id", id)
+        } else {
+            message.message_id(number.to_string())
+        };
+        context.send_publish(format!("alone.{}", topic(number)), message).await.unwrap();
+    }
+    context.wait_for_acks().await;
+    assert_eq!(context.get_stream("alone").await.unwrap().cached_info().state.messages, events);
+    context.delete_stream("alone").await.unwrap();
+}
+
+/// Counts the records under way.
+struct UnderWay(Arc<AtomicU64>);
+
+impl ClientContext for UnderWay {}
+
+impl ProducerContext for UnderWay {
+    type DeliveryOpaque = ();
+
+    fn delivery(&self, result: &DeliveryResult<'_>, (): ()) {
+        assert!(result.is_ok());
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn rates_of_kafka() {
+    let events = Load::chosen().events;
+    let cluster = MockCluster::new(1).unwrap();
+    let brokers = cluster.bootstrap_servers();
+    let bridged = bridged(&format!("kafka: {{brokers: '{brokers}'}}"), events);
+    compare("Kafka", events, bridged, |content| kafka_alone(&brokers, events, content));
+}
+
+fn kafka_alone(brokers: &str, events: u64, content: Content) {
+    let mut settings = ClientConfig::new();
+    settings.set("bootstrap.servers", brokers).set("enable.idempotence", "true").set("compression.type", "lz4");
+    let under_way = Arc::new(AtomicU64::new(0));
+    let producer = ThreadedProducer::from_config_and_context(&settings, UnderWay(under_way.clone())).unwrap();
+    for number in 0..events {
+        while under_way.load(Ordering::Relaxed) >= UNDER_WAY as u64 {
+            std::thread::sleep(Duration::from_micros(100));
+        }
+        under_way.fetch_add(1, Ordering::Relaxed);
+        let (topic, payload) = (format!("alone.{}", topic(number)), payload(number));
+        let mut record = BaseRecord::to(&topic).key(&topic).payload(&payload);
+        if content == Content::Same {
+            let named = ["eventstream-key", "eventstream-topic", "eventstream-id"].into_iter().zip(headers(number));
+            let add = |all: OwnedHeaders, (key, value): (_, String)| all.insert(Header { key, value: Some(&value) });
+            record = record.headers(named.fold(OwnedHeaders::new_with_capacity(3), add));
+        }
+        producer.send(record).map_err(|(error, _)| error).unwrap();
+    }
+    wait_until("all records", || under_way.load(Ordering::Relaxed) == 0);
+}
+
+#[test]
+fn rates_of_http() {
+    let events = Load::chosen().events;
+    let server = Server::new();
+    let url = server.url();
+    let lines = server.count_lines();
+    let bridged = bridged(&format!("http: {{url: '{url}/bridge'}}"), events);
+    assert_eq!(lines.swap(0, Ordering::Relaxed), events);
+    compare("HTTP", events, bridged, |content| {
+        let url = &url;
+        std::thread::scope(|scope| {
+            (0..LANES as u64).for_each(|lane| _ = scope.spawn(move || http_alone(url, lane..events, content)))
+        });
+        assert_eq!(lines.swap(0, Ordering::Relaxed), events);
+    });
+}
+
+/// Posts one lane's share of the events.
+fn http_alone(url: &str, numbers: Range<u64>, content: Content) {
+    // A proxy in the environment is not for loopback.
+    let agent: ureq::Agent = ureq::Agent::config_builder().proxy(None).build().into();
+    for batch in numbers.step_by(LANES).collect::<Vec<_>>().chunks(BATCH) {
+        let mut body = String::new();
+        for &number in batch {
+            let document =
+                json!({"topic": format!("orders/{}", topic(number)), "payload": payload(number), "offset": number});
+            body += &document.to_string();
+            if content == Content::Same {
+                body.pop();
+                body += r#","time":"2026-01-01T00:00:00.123456789Z","class":"transactional","priority":"medium","#;
+                body.extend([r#""stream":"default","epoch":1,"log":""#, LOG, r#"","id":""#, &id(number), r#""}"#]);
+            }
+            body.push('\n');
+        }
+        agent.post(url).send(&body).unwrap();
+    }
+}

@@ -1,0 +1,111 @@
+//! A container without a container engine: the image's files, the rights and volumes of a manifest, and a network of its own.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+use eventstream_packaging as package;
+use eventstream_support::process::{bound_to_us, capture, terminate, tool, workspace_root};
+use eventstream_support::{Error, Result};
+use eventstream_tests::binaries;
+use eventstream_tests::client::PATIENCE;
+use serde_json::{Map, Value};
+
+/// In a new mount and network namespace: a link `eth0`, the file systems that a container has, and files that cannot be written but for
+/// the volumes. The limit of locked memory is a usual one. `chroot` needs a capability, which the engine has besides.
+const ENTER: &str = "set -e; root=$1 rights=$2; shift 2; ip link set lo up; ip link add eth0 type veth peer name peer0; \
+    ip link set eth0 up; ip link set peer0 up; \
+    mount --bind $root $root; for volume in $VOLUMES; do mount -t tmpfs volume $root$volume; done; \
+    mount -o remount,bind,ro $root; mount -t proc proc $root/proc; mount --rbind /sys $root/sys; mount --rbind /dev $root/dev; \
+    exec prlimit --memlock=8388608 setpriv --bounding-set=-all,+sys_chroot$rights chroot $root \"$@\"";
+
+/// A running engine. Dropped, it is killed, and its files go.
+pub struct Container {
+    root: PathBuf,
+    process: Child,
+}
+
+impl Container {
+    /// Starts what a manifest says of a container. An error: this is not possible here.
+    pub fn start(manifest: &Value, files: &Map<String, Value>) -> Result<Self> {
+        if !rustix::process::geteuid().is_root() {
+            return Err(Error::NotPermitted("only root can mount file systems".into()));
+        }
+        let root = std::env::temp_dir().join(format!("esc-container-{}", std::process::id()));
+        let root = package::container::fill(binaries::engine(), root)?;
+        let list = |value: &Value| {
+            let items = value.as_array().expect("a list").iter();
+            items.map(|item| item.as_str().expect("text").to_owned()).collect::<Vec<_>>()
+        };
+        let rights = &manifest["securityContext"]["capabilities"];
+        assert_eq!(list(&rights["drop"]), ["ALL"]);
+        let rights: String = list(&rights["add"]).iter().map(|right| format!(",+{}", right.to_lowercase())).collect();
+        let mounts = manifest["volumeMounts"].as_array().expect("a list").iter();
+        let (configuration, volumes): (Vec<_>, Vec<_>) = mounts.partition(|mount| mount["readOnly"] == true);
+        let path = |mount: &Value| mount["mountPath"].as_str().expect("a path").to_owned();
+        for (name, text) in files {
+            let folder = root.join(path(configuration[0]).trim_start_matches('/'));
+            fs::write(folder.join(name), text.as_str().expect("text")).expect("the folder is ours");
+        }
+        let mut command = bound_to_us("unshare");
+        command.args(["--mount", "--net", "sh", "-c", ENTER, "enter"]).arg(&root).arg(rights);
+        command.arg(entry_point()).args(list(&manifest["args"]));
+        command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
+        command.env("VOLUMES", volumes.into_iter().map(path).collect::<Vec<_>>().join(" "));
+        let process = command.stdout(Stdio::null()).spawn().map_err(|error| Error::of_io("unshare", &error))?;
+        Ok(Self { root, process })
+    }
+
+    fn beside(&self, namespaces: &[&str], arguments: &[&str]) -> Result<String> {
+        let mut command = tool("nsenter");
+        command.args(["--target", &self.process.id().to_string()]).args(namespaces).args(arguments);
+        capture(command.stdin(Stdio::null()))
+    }
+
+    /// As `kubectl exec` runs it.
+    pub fn command(&self, arguments: &[&str]) -> String {
+        let arguments = [&["/usr/bin/eventstream"], arguments].concat();
+        self.beside(&["--mount", "--net", "--root", "--wd=/"], &arguments).unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    /// Asks as the kubelet does, from the host's network, until the answer is good.
+    pub fn wait_for_probe(&mut self, probe: &Value) {
+        let [host, path] = ["host", "path"].map(|key| probe[key].as_str().expect("text"));
+        let ask = format!(
+            "exec 3<>/dev/tcp/{host}/{} && printf 'GET {path} HTTP/1.0\\r\\n\\r\\n' >&3 && head -n 1 <&3",
+            probe["port"]
+        );
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let answer = self.beside(&["--net"], &["bash", "-c", &ask]);
+            if answer.as_ref().is_ok_and(|answer| answer.contains(" 200 ")) {
+                return;
+            }
+            assert!(self.process.try_wait().unwrap().is_none(), "the engine has ended");
+            assert!(Instant::now() < deadline, "{path}: {answer:?}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    pub fn stop(mut self, patience: Duration) {
+        assert!(terminate(&mut self.process, patience).unwrap().success(), "the ledger balances");
+    }
+}
+
+impl Drop for Container {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+        let _ = fs::remove_dir_all(&self.root);
+    }
+}
+
+/// What the image starts.
+fn entry_point() -> String {
+    let text = fs::read_to_string(workspace_root().join("configs/kubernetes/Containerfile")).expect("it is there");
+    let line = text.lines().find_map(|line| line.strip_prefix("ENTRYPOINT ")).expect("an entry point");
+    let program: Vec<String> = serde_json::from_str(line).expect("a list");
+    assert!(text.contains("\nCOPY . /\n") && Path::new(&program[0]).is_absolute());
+    program.into_iter().next().expect("a program")
+}

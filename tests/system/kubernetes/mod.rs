@@ -1,0 +1,79 @@
+//! The manifests for Kubernetes: valid for the releases that are supported, and the engine runs in its image with what they give it.
+
+mod container;
+
+use std::fs;
+
+use eventstream_support::process::workspace_root;
+use eventstream_support::python::Package;
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::skipped;
+use serde_json::Value;
+
+use container::Container;
+
+const MANIFESTS: &str = "configs/kubernetes/eventstream.yaml";
+/// The current release, and the oldest one that is supported.
+const RELEASES: [&str; 2] = ["1.37", "1.35"];
+/// Brings the schemas of all releases up to its own version.
+const VALIDATOR: &str = "kubernetes-validate==1.37.0";
+
+fn manifests() -> String {
+    fs::read_to_string(workspace_root().join(MANIFESTS)).unwrap()
+}
+
+/// What the validator says of each resource, and whether all are valid. Fields that a release does not know are mistakes.
+fn validated(validator: &Package, release: &str, text: &str) -> (bool, String) {
+    let folder = DataFolder::new();
+    let file = folder.path().with_extension("yaml");
+    fs::write(&file, text).unwrap();
+    let mut command = validator.python();
+    command.args(["-m", "kubernetes_validate", "--strict", "--kubernetes-version", release]).arg(&file);
+    let output = command.output().unwrap();
+    fs::remove_file(&file).unwrap();
+    (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+#[test]
+fn manifests_are_valid_for_each_supported_release() {
+    let validator = match Package::install(VALIDATOR) {
+        Ok(validator) => validator,
+        Err(reason) => return skipped("manifests_are_valid_for_each_supported_release", &reason.to_string()),
+    };
+    let text = manifests();
+    for release in RELEASES {
+        let (is_valid, said) = validated(&validator, release, &text);
+        // A kind without a schema would only be a warning.
+        let passed = said.lines().filter(|line| line.contains(" passed for ")).count();
+        assert!(is_valid && passed == text.split("\n---\n").count(), "{release}: {said}");
+        for (right, wrong) in [("hostNetwork: true", "hostNetwrk: true"), ("periodSeconds: 10", "periodSeconds: soon")]
+        {
+            let (is_valid, said) = validated(&validator, release, &text.replace(right, wrong));
+            assert!(!is_valid && said.contains("daemonset/eventstream"), "{wrong}: {said}");
+        }
+    }
+}
+
+#[test]
+fn the_engine_runs_in_its_image_with_what_the_manifests_give_it() {
+    let manifests: Vec<Value> = serde_saphyr::from_multiple(&manifests()).unwrap();
+    let of_kind = |kind: &str| manifests.iter().find(|manifest| manifest["kind"] == kind).unwrap();
+    let pod = &of_kind("DaemonSet")["spec"]["template"]["spec"];
+    let files = of_kind("ConfigMap")["data"].as_object().unwrap();
+    let mut engine = match Container::start(&pod["containers"][0], files) {
+        Ok(engine) => engine,
+        Err(reason) => {
+            return skipped("the_engine_runs_in_its_image_with_what_the_manifests_give_it", &reason.to_string());
+        }
+    };
+    for probe in ["startupProbe", "livenessProbe", "readinessProbe"] {
+        engine.wait_for_probe(&pod["containers"][0][probe]["httpGet"]);
+    }
+    let status: Value = serde_json::from_str(&engine.command(&["status", "--json"])).unwrap();
+    let queue = &status["queues"][0];
+    assert!(queue["mode"].as_str().unwrap().starts_with("xdp-native"), "{queue}");
+    engine.command(&["send", "jobs/new", "one"]);
+    assert_eq!(engine.command(&["tail", "-p", "--start", "earliest", "--timeout", "20", "-n", "1", "jobs/#"]), "one\n");
+    let patience = pod["terminationGracePeriodSeconds"].as_u64().unwrap();
+    engine.stop(std::time::Duration::from_secs(patience));
+}

@@ -1,0 +1,99 @@
+//! The gateway's page that shows a topic live, in a real browser.
+
+use std::io::{BufRead as _, BufReader};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+use eventstream_tests::engine_process::Setup;
+use eventstream_tests::serve::Gateway;
+use eventstream_tests::{browser, skipped};
+use serde_json::{Value, json};
+use tungstenite::{Message, WebSocket};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A headless Chromium that shows one page, and is asked over its own WebSocket what is on it.
+struct Browser {
+    child: Child,
+    profile: PathBuf,
+    socket: WebSocket<TcpStream>,
+}
+
+impl Browser {
+    /// An error says why there is none.
+    fn open(url: &str) -> Result<Self, &'static str> {
+        let profile = std::env::temp_dir().join(format!("esc-browser-test-{}", std::process::id()));
+        let mut command = browser::command(&profile)?;
+        command.arg("--remote-debugging-port=0");
+        let mut child = command.arg(url).stderr(Stdio::piped()).spawn().unwrap();
+        let mut said = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
+        let address = said.find_map(|line| Some(line.split_once("ws://127.0.0.1:")?.1.to_owned()));
+        let port: u16 =
+            address.and_then(|rest| rest.split('/').next()?.parse().ok()).expect("it says where it listens");
+        // It goes on to talk, and must not wait for a reader.
+        std::thread::spawn(move || said.for_each(drop));
+        let agent: ureq::Agent = ureq::Agent::config_builder().proxy(None).build().into();
+        // The browser listens before it has opened its first page.
+        let deadline = Instant::now() + PATIENCE;
+        let page = loop {
+            let mut answer = agent.get(format!("http://127.0.0.1:{port}/json/list")).call().unwrap();
+            let pages: Value = serde_json::from_str(&answer.body_mut().read_to_string().unwrap()).unwrap();
+            if let Some(page) = pages.as_array().unwrap().iter().find(|page| page["type"] == "page") {
+                break page.clone();
+            }
+            assert!(Instant::now() < deadline, "the browser opens no page: {pages}");
+            std::thread::sleep(Duration::from_millis(50));
+        };
+        let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        let (socket, _) = tungstenite::client(page["webSocketDebuggerUrl"].as_str().unwrap(), stream).unwrap();
+        Ok(Self { child, profile, socket })
+    }
+
+    /// The value of an expression on the page.
+    fn evaluate(&mut self, expression: &str) -> Value {
+        let request = json!({"id": 1, "method": "Runtime.evaluate", "params": {"expression": expression}});
+        self.socket.send(Message::text(request.to_string())).unwrap();
+        loop {
+            if let Message::Text(text) = self.socket.read().unwrap() {
+                let answer: Value = serde_json::from_str(&text).unwrap();
+                if answer["id"] == 1 {
+                    return answer["result"]["result"]["value"].clone();
+                }
+            }
+        }
+    }
+
+    fn wait_for(&mut self, expression: &str) {
+        let deadline = Instant::now() + PATIENCE;
+        while self.evaluate(expression) != true {
+            let page = self.evaluate("document.body.innerText");
+            assert!(Instant::now() < deadline, "waited in vain: {expression}; {page}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        let _ = std::fs::remove_dir_all(&self.profile);
+    }
+}
+
+#[test]
+fn a_page_shows_a_topic_live() {
+    let engine = Setup::default().start();
+    let gateway = Gateway::start(&engine, "");
+    let mut browser = match Browser::open(&gateway.url("/?filter=sensor/%23")) {
+        Ok(browser) => browser,
+        Err(reason) => return skipped("a_page_shows_a_topic_live", reason),
+    };
+    browser.wait_for("document.querySelector('[role=status]')?.textContent === 'Subscribed to sensor/#'");
+    assert_eq!(gateway.post("/v1/events?topic=sensor/temp", "23.5 <b>").status, 200);
+    browser.wait_for("document.querySelector('td:last-child')?.textContent === '23.5 <b>'");
+    drop(browser);
+    engine.drain().assert_balanced();
+}

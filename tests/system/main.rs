@@ -1,0 +1,14 @@
+//! Tests with third-party software: servers, a browser, Debian packages, and the first release.
+//!
+//! They download what the host lacks, so only `cargo xtask verify system` runs them.
+
+mod admin_page;
+mod bridges;
+mod grpc_examples;
+mod kubernetes;
+mod live_page;
+mod openapi;
+mod package;
+mod prometheus;
+mod releases;
+mod senders;

@@ -1,0 +1,136 @@
+//! The Debian packages, in a fresh Debian system: installed, started by its unit's command line, upgraded, removed and purged.
+
+mod root;
+mod service;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use eventstream_packaging::{Contents, ENGINE, GATEWAY, Product};
+use eventstream_support::process::{capture, terminate, tool};
+use eventstream_tests::client::PATIENCE;
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::supervisor::Supervisor;
+use eventstream_tests::{binaries, skipped};
+
+use root::Root;
+use service::{DROP_INS, Service, UNIT, Unit};
+
+const CONFIGURATION: &str = "etc/eventstream/eventstream.yaml";
+
+/// A package of this engine, or of an older one.
+fn package(program: &Path, version: &str, folder: &DataFolder) -> PathBuf {
+    let (program, documented_by) = (program.to_path_buf(), binaries::engine().to_path_buf());
+    let contents = Contents { product: &ENGINE, program, documented_by, version: version.into() };
+    eventstream_packaging::build(&contents, folder.path().parent().unwrap()).unwrap_or_else(|error| panic!("{error}"))
+}
+
+/// What systemd itself says of the installed unit.
+fn assert_unit_is_sound(root: &Root, product: &Product) {
+    // Before release 250 it cannot look at another root.
+    if !capture(tool("systemd-analyze").arg("--help")).is_ok_and(|help| help.contains("--recursive-errors")) {
+        return skipped("the_package (unit)", "there is no systemd-analyze of release 250 or later");
+    }
+    let root = format!("--root={}", root.path("").display());
+    let analyze = |arguments: &[&str]| {
+        let mut command = tool("systemd-analyze");
+        capture(command.arg(&root).args(arguments).arg(format!("{}.service", product.name)))
+            .unwrap_or_else(|error| panic!("{error}"))
+    };
+    // The root has no other units, network-online.target among them.
+    analyze(&["--recursive-errors=no", "--man=no", "verify"]);
+    // Exposure in tenths. A service without any hardening has 96.
+    analyze(&["security", "--offline=true", "--threshold=30"]);
+}
+
+/// The rights in `xdp.conf` are enough for it.
+fn assert_xdp_works(root: &Root) {
+    fs::create_dir_all(root.path(DROP_INS)).unwrap();
+    fs::copy(root.path("usr/share/eventstream/xdp.conf"), root.path(DROP_INS).join("xdp.conf")).unwrap();
+    // The test's own limit of locked memory may be low.
+    fs::write(root.path(CONFIGURATION), "xdp: {interface: nic0, frames: 512, rx_ring: 512}\n").unwrap();
+    let service = Service::start(root);
+    service.supervisor.wait_for("READY=1");
+    let status: serde_json::Value = serde_json::from_str(&service.command(&["status", "--json"])).unwrap();
+    let queue = &status["queues"][0];
+    assert!(queue["mode"].as_str().unwrap().starts_with("xdp-native"), "{queue}");
+    service.stop();
+}
+
+#[test]
+fn the_package_installs_upgrades_and_goes_and_keeps_events() {
+    const NAME: &str = "the_package_installs_upgrades_and_goes_and_keeps_events";
+    let root = match Root::unpack() {
+        Ok(root) => root,
+        Err(reason) => return skipped(NAME, &reason.to_string()),
+    };
+    let folder = DataFolder::new();
+    let data = "/var/lib/eventstream/log/default";
+    match binaries::released() {
+        Ok(released) => root.install(&package(&released.engine, "0.0.1", &folder)),
+        Err(reason) => {
+            skipped(&format!("{NAME} (from the first release)"), &reason);
+            root.install(&package(binaries::engine(), "0.0.1", &folder));
+        }
+    }
+    assert!(root.path("etc/systemd/system/multi-user.target.wants/eventstream.service").is_symlink(), "it is enabled");
+    let old = Service::start(&root).wait();
+    old.command(&["send", "jobs/new", "one"]);
+    old.stop();
+
+    fs::write(root.path(CONFIGURATION), "storage: {directory: /var/lib/eventstream}\nlog: {level: warn}\n").unwrap();
+    root.install(&package(binaries::engine(), "0.1.0", &folder));
+    assert!(
+        fs::read_to_string(root.path(CONFIGURATION)).unwrap().contains("level: warn"),
+        "an edited configuration stays"
+    );
+    assert_unit_is_sound(&root, &ENGINE);
+    let new = Service::start(&root);
+    new.supervisor.wait_for("READY=1");
+    new.supervisor.wait_for("WATCHDOG=1");
+    new.command(&["send", "jobs/new", "two"]);
+    let tail = ["tail", "-p", "--start", "earliest", "--timeout", "20", "-n", "2", "jobs/#"];
+    assert_eq!(new.command(&tail), "one\ntwo\n");
+    let reload = Unit::of(&root, &ENGINE).value("ExecReload");
+    let reload: Vec<&str> = reload.split_whitespace().skip(1).collect();
+    assert_eq!(new.command(&reload).trim(), "configuration reloaded");
+    new.stop();
+    assert_xdp_works(&root);
+
+    root.run(&["dpkg", "--remove", "eventstream"]);
+    assert!(!root.path("usr/bin/eventstream").exists() && !root.path(UNIT).exists());
+    assert!(root.path(CONFIGURATION).exists() && root.path(data).exists());
+    let said = root.run(&["dpkg", "--purge", "eventstream"]);
+    assert!(said.contains("stays in /var/lib/eventstream"), "{said}");
+    assert!(!root.path("etc/eventstream").exists() && root.path(data).exists());
+}
+
+#[test]
+fn the_gateways_package_waits_for_a_configuration_and_runs_with_it() {
+    let root = match Root::unpack() {
+        Ok(root) => root,
+        Err(reason) => {
+            return skipped("the_gateways_package_waits_for_a_configuration_and_runs_with_it", &reason.to_string());
+        }
+    };
+    let (folder, program) = (DataFolder::new(), binaries::gateway().to_path_buf());
+    let contents = Contents { product: &GATEWAY, documented_by: program.clone(), program, version: "0.1.0".into() };
+    root.install(&eventstream_packaging::build(&contents, folder.path().parent().unwrap()).unwrap());
+    assert_unit_is_sound(&root, &GATEWAY);
+    let unit = Unit::of(&root, &GATEWAY);
+    let config = unit.value("ConditionPathExists");
+    assert!(!root.path(&config).exists());
+    fs::create_dir_all(root.path(&config).parent().unwrap()).unwrap();
+    fs::copy(root.path("usr/share/doc/eventstream-gateway/examples/gateway/postgres.yaml"), root.path(&config))
+        .unwrap();
+    let supervisor = Supervisor::at(root.path("run/notify"));
+    let (user, start) = (&unit.value("User"), unit.value("ExecStart"));
+    let mut arguments = vec!["setpriv", "--reuid", user, "--regid", user, "--init-groups", "--bounding-set", "-all"];
+    arguments.extend(start.split_whitespace());
+    let mut service = root.command(&arguments).env("NOTIFY_SOCKET", "/run/notify").spawn().unwrap();
+    supervisor.wait_for("READY=1");
+    assert!(terminate(&mut service, PATIENCE).unwrap().success());
+    supervisor.wait_for("STOPPING=1");
+    root.run(&["dpkg", "--purge", "eventstream-gateway"]);
+    assert!(!root.path("usr/bin/eventstream-gateway").exists() && root.path(&config).exists());
+}

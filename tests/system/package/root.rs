@@ -1,0 +1,99 @@
+//! A fresh Debian system in a folder: the host's release, with the packages that every Debian has and those that the engine's needs.
+//!
+//! It is made once, from the host's own mirror, and kept as an archive. Nothing is installed on the host.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, PoisonError};
+
+use eventstream_support::debian::Suite;
+use eventstream_support::process::{bound_to_us, capture, target_directory, tool};
+use eventstream_support::{Error, Result};
+
+/// The packages that ours depend on, in this version or in the engine's first release.
+const DEPENDENCIES: &str = "adduser,libelf1,libhwloc15,libssl3";
+
+/// In a new mount and network namespace: the file systems that a container has, a loopback interface, and the link `nic0`.
+const ENTER: &str = "set -e; root=$1; shift; ip link set lo up; ip link add nic0 type veth peer name nic1; \
+    ip link set nic0 up; ip link set nic1 up; mount -t proc proc $root/proc; mount --rbind /sys $root/sys; mount --rbind /dev $root/dev; exec chroot $root \"$@\"";
+
+/// Unpacked for one test. Dropped, it goes.
+pub struct Root(PathBuf);
+
+impl Root {
+    /// An error: none can be made here.
+    pub fn unpack() -> Result<Self> {
+        if !rustix::process::geteuid().is_root() {
+            return Err(Error::NotPermitted("only root can install packages in a folder".into()));
+        }
+        static COUNT: Mutex<u32> = Mutex::new(0);
+        let (archive, number) = {
+            // One test after the other: the first makes the archive.
+            let mut count = COUNT.lock().unwrap_or_else(PoisonError::into_inner);
+            *count += 1;
+            (archive()?, *count)
+        };
+        let root = Self(std::env::temp_dir().join(format!("esc-root-{}-{number}", std::process::id())));
+        fs::create_dir_all(&root.0).map_err(|error| Error::of_io("a temporary folder", &error))?;
+        capture(tool("tar").arg("--extract").arg("--file").arg(archive).arg("--directory").arg(&root.0))?;
+        Ok(root)
+    }
+
+    pub fn path(&self, inner: &str) -> PathBuf {
+        self.0.join(inner.trim_start_matches('/'))
+    }
+
+    /// A command in the root, with a network of its own.
+    pub fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = bound_to_us("unshare");
+        command.args(["--mount", "--net", "sh", "-c", ENTER, "enter"]).arg(&self.0).args(arguments);
+        command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("DEBIAN_FRONTEND", "noninteractive");
+        command
+    }
+
+    pub fn run(&self, arguments: &[&str]) -> String {
+        let output = self.command(arguments).output().unwrap();
+        let [said, errors] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        assert!(output.status.success(), "{arguments:?}: {}\n{said}{errors}", output.status);
+        said
+    }
+
+    /// Installs a package, or upgrades to it, as an administrator does.
+    pub fn install(&self, package: &Path) {
+        fs::copy(package, self.path("tmp/package.deb")).unwrap();
+        // Without waiting for the disk.
+        self.run(&["dpkg", "--force-unsafe-io", "--install", "/tmp/package.deb"]);
+    }
+
+    /// A command beside a process that runs in the root: in its network, too.
+    pub fn beside(&self, process: &Child, arguments: &[&str]) -> Command {
+        let mut command = tool("nsenter");
+        command.args(["--target", &process.id().to_string(), "--mount", "--net", "--root", "--wd=/"]);
+        command.args(arguments).stdin(Stdio::null());
+        command
+    }
+}
+
+impl Drop for Root {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+fn archive() -> Result<PathBuf> {
+    let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
+    let codename = release.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME="));
+    let codename = codename.ok_or_else(|| Error::Prerequisites("the host names no release of Debian".into()))?;
+    let suite = Suite::open(codename)?;
+    let archive = target_directory()?.join("debian").join(format!("root-{codename}-{DEPENDENCIES}.tar"));
+    if !archive.exists() {
+        let new = archive.with_extension(format!("{}.tar", std::process::id()));
+        let mut make = Command::new(suite.package("mmdebstrap")?.join("usr/bin/mmdebstrap"));
+        make.args(["--mode=root", "--variant=essential", "--dpkgopt=force-unsafe-io"]);
+        make.arg(format!("--include={DEPENDENCIES}")).arg(codename).arg(&new).arg(suite.sources());
+        capture(&mut make)?;
+        fs::rename(&new, &archive).map_err(|error| Error::of_io("rename", &error))?;
+    }
+    Ok(archive)
+}

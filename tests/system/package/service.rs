@@ -1,0 +1,98 @@
+//! The service as systemd starts it: the unit's own command line, with the user, the rights and the folders that the unit names.
+
+use std::fs;
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
+use eventstream_packaging::{ENGINE, Product};
+use eventstream_support::process::{capture, terminate};
+use eventstream_tests::client::PATIENCE;
+use eventstream_tests::supervisor::Supervisor;
+
+use super::root::Root;
+
+pub const UNIT: &str = "usr/lib/systemd/system/eventstream.service";
+
+/// Files that add to the unit.
+pub const DROP_INS: &str = "etc/systemd/system/eventstream.service.d";
+
+/// The text of the unit, and of what adds to it.
+pub struct Unit(String);
+
+impl Unit {
+    pub fn of(root: &Root, product: &Product) -> Self {
+        let drop_ins = root.path(&format!("etc/systemd/system/{}.service.d", product.name));
+        let added = fs::read_dir(drop_ins).into_iter().flatten().flatten().map(|entry| entry.path());
+        let files = [root.path(&product.service())].into_iter().chain(added);
+        Self(files.map(|file| fs::read_to_string(file).unwrap()).collect())
+    }
+
+    /// All values of a key, as systemd adds them up.
+    pub fn value(&self, key: &str) -> String {
+        let values = self.0.lines().filter_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+        let values = values.collect::<Vec<_>>().join(" ");
+        assert!(!values.is_empty(), "the unit has no {key}");
+        values
+    }
+}
+
+/// A running engine.
+pub struct Service<'a> {
+    root: &'a Root,
+    process: Child,
+    pub supervisor: Supervisor,
+}
+
+impl<'a> Service<'a> {
+    pub fn start(root: &'a Root) -> Self {
+        let unit = Unit::of(root, &ENGINE);
+        let (user, start) = (&unit.value("User"), unit.value("ExecStart"));
+        for folder in
+            [format!("/var/lib/{}", unit.value("StateDirectory")), format!("/run/{}", unit.value("RuntimeDirectory"))]
+        {
+            root.run(&["install", "--directory", "--owner", user, "--group", user, &folder]);
+        }
+        let supervisor = Supervisor::at(root.path("run/notify"));
+        let rights = |key: &str| {
+            let named = unit.value(key).to_lowercase().replace("cap_", "+");
+            format!("-all,{}", named.split_whitespace().collect::<Vec<_>>().join(","))
+        };
+        let ambient = rights("AmbientCapabilities");
+        let bounding = rights("CapabilityBoundingSet");
+        let mut arguments = vec!["setpriv", "--reuid", user, "--regid", user, "--init-groups", "--no-new-privs"];
+        arguments.extend(["--inh-caps", &ambient, "--ambient-caps", &ambient, "--bounding-set", &bounding]);
+        arguments.extend(start.split_whitespace());
+        let mut command = root.command(&arguments);
+        command.env("NOTIFY_SOCKET", "/run/notify").env("WATCHDOG_USEC", "30000000");
+        let process = command.stdout(Stdio::null()).spawn().unwrap();
+        Self { root, process, supervisor }
+    }
+
+    /// A command of the engine's, by root, on the same machine.
+    pub fn command(&self, arguments: &[&str]) -> String {
+        let arguments = [&["/usr/bin/eventstream"], arguments].concat();
+        capture(&mut self.root.beside(&self.process, &arguments)).unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    /// Waits for an engine that may be too old to say that it is ready.
+    pub fn wait(self) -> Self {
+        let deadline = std::time::Instant::now() + PATIENCE;
+        while capture(&mut self.root.beside(&self.process, &["/usr/bin/eventstream", "state", "get"])).is_err() {
+            assert!(std::time::Instant::now() < deadline, "the engine does not answer");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        self
+    }
+
+    pub fn stop(mut self) {
+        assert!(terminate(&mut self.process, PATIENCE).unwrap().success(), "the ledger balances");
+    }
+}
+
+impl Drop for Service<'_> {
+    fn drop(&mut self) {
+        // A process that changes its user outlives the test that has started it.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}

@@ -1,0 +1,212 @@
+//! Prometheus and promtool as Debian has them, unpacked into the target folder.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use eventstream::frame::Priority;
+use eventstream_support::debian::Suite;
+use eventstream_support::process::{bound_to_us, capture, terminate, workspace_root};
+use eventstream_tests::client::{PATIENCE, publish};
+use eventstream_tests::consumer::Consumer;
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::{http, ports, skipped};
+use serde_json::{Value, json};
+
+const ALERTS: &str = "configs/prometheus/alerts.yaml";
+/// Released before metrics kept to Prometheus' rules for names and units.
+const IRREGULAR: &[&str] = &[
+    "eventstream_busy_ns_per_event",
+    "eventstream_consumed_to_dispatched_ns",
+    "eventstream_consumed_to_handler_ns",
+    "eventstream_dedup_effective_window_ns",
+    "eventstream_gap_missing_total",
+    "eventstream_log_sync_ns",
+    "eventstream_runner_busy_ns_total",
+    "eventstream_runner_elapsed_ns_total",
+    "eventstream_rx_to_handler_ns",
+];
+
+/// The folder with Prometheus' programs, or why there is none.
+fn programs() -> Result<&'static Path, &'static str> {
+    static FOLDER: LazyLock<Result<PathBuf, String>> = LazyLock::new(|| {
+        let unpack = || Suite::open("bookworm")?.package("prometheus");
+        unpack().map(|folder| folder.join("usr/bin")).map_err(|error| error.to_string())
+    });
+    FOLDER.as_deref().map_err(String::as_str)
+}
+
+fn metrics(engine: &Engine) -> String {
+    http::get(engine.http_port(), "/metrics").unwrap().body
+}
+
+/// An engine that has a value for each metric that an alert names.
+fn start(folder: &DataFolder) -> Engine {
+    let engine = Setup::default().with_http().config(&folder.storage("fsync: every")).start();
+    drop(Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "#", "group": "billing"})));
+    engine
+}
+
+#[test]
+fn each_alert_fires_when_it_should() {
+    let programs = match programs() {
+        Ok(programs) => programs,
+        Err(reason) => return skipped("each_alert_fires_when_it_should", reason),
+    };
+    for (command, file) in [("check", ALERTS), ("test", "configs/prometheus/alerts.test.yaml")] {
+        let mut promtool = Command::new(programs.join("promtool"));
+        capture(promtool.args([command, "rules"]).arg(workspace_root().join(file))).unwrap_or_else(|e| panic!("{e}"));
+    }
+    let tests = fs::read_to_string(workspace_root().join("configs/prometheus/alerts.test.yaml")).unwrap();
+    let rules = fs::read_to_string(workspace_root().join(ALERTS)).unwrap();
+    for alert in rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
+        assert!(tests.contains(&format!("alertname=\"{alert}\"")), "{alert} has no test");
+    }
+}
+
+#[test]
+fn the_engine_has_every_metric_that_an_alert_names() {
+    let folder = DataFolder::new();
+    let engine = start(&folder);
+    let served = metrics(&engine);
+    let rules = fs::read_to_string(workspace_root().join(ALERTS)).unwrap();
+    let words = rules.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+    let named: BTreeSet<&str> = words.filter(|word| word.starts_with("eventstream_")).collect();
+    assert!(named.len() > 10, "{named:?}");
+    for name in named {
+        assert!(served.contains(&format!("\n# TYPE {name} ")), "{name}: {served}");
+    }
+    assert!(served.contains("\neventstream_subscription_lag_events{kind=\"group\",name=\"billing\"} 0\n"), "{served}");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn new_metrics_keep_to_the_rules_for_names() {
+    let programs = match programs() {
+        Ok(programs) => programs,
+        Err(reason) => return skipped("new_metrics_keep_to_the_rules_for_names", reason),
+    };
+    let folder = DataFolder::new();
+    let engine = start(&folder);
+    publish(engine.tcp_port(), Priority::Medium, 100);
+    let mut promtool = Command::new(programs.join("promtool"));
+    let mut promtool = promtool
+        .args(["check", "metrics"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    promtool.stdin.take().expect("piped").write_all(metrics(&engine).as_bytes()).unwrap();
+    let output = promtool.wait_with_output().unwrap();
+    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    // Each line begins with the metric that it is about.
+    let irregular: Vec<&str> =
+        said.lines().filter(|line| !IRREGULAR.contains(&line.split(' ').next().unwrap_or_default())).collect();
+    assert!(irregular.is_empty(), "{irregular:#?}");
+    engine.drain().assert_balanced();
+}
+
+/// A Prometheus that scrapes one engine, with the alerts.
+struct Prometheus {
+    child: Child,
+    port: u16,
+}
+
+impl Prometheus {
+    fn start(programs: &Path, folder: &Path, engine: &Engine) -> Self {
+        let port = ports::reserved();
+        let config = format!(
+            "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\nrule_files: ['{}']\n\
+             scrape_configs:\n- {{job_name: eventstream, static_configs: [{{targets: ['127.0.0.1:{}']}}]}}\n",
+            workspace_root().join(ALERTS).display(),
+            engine.http_port()
+        );
+        fs::create_dir_all(folder).unwrap();
+        fs::write(folder.join("prometheus.yml"), config).unwrap();
+        let mut command = bound_to_us(programs.join("prometheus"));
+        command.arg(format!("--config.file={}", folder.join("prometheus.yml").display()));
+        command.arg(format!("--storage.tsdb.path={}", folder.join("tsdb").display()));
+        command.arg(format!("--web.listen-address=127.0.0.1:{port}")).arg("--log.level=warn");
+        Self { child: command.spawn().unwrap(), port }
+    }
+
+    /// `None` while it does not listen yet.
+    fn ask(&self, path: &str) -> Option<Value> {
+        let answer = http::get(self.port, path).ok()?;
+        serde_json::from_str::<Value>(&answer.body).ok().map(|mut answer| answer["data"].take())
+    }
+
+    /// The series that a query finds.
+    fn query(&self, query: &str) -> Option<Vec<Value>> {
+        let encoded: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
+        self.ask(&format!("/api/v1/query?query={encoded}"))?["result"].as_array().cloned()
+    }
+
+    /// The value that it scraped last.
+    fn value(&self, metric: &str) -> Option<u64> {
+        self.query(metric)?.first()?["value"][1].as_str()?.parse().ok()
+    }
+}
+
+/// Title and query of each line on the dashboard for Grafana, which would choose the interval of rates itself.
+fn panels() -> Vec<(String, String)> {
+    let text = fs::read_to_string(workspace_root().join("configs/grafana/eventstream.json")).unwrap();
+    let dashboard: Value = serde_json::from_str(&text).unwrap();
+    let panels = dashboard["panels"].as_array().unwrap();
+    let of = |panel: &Value| {
+        let title = panel["title"].as_str().unwrap().to_owned();
+        let queries = panel["targets"].as_array().unwrap().iter().map(|target| target["expr"].as_str().unwrap());
+        queries.map(|query| (title.clone(), query.replace("$__rate_interval", "30s"))).collect::<Vec<_>>()
+    };
+    let all: Vec<_> = panels.iter().flat_map(of).collect();
+    assert!(all.len() > panels.len(), "{all:?}");
+    all
+}
+
+#[test]
+fn prometheus_scrapes_an_engine_under_load() {
+    let programs = match programs() {
+        Ok(programs) => programs,
+        Err(reason) => return skipped("prometheus_scrapes_an_engine_under_load", reason),
+    };
+    let folder = DataFolder::new();
+    let engine = start(&folder);
+    let mut prometheus = Prometheus::start(programs, &folder.path().with_file_name("prometheus"), &engine);
+    let deadline = Instant::now() + PATIENCE;
+    let (mut sent, mut seen) = (0, BTreeSet::new());
+    while seen.len() < 3 {
+        assert!(Instant::now() < deadline, "scraped: {seen:?}");
+        publish(engine.tcp_port(), Priority::Medium, 1000);
+        sent += 1000;
+        seen.extend(prometheus.value("eventstream_events_accepted_total"));
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    while prometheus.value("eventstream_events_accepted_total") != Some(sent) {
+        assert!(Instant::now() < deadline, "{sent} sent");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    let rules = prometheus.ask("/api/v1/rules").unwrap();
+    let rules: Vec<&Value> =
+        rules["groups"].as_array().unwrap().iter().flat_map(|group| group["rules"].as_array().unwrap()).collect();
+    for rule in rules {
+        // The group has no members, and falls behind.
+        let state = if rule["name"] == "EventStreamConsumerLags" { "pending" } else { "inactive" };
+        assert_eq!(rule["health"], "ok", "{rule:#}");
+        // How full this machine's disk is says nothing about the engine.
+        assert!(rule["state"] == state || rule["name"] == "EventStreamDiskNearlyFull", "{rule:#}");
+    }
+    for (panel, query) in panels() {
+        let found = prometheus.query(&query);
+        assert!(found.as_ref().is_some_and(|series| !series.is_empty()), "{panel}: {query}: {found:?}");
+    }
+    assert!(terminate(&mut prometheus.child, PATIENCE).unwrap().success());
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!(ended.count("/events/accepted"), sent);
+}

@@ -1,0 +1,77 @@
+//! Clients and engines of different versions work together: those of the first release with the engine of today, and the other way
+//! round.
+
+use std::io::Write as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use eventstream_support::process::{capture, workspace_root};
+use eventstream_tests::binaries::{self, Released};
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::engine_process::Setup;
+use eventstream_tests::skipped;
+use eventstream_tests::users::Users;
+use serde_json::Value;
+
+/// What `send` and `tail` of one version come to with an engine of another: both are made of the Rust client.
+fn commands_work(client: &Path, engine: &Path) {
+    let folder = DataFolder::new();
+    let engine = Setup::default().binary(engine).config(&folder.storage("fsync: every")).start();
+    let address = format!("127.0.0.1:{}", engine.tcp_port());
+    let command = |arguments: &[&str]| {
+        let mut command = Command::new(client);
+        command.args(arguments).args(["--address", &address]);
+        command
+    };
+    let mut send = command(&["send", "--lines", "jobs/new"]).stdin(Stdio::piped()).spawn().unwrap();
+    send.stdin.take().expect("piped").write_all(b"one\ntwo\nthree\n").unwrap();
+    assert!(send.wait().unwrap().success());
+    let tail =
+        |more: &[&str]| capture(command(&["tail", "-p", "--start", "earliest", "--timeout", "20"]).args(more)).unwrap();
+    assert_eq!(tail(&["-n", "3", "jobs/#"]), "one\ntwo\nthree\n");
+    for name in ["--durable", "--group"] {
+        assert_eq!(tail(&["-n", "2", name, "d", "jobs/#"]), "one\ntwo\n");
+        // The first release's `tail` ends before the engine has freed the name, and a durable name has one member only.
+        engine.wait_until("the name to be free", |_| {
+            let names: Value = serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();
+            names.as_array().expect("a list").iter().all(|listed| listed["members"] == 0)
+        });
+        assert_eq!(tail(&["-n", "1", name, "d", "jobs/#"]), "three\n");
+    }
+    engine.drain().assert_balanced();
+}
+
+/// A client from before there were tokens learns at once that it needs one.
+fn refusal_is_told(client: &Path, engine: &Path) {
+    let users = Users::new();
+    let engine = Setup::default().binary(engine).config(&users.section("")).start();
+    let address = format!("127.0.0.1:{}", engine.tcp_port());
+    for arguments in [&["send", "jobs/new", "1"][..], &["tail", "jobs/#"]] {
+        let output = Command::new(client).args(arguments).args(["--address", &address]).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && said.contains("auth_required"), "{arguments:?}: {said}");
+    }
+    engine.drain().assert_balanced();
+}
+
+/// The tests that a version of the Python client has, with an engine of another.
+fn python_client_works(sources: &Path, engine: &Path) {
+    let mut command = Command::new("python3");
+    command.args(["-m", "unittest", "discover"]).current_dir(sources.join("clients/python"));
+    command.env("EVENTSTREAM_BIN", engine).env("PYTHONDONTWRITEBYTECODE", "1");
+    capture(&mut command).unwrap_or_else(|error| panic!("{error}"));
+}
+
+#[test]
+fn clients_and_engines_of_both_versions_work_together() {
+    let release = binaries::released();
+    let Released { sources, engine: released } = match &release {
+        Ok(release) => release,
+        Err(reason) => return skipped("clients_and_engines_of_both_versions_work_together", reason),
+    };
+    commands_work(released, binaries::engine());
+    refusal_is_told(released, binaries::engine());
+    commands_work(binaries::engine(), released);
+    python_client_works(sources, binaries::engine());
+    python_client_works(&workspace_root(), released);
+}

@@ -1,0 +1,129 @@
+//! Runs tests with cargo-nextest where it is installed, and with `cargo test` elsewhere.
+//!
+//! nextest gives each test a process and a timeout, and runs tests of different binaries in parallel; see `.config/nextest.toml`.
+
+use std::process::{Command, Stdio};
+
+use eventstream_support::process::{capture, cargo, shown, target_directory, workspace_root};
+use eventstream_support::{Error, PROGRAMS_VARIABLE, Result};
+
+use crate::libtest;
+use crate::outcome::Outcome;
+
+/// The tests to run.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Selection<'a> {
+    /// Cargo's target options, such as `--lib`.
+    pub targets: &'a [&'a str],
+    pub features: &'a str,
+    /// A test runs if its name contains one of these. If there are none, all tests run.
+    pub filters: &'a [&'a str],
+    /// A test does not run if its name contains one of these.
+    pub skips: &'a [&'a str],
+    pub environment: &'a [(&'a str, &'a str)],
+}
+
+impl Selection<'_> {
+    /// Runs the tests. The binaries that they start must be built already.
+    pub fn run(&self) -> Result<Outcome> {
+        if capture(cargo().args(["nextest", "--version"])).is_err() {
+            return self.run_with_cargo();
+        }
+        let report = workspace_root().join("target/nextest/xtask/junit.xml");
+        let _ = std::fs::remove_file(&report);
+        let mut command = self.command(&["nextest", "run", "--profile", "xtask"])?;
+        println!("    {}", shown(&command));
+        let status = command.status().map_err(|error| Error::of_io(&shown(&command), &error))?;
+        // There is no report if the build fails.
+        let outcome = std::fs::read_to_string(&report).map_or(Ok(Outcome::default()), |xml| read_junit(&xml))?;
+        concluded(outcome, &command, status)
+    }
+
+    /// Runs the tests with `cargo test`, which doctests and custom harnesses need.
+    pub fn run_with_cargo(&self) -> Result<Outcome> {
+        count(self.command(&["test", "--no-fail-fast"])?.arg("--show-output"))
+    }
+
+    fn command(&self, verb: &[&str]) -> Result<Command> {
+        let mut command = cargo();
+        command.args(verb).args(["--workspace", "--features", self.features]).args(self.targets);
+        command.arg("--").args(self.filters).args(self.skips.iter().flat_map(|skip| ["--skip", skip]));
+        command.env(PROGRAMS_VARIABLE, target_directory()?.join("debug")).envs(self.environment.iter().copied());
+        Ok(command)
+    }
+}
+
+/// Runs a `cargo test` command and counts its tests.
+pub fn count(command: &mut Command) -> Result<Outcome> {
+    println!("    {}", shown(command));
+    let mut child = command.stdout(Stdio::piped()).spawn().map_err(|error| Error::of_io(&shown(command), &error))?;
+    let outcome = child.stdout.take().map(libtest::read).unwrap_or_default();
+    let status = child.wait().map_err(|error| Error::of_io("wait", &error))?;
+    concluded(outcome, command, status)
+}
+
+/// Adds a failure if the command failed although no test did, as it does when the build fails, or if no test ran.
+fn concluded(mut outcome: Outcome, command: &Command, status: std::process::ExitStatus) -> Result<Outcome> {
+    if !status.success() && outcome.failed == 0 {
+        outcome += Outcome::failure(format!("`{}`: {status}", shown(command)));
+    }
+    if outcome == Outcome::default() { Err(Error::failed("no test matches the filter")) } else { Ok(outcome) }
+}
+
+fn read_junit(xml: &str) -> Result<Outcome> {
+    let report =
+        roxmltree::Document::parse(xml).map_err(|error| Error::failed(format!("nextest's report: {error}")))?;
+    let mut outcome = Outcome::default();
+    for case in report.descendants().filter(|node| node.has_tag_name("testcase")) {
+        let child = |tag| case.children().find(|node| node.has_tag_name(tag));
+        let stdout = child("system-out").and_then(|node| node.text()).unwrap_or_default();
+        let skipped: Vec<String> = stdout.lines().filter_map(libtest::skipped).map(Into::into).collect();
+        outcome += if child("failure").or(child("error")).is_some() {
+            let [binary, test] = ["classname", "name"].map(|name| case.attribute(name).unwrap_or_default());
+            Outcome::failure(format!("{binary} {test}"))
+        } else {
+            Outcome { passed: skipped.is_empty().into(), skipped, ..Outcome::default() }
+        };
+    }
+    Ok(outcome)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn counted(script: &str) -> Outcome {
+        count(Command::new("sh").args(["-c", script])).unwrap()
+    }
+
+    #[test]
+    fn a_test_program_that_breaks_off_is_a_failure() {
+        let outcome = counted("echo 'test result: ok. 2 passed; 0 failed'; exit 101");
+        assert_eq!((outcome.passed, outcome.failed), (2, 1));
+        assert!(outcome.failures[0].contains("101"), "{:?}", outcome.failures);
+    }
+
+    #[test]
+    fn failures_are_not_counted_twice() {
+        let outcome = counted("echo 'test result: FAILED. 1 passed; 3 failed'; exit 101");
+        assert_eq!((outcome.passed, outcome.failed), (1, 3));
+    }
+
+    #[test]
+    fn a_run_without_tests_is_an_error() {
+        assert!(count(Command::new("echo").arg("test result: ok. 0 passed; 0 failed")).is_err());
+    }
+
+    #[test]
+    fn junit_reports_have_passes_failures_and_skips() {
+        let xml = r#"<testsuites><testsuite name="b">
+            <testcase name="passes" classname="b"><system-out>test passes ... ok</system-out></testcase>
+            <testcase name="skips" classname="b"><system-out>running 1 test
+SKIPPED: skips: no root</system-out></testcase>
+            <testcase name="fails" classname="b"><failure type="test failure"/></testcase>
+            <testcase name="hangs" classname="b"><error type="test timeout"/></testcase>
+        </testsuite></testsuites>"#;
+        let (failures, skipped) = (vec!["b fails".into(), "b hangs".into()], vec!["skips: no root".into()]);
+        assert_eq!(read_junit(xml).unwrap(), Outcome { passed: 1, failed: 2, failures, skipped });
+    }
+}

@@ -1,0 +1,42 @@
+//! The skips that CI accepts. Any other skip fails, so a machine that loses XDP or a tool does not stay green.
+
+use eventstream_support::process::workspace_root;
+
+use crate::outcome::Outcome;
+
+const LIST: &str = ".ci/allowed-skips.txt";
+
+/// Turns the skips of `step` that are not on the list into failures.
+pub fn enforce(step: &str, outcome: &mut Outcome) {
+    // A missing list allows nothing.
+    let list = std::fs::read_to_string(workspace_root().join(LIST)).unwrap_or_default();
+    enforce_with(&list, step, outcome);
+}
+
+fn enforce_with(list: &str, step: &str, outcome: &mut Outcome) {
+    for skip in std::mem::take(&mut outcome.skipped) {
+        let name = skip.split_once(": ").map_or(&*skip, |(name, _)| name);
+        let entry = format!("{step} {name}: ");
+        if list.lines().any(|line| line.starts_with(&entry)) {
+            outcome.skipped.push(skip);
+        } else {
+            *outcome += Outcome::failure(format!("skipped, but not listed in {LIST}: {skip}"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_listed_skips_of_the_same_step_are_allowed() {
+        let list = "# tests xdp: a comment\ntests vlan: needs a module\nvm stamps: another step\n";
+        let skipped = ["vlan: no 8021q", "vlan_too: no 8021q", "stamps: EINVAL", "xdp: EPERM"].map(Into::into).into();
+        let mut outcome = Outcome { passed: 1, skipped, ..Outcome::default() };
+        enforce_with(list, "tests", &mut outcome);
+        assert_eq!((outcome.passed, outcome.failed), (1, 3));
+        assert_eq!(outcome.skipped, ["vlan: no 8021q"]);
+        assert!(outcome.failures[2].ends_with("xdp: EPERM"), "{:?}", outcome.failures);
+    }
+}

@@ -1,0 +1,253 @@
+//! The steps of `check`, `test` and `verify`, quick ones first.
+
+use std::path::Path;
+use std::process::Command;
+
+use eventstream_support::process::{capture, cargo, shown, visible, workspace_root};
+use eventstream_support::{Error, Result};
+
+use super::runner::{Selection, count};
+use super::{Context, python};
+use crate::outcome::Outcome;
+use crate::setup::{Purpose, nightly};
+use crate::verification::{self, Sanitizer};
+use crate::{ebpf, tidy, vm};
+
+/// Features for the tests that need libbpf and libxdp. `check` builds without them.
+pub const TEST_FEATURES: &str = "eventstream-tests/kernel,eventstream-tools/afxdp";
+/// Time for each fuzz target. That is enough to reach the parser's limits from the seeds, which are frames at those limits.
+const FUZZ_SECONDS: u32 = 20;
+/// Simulated clusters. A seeded fault shows within some hundreds. The rarest real faults took several thousand.
+const CLUSTERS: &str = "2000";
+const CLUSTERS_FULL: &str = "10000";
+
+/// Modules of the `system` tests. The step `servers` runs all others.
+const BROWSER_TESTS: [&str; 2] = ["admin_page::", "live_page::"];
+const PACKAGE_TESTS: [&str; 3] = ["package::", "kubernetes::", "releases::"];
+
+#[derive(Clone, Copy)]
+pub struct Step {
+    pub name: &'static str,
+    pub about: &'static str,
+    /// Tools that only this step needs. If they cannot be installed, the step is skipped.
+    needs: &'static [Purpose],
+    run: fn(&Context) -> Result<Outcome>,
+}
+
+impl Step {
+    pub(super) fn outcome(&self, context: &Context) -> Outcome {
+        if let Err(error) = context.installer.ensure(self.needs) {
+            return Outcome::skip(format!("tools: {error}"));
+        }
+        (self.run)(context).unwrap_or_else(|error| {
+            println!("    {error}");
+            Outcome::failure(error.to_string())
+        })
+    }
+}
+
+const fn step(
+    name: &'static str,
+    about: &'static str,
+    needs: &'static [Purpose],
+    run: fn(&Context) -> Result<Outcome>,
+) -> Step {
+    Step { name, about, needs, run }
+}
+
+const TIDY: Step =
+    step("tidy", "rules for source, layering and documentation", &[], |_| tidy::run().map(|()| Outcome::pass()));
+const FMT: Step = step("fmt", "formatting", &[Purpose::Style], |_| checked(cargo().args(["fmt", "--all", "--check"])));
+const PYTHON: Step = step("python", "ruff and mypy on new files", &[], |context| python::check(context.installer));
+const CLIPPY: Step = step("clippy", "lints", &[Purpose::Style], clippy);
+
+pub const CHECK: &[Step] = &[TIDY, FMT, PYTHON, CLIPPY, step("tests", "unit and pipeline tests", &[], unit_tests)];
+
+pub const TEST: &[Step] = &[
+    TIDY,
+    FMT,
+    PYTHON,
+    CLIPPY,
+    step("build", "binaries and tests", &[], |context| build(context, &["--tests"]).map(|()| Outcome::pass())),
+    step("tests", "unit and integration tests", &[], all_tests),
+    step("doctests", "examples in the API docs, and code that must not compile", &[], doctests),
+];
+
+pub const VERIFY: &[Step] = &[
+    step("embedding", "the library without the `cli` feature", &[], embedding),
+    step("simulator", "the replicated stream under faults", &[], simulator),
+    step("ebpf", "the committed XDP programs against their sources", &[Purpose::Ebpf], ebpf_objects),
+    step("models", "the lock-free code under loom and shuttle", &[], models),
+    step(
+        "sanitizers",
+        "the lock-free code under ThreadSanitizer and AddressSanitizer",
+        &[Purpose::Nightly],
+        sanitizers,
+    ),
+    step("fuzz", "the frame parser", &[Purpose::Nightly, Purpose::Fuzz], fuzz),
+    step("benches", "every benchmark, with a small load", &[], benches),
+    step("browser", "the web pages in Chromium", &[], |context| system_tests(context, &BROWSER_TESTS, &[])),
+    step("servers", "real senders, targets, Prometheus and gRPC clients", &[Purpose::Pip, Purpose::Servers], servers),
+    step(
+        "packages",
+        "Debian packages, Kubernetes and the first release",
+        &[Purpose::Pip, Purpose::FirstRelease],
+        packages,
+    ),
+    step("vm", "real NIC drivers and other kernels, emulated", &[], |context| vm::check(context.is_full)),
+];
+
+fn checked(command: &mut Command) -> Result<Outcome> {
+    println!("    {}", shown(command));
+    visible(command).map(|()| Outcome::pass())
+}
+
+fn clippy(context: &Context) -> Result<Outcome> {
+    checked(cargo().args([
+        "clippy",
+        "--workspace",
+        "--all-targets",
+        "--features",
+        context.features,
+        "--",
+        "-D",
+        "warnings",
+    ]))
+}
+
+/// Builds the binaries that tests start, and the test `targets`.
+///
+/// Every build in these steps selects the whole workspace and a test, so that cargo resolves the same features each time and
+/// compiles nothing twice.
+fn build(context: &Context, targets: &[&str]) -> Result<()> {
+    let arguments = ["build", "--workspace", "--features", context.features, "--bins", "--examples"];
+    checked(cargo().args(arguments).args(targets)).map(drop)
+}
+
+fn selection<'a>(context: &'a Context, targets: &'a [&'a str]) -> Selection<'a> {
+    Selection { targets, features: context.features, ..Selection::default() }
+}
+
+fn unit_tests(context: &Context) -> Result<Outcome> {
+    let binaries = ["eventstream", "eventstream-gateway", "xtask"].map(|name| ["--bin", name]);
+    let targets = [&["--lib", "--test", "pipeline", "--test", "shared"], binaries.as_flattened()].concat();
+    Selection { filters: context.filter.as_deref().as_slice(), ..selection(context, &targets) }.run()
+}
+
+fn all_tests(context: &Context) -> Result<Outcome> {
+    // The driver tests are marked as ignored, which `cargo test` would report as skips. The step `vm` runs them.
+    let skips = &["drivers::"];
+    Selection { filters: context.filter.as_deref().as_slice(), skips, ..selection(context, &["--tests"]) }.run()
+}
+
+fn doctests(context: &Context) -> Result<Outcome> {
+    if context.filter.is_some() {
+        return Ok(Outcome::default());
+    }
+    selection(context, &["--doc"]).run_with_cargo()
+}
+
+fn embedding(_: &Context) -> Result<Outcome> {
+    checked(cargo().args(["check", "--package", "eventstream", "--no-default-features"]))
+}
+
+/// The test prints the seed that fails, and how to replay it.
+fn simulator(context: &Context) -> Result<Outcome> {
+    let environment = &[("SEEDS", if context.is_full { CLUSTERS_FULL } else { CLUSTERS })];
+    Selection { filters: &["simulator::tests::seeds"], environment, ..selection(context, &["--lib"]) }.run_with_cargo()
+}
+
+/// Another compiler produces other bytes, which proves nothing. Its objects then have to pass the same tests.
+fn ebpf_objects(context: &Context) -> Result<Outcome> {
+    let root = workspace_root();
+    ebpf::build(&root, true).map_err(Error::Failed)?;
+    let rebuilt = ebpf::rebuilt_directory(&root);
+    if same_objects(&rebuilt, &root.join("ebpf/object")) {
+        return Ok(Outcome::pass());
+    }
+    let environment = &[(ebpf::OBJECT_VARIABLE, &*rebuilt.to_string_lossy())];
+    Selection { filters: &["steering::"], environment, ..selection(context, &["--test", "kernel"]) }.run()
+}
+
+fn same_objects(rebuilt: &Path, committed: &Path) -> bool {
+    let objects = std::fs::read_dir(rebuilt).into_iter().flatten().flatten();
+    objects
+        .filter(|entry| entry.path().extension().is_some_and(|ending| ending == "o"))
+        .all(|entry| std::fs::read(entry.path()).ok() == std::fs::read(committed.join(entry.file_name())).ok())
+}
+
+fn models(_: &Context) -> Result<Outcome> {
+    let mut outcome = count(&mut verification::models())?;
+    outcome += count(&mut verification::schedules())?;
+    Ok(outcome)
+}
+
+fn sanitizers(_: &Context) -> Result<Outcome> {
+    let version = capture(nightly("rustc").arg("-vV"))?;
+    let host = version.lines().find_map(|line| line.strip_prefix("host: "));
+    let host = host.ok_or_else(|| Error::failed("`rustc -vV` prints no host"))?;
+    let mut outcome = Outcome::default();
+    for sanitizer in [Sanitizer::Thread, Sanitizer::Address] {
+        outcome += count(&mut sanitizer.tests(host)?)?;
+        outcome += sanitizer.finds_seeded_fault(host)?;
+    }
+    Ok(outcome)
+}
+
+fn fuzz(_: &Context) -> Result<Outcome> {
+    let directory = workspace_root().join("tests/fuzz");
+    let cargo_fuzz = |arguments: &[&str]| {
+        let mut command = nightly("cargo");
+        command.arg("fuzz").args(arguments).current_dir(&directory);
+        command
+    };
+    let mut outcome = Outcome::default();
+    for target in capture(&mut cargo_fuzz(&["list"]))?.split_whitespace() {
+        let (found, seeds) = (format!("corpus/{target}"), format!("seeds/{target}"));
+        let seconds = format!("-max_total_time={FUZZ_SECONDS}");
+        std::fs::create_dir_all(directory.join(&found)).map_err(|error| Error::of_io(&found, &error))?;
+        let arguments = ["run", target, &found, &seeds, "--", &seconds, "-verbosity=0", "-print_final_stats=1"];
+        outcome += checked(&mut cargo_fuzz(&arguments))?;
+    }
+    if outcome == Outcome::default() { Err(Error::failed("there is no fuzz target")) } else { Ok(outcome) }
+}
+
+fn benches(context: &Context) -> Result<Outcome> {
+    build(context, &["--test", "pipeline"])?;
+    selection(context, &["--bin", "e2e", "--bench", "*"]).run_with_cargo()
+}
+
+fn servers(context: &Context) -> Result<Outcome> {
+    system_tests(context, &[], &[&BROWSER_TESTS[..], &PACKAGE_TESTS].concat())
+}
+
+fn packages(context: &Context) -> Result<Outcome> {
+    system_tests(context, &PACKAGE_TESTS, &[])
+}
+
+fn system_tests(context: &Context, filters: &[&str], skips: &[&str]) -> Result<Outcome> {
+    const TARGETS: &[&str] = &["--test", "system"];
+    build(context, TARGETS)?;
+    let environment: &[_] = if context.is_full { &[("EVENTSTREAM_TEST_FULL", "1")] } else { &[] };
+    Selection { filters, skips, environment, ..selection(context, TARGETS) }.run()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::setup::Installer;
+
+    fn outcome(needs: &'static [Purpose]) -> Outcome {
+        let installer = Installer::FORBIDDEN;
+        let context = Context { installer, features: "", filter: None, is_full: false, is_strict: false };
+        step("a", "b", needs, |_| Err(Error::failed("it ran"))).outcome(&context)
+    }
+
+    #[test]
+    fn a_step_is_skipped_if_its_tools_are_missing_and_an_error_is_a_failure() {
+        assert_eq!(outcome(&[]), Outcome::failure("it ran"));
+        let skipped = outcome(&[Purpose::NeverMet]);
+        assert_eq!((skipped.passed, skipped.failed), (0, 0));
+        assert!(skipped.skipped[0].contains("no-such-package"), "{skipped:?}");
+    }
+}

@@ -1,0 +1,48 @@
+//! `cargo xtask package`: builds the engine or the gateway, and packages it.
+
+use std::path::PathBuf;
+
+use eventstream_packaging::{Contents, ENGINE, GATEWAY, build, check_tools, container, version};
+use eventstream_support::Result;
+use eventstream_support::process::{cargo, target_directory, visible};
+
+use crate::setup::{Installer, Purpose};
+
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    /// Folder for the package, instead of target/package.
+    #[arg(long)]
+    out: Option<PathBuf>,
+    /// Instead of the package, a folder `container` with the files of an image: see configs/kubernetes/Containerfile.
+    #[arg(long)]
+    container: bool,
+    /// The gateway's package instead of the engine's.
+    #[arg(long, conflicts_with = "container")]
+    gateway: bool,
+}
+
+pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
+    if !arguments.container {
+        check_tools()?;
+    }
+    let product = if arguments.gateway { &GATEWAY } else { &ENGINE };
+    installer.ensure(if arguments.gateway { &[Purpose::Run, Purpose::Gateway] } else { &[Purpose::Run] })?;
+    visible(cargo().args(["build", "--release", "--package", product.name, "--bin", product.name]))?;
+    let program = target_directory()?.join("release").join(product.name);
+    let out = arguments.out.clone().map_or_else(|| target_directory().map(|target| target.join("package")), Ok)?;
+    if arguments.container {
+        let folder = container::fill(&program, out.join("container"))?;
+        println!(
+            "{0}\nTo build the image: podman build --tag eventstream --file configs/kubernetes/Containerfile {0}",
+            folder.display()
+        );
+        return Ok(());
+    }
+    let package = build(&Contents { product, documented_by: program.clone(), program, version: version() }, &out)?;
+    println!(
+        "{}\nTo install it, as root: apt install {}",
+        package.display(),
+        std::path::absolute(&package).as_ref().unwrap_or(&package).display()
+    );
+    Ok(())
+}

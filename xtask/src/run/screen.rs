@@ -1,0 +1,42 @@
+//! Shows one status line among the other output of a run.
+//!
+//! On a terminal, each status line overwrites the last. In a file or pipe, only every tenth is kept.
+
+use std::io::{self, IsTerminal as _, Write as _};
+
+const CLEAR_LINE: &str = "\r\x1b[K";
+/// The engine prints one status line per second.
+const KEEP_EVERY: u64 = 10;
+
+/// Prints a line of ordinary output in place of the status line.
+pub fn print(line: &str) {
+    write(&format!("{}{line}\n", clear()));
+}
+
+/// Prints a line of the engine's log in place of the status line.
+pub fn log(line: &str) {
+    write(clear());
+    let _ = writeln!(io::stderr(), "{line}");
+}
+
+/// Shows the `count`-th status line.
+pub fn status(line: &str, count: u64) {
+    if io::stdout().is_terminal() {
+        // A line that wraps cannot be overwritten.
+        let columns = rustix::termios::tcgetwinsize(io::stdout()).map_or(0, |size| size.ws_col);
+        let width = if columns == 0 { 79 } else { usize::from(columns) - 1 };
+        write(&format!("{CLEAR_LINE}{}", line.chars().take(width).collect::<String>()));
+    } else if count % KEEP_EVERY == KEEP_EVERY / 2 {
+        print(line);
+    }
+}
+
+fn clear() -> &'static str {
+    if io::stdout().is_terminal() { CLEAR_LINE } else { "" }
+}
+
+/// Ignores errors: if a closed terminal stopped the relay, the engine would block on its full pipe.
+fn write(text: &str) {
+    let mut stdout = io::stdout().lock();
+    let _ = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
+}
