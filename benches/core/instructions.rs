@@ -1,6 +1,5 @@
 //! Instructions for an event, counted by callgrind: the same on a busy machine as on an idle one.
 
-use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::lap::STAGES;
@@ -10,13 +9,12 @@ pub const COUNTED: &str = "EVENTSTREAM_BENCH_COUNTED";
 
 /// Instructions of each stage for an event. `None`, with the reason on standard error, where valgrind is not installed or fails.
 pub fn count(contestant: &str) -> Option<[f64; STAGES.len()]> {
-    let profile = std::env::temp_dir().join(format!("eventstream-core-{}.callgrind", std::process::id()));
-    let counted = counted(contestant, &profile);
-    let _ = std::fs::remove_file(&profile);
-    counted.map_err(|error| eprintln!("core: instructions of {contestant} are not counted: {error}")).ok()
+    counted(contestant).map_err(|error| eprintln!("core: instructions of {contestant} are not counted: {error}")).ok()
 }
 
-fn counted(contestant: &str, profile: &Path) -> Result<[f64; STAGES.len()], String> {
+fn counted(contestant: &str) -> Result<[f64; STAGES.len()], String> {
+    let scratch = tempfile::tempdir().map_err(|error| error.to_string())?;
+    let profile = scratch.path().join("callgrind.out");
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut valgrind = Command::new("valgrind");
     valgrind.args(["--tool=callgrind", &format!("--callgrind-out-file={}", profile.display())]).arg(program);

@@ -149,7 +149,8 @@ fn memory_use_equals_the_announced_size_and_does_not_grow() {
 
 #[test]
 fn a_layout_that_cannot_work_is_refused_with_its_place() {
-    let path = std::env::temp_dir().join(format!("esc-layout-{}.yaml", std::process::id()));
+    let scratch = tempfile::tempdir().unwrap();
+    let path = scratch.path().join("layout.yaml");
     fs::write(&path, "udp: {sockets: 1}\nlayout:\n  cpus:\n    - 8000\n").expect("a temporary file");
     let file = path.to_str().expect("text");
     let expected = format!("{file}:4:7: layout.cpus[0]: this machine has no CPU 8000");
@@ -161,7 +162,6 @@ fn a_layout_that_cannot_work_is_refused_with_its_place() {
     let output = engine(&["topology", "--json", "--config", file], None);
     let shown: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!((output.status.code(), shown["refused"].as_str()), (Some(2), Some(expected.as_str())));
-    fs::remove_file(&path).expect("ours");
 
     let output = engine(&["run", "--seconds", "1"], Some("package:1 core:4 pu:1"));
     let said = String::from_utf8_lossy(&output.stderr);

@@ -2,17 +2,17 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use eventstream_client::Tls;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose, date_time_ymd,
 };
+use tempfile::TempDir;
 
 /// An authority, in a folder of its own with its certificate and those that it signs. Dropped, the folder goes.
 pub struct Authority {
-    folder: PathBuf,
+    folder: TempDir,
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 
@@ -31,33 +31,32 @@ impl Default for Authority {
 
 impl Authority {
     pub fn new() -> Self {
-        static NUMBER: AtomicU32 = AtomicU32::new(0);
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let folder = std::env::temp_dir().join(format!("esc-ca-test-{}-{number}", std::process::id()));
-        fs::create_dir_all(&folder).expect("a temporary folder");
+        let folder = TempDir::new().expect("a temporary directory");
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.distinguished_name.push(DnType::CommonName, format!("Test authority {number}"));
+        // The directory's random name gives each CA a distinct subject.
+        let name = folder.path().file_name().expect("a directory name").display();
+        params.distinguished_name.push(DnType::CommonName, format!("Test authority {name}"));
         let issuer = CertifiedIssuer::self_signed(params, key()).expect("a certificate");
-        fs::write(folder.join("ca.pem"), issuer.pem()).expect("the folder is ours");
+        fs::write(folder.path().join("ca.pem"), issuer.pem()).expect("the folder is ours");
         Self { folder, issuer }
     }
 
     pub fn file(&self) -> PathBuf {
-        self.folder.join("ca.pem")
+        self.folder.path().join("ca.pem")
     }
 
     /// Its own certificate, which no server should use.
     pub fn itself(&self) -> Signed {
-        let key = self.folder.join("ca.key");
+        let key = self.folder.path().join("ca.key");
         fs::write(&key, self.issuer.key().serialize_pem()).expect("the folder is ours");
         Signed { certificate: self.file(), key }
     }
 
     /// A folder for further files.
     pub fn folder(&self) -> &Path {
-        &self.folder
+        self.folder.path()
     }
 
     /// Signs a certificate for this name or address, which is valid now.
@@ -75,7 +74,7 @@ impl Authority {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let key = key();
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
-        let path = |kind: &str| self.folder.join(format!("{name}-{year}.{kind}"));
+        let path = |kind: &str| self.folder.path().join(format!("{name}-{year}.{kind}"));
         let signed = Signed { certificate: path("pem"), key: path("key") };
         fs::write(&signed.certificate, certificate.pem()).expect("the folder is ours");
         fs::write(&signed.key, key.serialize_pem()).expect("the folder is ours");
@@ -96,11 +95,5 @@ impl Signed {
     /// The section of a configuration that names them, with what it says otherwise.
     pub fn section(&self, more: &str) -> String {
         format!("tls: {{cert_file: {}, key_file: {}, {more}}}\n", self.certificate.display(), self.key.display())
-    }
-}
-
-impl Drop for Authority {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.folder);
     }
 }

@@ -3,17 +3,17 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use eventstream::frame::Class;
 use eventstream::storage::disk::RealDisk;
 use eventstream::storage::log::{Findings, Item, Start, Survey, Trust};
+use tempfile::TempDir;
 
 use crate::publisher::payload_of;
 
 /// A folder with the data directory and what belongs to it. Dropped, it goes.
 pub struct DataFolder {
-    root: PathBuf,
+    root: TempDir,
     runs: u32,
     faults: u32,
 }
@@ -28,16 +28,12 @@ pub struct Logged {
 
 impl DataFolder {
     pub fn new() -> Self {
-        static NUMBER: AtomicU32 = AtomicU32::new(0);
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let root = std::env::temp_dir().join(format!("esc-data-test-{}-{number}", std::process::id()));
-        fs::create_dir_all(&root).expect("a temporary folder");
-        Self { root, runs: 0, faults: 0 }
+        Self { root: TempDir::new().expect("a temporary directory"), runs: 0, faults: 0 }
     }
 
     /// Of the data directory, which the engine makes.
     pub fn path(&self) -> PathBuf {
-        self.root.join("data")
+        self.root.path().join("data")
     }
 
     /// The section of a configuration that names it, with what it says otherwise, such as `fsync: always`.
@@ -55,18 +51,18 @@ impl DataFolder {
 
     /// Returns the path of the journal that the last run kept of its writes and syncs.
     pub fn journal(&self) -> PathBuf {
-        self.root.join(format!("journal-{}", self.runs))
+        self.root.path().join(format!("journal-{}", self.runs))
     }
 
     fn control(&self) -> PathBuf {
-        self.root.join("control")
+        self.root.path().join("control")
     }
 
     /// The disk does from now on what the words say, and nothing that others have said before.
     pub fn fault(&mut self, words: &str) {
         // The same words again are a new order: no two files are the same. None is seen half written.
         self.faults += 1;
-        let (new, order) = (self.root.join("control.new"), "\n".repeat(self.faults as usize));
+        let (new, order) = (self.root.path().join("control.new"), "\n".repeat(self.faults as usize));
         fs::write(&new, format!("{words}{order}")).expect("the folder is ours");
         fs::rename(new, self.control()).expect("the folder is ours");
     }
@@ -100,11 +96,5 @@ fn read(directory: &Path, trust: Trust) -> (Vec<Logged>, Findings) {
 impl Default for DataFolder {
     fn default() -> Self {
         Self::new()
-    }
-}
-
-impl Drop for DataFolder {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.root);
     }
 }

@@ -5,7 +5,6 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -13,6 +12,7 @@ use std::time::{Duration, Instant};
 use eventstream_support::process;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use tempfile::TempDir;
 
 use crate::client::PATIENCE;
 
@@ -35,7 +35,7 @@ pub struct Setup {
 pub struct Engine {
     child: Child,
     binary: PathBuf,
-    folder: PathBuf,
+    folder: TempDir,
     ready: String,
     output: Output,
     log: Output,
@@ -150,9 +150,9 @@ impl Setup {
 
     /// Starts the engine, and waits for nothing: to be killed before it is ready.
     pub fn launch(&self) -> Engine {
-        let folder = new_folder();
+        let folder = TempDir::new().expect("a temporary directory");
         // Everything else is as the defaults say. The state changes when the test says so and not when the machine is busy.
-        let socket = folder.join("control.sock");
+        let socket = folder.path().join("control.sock");
         let config = format!(
             "admin: {{enabled: {}, port: 0{}}}\ncontrol: {{socket: {}, {}}}\n",
             self.has_http,
@@ -161,7 +161,7 @@ impl Setup {
             eventstream_support::NO_SHEDDING
         );
         let listen = format!("listen: {{udp_port: {}, tcp_port: {}{}}}\n", self.udp_port, self.tcp_port, self.listen);
-        fs::write(folder.join("config.yaml"), config + &listen + &self.config).expect("the folder is ours");
+        fs::write(folder.path().join("config.yaml"), config + &listen + &self.config).expect("the folder is ours");
         let (program, arguments) = match self.wrapper.split_first() {
             None => (self.binary.as_os_str(), &[][..]),
             Some((wrapper, arguments)) => (wrapper.as_ref(), arguments),
@@ -173,8 +173,8 @@ impl Setup {
         }
         // Older engines do not have the flag, and always print the tables.
         command.arg("run").args((self.binary == crate::binaries::engine()).then_some("--verbose"));
-        command.arg("--config").arg(folder.join("config.yaml")).args(self.is_quiet.then_some("--quiet"));
-        command.arg("--report").arg(folder.join("report.json"));
+        command.arg("--config").arg(folder.path().join("config.yaml")).args(self.is_quiet.then_some("--quiet"));
+        command.arg("--report").arg(folder.path().join("report.json"));
         if let Some(interface) = &self.interface {
             command.args(["--iface", interface]);
         }
@@ -184,14 +184,6 @@ impl Setup {
         let log = Output::of(child.stderr.take().expect("piped"));
         Engine { child, binary: self.binary.clone(), folder, ready: String::new(), output, log }
     }
-}
-
-fn new_folder() -> PathBuf {
-    static NUMBER: AtomicU32 = AtomicU32::new(0);
-    let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-    let folder = std::env::temp_dir().join(format!("esc-engine-test-{}-{number}", std::process::id()));
-    fs::create_dir_all(&folder).expect("a temporary folder");
-    folder
 }
 
 impl Engine {
@@ -235,7 +227,7 @@ impl Engine {
 
     /// Replaces the configuration that the test gave, for a reload.
     pub fn rewrite_config(&self, yaml: &str) {
-        let path = self.folder.join("config.yaml");
+        let path = self.folder.path().join("config.yaml");
         let text = fs::read_to_string(&path).expect("the engine has read it");
         // What the harness writes comes first, in three lines.
         let own: String = text.split_inclusive('\n').take(3).collect();
@@ -245,12 +237,12 @@ impl Engine {
     /// The command, to be run otherwise.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.binary);
-        command.args(arguments).arg("--config").arg(self.folder.join("config.yaml"));
+        command.args(arguments).arg("--config").arg(self.folder.path().join("config.yaml"));
         command
     }
 
     pub fn socket(&self) -> PathBuf {
-        self.folder.join("control.sock")
+        self.folder.path().join("control.sock")
     }
 
     /// Asks for the live report until `done` holds; returns it.
@@ -304,7 +296,7 @@ impl Engine {
         let status = process::terminate(&mut self.child, PATIENCE).expect("a child of ours");
         self.output.join();
         self.log.join();
-        let path = self.folder.join("report.json");
+        let path = self.folder.path().join("report.json");
         let text = fs::read_to_string(path).unwrap_or_else(|error| panic!("{status}, {error}: {:?}", self.log.lines()));
         let report = serde_json::from_str(&text).expect("the report is JSON");
         Ended { status, report, log: self.log.lines() }
@@ -332,7 +324,6 @@ impl Engine {
 impl Drop for Engine {
     fn drop(&mut self) {
         self.end_now();
-        let _ = fs::remove_dir_all(&self.folder);
     }
 }
 

@@ -2,14 +2,13 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
-use std::path::PathBuf;
 use std::process::{Child, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use eventstream_support::process::bound_to_us;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use tempfile::TempDir;
 
 use crate::binaries;
 use crate::engine_process::Engine;
@@ -21,7 +20,7 @@ pub struct Gateway {
     port: u16,
     /// Of metrics and readiness, if they are configured.
     status_port: Option<u16>,
-    folder: PathBuf,
+    _folder: TempDir,
 }
 
 #[derive(Debug)]
@@ -54,11 +53,8 @@ impl Gateway {
 
     /// The same with further keys of the sections `engine` and `listen`.
     pub fn start_with(engine: &Engine, engine_keys: &str, listen_keys: &str, config: &str) -> Self {
-        static NUMBER: AtomicU32 = AtomicU32::new(0);
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let folder = std::env::temp_dir().join(format!("esc-gateway-serve-test-{}-{number}", std::process::id()));
-        std::fs::create_dir_all(&folder).unwrap();
-        let file = folder.join("serve.yaml");
+        let folder = TempDir::new().unwrap();
+        let file = folder.path().join("serve.yaml");
         let port = engine.tcp_port();
         let text = format!(
             "engine: {{address: '127.0.0.1:{port}'{engine_keys}}}\nlisten: {{address: '127.0.0.1:0'{listen_keys}}}\n{config}\n"
@@ -70,7 +66,7 @@ impl Gateway {
         BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut ready).unwrap();
         let mut ports = ready.trim().split(',').map(|address| address.rsplit(':').next()?.parse::<u16>().ok());
         let port = ports.next().flatten().unwrap_or_else(|| panic!("not ready: {ready:?}"));
-        Self { port, status_port: ports.next().flatten(), child, folder }
+        Self { port, status_port: ports.next().flatten(), child, _folder: folder }
     }
 
     pub fn port(&self) -> u16 {
@@ -146,7 +142,6 @@ impl Drop for Gateway {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        let _ = std::fs::remove_dir_all(&self.folder);
     }
 }
 

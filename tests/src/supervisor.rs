@@ -4,31 +4,37 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
+
+use tempfile::TempDir;
 
 use crate::client::PATIENCE;
 
 pub struct Supervisor {
     socket: UnixDatagram,
     path: PathBuf,
+    /// Contains the socket, unless the caller chose its path.
+    _directory: Option<TempDir>,
 }
 
 impl Supervisor {
-    /// In the folder for temporary files.
+    /// Binds the socket in a new temporary directory.
     pub fn new() -> Self {
-        static NUMBER: AtomicU32 = AtomicU32::new(0);
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        Self::at(std::env::temp_dir().join(format!("esc-notify-{}-{number}", std::process::id())))
+        let directory = TempDir::new().unwrap();
+        Self::bind(directory.path().join("notify"), Some(directory))
     }
 
     /// Any user may write to it, as to that of systemd.
     pub fn at(path: PathBuf) -> Self {
         let _ = fs::remove_file(&path);
+        Self::bind(path, None)
+    }
+
+    fn bind(path: PathBuf, directory: Option<TempDir>) -> Self {
         let socket = UnixDatagram::bind(&path).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o777)).unwrap();
         socket.set_read_timeout(Some(PATIENCE)).unwrap();
-        Self { socket, path }
+        Self { socket, path, _directory: directory }
     }
 
     /// What the engine has in its environment.

@@ -3,13 +3,13 @@
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use eventstream_support::process;
+use tempfile::TempDir;
 
 /// In a folder of its own. Dropped, it goes.
 pub struct Users {
-    folder: PathBuf,
+    folder: TempDir,
 }
 
 impl Default for Users {
@@ -21,16 +21,13 @@ impl Default for Users {
 impl Users {
     /// Nobody yet.
     pub fn new() -> Self {
-        static NUMBER: AtomicU32 = AtomicU32::new(0);
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let folder = std::env::temp_dir().join(format!("esc-users-test-{}-{number}", std::process::id()));
-        fs::create_dir_all(&folder).expect("a temporary folder");
-        fs::write(folder.join("users.yaml"), "users: []\n").expect("the folder is ours");
+        let folder = TempDir::new().expect("a temporary directory");
+        fs::write(folder.path().join("users.yaml"), "users: []\n").expect("the folder is ours");
         Self { folder }
     }
 
     pub fn file(&self) -> PathBuf {
-        self.folder.join("users.yaml")
+        self.folder.path().join("users.yaml")
     }
 
     /// `eventstream user` with this file.
@@ -52,11 +49,5 @@ impl Users {
     /// The section of a configuration that names them, with what it says otherwise.
     pub fn section(&self, more: &str) -> String {
         format!("access: {{users_file: {}, {more}}}\n", self.file().display())
-    }
-}
-
-impl Drop for Users {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.folder);
     }
 }

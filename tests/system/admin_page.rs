@@ -18,8 +18,8 @@ fn page(mut browser: Command, engine: &Engine) -> String {
 
 #[test]
 fn a_browser_shows_what_is_wrong_and_runs_nothing_that_senders_wrote() {
-    let profile = std::env::temp_dir().join(format!("eventstream-browser-{}", std::process::id()));
-    if let Err(reason) = browser::command(&profile) {
+    let profile = tempfile::tempdir().unwrap();
+    if let Err(reason) = browser::command(profile.path()) {
         return skipped("a_browser_shows_what_is_wrong_and_runs_nothing_that_senders_wrote", reason);
     }
     let engine = Setup::default().with_http().start();
@@ -31,7 +31,7 @@ fn a_browser_shows_what_is_wrong_and_runs_nothing_that_senders_wrote() {
         let deadline = Instant::now() + PATIENCE;
         loop {
             client.write_all(&frame.repeat(100)).unwrap();
-            let shown = page(browser::command(&profile).unwrap(), &engine);
+            let shown = page(browser::command(profile.path()).unwrap(), &engine);
             if texts.iter().all(|text| shown.contains(text)) {
                 return shown;
             }
@@ -43,7 +43,6 @@ fn a_browser_shows_what_is_wrong_and_runs_nothing_that_senders_wrote() {
     assert!(shown.contains("<title>EventStreamCore</title>") && !shown.contains("<img"), "{shown}");
     engine.set_state("paused");
     wait_for(["The engine is paused", "paused for"]);
-    std::fs::remove_dir_all(profile).unwrap();
     drop(client);
     engine.drain().assert_balanced();
 }

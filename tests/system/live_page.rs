@@ -2,7 +2,6 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
-use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
@@ -10,6 +9,7 @@ use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
 use eventstream_tests::{browser, skipped};
 use serde_json::{Value, json};
+use tempfile::TempDir;
 use tungstenite::{Message, WebSocket};
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -17,15 +17,15 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// A headless Chromium that shows one page, and is asked over its own WebSocket what is on it.
 struct Browser {
     child: Child,
-    profile: PathBuf,
+    _profile: TempDir,
     socket: WebSocket<TcpStream>,
 }
 
 impl Browser {
     /// An error says why there is none.
     fn open(url: &str) -> Result<Self, &'static str> {
-        let profile = std::env::temp_dir().join(format!("esc-browser-test-{}", std::process::id()));
-        let mut command = browser::command(&profile)?;
+        let profile = TempDir::new().unwrap();
+        let mut command = browser::command(profile.path())?;
         command.arg("--remote-debugging-port=0");
         let mut child = command.arg(url).stderr(Stdio::piped()).spawn().unwrap();
         let mut said = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
@@ -48,7 +48,7 @@ impl Browser {
         };
         let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
         let (socket, _) = tungstenite::client(page["webSocketDebuggerUrl"].as_str().unwrap(), stream).unwrap();
-        Ok(Self { child, profile, socket })
+        Ok(Self { child, _profile: profile, socket })
     }
 
     /// The value of an expression on the page.
@@ -79,7 +79,6 @@ impl Drop for Browser {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        let _ = std::fs::remove_dir_all(&self.profile);
     }
 }
 

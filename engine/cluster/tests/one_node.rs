@@ -4,7 +4,7 @@ mod common;
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
@@ -14,6 +14,7 @@ use eventstream_cluster::driver::{Driver, DriverOptions, Proposed, Request, Star
 use eventstream_cluster::format::{IDENTITY_FILE, Identity, Member, State, Tip, epoch_of};
 use eventstream_cluster::recovery::Survivor;
 use eventstream_cluster::{Claim, Job, Node, Place, Role, create, transport};
+use tempfile::TempDir;
 
 use common::{Follower, Plain, options, record};
 
@@ -63,26 +64,25 @@ fn lead(node: &mut Node<Plain>, disk: &DiskThread) -> u64 {
     panic!("a node without others does not lead after two election timeouts");
 }
 
-fn make(name: &str) -> PathBuf {
-    make_among(name, &[(9, true)], &[])
+fn make() -> TempDir {
+    make_among(&[(9, true)], &[])
 }
 
 /// The directory of node 9, whose cluster has these members, each with or without a vote.
-fn make_among(name: &str, members: &[(u64, bool)], removed: &[u64]) -> PathBuf {
-    let directory = std::env::temp_dir().join(format!("eventstream-cluster-one-{name}-{}", std::process::id()));
-    let _ = std::fs::remove_dir_all(&directory);
+fn make_among(members: &[(u64, bool)], removed: &[u64]) -> TempDir {
+    let directory = TempDir::new().unwrap();
     let member = |&(node, votes)| (node, Member { votes, address: "127.0.0.1:7000".into(), directory: 5 });
     let (members, removed) = (members.iter().map(member).collect(), removed.iter().copied().collect());
     let first = State { tip: Tip { index: 1, term: 1, ..Tip::default() }, members, removed, ..State::default() };
     let identity = Identity { cluster: 1, node: 9, epoch: 1, directory: 5 };
-    create(&mut FileDisk::new(&directory).unwrap(), &identity, &first).unwrap();
+    create(&mut FileDisk::new(directory.path()).unwrap(), &identity, &first).unwrap();
     directory
 }
 
 #[test]
 fn an_event_is_logged_answered_and_known_after_a_restart() {
-    let directory = make("node");
-    let (mut node, disk) = (open(&directory), DiskThread::new(&directory));
+    let directory = make();
+    let (mut node, disk) = (open(directory.path()), DiskThread::new(directory.path()));
     let term = lead(&mut node, &disk);
     for number in 0..200u8 {
         let id = [number; 16];
@@ -96,32 +96,30 @@ fn an_event_is_logged_answered_and_known_after_a_restart() {
     let tip = node.state().tip;
     drop((node, disk));
 
-    let (mut node, disk) = (open(&directory), DiskThread::new(&directory));
+    let (mut node, disk) = (open(directory.path()), DiskThread::new(directory.path()));
     // The last entry is known to be committed once the node leads again.
     assert!(node.state().tip.index >= tip.index - 1);
     lead(&mut node, &disk);
     assert!((0..200).all(|number| node.claim(&[number; 16]) == Claim::Duplicate));
     assert_eq!(node.state().tip.next_offset, 200);
-    std::fs::remove_dir_all(&directory).unwrap();
 }
 
 #[test]
 fn a_learner_that_is_recovered_leads_alone_at_its_new_address() {
-    let directory = make_among("learner", &[(1, true), (2, true), (9, false)], &[]);
-    let identity = Survivor::open(&directory).unwrap().recover("127.0.0.1:7001").unwrap();
+    let directory = make_among(&[(1, true), (2, true), (9, false)], &[]);
+    let identity = Survivor::open(directory.path()).unwrap().recover("127.0.0.1:7001").unwrap();
     assert!(identity.cluster != 1 && identity.epoch == 2, "{identity:?}");
-    let mut node = open(&directory);
-    assert_eq!(epoch_of(lead(&mut node, &DiskThread::new(&directory))), 2);
+    let mut node = open(directory.path());
+    assert_eq!(epoch_of(lead(&mut node, &DiskThread::new(directory.path()))), 2);
     let own = Member { votes: true, address: "127.0.0.1:7001".into(), directory: 5 };
     assert_eq!((&node.state().members, &node.state().removed), (&[(9, own)].into(), &[1, 2].into()));
-    std::fs::remove_dir_all(&directory).unwrap();
 }
 
 #[test]
 fn an_interrupted_recovery_mixes_no_epochs_and_can_be_repeated() {
-    let directory = make("interrupted");
+    let directory = make();
     let log_one = |number: u8| {
-        let (mut node, disk) = (open(&directory), DiskThread::new(&directory));
+        let (mut node, disk) = (open(directory.path()), DiskThread::new(directory.path()));
         let term = lead(&mut node, &disk);
         node.propose(200 * TICK_NS, term, record(&[number; 16]), 1).unwrap();
         disk.work(&mut node);
@@ -129,25 +127,25 @@ fn an_interrupted_recovery_mixes_no_epochs_and_can_be_repeated() {
     };
     let first = *log_one(0).identity();
     // Only the new identity has reached the disk.
-    std::fs::write(directory.join(IDENTITY_FILE), Identity { cluster: 2, epoch: 2, ..first }.encode()).unwrap();
+    std::fs::write(directory.path().join(IDENTITY_FILE), Identity { cluster: 2, epoch: 2, ..first }.encode()).unwrap();
     log_one(1);
-    Survivor::open(&directory).unwrap().recover("127.0.0.1:7000").unwrap();
+    Survivor::open(directory.path()).unwrap().recover("127.0.0.1:7000").unwrap();
     let node = log_one(2);
     let mut extents = node.log().extents(&node.state().tip);
     extents.retain(|extent| extent.next_offset > extent.first_offset);
     let epochs: Vec<_> = extents.iter().map(|extent| (extent.first_offset, node.log().epoch_of(extent))).collect();
     assert_eq!(epochs, [(0, 1), (1, 2), (2, 3)]);
-    std::fs::remove_dir_all(&directory).unwrap();
 }
 
 #[test]
 fn only_a_member_with_a_log_can_be_recovered() {
     let refusal = |directory: &Path| Survivor::open(directory).err().expect("it is refused").to_string();
     for (members, removed, why) in [(&[(1, true)][..], &[9][..], "was removed"), (&[], &[], "has received nothing")] {
-        let directory = make_among("refused", members, removed);
-        assert!(refusal(&directory).contains(why), "{}", refusal(&directory));
-        std::fs::remove_dir_all(&directory).unwrap();
-        assert!(refusal(&directory).contains("no node identity") && !directory.exists());
+        let directory = make_among(members, removed);
+        assert!(refusal(directory.path()).contains(why), "{}", refusal(directory.path()));
+        let path = directory.path().to_owned();
+        directory.close().unwrap();
+        assert!(refusal(&path).contains("no node identity") && !path.exists());
     }
 }
 
@@ -191,19 +189,18 @@ fn log(driver: &Driver, number: u8) -> Place {
 
 #[test]
 fn what_is_committed_can_be_read_from_the_files_also_after_a_restart() {
-    let directory = make("driver");
-    let (driver, readable) = start(&directory).unwrap();
+    let directory = make();
+    let (driver, readable) = start(directory.path()).unwrap();
     let places: Vec<Place> = (0..200).map(|number| log(&driver, number)).collect();
     assert_eq!(driver.handle().status().role, Role::Leader);
     assert!(places.iter().zip(0..).all(|(place, offset)| place.first_offset == offset));
     assert_eq!(readable.iter().take(200).collect::<Vec<_>>(), (0..200).collect::<Vec<u64>>());
-    assert!(matches!(start(&directory), Err(StartError::InUse(_))));
+    assert!(matches!(start(directory.path()), Err(StartError::InUse(_))));
     driver.stop();
     assert!(readable.recv().is_err(), "the node has ended");
 
-    let (driver, readable) = start(&directory).unwrap();
+    let (driver, readable) = start(directory.path()).unwrap();
     log(&driver, 200);
     assert_eq!(readable.iter().take(201).collect::<Vec<_>>(), (0..=200).collect::<Vec<u64>>());
     driver.stop();
-    std::fs::remove_dir_all(&directory).unwrap();
 }

@@ -95,40 +95,34 @@ fn receive_queue(name: &str) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
 
-    struct Root(PathBuf);
+    struct Root(TempDir);
 
     impl Root {
-        fn new(name: &str) -> Self {
-            let root = std::env::temp_dir().join(format!("eventstream-device-{name}-{}", std::process::id()));
-            let _ = fs::remove_dir_all(&root);
-            Self(root)
+        fn new() -> Self {
+            Self(TempDir::new().unwrap())
         }
 
         fn file(&self, path: &str, content: &str) {
-            let path = self.0.join(path);
+            let path = self.0.path().join(path);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, content).unwrap();
         }
 
         fn device(&self, interface: &str, folder: &str) -> Device {
-            let class = self.0.join("sys/class/net").join(interface);
+            let class = self.0.path().join("sys/class/net").join(interface);
             fs::create_dir_all(&class).unwrap();
-            std::os::unix::fs::symlink(self.0.join(folder), class.join("device")).unwrap();
-            Device::of(&self.0, interface, "").unwrap()
-        }
-    }
-
-    impl Drop for Root {
-        fn drop(&mut self) {
-            let _ = fs::remove_dir_all(&self.0);
+            std::os::unix::fs::symlink(self.0.path().join(folder), class.join("device")).unwrap();
+            Device::of(self.0.path(), interface, "").unwrap()
         }
     }
 
     #[test]
     fn a_card_has_its_node_and_virtio_that_of_the_device_above() {
-        let root = Root::new("node");
+        let root = Root::new();
         root.file("sys/devices/pci0000:00/0000:00:03.0/numa_node", "1\n");
         root.file("sys/devices/pci0000:00/0000:00:03.0/virtio0/features", "0\n");
         root.file("sys/devices/pci0000:00/0000:00:04.0/numa_node", "-1\n");
@@ -139,12 +133,12 @@ mod tests {
         assert_eq!(root.device("eth1", "sys/devices/pci0000:00/0000:00:03.0/virtio0").numa_node(), Some(1));
         assert_eq!(root.device("eth2", "sys/devices/pci0000:00/0000:00:04.0").numa_node(), None);
         assert_eq!(root.device("eth3", "sys/devices/virtual/thing").numa_node(), None);
-        assert!(Device::of(&root.0, "veth0", "").is_none());
+        assert!(Device::of(root.0.path(), "veth0", "").is_none());
     }
 
     #[test]
     fn interrupts_name_their_queues_and_cpus() {
-        let root = Root::new("interrupts");
+        let root = Root::new();
         let names = [(24, "virtio0-config"), (25, "virtio0-input.0"), (26, "virtio0-output.0"), (27, "")];
         for (number, name) in names {
             root.file(&format!("sys/devices/pci0000:00/0000:00:03.0/msi_irqs/{number}"), "msix\n");
@@ -152,7 +146,7 @@ mod tests {
         }
         root.file("proc/irq/25/smp_affinity_list", "0-3\n");
         root.file("proc/irq/25/effective_affinity_list", "2\n");
-        fs::create_dir_all(root.0.join("sys/devices/pci0000:00/0000:00:03.0/virtio0")).unwrap();
+        fs::create_dir_all(root.0.path().join("sys/devices/pci0000:00/0000:00:03.0/virtio0")).unwrap();
         let interrupts = root.device("eth0", "sys/devices/pci0000:00/0000:00:03.0/virtio0").interrupts();
         let queues: Vec<_> = interrupts.iter().map(|interrupt| (interrupt.number, interrupt.queue)).collect();
         assert_eq!(queues, [(24, None), (25, Some(0)), (26, None)]);

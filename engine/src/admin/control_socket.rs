@@ -329,9 +329,9 @@ mod tests {
 
     #[tokio::test]
     async fn no_place_is_asked_for_behind_the_one_that_was_bound() {
-        let folder = std::env::temp_dir().join(format!("esc-bind-{}", std::process::id()));
+        let scratch = tempfile::tempdir().unwrap();
+        let folder = scratch.path();
         // The first one cannot be had: a file is no folder.
-        fs::create_dir_all(&folder).unwrap();
         fs::write(folder.join("file"), "").unwrap();
         let mut asked = Vec::new();
         let places = ["file/control.sock", "second/control.sock", "third/control.sock"].map(|place| folder.join(place));
@@ -340,6 +340,5 @@ mod tests {
         assert_eq!((socket.path(), &asked[..]), (places[1].as_path(), &places[..2]));
         drop(socket);
         assert!(!folder.join("third").exists());
-        fs::remove_dir_all(&folder).unwrap();
     }
 }

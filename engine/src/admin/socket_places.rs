@@ -65,26 +65,26 @@ mod tests {
 
     #[test]
     fn a_folder_that_others_can_look_into_is_not_private() {
-        let temporary = std::env::temp_dir().join(format!("esc-private-{}", std::process::id()));
-        fs::create_dir_all(&temporary).unwrap();
-        assert!(existing_private_folder(&temporary).is_err());
-        assert_eq!(fs::read_dir(&temporary).unwrap().count(), 0, "looking makes nothing");
-        let folder = private_folder(&temporary).unwrap();
-        assert_eq!(existing_private_folder(&temporary).unwrap(), folder);
+        let scratch = tempfile::tempdir().unwrap();
+        let temporary = scratch.path();
+        assert!(existing_private_folder(temporary).is_err());
+        assert_eq!(fs::read_dir(temporary).unwrap().count(), 0, "looking makes nothing");
+        let folder = private_folder(temporary).unwrap();
+        assert_eq!(existing_private_folder(temporary).unwrap(), folder);
         assert_eq!(folder.metadata().unwrap().mode() & 0o777, 0o700);
-        assert_eq!(private_folder(&temporary).unwrap(), folder);
+        assert_eq!(private_folder(temporary).unwrap(), folder);
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o750)).unwrap();
-        assert!(private_folder(&temporary).is_err());
+        assert!(private_folder(temporary).is_err());
         fs::remove_dir(&folder).unwrap();
         // Somewhere else's folder, behind a link of that name.
         std::os::unix::fs::symlink("/", &folder).unwrap();
-        assert!(private_folder(&temporary).is_err());
-        fs::remove_dir_all(&temporary).unwrap();
+        assert!(private_folder(temporary).is_err());
     }
 
     #[test]
     fn sockets_are_found_only_in_private_folders_of_their_users() {
-        let folder = std::env::temp_dir().join(format!("esc-users-{}", std::process::id()));
+        let scratch = tempfile::tempdir().unwrap();
+        let folder = scratch.path();
         let user = rustix::process::geteuid().as_raw();
         let make = |name: String, mode| {
             let path = folder.join(name);
@@ -97,8 +97,7 @@ mod tests {
         make(format!("runtime-{}", user + 1), 0o700); // of another user than its name says
         make("runtime-x".to_owned(), 0o700);
         make(format!("{user}"), 0o755);
-        let places = [(&*folder, "runtime-"), (&*folder, ""), (Path::new("/nonexistent"), "")];
+        let places = [(folder, "runtime-"), (folder, ""), (Path::new("/nonexistent"), "")];
         assert_eq!(sockets_below(&places), [found]);
-        fs::remove_dir_all(&folder).unwrap();
     }
 }

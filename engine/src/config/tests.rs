@@ -182,12 +182,12 @@ fn errors_beyond_fifty_are_counted() {
 fn files_that_cannot_be_read_as_text_are_named() {
     let missing = Config::load("/nonexistent/c.yaml").expect_err("missing").to_string();
     assert!(missing.starts_with("/nonexistent/c.yaml: cannot be read: "), "{missing}");
-    let path = std::env::temp_dir().join(format!("eventstream-config-{}.yaml", std::process::id()));
+    let scratch = tempfile::tempdir().unwrap();
+    let path = scratch.path().join("config.yaml");
     std::fs::write(&path, b"udp:\n  b\xff: 1\n").expect("writes");
     let errors = Config::load(&path).expect_err("not UTF-8");
     std::fs::write(&path, b"udp: {batch: 7}\n").expect("writes");
     let loaded = Config::load(&path).expect("valid");
-    std::fs::remove_file(&path).expect("removes");
     assert_eq!(errors.errors[0].at, Some(Position { line: 2, column: 4 }));
     assert_eq!(loaded.udp.batch, 7);
 }

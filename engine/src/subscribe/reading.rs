@@ -382,7 +382,8 @@ mod tests {
     /// The log grows between two who catch up: the second has read more than those at the end, where the first has begun.
     #[test]
     fn a_cursor_ahead_of_the_tail_does_not_join_it_yet() {
-        let folder = std::env::temp_dir().join(format!("eventstream-reading-{}", std::process::id()));
+        let scratch = tempfile::tempdir().unwrap();
+        let folder = scratch.path().join("log");
         let (mut log, _) = EventLog::open(Arc::new(RealDisk), &folder, LogOptions::new("default")).unwrap();
         append(&mut log, 3);
         let mut streams = Streams::new([log.view()]);
@@ -398,6 +399,5 @@ mod tests {
         let mut fan_outs = FanOuts::default();
         assert_eq!(streams.read_tail(0, &mut fan_outs, |_, _| panic!("nothing is missing")).unwrap(), (2, false));
         assert!(!second.is_ahead(&streams));
-        std::fs::remove_dir_all(folder).unwrap();
     }
 }

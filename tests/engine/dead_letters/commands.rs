@@ -9,8 +9,8 @@ use eventstream_tests::engine_process::Engine as Process;
 
 use super::*;
 
-fn engine_of(folder: &Folder) -> Process {
-    Setup::default().config(&format!("storage: {{directory: {}}}\n", folder.0.display())).start()
+fn engine_of(folder: &TempDir) -> Process {
+    Setup::default().config(&format!("storage: {{directory: {}}}\n", folder.path().display())).start()
 }
 
 fn output(command: &mut Command) -> (bool, String) {
@@ -21,8 +21,8 @@ fn output(command: &mut Command) -> (bool, String) {
 
 #[test]
 fn a_running_engine_lists_and_shows_the_same_as_its_files() {
-    let folder = Folder::new("lists");
-    kills::fill_both(&folder.0, 5000);
+    let folder = TempDir::new().unwrap();
+    kills::fill_both(folder.path(), 5000);
     let engine = engine_of(&folder);
     let questions: [&[&str]; 9] = [
         &["list"],
@@ -45,15 +45,15 @@ fn a_running_engine_lists_and_shows_the_same_as_its_files() {
     engine.drain().assert_balanced();
     for (question, asked) in questions.iter().zip(&asked) {
         let mut command = Command::new(binaries::engine());
-        command.arg("dlq").args(*question).arg("--directory").arg(&folder.0);
+        command.arg("dlq").args(*question).arg("--directory").arg(folder.path());
         assert_eq!(output(&mut command), (true, asked.clone()), "{question:?}");
     }
 }
 
 #[test]
 fn an_unread_list_delays_nothing_else() {
-    let folder = Folder::new("unread");
-    kills::fill_both(&folder.0, 20_000);
+    let folder = TempDir::new().unwrap();
+    kills::fill_both(folder.path(), 20_000);
     let engine = engine_of(&folder);
     let asker = || {
         let mut stream = UnixStream::connect(engine.socket()).unwrap();
@@ -80,7 +80,7 @@ fn an_unread_list_delays_nothing_else() {
 
 #[test]
 fn commands_go_to_the_running_engine() {
-    let folder = Folder::new("commands");
+    let folder = TempDir::new().unwrap();
     let engine = engine_of(&folder);
     engine.set_state("dropping");
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();

@@ -288,17 +288,17 @@ fn each_letter_is_somewhere_once_however_often_a_replay_is_killed() {
     if let Some(folder) = std::env::var_os(FOLDER) {
         return replay_until_killed(Path::new(&folder));
     }
-    let (folder, count) = (Folder::new("kills"), letters(LETTERS));
-    fill_both(&folder.0, count);
-    resend_before(&folder.0, count);
-    let mut on_disk = OnDisk::of(&folder.0);
+    let (folder, count) = (TempDir::new().unwrap(), letters(LETTERS));
+    fill_both(folder.path(), count);
+    resend_before(folder.path(), count);
+    let mut on_disk = OnDisk::of(folder.path());
     let (mut waiting, mut ended) = (BTreeSet::new(), 0);
     for run in 0..KILLS {
         waiting.extend((0..count).filter(|number| is_resent_during(*number, run)));
-        on_disk = one_killed(&folder.0, count, &on_disk, &mut waiting);
+        on_disk = one_killed(folder.path(), count, &on_disk, &mut waiting);
         ended += on_disk.ended;
     }
     assert!(ended > 0, "no kill came between the log's record of an event and the removal of its letter");
     waiting.extend((0..count).filter(|number| is_resent_during(*number, KILLS)));
-    last_run(&folder.0, count, &on_disk, &waiting);
+    last_run(folder.path(), count, &on_disk, &waiting);
 }

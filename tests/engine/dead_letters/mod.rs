@@ -8,7 +8,7 @@ mod kills;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::net::{Shutdown, UdpSocket};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -30,22 +30,7 @@ use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::handler::FnHandler;
 use eventstream_tests::local;
 use eventstream_tests::publisher::{DEAD_LETTERED, DURABLE};
-
-struct Folder(PathBuf);
-
-impl Folder {
-    fn new(name: &str) -> Self {
-        let path = std::env::temp_dir().join(format!("esc-dead-letters-{name}-{}", std::process::id()));
-        std::fs::create_dir_all(&path).unwrap();
-        Self(path)
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
+use tempfile::TempDir;
 
 fn letters(usually: u64) -> u64 {
     std::env::var("DEAD_LETTERS").map_or(usually, |count| count.parse().expect("a number"))
@@ -202,9 +187,9 @@ fn assert_each_once(folder: &Path, count: u64, in_queue: impl Fn(u64) -> bool) {
 
 #[test]
 fn letters_survive_a_restart_and_go_by_filters() {
-    let folder = Folder::new("filters");
-    fill(&folder.0, 300);
-    let engine = start(&folder.0, none);
+    let folder = TempDir::new().unwrap();
+    fill(folder.path(), 300);
+    let engine = start(folder.path(), none);
     let control = engine.control();
     let dead_letters = control.dead_letters().unwrap();
     let held = |filter: &LetterFilter| -> u64 {
@@ -222,15 +207,15 @@ fn letters_survive_a_restart_and_go_by_filters() {
     let dlq = &report.ledger.dlq;
     assert_eq!((dlq.held_at_start, dlq.purged, dlq.held, dlq.received), (300, 100, 200, 0));
     assert_eq!(report.ledger.events.duplicate, 500);
-    assert_each_once(&folder.0, 300, |number| number % 3 != 1);
+    assert_each_once(folder.path(), 300, |number| number % 3 != 1);
 }
 
 #[test]
 fn a_replayed_letter_is_processed_once_or_queued_again() {
-    let folder = Folder::new("replay");
+    let folder = TempDir::new().unwrap();
     let count = letters(3_000);
-    fill(&folder.0, count);
-    let engine = start(&folder.0, every_fifth);
+    fill(folder.path(), count);
+    let engine = start(folder.path(), every_fifth);
     let control = engine.control();
     let of_one = replay(&control, of_topic("t/0"));
     let (all, failing) = (count.div_ceil(3), count.div_ceil(15));
@@ -247,14 +232,14 @@ fn a_replayed_letter_is_processed_once_or_queued_again() {
     assert_eq!(events.replayed, of_one.replayed + of_all.replayed);
     assert_eq!((dlq.held_at_start, dlq.held, dlq.evicted), (count, failing_all, 0));
     assert_eq!(dlq.replayed, events.replayed);
-    assert_each_once(&folder.0, count, every_fifth);
+    assert_each_once(folder.path(), count, every_fifth);
 }
 
 #[test]
 fn a_rate_is_kept_and_a_drain_ends_a_replay() {
-    let folder = Folder::new("rate");
-    fill(&folder.0, 1000);
-    let engine = start(&folder.0, none);
+    let folder = TempDir::new().unwrap();
+    fill(folder.path(), 1000);
+    let engine = start(folder.path(), none);
     let control = engine.control();
     let dead_letters = control.dead_letters().unwrap();
     let started = Instant::now();
@@ -269,7 +254,7 @@ fn a_rate_is_kept_and_a_drain_ends_a_replay() {
     let dlq = &report.ledger.dlq;
     assert!(dlq.replayed >= 50 && dlq.held == 1000 - dlq.replayed, "{dlq:?}");
     assert_eq!(report.ledger.events.processed.transactional, dlq.replayed);
-    let found = OnDisk::of(&folder.0).found;
+    let found = OnDisk::of(folder.path()).found;
     assert!(found.values().all(|(log, queue)| log + queue == 1) && found.len() == 1000);
 }
 
@@ -291,8 +276,8 @@ fn told(engine: &Engine, number: u64) -> (u8, u8) {
 /// One test: what fails is common to all.
 #[test]
 fn a_letter_that_was_shed_holds_no_claim() {
-    let folder = Folder::new("claims");
-    let engine = start(&folder.0, while_failing);
+    let folder = TempDir::new().unwrap();
+    let engine = start(folder.path(), while_failing);
     let control = engine.control();
     let dead_letters = control.dead_letters().unwrap();
     // Those that can be read, and so replayed: they are durable.
@@ -332,7 +317,7 @@ fn a_letter_that_was_shed_holds_no_claim() {
     let report = end(engine);
     let dlq = &report.ledger.dlq;
     assert_eq!((dlq.received, dlq.replayed, dlq.held), (8, 8, 0));
-    let found = OnDisk::of(&folder.0).found;
+    let found = OnDisk::of(folder.path()).found;
     assert!(found.len() == 3 && found.values().all(|places| *places == (1, 0)), "{found:?}");
 }
 
@@ -340,8 +325,8 @@ fn a_letter_that_was_shed_holds_no_claim() {
 /// only the second is on disk: each queue is synced by itself.
 #[test]
 fn a_letter_is_found_to_have_ended_through_another_that_has() {
-    let folder = Folder::new("chain");
-    fill(&folder.0, 2);
+    let folder = TempDir::new().unwrap();
+    fill(folder.path(), 2);
     let queue = |queue: LetterQueue| {
         let options = LetterOptions {
             fsync: Fsync::Always,
@@ -350,7 +335,7 @@ fn a_letter_is_found_to_have_ended_through_another_that_has() {
             frame_bytes: 1 << 20,
             after_crash: false,
         };
-        Letters::open(Arc::new(RealDisk), &folder.0.join("dlq").join(queue.as_str()), queue, &options).unwrap().0
+        Letters::open(Arc::new(RealDisk), &folder.path().join("dlq").join(queue.as_str()), queue, &options).unwrap().0
     };
     let failed = queue(LetterQueue::Failed);
     let mut reader = failed.letters().reader().unwrap();
@@ -367,10 +352,10 @@ fn a_letter_is_found_to_have_ended_through_another_that_has() {
     assert_eq!(shed.remove(place, true, first.time_ns), Ok(true));
     shed.close(1).unwrap();
     drop((shed, failed));
-    let run = folder.0.join("run");
+    let run = folder.path().join("run");
     let text = std::fs::read_to_string(&run).unwrap();
     std::fs::write(&run, text.replace("\"ended_in_order\":true", "\"ended_in_order\":false")).unwrap();
-    let engine = start(&folder.0, none);
+    let engine = start(folder.path(), none);
     assert_eq!(engine.control().ledger().dlq.held, 1);
     end(engine);
 }
@@ -380,9 +365,9 @@ const RARELY: &str = "fsync: every, fsync_every_ms: 60000";
 
 #[test]
 fn a_letter_that_was_shed_last_has_left_the_queue_it_was_in() {
-    let folder = Folder::new("shed-last");
-    fill(&folder.0, 50);
-    let engine = start_with(&folder.0, none, RARELY);
+    let folder = TempDir::new().unwrap();
+    fill(folder.path(), 50);
+    let engine = start_with(folder.path(), none, RARELY);
     let control = engine.control();
     control.set_state(State::Emergency).unwrap();
     let status = replay(&control, LetterFilter::default());
@@ -391,37 +376,37 @@ fn a_letter_that_was_shed_last_has_left_the_queue_it_was_in() {
     let dlq = &report.ledger.dlq;
     assert_eq!((dlq.received, dlq.held), (50, 50));
     // The run ended in order: nothing is left for the next one to put in order.
-    let on_disk = OnDisk::of(&folder.0);
+    let on_disk = OnDisk::of(folder.path());
     assert_eq!((on_disk.ended, on_disk.held(), on_disk.logged()), (0, 50, 0));
 }
 
 #[test]
 fn a_run_that_is_left_amid_a_replay_is_put_in_order_by_the_next() {
-    let folder = Folder::new("left");
-    fill(&folder.0, 3000);
-    let engine = start_with(&folder.0, none, RARELY);
+    let folder = TempDir::new().unwrap();
+    fill(folder.path(), 3000);
+    let engine = start_with(folder.path(), none, RARELY);
     let control = engine.control();
     control.dead_letters().unwrap().replay(order(LetterFilter::default())).unwrap();
     wait_for(&control, "records", |control| {
         control.report().counters.get("log_records_appended").is_some_and(|count| *count > 100)
     });
     drop(engine);
-    let on_disk = OnDisk::of(&folder.0);
+    let on_disk = OnDisk::of(folder.path());
     assert!(on_disk.ended > 100, "{}", on_disk.ended);
-    let engine = start(&folder.0, none);
+    let engine = start(folder.path(), none);
     assert_eq!(engine.control().ledger().dlq.held, on_disk.held());
     let status = replay(&engine.control(), LetterFilter::default());
     assert_eq!((status.processed, status.duplicate), (on_disk.held(), 0));
     end(engine);
-    assert_each_once(&folder.0, 3000, none);
+    assert_each_once(folder.path(), 3000, none);
 }
 
 /// Whoever waits for what is on disk is told before the engine ends, however long others would have waited for it.
 #[test]
 fn a_drain_waits_for_no_interval() {
     const COUNT: u64 = 100;
-    let folder = Folder::new("drain");
-    let engine = start_with(&folder.0, every_fifth, "fsync: every, fsync_every_ms: 60000");
+    let folder = TempDir::new().unwrap();
+    let engine = start_with(folder.path(), every_fifth, "fsync: every, fsync_every_ms: 60000");
     let mut stream = connect(engine.control().ports().tcp.unwrap());
     let asking = |number: u64| asking(Priority::Medium, Some(number), "t/0", &number.to_be_bytes());
     stream.write_all(&(0..COUNT).flat_map(asking).collect::<Vec<_>>()).unwrap();

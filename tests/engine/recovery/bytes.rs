@@ -8,8 +8,9 @@ use eventstream::frame::Class;
 use eventstream::storage::disk::RealDisk;
 use eventstream::storage::format::Record;
 use eventstream::storage::log::{EventLog, Fsync, Item, LogOptions, Recovery, Start};
+use tempfile::TempDir;
 
-use super::{Scratch, file, frame};
+use super::{file, frame};
 
 const RECORDS: u64 = 6;
 /// So many of the last ones are torn and flipped byte by byte.
@@ -38,7 +39,7 @@ struct Written {
 
 impl Written {
     fn new() -> Self {
-        let scratch = Scratch::new("written");
+        let scratch = TempDir::new().unwrap();
         let (mut log, _) = open(scratch.path());
         let mut records = Vec::new();
         let mut end = HEADER;
@@ -59,8 +60,8 @@ impl Written {
     }
 
     /// Opens a folder that has only these bytes for a segment.
-    fn recovered(&self, bytes: &[u8]) -> (Scratch, EventLog, Recovery) {
-        let scratch = Scratch::new("recovered");
+    fn recovered(&self, bytes: &[u8]) -> (TempDir, EventLog, Recovery) {
+        let scratch = TempDir::new().unwrap();
         std::fs::write(scratch.path().join(&self.name), bytes).expect("writes");
         let (log, recovery) = open(scratch.path());
         (scratch, log, recovery)

@@ -4,7 +4,9 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::Stdio;
 
-use super::{Scratch, feed, file, frame, line, run};
+use tempfile::TempDir;
+
+use super::{feed, file, frame, line, run};
 
 fn lines(count: u64) -> String {
     (0..count).map(|number| line(number, &format!("a/{}", number % 3)) + "\n").collect()
@@ -16,7 +18,7 @@ fn stream(directory: &Path) -> std::path::PathBuf {
 
 #[test]
 fn exported_records_import_unchanged() {
-    let scratch = Scratch::new("round-trip");
+    let scratch = TempDir::new().unwrap();
     let (first, second) = (scratch.path().join("1"), scratch.path().join("2"));
     let imported = feed("log import", &first, lines(50).as_bytes());
     assert_eq!((imported.code, imported.err.as_str()), (0, ""));
@@ -36,7 +38,7 @@ fn exported_records_import_unchanged() {
 
 #[test]
 fn frames_go_in_and_out_as_they_are() {
-    let scratch = Scratch::new("frames");
+    let scratch = TempDir::new().unwrap();
     let frames: Vec<u8> = (0..1000u32).flat_map(|number| frame("t", &vec![number as u8; number as usize])).collect();
     assert_eq!(feed("log import --format frames --stream s", scratch.path(), &frames).code, 0);
     let exported = super::command("log export --format frames --stream s", scratch.path()).output().unwrap();
@@ -51,7 +53,7 @@ fn frames_go_in_and_out_as_they_are() {
 
 #[test]
 fn damage_is_found_named_and_told_by_the_exit_code() {
-    let scratch = Scratch::new("verify");
+    let scratch = TempDir::new().unwrap();
     assert_eq!(feed("log import", scratch.path(), lines(20).as_bytes()).code, 0);
     let verified = run("log verify", scratch.path());
     assert_eq!((verified.code, verified.err.as_str()), (0, ""), "{}", verified.out);
@@ -80,7 +82,7 @@ fn damage_is_found_named_and_told_by_the_exit_code() {
 
 #[test]
 fn a_directory_that_is_somebody_s_or_none_is_refused() {
-    let scratch = Scratch::new("locked");
+    let scratch = TempDir::new().unwrap();
     let nothing = run("log info", &scratch.path().join("nothing"));
     assert!(nothing.code == 2 && nothing.err.contains("no data directory"), "{}", nothing.err);
     let mut holder = super::command("log import --sync-each", scratch.path());

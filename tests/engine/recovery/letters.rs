@@ -10,8 +10,9 @@ use eventstream::storage::disk::RealDisk;
 use eventstream::storage::format::LetterQueue;
 use eventstream::storage::letters::{Letter, LetterOptions, Letters};
 use eventstream::storage::log::Fsync;
+use tempfile::TempDir;
 
-use super::{Scratch, frame, run};
+use super::{frame, run};
 
 /// Three letters that failed and two that were shed, a second apart from 1000 s after 1970 on.
 fn filled(path: &Path) {
@@ -43,7 +44,7 @@ fn filled(path: &Path) {
 
 #[test]
 fn letters_are_listed_shown_counted_and_purged_by_filters() {
-    let scratch = Scratch::new("dlq");
+    let scratch = TempDir::new().unwrap();
     filled(scratch.path());
     let count = |words: &str| {
         let listed = run(words, scratch.path());

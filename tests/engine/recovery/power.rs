@@ -4,15 +4,16 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::Stdio;
 
 use eventstream::storage::disk::power_cut;
-use eventstream_tests::random::Random;
+use fastrand::Rng;
+use tempfile::TempDir;
 
-use super::{Scratch, line, run};
+use super::{line, run};
 
 const RECORDS: u64 = 3000;
 
 /// Imports until so many records are durable, kills, cuts the power; gives how many were and how many are there.
 fn after_cut(seed: u64, faults: &str) -> (u64, u64) {
-    let scratch = Scratch::new("power");
+    let scratch = TempDir::new().unwrap();
     let (data, journal) = (scratch.path().join("data"), scratch.path().join("journal"));
     let mut command = super::command("log import --sync-each", &data);
     command.env("EVENTSTREAM_DISK_FAULT", format!("journal={}{faults}", journal.display()));
@@ -22,7 +23,7 @@ fn after_cut(seed: u64, faults: &str) -> (u64, u64) {
         // Ends with the reader's end of the pipe.
         let _ = (0..RECORDS).try_for_each(|number| writeln!(input, "{}", line(number, "t")));
     });
-    let wanted = Random::new(seed).below(120);
+    let wanted = Rng::with_seed(seed).usize(..120);
     let mut output = BufReader::new(child.stdout.take().expect("a pipe"));
     let mut durable = 0;
     for _ in 0..=wanted {

@@ -1,12 +1,11 @@
 //! The gateway as a child process with one bridge.
 
 use std::io::{BufRead as _, BufReader, Read as _};
-use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use eventstream_support::process::bound_to_us;
 use rustix::process::{Pid, Signal, kill_process};
+use tempfile::NamedTempFile;
 
 use crate::engine_process::Engine;
 use crate::{binaries, http};
@@ -14,7 +13,7 @@ use crate::{binaries, http};
 pub struct Gateway {
     child: Child,
     port: u16,
-    file: PathBuf,
+    _config_file: NamedTempFile,
 }
 
 /// A gateway that has ended by itself.
@@ -23,26 +22,20 @@ pub struct Ended {
     pub status: ExitStatus,
 }
 
-fn new_file(bytes: &[u8]) -> PathBuf {
-    static NUMBER: AtomicU32 = AtomicU32::new(0);
-    let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-    let folder = std::env::temp_dir().join(format!("esc-gateway-test-{}-{number}", std::process::id()));
-    std::fs::create_dir_all(&folder).unwrap();
-    let file = folder.join("gateway.yaml");
+fn new_file(bytes: &[u8]) -> NamedTempFile {
+    let file = NamedTempFile::with_suffix(".yaml").unwrap();
     std::fs::write(&file, bytes).unwrap();
     file
-}
-
-fn remove(file: &Path) {
-    let _ = file.parent().map(std::fs::remove_dir_all);
 }
 
 /// What the gateway says to a configuration.
 pub fn check(config: &[u8]) -> (ExitStatus, String) {
     let file = new_file(config);
-    let output =
-        Command::new(binaries::gateway()).args(["bridge", "--check-config", "--config"]).arg(&file).output().unwrap();
-    remove(&file);
+    let output = Command::new(binaries::gateway())
+        .args(["bridge", "--check-config", "--config"])
+        .arg(file.path())
+        .output()
+        .unwrap();
     (output.status, String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
@@ -55,12 +48,12 @@ impl Gateway {
         );
         let file = new_file(config.as_bytes());
         let mut command = bound_to_us(binaries::gateway());
-        command.args(["bridge", "--config"]).arg(&file).env_remove("http_proxy").env_remove("HTTP_PROXY");
+        command.args(["bridge", "--config"]).arg(file.path()).env_remove("http_proxy").env_remove("HTTP_PROXY");
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut ready = String::new();
         BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut ready).unwrap();
         let port = ready.trim().rsplit(':').next().and_then(|port| port.parse().ok());
-        Self { port: port.unwrap_or_else(|| panic!("not ready: {ready:?}")), child, file }
+        Self { port: port.unwrap_or_else(|| panic!("not ready: {ready:?}")), child, _config_file: file }
     }
 
     pub fn metrics(&self) -> String {
@@ -98,6 +91,5 @@ impl Drop for Gateway {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        remove(&self.file);
     }
 }

@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use eventstream_support::process::{capture, find_program};
+use tempfile::TempDir;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 /// The server refuses to run as root.
@@ -14,7 +14,7 @@ const NOBODY: u32 = 65_534;
 
 pub struct Postgres {
     programs: PathBuf,
-    folder: PathBuf,
+    folder: TempDir,
     port: u16,
     server: Child,
 }
@@ -43,19 +43,16 @@ fn command(program: &Path) -> Command {
 impl Postgres {
     /// An error: why there is none here.
     pub fn start() -> Result<Self, String> {
-        static NUMBER: AtomicU32 = AtomicU32::new(0);
         let programs = programs()?;
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let folder = std::env::temp_dir().join(format!("esc-postgres-test-{}-{number}", std::process::id()));
-        fs::create_dir_all(&folder).map_err(|error| error.to_string())?;
+        let folder = TempDir::new().map_err(|error| error.to_string())?;
         if rustix::process::geteuid().is_root() {
             std::os::unix::fs::chown(&folder, Some(NOBODY), Some(NOBODY)).map_err(|error| error.to_string())?;
         }
         let mut made = command(&programs.join("initdb"));
         made.args(["--auth", "trust", "--username", "test", "--no-sync", "--no-locale", "--encoding", "UTF8", "-D"]);
-        capture(made.arg(folder.join("data")).current_dir(&folder)).map_err(|error| error.to_string())?;
+        capture(made.arg(folder.path().join("data")).current_dir(&folder)).map_err(|error| error.to_string())?;
         let port = eventstream_tests::ports::reserved();
-        let server = serve(&programs, &folder, port);
+        let server = serve(&programs, folder.path(), port);
         let mut database = Self { programs, folder, port, server };
         database.wait();
         Ok(database)
@@ -84,7 +81,7 @@ impl Postgres {
     pub fn kill(&mut self) {
         self.server.kill().expect("it runs");
         let _ = self.server.wait();
-        self.server = serve(&self.programs, &self.folder, self.port);
+        self.server = serve(&self.programs, self.folder.path(), self.port);
         self.wait();
     }
 
@@ -96,7 +93,7 @@ impl Postgres {
             assert!(Instant::now() < deadline, "{error}");
             std::thread::sleep(Duration::from_millis(50));
             if self.server.try_wait().expect("a child of ours").is_some() {
-                self.server = serve(&self.programs, &self.folder, self.port);
+                self.server = serve(&self.programs, self.folder.path(), self.port);
             }
         }
     }
@@ -113,6 +110,5 @@ impl Drop for Postgres {
     fn drop(&mut self) {
         let _ = self.server.kill();
         let _ = self.server.wait();
-        let _ = fs::remove_dir_all(&self.folder);
     }
 }

@@ -1,7 +1,7 @@
 //! A container without a container engine: the image's files, the rights and volumes of a manifest, and a network of its own.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,7 @@ use eventstream_support::{Error, Result};
 use eventstream_tests::binaries;
 use eventstream_tests::client::PATIENCE;
 use serde_json::{Map, Value};
+use tempfile::TempDir;
 
 /// In a new mount and network namespace: a link `eth0`, the file systems that a container has, and files that cannot be written but for
 /// the volumes. The limit of locked memory is a usual one. `chroot` needs a capability, which the engine has besides.
@@ -22,7 +23,7 @@ const ENTER: &str = "set -e; root=$1 rights=$2; shift 2; ip link set lo up; ip l
 
 /// A running engine. Dropped, it is killed, and its files go.
 pub struct Container {
-    root: PathBuf,
+    _directory: TempDir,
     process: Child,
 }
 
@@ -32,8 +33,8 @@ impl Container {
         if !rustix::process::geteuid().is_root() {
             return Err(Error::NotPermitted("only root can mount file systems".into()));
         }
-        let root = std::env::temp_dir().join(format!("esc-container-{}", std::process::id()));
-        let root = package::container::fill(binaries::engine(), root)?;
+        let directory = TempDir::new().map_err(|error| Error::of_io("a temporary folder", &error))?;
+        let root = package::container::fill(binaries::engine(), directory.path().join("root"))?;
         let list = |value: &Value| {
             let items = value.as_array().expect("a list").iter();
             items.map(|item| item.as_str().expect("text").to_owned()).collect::<Vec<_>>()
@@ -54,7 +55,7 @@ impl Container {
         command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
         command.env("VOLUMES", volumes.into_iter().map(path).collect::<Vec<_>>().join(" "));
         let process = command.stdout(Stdio::null()).spawn().map_err(|error| Error::of_io("unshare", &error))?;
-        Ok(Self { root, process })
+        Ok(Self { _directory: directory, process })
     }
 
     fn beside(&self, namespaces: &[&str], arguments: &[&str]) -> Result<String> {
@@ -97,7 +98,6 @@ impl Drop for Container {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
-        let _ = fs::remove_dir_all(&self.root);
     }
 }
 

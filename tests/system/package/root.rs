@@ -10,6 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use eventstream_support::debian::Suite;
 use eventstream_support::process::{bound_to_us, capture, target_directory, tool};
 use eventstream_support::{Error, Result};
+use tempfile::TempDir;
 
 /// The packages that ours depend on, in this version or in the engine's first release.
 const DEPENDENCIES: &str = "adduser,libelf1,libhwloc15,libssl3";
@@ -19,7 +20,7 @@ const ENTER: &str = "set -e; root=$1; shift; ip link set lo up; ip link add nic0
     ip link set nic0 up; ip link set nic1 up; mount -t proc proc $root/proc; mount --rbind /sys $root/sys; mount --rbind /dev $root/dev; exec chroot $root \"$@\"";
 
 /// Unpacked for one test. Dropped, it goes.
-pub struct Root(PathBuf);
+pub struct Root(TempDir);
 
 impl Root {
     /// An error: none can be made here.
@@ -27,27 +28,25 @@ impl Root {
         if !rustix::process::geteuid().is_root() {
             return Err(Error::NotPermitted("only root can install packages in a folder".into()));
         }
-        static COUNT: Mutex<u32> = Mutex::new(0);
-        let (archive, number) = {
+        static ARCHIVE_LOCK: Mutex<()> = Mutex::new(());
+        let archive = {
             // One test after the other: the first makes the archive.
-            let mut count = COUNT.lock().unwrap_or_else(PoisonError::into_inner);
-            *count += 1;
-            (archive()?, *count)
+            let _guard = ARCHIVE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+            archive()?
         };
-        let root = Self(std::env::temp_dir().join(format!("esc-root-{}-{number}", std::process::id())));
-        fs::create_dir_all(&root.0).map_err(|error| Error::of_io("a temporary folder", &error))?;
-        capture(tool("tar").arg("--extract").arg("--file").arg(archive).arg("--directory").arg(&root.0))?;
+        let root = Self(TempDir::new().map_err(|error| Error::of_io("a temporary folder", &error))?);
+        capture(tool("tar").arg("--extract").arg("--file").arg(archive).arg("--directory").arg(root.0.path()))?;
         Ok(root)
     }
 
     pub fn path(&self, inner: &str) -> PathBuf {
-        self.0.join(inner.trim_start_matches('/'))
+        self.0.path().join(inner.trim_start_matches('/'))
     }
 
     /// A command in the root, with a network of its own.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = bound_to_us("unshare");
-        command.args(["--mount", "--net", "sh", "-c", ENTER, "enter"]).arg(&self.0).args(arguments);
+        command.args(["--mount", "--net", "sh", "-c", ENTER, "enter"]).arg(self.0.path()).args(arguments);
         command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("DEBIAN_FRONTEND", "noninteractive");
         command
     }
@@ -72,12 +71,6 @@ impl Root {
         command.args(["--target", &process.id().to_string(), "--mount", "--net", "--root", "--wd=/"]);
         command.args(arguments).stdin(Stdio::null());
         command
-    }
-}
-
-impl Drop for Root {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
     }
 }
 

@@ -146,10 +146,9 @@ mod tests {
     use super::*;
     use eventstream_support::process::write_script;
     use std::fs;
+    use std::path::Path;
 
-    fn fake(name: &str, script: &str) -> Settings {
-        let folder = std::env::temp_dir().join(format!("esc-engine-{name}-{}", std::process::id()));
-        fs::create_dir_all(&folder).unwrap();
+    fn fake(folder: &Path, script: &str) -> Settings {
         let binary = folder.join("eventstream");
         write_script(&binary, script);
         let report = folder.join("report.json");
@@ -159,8 +158,9 @@ mod tests {
 
     #[test]
     fn an_engine_is_waited_for_asked_and_drained() {
+        let scratch = tempfile::tempdir().unwrap();
         let settings = fake(
-            "whole",
+            scratch.path(),
             r#"if [ "$1" = status ]; then echo '{"seconds": 2}'; exit 0; fi
                trap 'echo "{}" > "$5"; exit 0' TERM
                echo "READY tcp=127.0.0.1:9001 udp=[::]:9002"
@@ -181,7 +181,8 @@ mod tests {
 
     #[test]
     fn an_engine_that_cannot_start_is_an_error_at_once() {
-        let mut engine = Engine::start(fake("broken", "exit 4")).unwrap();
+        let scratch = tempfile::tempdir().unwrap();
+        let mut engine = Engine::start(fake(scratch.path(), "exit 4")).unwrap();
         let error = engine.wait_until_ready(&Stop::default()).unwrap_err();
         assert!(error.to_string().contains('4'), "{error}");
     }

@@ -1,5 +1,6 @@
 use eventstream_support::skipped;
 use serde_json::json;
+use tempfile::TempDir;
 
 use super::*;
 
@@ -31,12 +32,6 @@ fn seconds_are_a_positive_number() {
 /// Says that a copy of this program is to run against programs that only pretend, in the folder named here.
 const RUN: &str = "EVENTSTREAM_TEST_RUNS_IN";
 
-fn folder(name: &str) -> PathBuf {
-    let folder = std::env::temp_dir().join(format!("esc-run-{name}-{}", std::process::id()));
-    fs::create_dir_all(&folder).unwrap();
-    folder
-}
-
 /// An engine that is ready at once, has books that balance, and notes its process; a load that has sent two datagrams.
 fn pretenders(folder: &Path, mode: &str, load_seconds: f64) -> Binaries {
     let ledger = r#""ledger": {"balanced": true, "datagrams": {"parsed": 0}, "events": {}}"#;
@@ -67,14 +62,13 @@ fn demonstrate(folder: &Path, ground: &Ground, mode: &str, seconds: f64, stop: &
 
 #[test]
 fn a_run_ends_with_the_report_of_both_sides() {
-    let folder = folder("loopback");
-    let merged = demonstrate(&folder, &Ground::Loopback, "socket", 0.2, &Stop::default()).unwrap();
+    let folder = TempDir::new().unwrap();
+    let merged = demonstrate(folder.path(), &Ground::Loopback, "socket", 0.2, &Stop::default()).unwrap();
     // Two phases with two and three loads, of which one each is TCP and has no datagrams.
     assert_eq!(merged["load"]["sent_datagrams"], 2 + 4);
     assert_eq!(merged["load"]["sent_events"], 5 * 46);
     assert_eq!(merged["phases"][1]["name"], "paced");
     assert_eq!(merged["ledger"]["balanced"], true);
-    fs::remove_dir_all(&folder).unwrap();
 }
 
 #[test]
@@ -85,13 +79,12 @@ fn a_run_on_a_testbed_sends_from_its_namespace() {
             return skipped("a_run_on_a_testbed_sends_from_its_namespace", &error.to_string());
         }
     };
-    let folder = folder("testbed");
+    let folder = TempDir::new().unwrap();
     let ground = Ground::Testbed(testbed);
-    let merged = demonstrate(&folder, &ground, "xdp-native-copy", 0.2, &Stop::default()).unwrap();
+    let merged = demonstrate(folder.path(), &ground, "xdp-native-copy", 0.2, &Stop::default()).unwrap();
     let names: Vec<&Value> = merged["phases"].as_array().unwrap().iter().map(|phase| &phase["name"]).collect();
     assert_eq!(names, ["ceiling", "calibration", "paced"]);
     assert_eq!(merged["load"]["link_dropped"], 0);
-    fs::remove_dir_all(&folder).unwrap();
 }
 
 /// Says that a copy of this program is to look for its ground.
@@ -161,23 +154,21 @@ fn ends_within(pid: &str, limit: Duration) -> bool {
 
 #[test]
 fn a_signal_ends_load_and_engine_and_keeps_the_books() {
-    let folder = folder("signal");
-    let (mut run, engine) = start_run(&folder);
+    let folder = TempDir::new().unwrap();
+    let (mut run, engine) = start_run(folder.path());
     let started = Instant::now();
     assert!(process::terminate(&mut run, Duration::from_secs(20)).unwrap().success());
     assert!(started.elapsed() < Duration::from_secs(10));
     assert!(ends_within(&engine, Duration::ZERO));
-    let merged: Value = serde_json::from_str(&fs::read_to_string(folder.join("report.json")).unwrap()).unwrap();
+    let merged: Value = serde_json::from_str(&fs::read_to_string(folder.path().join("report.json")).unwrap()).unwrap();
     assert_eq!(merged["load"]["sent_events"], 2 * 46, "loads ended early say what they have sent");
-    fs::remove_dir_all(&folder).unwrap();
 }
 
 #[test]
 fn a_killed_run_leaves_no_engine() {
-    let folder = folder("killed");
-    let (mut run, engine) = start_run(&folder);
+    let folder = TempDir::new().unwrap();
+    let (mut run, engine) = start_run(folder.path());
     run.kill().unwrap();
     run.wait().unwrap();
     assert!(ends_within(&engine, Duration::from_secs(5)));
-    fs::remove_dir_all(&folder).unwrap();
 }

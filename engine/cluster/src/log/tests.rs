@@ -11,11 +11,10 @@ use crate::simulator::SimulatedDisk;
 /// Where a log is: the same files, opened as often as wanted.
 type Place<'p> = &'p dyn Fn() -> Box<dyn Disk>;
 
-fn on_files(name: &str, test: impl Fn(Place<'_>)) {
-    let directory = std::env::temp_dir().join(format!("eventstream-cluster-{name}-{}", std::process::id()));
-    let _ = std::fs::remove_dir_all(&directory);
+fn on_files(test: impl Fn(Place<'_>)) {
+    let scratch = tempfile::tempdir().unwrap();
+    let directory = scratch.path().join("node");
     test(&|| Box::new(FileDisk::new(&directory).unwrap()));
-    std::fs::remove_dir_all(&directory).unwrap();
 }
 
 fn in_memory(test: impl Fn(Place<'_>)) {
@@ -84,7 +83,7 @@ fn reads_back(place: Place<'_>) {
 
 #[test]
 fn a_log_reads_back_with_all_its_segments() {
-    on_files("reads-back", reads_back);
+    on_files(reads_back);
     in_memory(reads_back);
 }
 
@@ -104,7 +103,7 @@ fn replaces(place: Place<'_>) {
 
 #[test]
 fn entries_that_others_replace_are_gone_for_good() {
-    on_files("replaces", replaces);
+    on_files(replaces);
     in_memory(replaces);
 }
 

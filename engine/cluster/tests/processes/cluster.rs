@@ -13,6 +13,7 @@ use eventstream_cluster::disk::FileDisk;
 use eventstream_cluster::format::{Identity, Member, State, Tip};
 use eventstream_cluster::{create, transport};
 use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
 
 use crate::node;
 
@@ -82,7 +83,7 @@ pub fn wait_for<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T
 /// Dropped, it ends its processes and removes their files.
 pub struct Cluster {
     test: &'static str,
-    folder: PathBuf,
+    folder: TempDir,
     /// The first three numbers of the nodes' addresses. With a network of its own on loopback, a node finds its ports free when it comes back.
     network: String,
     processes: BTreeMap<u64, Child>,
@@ -103,7 +104,7 @@ impl Cluster {
             node::run(&setup);
         }
         let number = std::process::id().wrapping_mul(8) + NUMBER.fetch_add(1, Ordering::Relaxed);
-        let folder = std::env::temp_dir().join(format!("eventstream-cluster-{number}"));
+        let folder = TempDir::new().unwrap();
         let network = format!("127.{}.{}", 64 + number / 256 % 128, number % 256);
         Self { test, folder, network, processes: BTreeMap::new() }
     }
@@ -113,7 +114,7 @@ impl Cluster {
     }
 
     pub fn directory(&self, node: u64) -> PathBuf {
-        self.folder.join(node.to_string())
+        self.folder.path().join(node.to_string())
     }
 
     /// Makes the directory of a new node, in place of the one that is there.
@@ -207,7 +208,6 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         self.processes.keys().copied().collect::<Vec<_>>().into_iter().for_each(|node| self.kill(node));
-        let _ = std::fs::remove_dir_all(&self.folder);
     }
 }
 

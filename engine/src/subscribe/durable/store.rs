@@ -234,10 +234,6 @@ mod tests {
         }
     }
 
-    fn folder(name: &str) -> PathBuf {
-        std::env::temp_dir().join(format!("eventstream-positions-{name}-{}", std::process::id()))
-    }
-
     fn lines(all: &[Saved]) -> Vec<u8> {
         let mut bytes = Vec::new();
         all.iter().for_each(|one| encode(&mut bytes, one));
@@ -246,7 +242,8 @@ mod tests {
 
     #[test]
     fn positions_read_back_and_a_damaged_line_costs_one_name() {
-        let folder = folder("damage");
+        let scratch = tempfile::tempdir().unwrap();
+        let folder = scratch.path().join("names");
         let open = || Store::open(Arc::new(RealDisk), &folder, None).unwrap();
         let (store, none) = open();
         assert_eq!(none, []);
@@ -271,12 +268,12 @@ mod tests {
         assert_eq!(std::fs::read(folder.join("damaged-1")).unwrap(), bytes);
         // It was put in order.
         assert_eq!(open().1, all[..2]);
-        std::fs::remove_dir_all(&folder).unwrap();
     }
 
     #[test]
     fn added_names_are_kept_until_a_write_replaces_them() {
-        let folder = folder("added");
+        let scratch = tempfile::tempdir().unwrap();
+        let folder = scratch.path().join("names");
         let open = || Store::open(Arc::new(RealDisk), &folder, None).unwrap();
         let (store, all) = (open().0, [saved("a", 9), saved("b", 10), saved("c", 11)]);
         all[..2].iter().for_each(|one| store.add(one).unwrap());
@@ -295,14 +292,13 @@ mod tests {
         // As after a crash before the file was removed.
         std::fs::write(folder.join(ADDED), &whole).unwrap();
         assert_eq!(open().1, [saved("a", 20), saved("b", 10)]);
-        std::fs::remove_dir_all(&folder).unwrap();
     }
 
     #[test]
     fn a_power_cut_keeps_names_that_were_added_and_none_that_was_deleted() {
         for seed in 0..20 {
-            let root = folder("power");
-            std::fs::create_dir_all(&root).unwrap();
+            let scratch = tempfile::tempdir().unwrap();
+            let root = scratch.path();
             let (journal, folder) = (root.join("journal"), root.join("names"));
             let (store, _) = Store::open(Arc::new(FaultyDisk::new(&journal).unwrap()), &folder, None).unwrap();
             let all = [saved("a", 9), saved("b", 10)];
@@ -312,23 +308,21 @@ mod tests {
             all[1..count].iter().for_each(|one| store.add(one).unwrap());
             power_cut(&journal, &folder, seed).unwrap();
             assert_eq!(Store::open(Arc::new(RealDisk), &folder, None).unwrap().1, all[..count], "seed {seed}");
-            std::fs::remove_dir_all(&root).unwrap();
         }
     }
 
     #[test]
     fn a_failed_write_leaves_the_old_file() {
-        let folder = folder("faults");
-        std::fs::create_dir_all(&folder).unwrap();
+        let scratch = tempfile::tempdir().unwrap();
+        let folder = scratch.path();
         let disk = Arc::new(FaultyDisk::new(&folder.join("journal")).unwrap());
-        let (store, _) = Store::open(disk.clone(), &folder, None).unwrap();
+        let (store, _) = Store::open(disk.clone(), folder, None).unwrap();
         let (old, new) = ([saved("old", 9)], [saved("new", 9)]);
         store.write(1, [&lines(&old)[..]]).unwrap();
         disk.faults().fail_syncs(1);
         assert!(store.write(1, [&lines(&new)[..]]).is_err());
-        assert_eq!(Store::open(Arc::new(RealDisk), &folder, None).unwrap().1, old);
+        assert_eq!(Store::open(Arc::new(RealDisk), folder, None).unwrap().1, old);
         store.write(1, [&lines(&new)[..]]).unwrap();
-        assert_eq!(Store::open(Arc::new(RealDisk), &folder, None).unwrap().1, new);
-        std::fs::remove_dir_all(&folder).unwrap();
+        assert_eq!(Store::open(Arc::new(RealDisk), folder, None).unwrap().1, new);
     }
 }

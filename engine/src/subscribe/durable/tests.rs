@@ -1,5 +1,7 @@
 mod riding;
 
+use tempfile::TempDir;
+
 use super::super::client::Client;
 use super::super::link::ConnectionKey;
 use super::super::request::{Request, SUBSCRIBE, read};
@@ -13,7 +15,6 @@ use crate::storage::log::{EventLog, LogOptions};
 
 /// A folder with a log of some records, and the names of its readers.
 struct World {
-    folder: std::path::PathBuf,
     disk: Arc<FaultyDisk>,
     log: EventLog,
     streams: Streams,
@@ -23,6 +24,8 @@ struct World {
     /// The other ends of their sockets, which nobody reads.
     peers: Vec<std::os::unix::net::UnixStream>,
     now: Nanos,
+    /// Declared last, so that it outlives the log and the store.
+    folder: TempDir,
 }
 
 const CLASSES: [bool; 3] = [false, true, true];
@@ -53,14 +56,14 @@ fn append(log: &mut EventLog, topic: &str, records: u64) {
 }
 
 impl World {
-    fn new(test: &str, records: u64, kept: Vec<Saved>) -> Self {
-        let folder = std::env::temp_dir().join(format!("eventstream-kept-{test}-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).unwrap();
-        let (mut log, _) = EventLog::open(Arc::new(RealDisk), &folder.join("log"), LogOptions::new("default")).unwrap();
+    fn new(records: u64, kept: Vec<Saved>) -> Self {
+        let folder = TempDir::new().unwrap();
+        let (mut log, _) =
+            EventLog::open(Arc::new(RealDisk), &folder.path().join("log"), LogOptions::new("default")).unwrap();
         append(&mut log, "a", records);
-        let disk = Arc::new(FaultyDisk::new(&folder.join("journal")).unwrap());
+        let disk = Arc::new(FaultyDisk::new(&folder.path().join("journal")).unwrap());
         let streams = Streams::new([log.view()]);
-        let (store, _) = Store::open(disk.clone() as Arc<dyn Disk>, &folder.join("names"), None).unwrap();
+        let (store, _) = Store::open(disk.clone() as Arc<dyn Disk>, &folder.path().join("names"), None).unwrap();
         let spec = DurableSpec { store: Some(store), saved: kept, letters: None, names_max: 8, cluster: None };
         let names = DurableConsumers::new(spec, &streams, 0);
         let (counters, clients, peers) = (Counters::default(), HashMap::new(), Vec::new());
@@ -97,7 +100,7 @@ impl World {
     }
 
     fn on_disk(&self) -> Vec<Saved> {
-        Store::open(Arc::new(RealDisk), &self.folder.join("names"), None).unwrap().1
+        Store::open(Arc::new(RealDisk), &self.folder.path().join("names"), None).unwrap().1
     }
 
     fn offset(&self) -> u64 {
@@ -105,17 +108,11 @@ impl World {
     }
 }
 
-impl Drop for World {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.folder);
-    }
-}
-
 const DURABLE: &str = r#"{"sub":1,"filter":"a","durable":"d","start":"earliest","max_in_flight":2}"#;
 
 #[test]
 fn nothing_is_read_beyond_what_may_be_in_flight_and_a_change_is_soon_on_disk() {
-    let mut world = World::new("flight", 5, Vec::new());
+    let mut world = World::new(5, Vec::new());
     world.join(1, DURABLE).unwrap();
     assert_eq!((world.on_disk()[0].next, world.step(), world.step()), (0, 2, 0));
     assert!(world.names.done((1, 1), &[1], world.now) && !world.names.done((1, 2), &[0], world.now));
@@ -132,7 +129,7 @@ fn nothing_is_read_beyond_what_may_be_in_flight_and_a_change_is_soon_on_disk() {
 
 #[test]
 fn a_position_that_was_cut_goes_on_where_the_log_does() {
-    let mut world = World::new("cut", 3, vec![saved(50, vec![(1, 1), (40, 1)], 900)]);
+    let mut world = World::new(3, vec![saved(50, vec![(1, 1), (40, 1)], 900)]);
     world.join(1, DURABLE).unwrap();
     // It is told of that, and gets what was not done before the cut.
     assert_eq!((world.step(), world.offset()), (0, 1));
@@ -148,7 +145,7 @@ fn a_position_that_was_cut_goes_on_where_the_log_does() {
 
 #[test]
 fn a_name_that_cannot_be_written_is_none() {
-    let mut world = World::new("unwritten", 2, Vec::new());
+    let mut world = World::new(2, Vec::new());
     world.disk.faults().fail_syncs(1);
     assert_eq!(world.join(1, DURABLE), Err("not_kept"));
     assert_eq!((world.names.list(&world.streams), world.on_disk()), (Vec::new(), Vec::new()));
@@ -174,7 +171,7 @@ fn a_name_that_cannot_be_written_is_none() {
 
 #[test]
 fn a_name_can_be_joined_only_with_its_own_options() {
-    let mut world = World::new("joined", 1, Vec::new());
+    let mut world = World::new(1, Vec::new());
     world.join(1, DURABLE).unwrap();
     assert_eq!(world.join(2, DURABLE), Err("durable_in_use"));
     assert_eq!(world.join(2, r#"{"sub":1,"filter":"b","durable":"d"}"#), Err("durable_mismatch"));
@@ -224,7 +221,7 @@ impl SharedPositions for Kept {
 
 #[test]
 fn only_the_leader_serves_names_of_the_replicated_stream() {
-    let mut world = World::new("shared", 3, Vec::new());
+    let mut world = World::new(3, Vec::new());
     let kept = Kept::default();
     world.streams = Streams::default().with_replicated(Some((world.log.view(), Vec::new())));
     world.names.cluster = Some(Cluster::new(Box::new(kept.clone())));
@@ -289,7 +286,7 @@ impl SharedPositions for CutOffOnce {
 
 #[test]
 fn a_position_that_no_majority_confirms_is_not_waited_for_and_is_saved_again() {
-    let mut world = World::new("cut-off", 3, Vec::new());
+    let mut world = World::new(3, Vec::new());
     let kept = Kept::default();
     kept.0.lock().unwrap().term = Some(7);
     world.streams = Streams::default().with_replicated(Some((world.log.view(), Vec::new())));

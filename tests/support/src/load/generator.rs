@@ -115,29 +115,28 @@ mod tests {
     use crate::process::write_script;
 
     /// The first that works on loopback, of a load generator that does what `script` says.
-    fn fastest(name: &str, script: &str) -> Result<Generator> {
-        let blast = std::env::temp_dir().join(format!("esc-generator-{name}-{}", std::process::id()));
+    fn fastest(script: &str) -> Result<Generator> {
+        let scratch = tempfile::tempdir().unwrap();
+        let blast = scratch.path().join("blast");
         write_script(&blast, script);
-        let found = Generator::fastest(&blast, &Target { link: None, udp_port: 1, tcp_port: 2 });
-        std::fs::remove_file(blast).unwrap();
-        found
+        Generator::fastest(&blast, &Target { link: None, udp_port: 1, tcp_port: 2 })
     }
 
     #[test]
     fn the_next_one_takes_the_place_of_one_that_does_not_work_and_the_reason_is_said() {
         let refuses_gso = r#"[ $1 != gso ] || { echo "blast: UDP_SEGMENT: no such option" >&2; exit 2; }"#;
-        let found = fastest("second", refuses_gso).unwrap();
+        let found = fastest(refuses_gso).unwrap();
         assert_eq!(found.kind, Kind::Udp);
         let said = found.to_string();
         assert_eq!(said, "Fastest generator here: `udp`; `gso` does not work here: UDP_SEGMENT: no such option");
-        assert_eq!(fastest("first", "exit 0").unwrap().to_string(), "Fastest generator here: `gso`");
-        assert!(fastest("none", "exit 2").unwrap_err().to_string().contains("`udp` does not work here"));
+        assert_eq!(fastest("exit 0").unwrap().to_string(), "Fastest generator here: `gso`");
+        assert!(fastest("exit 2").unwrap_err().to_string().contains("`udp` does not work here"));
     }
 
     #[test]
     fn nothing_is_sent_to_find_out() {
         let counted = r#"case "$*" in *"--count 0") exit 0;; esac; exit 1"#;
-        assert_eq!(fastest("count", counted).unwrap().kind, Kind::Gso);
+        assert_eq!(fastest(counted).unwrap().kind, Kind::Gso);
     }
 
     #[test]

@@ -121,15 +121,10 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn folder(name: &str) -> PathBuf {
-        let folder = std::env::temp_dir().join(format!("esc-record-{name}-{}", std::process::id()));
-        let _ = fs::remove_dir_all(&folder);
-        folder
-    }
-
     #[test]
     fn a_name_is_claimed_once_and_its_owner_is_seen_alive() {
-        let folder = folder("claim");
+        let scratch = tempfile::tempdir().unwrap();
+        let folder = scratch.path().join("records");
         let turn = Turn::wait_for(&folder).unwrap();
         let mut record = turn.claim("a").unwrap().unwrap();
         record.write(&json!({"iface": "x"})).unwrap();
@@ -139,12 +134,12 @@ mod tests {
         record.remove();
         assert!(living(&folder).is_empty());
         assert!(turn.claim("a").unwrap().is_some());
-        fs::remove_dir_all(&folder).unwrap();
     }
 
     #[test]
     fn a_record_whose_owner_is_gone_is_left_over() {
-        let folder = folder("gone");
+        let scratch = tempfile::tempdir().unwrap();
+        let folder = scratch.path().join("records");
         let turn = Turn::wait_for(&folder).unwrap();
         let mut record = turn.claim("a").unwrap().unwrap();
         record.write(&json!(1)).unwrap();
@@ -154,6 +149,5 @@ mod tests {
         assert!(turn.claim("a").unwrap().is_none());
         let contents: Vec<Value> = turn.leftovers().unwrap().into_iter().map(|(_, content)| content).collect();
         assert_eq!(contents, vec![json!(1), Value::Null]);
-        fs::remove_dir_all(&folder).unwrap();
     }
 }

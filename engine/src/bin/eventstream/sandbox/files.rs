@@ -109,8 +109,8 @@ mod tests {
     #[test]
     fn a_file_without_rights_for_its_user_is_beyond_them() {
         use std::os::unix::fs::PermissionsExt as _;
-        let folder = std::env::temp_dir().join(format!("esc-files-{}", std::process::id()));
-        fs::create_dir_all(&folder).unwrap();
+        let scratch = tempfile::tempdir().unwrap();
+        let folder = scratch.path();
         let [open, closed] = ["open", "closed"].map(|name| folder.join(name));
         fs::write(&open, "").unwrap();
         fs::write(&closed, "").unwrap();
@@ -119,6 +119,5 @@ mod tests {
         let found = beyond_rights(vec![named(&open), named(&closed)]);
         let said: Vec<String> = found.iter().map(ToString::to_string).collect();
         assert_eq!(said, [format!("read {} (tls.key_file)", closed.display())]);
-        fs::remove_dir_all(&folder).unwrap();
     }
 }

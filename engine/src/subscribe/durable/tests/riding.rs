@@ -6,8 +6,8 @@ const NAMES: u64 = 6;
 const ACK_WAIT_NS: Nanos = 5_000_000_000;
 
 /// Each connection has a group for the topic of its number, at the end of an empty log.
-fn riding(test: &str) -> World {
-    let mut world = World::new(test, 0, Vec::new());
+fn riding() -> World {
+    let mut world = World::new(0, Vec::new());
     for name in 0..NAMES {
         let asked = format!(r#"{{"sub":1,"filter":"{name}","group":"g{name}","max_in_flight":2,"ack_wait_ms":5000}}"#);
         world.join(name, &asked).unwrap();
@@ -28,7 +28,7 @@ impl World {
 
 #[test]
 fn sleeping_names_pass_the_records_of_others_in_the_list_and_on_disk() {
-    let mut world = riding("passing");
+    let mut world = riding();
     append(&mut world.log, "other", 3);
     append(&mut world.log, "1", 1);
     append(&mut world.log, "other", 3);
@@ -43,7 +43,7 @@ fn sleeping_names_pass_the_records_of_others_in_the_list_and_on_disk() {
 
 #[test]
 fn a_name_without_room_stays_behind_and_rides_again() {
-    let mut world = riding("behind");
+    let mut world = riding();
     append(&mut world.log, "1", 3);
     append(&mut world.log, "2", 1);
     assert_eq!((world.step(), world.step(), world.awake()), (3, 0, 0));
@@ -55,7 +55,7 @@ fn a_name_without_room_stays_behind_and_rides_again() {
 
 #[test]
 fn a_timer_wakes_a_sleeping_group() {
-    let mut world = riding("timer");
+    let mut world = riding();
     append(&mut world.log, "1", 1);
     assert_eq!((world.step(), world.awake()), (1, 0));
     world.now += SAVE_AFTER_NS;
@@ -66,7 +66,7 @@ fn a_timer_wakes_a_sleeping_group() {
 
 #[test]
 fn a_name_whose_socket_has_filled_in_its_sleep_gets_its_record_later() {
-    let mut world = riding("filled");
+    let mut world = riding();
     world.clients.get_mut(&1).unwrap().say(|out| out.push(0));
     append(&mut world.log, "1", 1);
     append(&mut world.log, "2", 1);
@@ -77,7 +77,7 @@ fn a_name_whose_socket_has_filled_in_its_sleep_gets_its_record_later() {
 
 #[test]
 fn a_name_whose_member_leaves_keeps_its_place() {
-    let mut world = riding("leaving");
+    let mut world = riding();
     append(&mut world.log, "other", 2);
     world.step();
     world.names.leave((1, 1), world.now);
@@ -91,10 +91,10 @@ fn a_name_whose_member_leaves_keeps_its_place() {
 
 #[test]
 fn every_sleeping_name_is_told_of_damage() {
-    let mut world = riding("damage");
+    let mut world = riding();
     append(&mut world.log, "other", 1);
     append(&mut world.log, "1", 1);
-    let files = std::fs::read_dir(world.folder.join("log")).unwrap().map(|entry| entry.unwrap().path());
+    let files = std::fs::read_dir(world.folder.path().join("log")).unwrap().map(|entry| entry.unwrap().path());
     let segment = files.into_iter().find(|path| path.extension().is_some_and(|ending| ending == "segment")).unwrap();
     let file = std::fs::File::options().write(true).open(segment).unwrap();
     std::os::unix::fs::FileExt::write_all_at(&file, b"damage", crate::storage::format::HEADER_BYTES as u64 + 16)
