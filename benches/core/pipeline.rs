@@ -22,10 +22,11 @@ use eventstream::runtime::clock::{Clock, Nanos};
 use eventstream::runtime::waker::Waker;
 use eventstream::storage::{ByteRing, DeadLetterAgent, DeadLetterSender, ShedBudget};
 use eventstream::worker::{CountingHandler, Worker, WorkerSpec};
+use fastrand::Rng;
 
 use crate::lap::{Contestant, Cost, PACKETS, SLOTS, core_dispatch, core_ingest, core_work};
 use crate::rings::{HEADROOM, Left, MemoryRings, SLOT_BYTES};
-use crate::traffic::{Random, Traffic};
+use crate::traffic::{SEED, Traffic};
 
 /// How often agents keep house, as under the engine's runner.
 const HOUSEKEEPING_NS: Nanos = 1_000_000;
@@ -278,7 +279,7 @@ fn pool(index: u8, slots: usize, slot_bytes: usize) -> FramePool {
 }
 
 fn write_packets(traffic: &Traffic, region: usize) {
-    let mut random = Random::new();
+    let mut random = Rng::with_seed(SEED);
     for slot in 0..SLOTS {
         // SAFETY: no slot of the new pool is in use.
         let packet = unsafe { packet_at(region, slot) };

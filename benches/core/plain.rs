@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Instant;
 
 use eventstream::memory::{CACHE_LINE_BYTES, Slab, prefetch};
+use fastrand::Rng;
 use foldhash::fast::FixedState;
 
 use crate::lap::{Contestant, Cost, PACKETS, core_dispatch, core_ingest, core_work};
-use crate::traffic::{HEADERS, Random, Traffic};
+use crate::traffic::{HEADERS, SEED, Traffic};
 
 const SLOT_BYTES: usize = 2048;
 const QUEUE: usize = 8192;
@@ -70,7 +71,7 @@ const TOPIC_BITS: u64 = (1 << 24) - 1;
 impl Plain {
     pub fn new(traffic: Traffic) -> Self {
         let mut memory = vec![0; PACKETS * SLOT_BYTES];
-        let mut random = Random::new();
+        let mut random = Rng::with_seed(SEED);
         memory.chunks_exact_mut(SLOT_BYTES).for_each(|slot| traffic.write_packet(slot, &mut random));
         let hasher = FixedState::with_seed(7);
         let mut topics = vec![0; (traffic.topics * 2).next_power_of_two().max(64)];

@@ -1,9 +1,12 @@
 //! Packets as a network card would have written them.
 
 use eventstream::frame::{FLAG_ID, LENGTH_BYTES};
+use fastrand::Rng;
 
 /// Headers of Ethernet, IPv4 and UDP.
 pub const HEADERS: usize = 42;
+/// Seed for packet contents. The baseline and the candidate share it, so that they get the same packets.
+pub const SEED: u64 = 12_345;
 /// Longest UDP payload of an ordinary packet.
 const PAYLOAD_BYTES: usize = 1472;
 /// A frame's flags and topic length, behind its length.
@@ -33,7 +36,7 @@ impl Traffic {
     }
 
     /// Writes a packet of random topics and priorities.
-    pub fn write_packet(&self, packet: &mut [u8], random: &mut Random) {
+    pub fn write_packet(&self, packet: &mut [u8], random: &mut Rng) {
         let udp_bytes = (8 + self.events_in_packet() * self.event_bytes) as u16;
         let mut bytes = vec![0; 12];
         bytes.extend([0x08, 0x00, 0x45, 0]);
@@ -42,10 +45,10 @@ impl Traffic {
         bytes.extend([4000, 8082, udp_bytes, 0].map(u16::to_be_bytes).concat());
         for _ in 0..self.events_in_packet() {
             let end = bytes.len() + self.event_bytes;
-            let topic = Self::topic(random.below(self.topics));
+            let topic = Self::topic(random.usize(..self.topics));
             let flags = if self.has_ids { FLAG_ID } else { 0 };
             bytes.extend(((self.event_bytes - LENGTH_BYTES) as u32).to_be_bytes());
-            bytes.push(random.below(5) as u8 | flags);
+            bytes.push(random.u8(..5) | flags);
             bytes.extend((topic.len() as u16).to_be_bytes());
             bytes.extend(&[0; ID_BYTES][..if self.has_ids { ID_BYTES } else { 0 }]);
             bytes.extend(topic.as_bytes());
@@ -61,21 +64,5 @@ impl Traffic {
             *next += 1;
             event[at..at + 8].copy_from_slice(&next.to_le_bytes());
         }
-    }
-}
-
-/// xorshift64 (Marsaglia 2003): both contestants get the same packets.
-pub struct Random(u64);
-
-impl Random {
-    pub const fn new() -> Self {
-        Self(12_345)
-    }
-
-    fn below(&mut self, limit: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 as usize % limit
     }
 }

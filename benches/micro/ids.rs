@@ -1,6 +1,7 @@
 //! The ids that a thread claims: a producer's sequence, and now and then one that has been claimed before.
 
 use eventstream::dedup::EventId;
+use fastrand::Rng;
 
 /// Ids claimed at once, a worker's burst.
 pub const BATCH: usize = 256;
@@ -42,12 +43,12 @@ pub struct Stream {
     plan: Plan,
     thread: u64,
     next: u64,
-    random: u64,
+    random: Rng,
 }
 
 impl Stream {
     pub fn new(plan: Plan, thread: u64) -> Self {
-        Self { plan, thread, next: 0, random: 0x9e37_79b9_7f4a_7c15 ^ (thread + 1) }
+        Self { plan, thread, next: 0, random: Rng::with_seed(thread) }
     }
 
     /// How many of the thread's own ids have been claimed.
@@ -73,10 +74,9 @@ impl Stream {
             let now_ns = self.plan.time_ns(self.next);
             let mut ids = Vec::with_capacity(BATCH);
             for _ in 0..BATCH {
-                let draw = self.draw();
-                if draw.is_multiple_of(DUPLICATES) {
-                    let thread = self.draw() % self.plan.threads;
-                    ids.push(id(thread, common - 1 - self.draw() % drawn_from));
+                if self.random.u64(..DUPLICATES) == 0 {
+                    let thread = self.random.u64(..self.plan.threads);
+                    ids.push(id(thread, common - 1 - self.random.u64(..drawn_from)));
                 } else {
                     ids.push(id(self.thread, self.next));
                     self.next += 1;
@@ -85,14 +85,6 @@ impl Stream {
             batches.push(Batch { ids, now_ns });
         }
         (batches, self.next - before)
-    }
-
-    /// xorshift*, high half.
-    fn draw(&mut self) -> u64 {
-        self.random ^= self.random >> 12;
-        self.random ^= self.random << 25;
-        self.random ^= self.random >> 27;
-        self.random.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 32
     }
 }
 

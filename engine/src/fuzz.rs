@@ -11,6 +11,8 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use fastrand::Rng;
+
 /// Text that decoders look for.
 const WORDS: [&[u8]; 16] = [
     b"\r\n",
@@ -33,27 +35,6 @@ const WORDS: [&[u8]; 16] = [
 /// Numbers at which lengths go wrong.
 const NUMBERS: [u32; 12] = [0, 1, 2, 3, 0x7f, 0xff, 0x7fff, 0xffff, 0x1_0000, 0x7fff_ffff, 0x8000_0000, u32::MAX];
 
-/// Choices that follow from a seed (splitmix64).
-pub struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    /// A number below `limit`, which is not zero.
-    pub fn below(&mut self, limit: usize) -> usize {
-        (self.next() % limit as u64) as usize
-    }
-
-    pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
-        &from[self.below(from.len())]
-    }
-}
-
 /// Names the input of a test that fails.
 struct Seed(u64);
 
@@ -66,11 +47,11 @@ impl Drop for Seed {
 }
 
 /// Gives `check` `count` inputs, unless the variables say otherwise.
-pub fn inputs(count: u64, samples: &[Vec<u8>], mut check: impl FnMut(&[u8], &mut Random)) {
+pub fn inputs(count: u64, samples: &[Vec<u8>], mut check: impl FnMut(&[u8], &mut Rng)) {
     let variable = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let mut run = |number| {
         let seed = Seed(number);
-        let mut random = Random(seed.0);
+        let mut random = Rng::with_seed(seed.0);
         let input = damaged(samples, &mut random);
         check(&input, &mut random);
     };
@@ -86,31 +67,31 @@ pub fn inputs(count: u64, samples: &[Vec<u8>], mut check: impl FnMut(&[u8], &mut
     }
 }
 
-fn damaged(samples: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
-    let mut bytes = random.pick(samples).clone();
-    for _ in 0..random.below(6) {
-        let at = random.below(bytes.len() + 1);
-        let to = (at + random.below(16)).min(bytes.len());
-        match random.below(9) {
+fn damaged(samples: &[Vec<u8>], random: &mut Rng) -> Vec<u8> {
+    let mut bytes = random.choice(samples).unwrap().clone();
+    for _ in 0..random.usize(..6) {
+        let at = random.usize(..=bytes.len());
+        let to = (at + random.usize(..16)).min(bytes.len());
+        match random.usize(..9) {
             0 => bytes.truncate(at),
             1 => drop(bytes.drain(at..to)),
-            2 => drop(bytes.splice(at..at, random.pick(&WORDS).iter().copied())),
+            2 => drop(bytes.splice(at..at, random.choice(&WORDS).unwrap().iter().copied())),
             3 => {
                 let again = bytes[at..to].to_vec();
-                (0..random.below(40)).for_each(|_| drop(bytes.splice(at..at, again.iter().copied())));
+                (0..random.usize(..40)).for_each(|_| drop(bytes.splice(at..at, again.iter().copied())));
             }
             4 => {
-                let other = random.pick(samples);
-                let from = random.below(other.len() + 1);
+                let other = random.choice(samples).unwrap();
+                let from = random.usize(..=other.len());
                 bytes.truncate(at);
                 bytes.extend_from_slice(&other[from..]);
             }
             5 | 6 => {
-                let number = random.pick(&NUMBERS).to_be_bytes();
-                let number = if random.below(2) == 0 { &number[..] } else { &number[2..] };
+                let number = random.choice(&NUMBERS).unwrap().to_be_bytes();
+                let number = if random.bool() { &number[..] } else { &number[2..] };
                 bytes.iter_mut().skip(at).zip(number).for_each(|(byte, new)| *byte = *new);
             }
-            _ => bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= 1 << random.below(8)),
+            _ => bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= 1 << random.usize(..8)),
         }
     }
     bytes

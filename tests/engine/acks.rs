@@ -21,7 +21,7 @@ use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::flag::SetWhenDropped;
 use eventstream_tests::local;
 use eventstream_tests::pipeline::FnHandler;
-use eventstream_tests::random::Random;
+use fastrand::Rng;
 
 const PROCESSED: u8 = 3;
 const DEAD_LETTERED: u8 = 4;
@@ -253,17 +253,17 @@ fn many_at_once_get_each_answer_once() {
 fn ask_many(mut stream: TcpStream, seed: u64, count: u64) -> eventstream_tests::acks::Told {
     let mut reader = Reader::new(&stream);
     let reading = std::thread::spawn(move || reader.read_to_end());
-    let mut random = Random::new(seed);
+    let mut random = Rng::with_seed(seed);
     let mut bytes = Vec::new();
     for number in 0..count {
         // One in ten repeats the one before, if that is of the class that is deduplicated.
-        let id = seed << 32 | (number - u64::from(number > 0 && random.one_in(10)));
-        let payload = match random.below(200) {
+        let id = seed << 32 | (number - u64::from(number > 0 && random.usize(..10) == 0));
+        let payload = match random.usize(..200) {
             0 => &b"x"[..],
             1 => b"2",
             _ => b".",
         };
-        bytes.extend(asking(*random.pick(&Priority::ALL), Some(id), "topic", payload));
+        bytes.extend(asking(*random.choice(&Priority::ALL).unwrap(), Some(id), "topic", payload));
         if bytes.len() > 1 << 15 {
             stream.write_all(&bytes).unwrap();
             bytes.clear();

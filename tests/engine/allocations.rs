@@ -21,9 +21,9 @@ use eventstream_tests::acks::Reader;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::local::parse;
 use eventstream_tests::pipeline::FnHandler;
-use eventstream_tests::random::Random;
 use eventstream_tests::users::Users;
 use eventstream_tests::{child, skipped};
+use fastrand::Rng;
 
 const EVENTS: u64 = 1_000_000;
 const EVENTS_PER_DATAGRAM: u64 = 23;
@@ -84,7 +84,7 @@ fn start(setup: &Setup) -> Engine {
 
 /// Makes the events: ids with one duplicate in a hundred, priorities and topics of all kinds, some to be retried.
 struct Mix {
-    random: Random,
+    random: Rng,
     next_id: u64,
     made: u64,
     /// Over TCP: one in so many asks for an acknowledgement.
@@ -94,25 +94,26 @@ struct Mix {
 
 impl Mix {
     fn new(seed: u64) -> Self {
-        Self { random: Random::new(seed), next_id: 0, made: 0, asking_one_in: None, asked: 0 }
+        Self { random: Rng::with_seed(seed), next_id: 0, made: 0, asking_one_in: None, asked: 0 }
     }
 
     fn event(&mut self, out: &mut Vec<u8>) {
-        if !self.random.one_in(100) {
+        if self.random.usize(..100) != 0 {
             self.next_id += 1;
         }
         let mut id = [7; 16];
         id[8..].copy_from_slice(&self.next_id.to_be_bytes());
-        let asks = self.asking_one_in.is_some_and(|times| self.random.one_in(times));
+        let asks = self.asking_one_in.is_some_and(|times| self.random.usize(..times) == 0);
         self.asked += u64::from(asks);
         let flags = if asks { FLAG_ACK } else { 0 };
-        let header = FrameHeader { id: Some(id), flags, ..FrameHeader::new(*self.random.pick(&Priority::ALL)) };
-        let first = match self.random.below(2000) {
+        let header =
+            FrameHeader { id: Some(id), flags, ..FrameHeader::new(*self.random.choice(&Priority::ALL).unwrap()) };
+        let first = match self.random.usize(..2000) {
             0 => b'r',
             1 => b'x',
             _ => b'.',
         };
-        let topic = format!("topic/{}", self.random.below(1000));
+        let topic = format!("topic/{}", self.random.usize(..1000));
         encode(out, &header, topic.as_bytes(), &[first; 20]);
         self.made += 1;
     }
@@ -269,11 +270,11 @@ fn over_tcp(more: &str, token: Option<&str>) -> Report {
     }
     let controls = if token.is_some() { connections.len() as u64 } else { 0 };
     let (mut pacer, mut mix) = (Pacer::new(&engine, &setup), Mix { asking_one_in: Some(5), ..Mix::new(2) });
-    let mut random = Random::new(3);
+    let mut random = Rng::with_seed(3);
     // Connections that come and go, ask, or send nonsense may allocate, but not on the data path.
     let mut others = 0;
     while mix.made < EVENTS {
-        if random.one_in(50) {
+        if random.usize(..50) == 0 {
             let mut hello = Vec::new();
             encode(&mut hello, &FrameHeader::new(Priority::Low), b"$esc/hello", br#"{"version":1}"#);
             hello.extend_from_slice(&[0, 0, 0, 1]);
@@ -283,13 +284,13 @@ fn over_tcp(more: &str, token: Option<&str>) -> Report {
         for connection in &mut connections {
             let mut bytes = refused.clone();
             (0..100).for_each(|_| mix.event(&mut bytes));
-            if random.one_in(200) {
+            if random.usize(..200) == 0 {
                 // Larger than an ordinary slot.
                 encode(&mut bytes, &FrameHeader::new(Priority::Medium), b"large", &vec![b'.'; 100_000]);
                 mix.made += 1;
             }
             // In pieces that end anywhere, so that reads do too.
-            for piece in bytes.chunks(1 + random.below(bytes.len())) {
+            for piece in bytes.chunks(1 + random.usize(..bytes.len())) {
                 connection.write_all(piece).unwrap();
             }
         }

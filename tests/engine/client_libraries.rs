@@ -17,8 +17,8 @@ use eventstream_tests::data_folder::{DataFolder, Logged};
 use eventstream_tests::engine_process::{Engine, Setup, count};
 use eventstream_tests::flag::SetWhenDropped;
 use eventstream_tests::publisher::payload_of;
-use eventstream_tests::random::Random;
 use eventstream_tests::{binaries, skipped};
+use fastrand::Rng;
 
 const KILLS: usize = 5;
 /// Events between two kills.
@@ -196,17 +196,19 @@ fn datagrams_are_parsed_whole() {
 
 #[test]
 fn frames_are_the_engines() {
-    let mut random = Random::new(1);
+    let mut random = Rng::with_seed(1);
     for _ in 0..1000 {
-        let (number, flags) = (random.draw(), if random.one_in(2) { wire::FLAG_ACK } else { 0 });
-        let id = random.one_in(2).then(|| u128::from(number).to_be_bytes());
-        let sent_time_ns = random.one_in(2).then(|| random.draw());
-        let (ours, theirs) = *random.pick(&[
-            (eventstream::frame::Priority::Batch, Priority::Batch),
-            (eventstream::frame::Priority::Medium, Priority::Medium),
-            (eventstream::frame::Priority::Critical, Priority::Critical),
-        ]);
-        let topic = "ü/".repeat(1 + random.below(80));
+        let (number, flags) = (random.u64(..), if random.bool() { wire::FLAG_ACK } else { 0 });
+        let id = random.bool().then(|| u128::from(number).to_be_bytes());
+        let sent_time_ns = random.bool().then(|| random.u64(..));
+        let (ours, theirs) = *random
+            .choice(&[
+                (eventstream::frame::Priority::Batch, Priority::Batch),
+                (eventstream::frame::Priority::Medium, Priority::Medium),
+                (eventstream::frame::Priority::Critical, Priority::Critical),
+            ])
+            .unwrap();
+        let topic = "ü/".repeat(1 + random.usize(..80));
         let payload = payload_of(number);
         let (mut expected, mut encoded) = (Vec::new(), Vec::new());
         encode(&mut expected, &FrameHeader { priority: ours, id, sent_time_ns, flags }, topic.as_bytes(), &payload);

@@ -14,7 +14,7 @@ use eventstream::frame::{Class, FrameHeader, Priority, encode};
 use eventstream::metrics::{Counter, Ledger};
 use eventstream::worker::Outcome;
 use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec, topic};
-use eventstream_tests::random::Random;
+use fastrand::Rng;
 
 const SOURCES: usize = 3;
 const TOPICS: usize = 10;
@@ -43,13 +43,13 @@ fn priority(topic: usize) -> Priority {
 
 /// A handler that notes what it has handled. With a seed it first asks for retries, and refuses some for good.
 fn recorder(log: &Log, seed: Option<u64>) -> FnHandler {
-    let (log, mut random) = (log.clone(), seed.map(Random::new));
+    let (log, mut random) = (log.clone(), seed.map(Rng::with_seed));
     FnHandler::new(move |event, _| {
         if let Some(random) = &mut random {
-            if random.one_in(4) {
+            if random.usize(..4) == 0 {
                 return Outcome::Retry;
             }
-            if random.one_in(20) {
+            if random.usize(..20) == 0 {
                 return Outcome::Reject("by chance");
             }
         }
@@ -99,7 +99,7 @@ fn spec(plan: Plan) -> PipelineSpec {
 
 /// One run: a pipeline, its log, and what the seed makes of them.
 struct Run {
-    random: Random,
+    random: Rng,
     plan: Plan,
     pipeline: Pipeline,
     log: Log,
@@ -110,19 +110,19 @@ struct Run {
 impl Run {
     fn new(seed: u64, plan: Plan) -> Self {
         let log = Log::default();
-        let mut seeds = Random::new(seed ^ 1);
+        let mut seeds = Rng::with_seed(seed ^ 1);
         let spec = spec(plan);
-        let pipeline = Pipeline::new(&spec, |_, _| recorder(&log, plan.retries.then(|| seeds.draw())));
-        Self { random: Random::new(seed), plan, pipeline, log, next_sequence: HashMap::new(), table: spec.topics }
+        let pipeline = Pipeline::new(&spec, |_, _| recorder(&log, plan.retries.then(|| seeds.u64(..))));
+        Self { random: Rng::with_seed(seed), plan, pipeline, log, next_sequence: HashMap::new(), table: spec.topics }
     }
 
     /// A datagram of one to twelve events of random topics, each with its topic's next sequence at this source.
     fn send(&mut self) {
-        let source = self.random.below(SOURCES);
-        let count = 1 + self.random.below(12);
+        let source = self.random.usize(..SOURCES);
+        let count = 1 + self.random.usize(..12);
         let mut bytes = Vec::new();
         for _ in 0..count {
-            let topic = self.random.below(TOPICS);
+            let topic = self.random.usize(..TOPICS);
             let sequence = self.next_sequence.entry((source, topic)).or_default();
             encode(&mut bytes, &FrameHeader::new(priority(topic)), name(topic).as_bytes(), &sequence.to_be_bytes());
             *sequence += 1;
@@ -135,8 +135,8 @@ impl Run {
     fn reload(&mut self) {
         self.table.clear();
         for number in 0..TOPICS {
-            if !self.random.one_in(3) {
-                let class = *self.random.pick(&Class::ALL);
+            if self.random.usize(..3) != 0 {
+                let class = *self.random.choice(&Class::ALL).unwrap();
                 self.table.push(topic(&name(number), class));
             }
         }
@@ -144,23 +144,23 @@ impl Run {
     }
 
     fn step(&mut self, asleep: &str) {
-        if self.random.one_in(4) {
+        if self.random.usize(..4) == 0 {
             self.send();
         }
-        if self.plan.reloads && self.random.one_in(25) {
+        if self.plan.reloads && self.random.usize(..25) == 0 {
             self.reload();
         }
-        if !self.plan.ample && self.random.one_in(40) {
+        if !self.plan.ample && self.random.usize(..40) == 0 {
             let states = [State::Running, State::Running, State::Dropping, State::Emergency];
-            self.pipeline.state.set(*self.random.pick(&states));
+            self.pipeline.state.set(*self.random.choice(&states).unwrap());
         }
         if self.plan.retries {
-            self.pipeline.advance(self.random.below(2_000_000) as u64);
+            self.pipeline.advance(self.random.u64(..2_000_000));
         }
-        if self.random.one_in(50) {
+        if self.random.usize(..50) == 0 {
             self.pipeline.topics.retire();
         }
-        let agent = self.random.pick(&self.pipeline.agents).clone();
+        let agent = self.random.choice(&self.pipeline.agents).unwrap().clone();
         if agent != asleep {
             self.pipeline.step_one(&agent);
         }
@@ -174,7 +174,7 @@ fn run(seed: u64, plan: Plan) -> (Ledger, Vec<Handled>) {
     for step in 0..STEPS {
         if step % 60 == 0 {
             // For a while one agent does not get to run at all: what is in front of it fills up.
-            asleep = run.random.pick(&run.pipeline.agents).clone();
+            asleep = run.random.choice(&run.pipeline.agents).unwrap().clone();
         }
         run.step(&asleep);
     }

@@ -23,7 +23,6 @@ pub mod nats;
 pub mod pipeline;
 pub mod ports;
 pub mod publisher;
-pub mod random;
 pub mod serve;
 pub mod subscriber;
 pub mod supervisor;

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use eventstream::frame::Priority;
+use fastrand::Rng;
 
 use crate::acks::{Ack, Reader, Told, asking};
 use crate::client::try_connect;
-use crate::random::Random;
 
 pub const DURABLE: u8 = 1;
 pub const WRITTEN: u8 = 2;
@@ -27,11 +27,11 @@ const REPEATS_OF: usize = 5000;
 
 /// Bytes of an event that a reader of the log can tell from its id alone.
 pub fn payload_of(id: u64) -> Vec<u8> {
-    let mut random = Random::new(id);
-    let bound = if random.one_in(50) { 4000 } else { 120 };
-    let bytes = 8 + random.below(bound);
+    let mut random = Rng::with_seed(id);
+    let bound = if random.usize(..50) == 0 { 4000 } else { 120 };
+    let bytes = 8 + random.usize(..bound);
     let mut payload = id.to_be_bytes().to_vec();
-    payload.resize(bytes, random.draw() as u8);
+    payload.resize(bytes, random.u8(..));
     payload
 }
 
@@ -48,10 +48,10 @@ impl Acknowledged {
         self.with(|ids| ids.len())
     }
 
-    fn any_recent(&self, random: &mut Random) -> Option<u64> {
+    fn any_recent(&self, random: &mut Rng) -> Option<u64> {
         self.with(|ids| {
             let last = &ids[ids.len().saturating_sub(REPEATS_OF)..];
-            (!last.is_empty()).then(|| *random.pick(last))
+            random.choice(last).copied()
         })
     }
 
@@ -67,7 +67,7 @@ impl Acknowledged {
 pub struct Publisher {
     number: u64,
     topics: Vec<&'static str>,
-    random: Random,
+    random: Rng,
     made: u64,
     limit: u64,
     /// Sent, perhaps several times, and not acknowledged. Those that are sent again after they were are in both.
@@ -82,7 +82,7 @@ impl Publisher {
         Self {
             number,
             topics: topics.to_vec(),
-            random: Random::new(seed ^ number),
+            random: Rng::with_seed(seed ^ number),
             made: 0,
             limit: u64::MAX,
             waiting: HashSet::new(),
@@ -145,7 +145,8 @@ impl Publisher {
     fn make(&mut self) -> Vec<u64> {
         let mut ids = Vec::new();
         while self.waiting.len() < WINDOW && self.made < self.limit {
-            let repeated = self.random.one_in(REPEATS_ONE_IN).then(|| self.acknowledged.any_recent(&mut self.random));
+            let repeated =
+                (self.random.usize(..REPEATS_ONE_IN) == 0).then(|| self.acknowledged.any_recent(&mut self.random));
             let id = repeated.flatten().unwrap_or_else(|| {
                 self.made += 1;
                 self.id(self.made - 1)

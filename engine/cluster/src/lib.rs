@@ -38,7 +38,6 @@ mod ids;
 pub mod log;
 mod mend;
 mod node;
-mod random;
 pub mod recovery;
 #[cfg(test)]
 mod simulator;

@@ -2,6 +2,8 @@
 //!
 //! - **Thread**: the dispatcher's. **In**: how far it has pushed. **Out**: marks, for the worker at the link's other end.
 
+use fastrand::Rng;
+
 use crate::queue::spsc;
 use crate::runtime::clock::{Clock, Nanos};
 
@@ -23,7 +25,7 @@ pub(crate) struct Marker {
     next: Nanos,
     /// Sequence of the first event that the worker does not see yet.
     published: u64,
-    random: u64,
+    random: Rng,
 }
 
 impl Marker {
@@ -31,7 +33,7 @@ impl Marker {
     pub fn new(clock: Clock, events_per_s: u32) -> (Self, spsc::Consumer<Mark>) {
         let (marks, consumer) = spsc::ring(MARKS);
         let interval = 1_000_000_000 / Nanos::from(events_per_s.max(1));
-        (Self { marks, clock, interval, next: 0, published: 0, random: 0x9e37_79b9_7f4a_7c15 }, consumer)
+        (Self { marks, clock, interval, next: 0, published: 0, random: Rng::with_seed(1) }, consumer)
     }
 
     /// Call it before the events up to `sequence` become visible to the worker, so that it finds their mark in time.
@@ -41,13 +43,10 @@ impl Marker {
         if now < self.next {
             return;
         }
-        // Xorshift: any event of the burst, and intervals that no rhythm of the traffic can match.
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
-        self.next = now + self.interval / 2 + self.random % self.interval;
+        // Randomize the interval and the event within the burst, so that periodic traffic cannot bias the sample.
+        self.next = now + self.interval / 2 + self.random.u64(..self.interval);
         // A full ring: the worker is far behind, and has enough to trace.
-        let _ = self.marks.push(Mark { sequence: first + self.random % (sequence - first), dispatched: now });
+        let _ = self.marks.push(Mark { sequence: self.random.u64(first..sequence), dispatched: now });
         self.marks.publish();
     }
 }

@@ -2,7 +2,7 @@
 
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::publisher::{DEAD_LETTERED, DUPLICATE, Publisher};
-use eventstream_tests::random::Random;
+use fastrand::Rng;
 
 use super::kills::{FOLDER, OtherHalf};
 use super::*;
@@ -28,7 +28,7 @@ fn letters_acknowledged_as_dead_lettered_survive_every_power_cut() {
     }
     let seed = u64::from(std::process::id());
     println!("seed {seed}");
-    let (mut folder, mut random) = (DataFolder::new(), Random::new(seed));
+    let (mut folder, mut random) = (DataFolder::new(), Rng::with_seed(seed));
     let mut publishers: Vec<_> = (1..=PUBLISHERS).map(|number| Publisher::new(number, 1, &["t/0", "t/1"])).collect();
     let mut changed_files = 0;
     for _ in 0..ROUNDS {
@@ -39,10 +39,10 @@ fn letters_acknowledged_as_dead_lettered_survive_every_power_cut() {
             publishers.iter_mut().for_each(|publisher| {
                 scope.spawn(|| publisher.publish(port, &stop));
             });
-            std::thread::sleep(Duration::from_micros(10_000 + random.below(30_000) as u64));
+            std::thread::sleep(Duration::from_micros(10_000 + random.u64(..30_000)));
             rejecting.kill();
         });
-        changed_files += power_cut(&folder, random.draw());
+        changed_files += power_cut(&folder, random.u64(..));
         let on_disk = OnDisk::of(&folder.path());
         for id in publishers.iter().flat_map(|publisher| publisher.acknowledged().ids()) {
             assert_eq!(on_disk.found.get(&id), Some(&(0, 1)), "{id} was told to be in the dead letter queue");

@@ -14,7 +14,7 @@ use eventstream_tests::consumer::{Consumer, Delivered};
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::publisher::{Publisher, payload_of};
-use eventstream_tests::random::Random;
+use fastrand::Rng;
 use serde_json::{Value, json};
 
 use super::LIMITS;
@@ -68,7 +68,7 @@ impl Memory {
 }
 
 /// Subscribes, works, goes without a word now and then, and comes back, until the engine is gone or everything was seen.
-fn subscriber(port: u16, memory: &mut Memory, random: &mut Random, gone: &AtomicBool) {
+fn subscriber(port: u16, memory: &mut Memory, random: &mut Rng, gone: &AtomicBool) {
     let subscription = json!({
         "sub": 1, "filter": "kept/#", "durable": "books", "start": "earliest", "max_in_flight": MAX_IN_FLIGHT,
     });
@@ -83,15 +83,15 @@ fn subscriber(port: u16, memory: &mut Memory, random: &mut Random, gone: &Atomic
             Ok(answer) => _ = answer.unwrap_or_else(|refused| panic!("{refused}")),
             Err(_) => return,
         }
-        let (mut undone, mut left) = (Vec::new(), 20 + random.below(2_000));
+        let (mut undone, mut left) = (Vec::new(), 20 + random.usize(..2_000));
         while left > 0 && !memory.is_over {
             let Ok(event) = consumer.event() else { return };
             memory.take(&event);
             undone.push(event.offset);
             left -= 1;
-            if undone.len() == MAX_IN_FLIGHT || random.one_in(9) {
+            if undone.len() == MAX_IN_FLIGHT || random.usize(..9) == 0 {
                 // In any order, and not always all.
-                let kept = if random.one_in(2) { undone.pop() } else { None };
+                let kept = if random.bool() { undone.pop() } else { None };
                 if consumer.done(1, &undone).is_err() {
                     return;
                 }
@@ -114,7 +114,7 @@ fn kept(folder: &DataFolder, file: &str) -> Option<(u64, HashSet<u64>)> {
 struct Kills {
     folder: DataFolder,
     publishers: Vec<Publisher>,
-    random: Random,
+    random: Rng,
     memory: Memory,
     /// As it was when the engine was killed last.
     kept: (u64, HashSet<u64>),
@@ -141,7 +141,7 @@ topics:
     fn kill(&mut self) {
         let engine = self.setup().start();
         let (port, stop) = (engine.tcp_port(), AtomicBool::new(false));
-        let more = Duration::from_micros(self.random.below(400_000) as u64);
+        let more = Duration::from_micros(self.random.u64(..400_000));
         let (memory, random, folder) = (&mut self.memory, &mut self.random, &self.folder);
         let (before, waited) = (self.kept.0, Instant::now());
         let mut killed = waited;
@@ -161,7 +161,7 @@ topics:
             engine.kill();
         });
         if self.rounds.is_multiple_of(2) {
-            self.changed_files += power_cut(&self.folder, self.random.draw());
+            self.changed_files += power_cut(&self.folder, self.random.u64(..));
         }
         self.rounds += 1;
         self.check();
@@ -212,7 +212,7 @@ fn every_acknowledged_event_is_delivered_and_done_ones_are_not_redelivered() {
     let mut kills = Kills {
         folder: DataFolder::new(),
         publishers: (1..=PUBLISHERS).map(|number| Publisher::new(number, seed, &TOPICS)).collect(),
-        random: Random::new(seed),
+        random: Rng::with_seed(seed),
         memory: Memory::default(),
         kept: (0, HashSet::new()),
         seen: HashSet::new(),

@@ -5,8 +5,8 @@ use std::net::{Ipv4Addr, UdpSocket};
 
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::ports::free_ports;
-use eventstream_tests::random::Random;
 use eventstream_tests::subscriber::Subscriber;
+use fastrand::Rng;
 
 use super::flow;
 
@@ -25,12 +25,12 @@ fn two_copies_of_a_feed_become_one() {
     let engine = Setup::default().config(&config).start();
     let mut subscriber = Subscriber::connect(engine.tcp_port());
     subscriber.subscribe(r#"{"sub":1,"filter":"feed"}"#);
-    let mut random = Random::new(20);
+    let mut random = Rng::with_seed(20);
     let paths = [one, other].map(|port| (port, UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()));
     let (mut union, mut sent) = (BTreeSet::new(), [0; 2]);
     for number in 0..MESSAGES {
         for (path, (port, socket)) in paths.iter().enumerate() {
-            if random.below(100) == 0 {
+            if random.usize(..100) == 0 {
                 continue;
             }
             // The copies differ in what is not their id.

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::publisher::{DUPLICATE, DURABLE, Publisher, WRITTEN};
-use eventstream_tests::random::Random;
+use fastrand::Rng;
 
 use super::{TOPICS, assert_each_once, config, times_logged};
 use crate::power_cut::power_cut;
@@ -18,7 +18,7 @@ const PUBLISHERS: u64 = 4;
 struct Crashes {
     folder: DataFolder,
     publishers: Vec<Publisher>,
-    random: Random,
+    random: Rng,
     policy: &'static str,
     changed_files: usize,
     killed_while_starting: usize,
@@ -40,7 +40,7 @@ impl Crashes {
         Self {
             folder: DataFolder::new(),
             publishers: (1..=PUBLISHERS).map(|number| Publisher::new(number, seed, &TOPICS)).collect(),
-            random: Random::new(seed),
+            random: Rng::with_seed(seed),
             policy,
             changed_files: 0,
             killed_while_starting: 0,
@@ -54,16 +54,16 @@ impl Crashes {
     }
 
     fn cut(&mut self) {
-        self.changed_files += power_cut(&self.folder, self.random.draw());
+        self.changed_files += power_cut(&self.folder, self.random.u64(..));
     }
 
     /// Load, perhaps with a disk that fails for a while, the end, and perhaps another one before the next start is complete.
     fn crash(&mut self) {
         let engine = self.setup().start();
         let (port, stop) = (engine.tcp_port(), AtomicBool::new(false));
-        let mut pause = |bound: usize| Duration::from_micros(self.random.below(bound) as u64);
+        let mut pause = |bound: u64| Duration::from_micros(self.random.u64(..bound));
         let (before, after) = (pause(150_000), pause(50_000));
-        let fault = ["sync=1", "sync=3", "write=EIO", "write=ENOSPC"].get(self.random.below(8));
+        let fault = ["sync=1", "sync=3", "write=EIO", "write=ENOSPC"].get(self.random.usize(..8));
         std::thread::scope(|scope| {
             for publisher in &mut self.publishers {
                 let stop = &stop;
@@ -79,9 +79,9 @@ impl Crashes {
             engine.kill();
         });
         self.cut();
-        if self.random.one_in(4) {
+        if self.random.usize(..4) == 0 {
             let engine = self.setup().launch();
-            std::thread::sleep(Duration::from_micros(self.random.below(60_000) as u64));
+            std::thread::sleep(Duration::from_micros(self.random.u64(..60_000)));
             engine.kill();
             self.cut();
             self.killed_while_starting += 1;

@@ -8,7 +8,7 @@ use eventstream::dispatch::TopicEntry;
 use eventstream::frame::{FrameHeader, Priority, encode};
 use eventstream::worker::Outcome;
 use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec};
-use eventstream_tests::random::Random;
+use fastrand::Rng;
 
 use super::{closed, dead, limits, strict, windowed};
 
@@ -21,14 +21,14 @@ type Log = Arc<Mutex<Vec<(String, u32)>>>;
 
 /// Handles windows, and sometimes has them retried or refuses one of their events.
 fn handler(log: &Log, seed: u64) -> FnHandler {
-    let (log, mut random) = (log.clone(), Random::new(seed));
+    let (log, mut random) = (log.clone(), Rng::with_seed(seed));
     FnHandler::new(|_, _| Outcome::Done).with_windows(move |window| {
         assert!(window.len() <= 7 && (window.bytes() <= 1000 || window.len() == 1), "{}", window.len());
-        if random.one_in(4) {
+        if random.usize(..4) == 0 {
             return Outcome::Retry;
         }
         for event in window.events() {
-            if random.one_in(20) {
+            if random.usize(..20) == 0 {
                 event.settle(Outcome::Reject("by chance"));
             } else {
                 let sequence = u32::from_be_bytes(*event.payload().first_chunk().expect("a sequence"));
@@ -40,7 +40,7 @@ fn handler(log: &Log, seed: u64) -> FnHandler {
 }
 
 struct Run {
-    random: Random,
+    random: Rng,
     pipeline: Pipeline,
     log: Log,
     sequences: HashMap<usize, u32>,
@@ -49,7 +49,7 @@ struct Run {
 impl Run {
     /// The first topics are in strict order, the last have no entry.
     fn new(seed: u64) -> Self {
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let entry = |number: usize| -> TopicEntry {
             let name = format!("t{number}");
             if number < 4 { strict(&name, 3 + number as u32) } else { windowed(&name, 7) }
@@ -57,8 +57,8 @@ impl Run {
         let spec = PipelineSpec {
             topics: (0..6).map(entry).collect(),
             unnamed_window: Some(limits(5)),
-            window_slots: 2 + random.below(6),
-            window_events: 8 + random.below(60),
+            window_slots: 2 + random.usize(..6),
+            window_events: 8 + random.usize(..60),
             dead_letter_depth: 16,
             source_slots: 256,
             spsc_depth: 1024,
@@ -66,18 +66,18 @@ impl Run {
             ..PipelineSpec::default()
         };
         let log = Log::default();
-        let pipeline = Pipeline::new(&spec, |_, _| handler(&log, random.draw()));
+        let pipeline = Pipeline::new(&spec, |_, _| handler(&log, random.u64(..)));
         Self { random, pipeline, log, sequences: HashMap::new() }
     }
 
     fn send(&mut self) {
         let mut bytes = Vec::new();
-        let count = 1 + self.random.below(5);
+        let count = 1 + self.random.usize(..5);
         for _ in 0..count {
-            let topic = self.random.below(TOPICS);
+            let topic = self.random.usize(..TOPICS);
             let sequence = self.sequences.entry(topic).or_default();
             let mut payload = sequence.to_be_bytes().to_vec();
-            payload.resize(4 + self.random.below(380), 0);
+            payload.resize(4 + self.random.usize(..380), 0);
             encode(&mut bytes, &FrameHeader::new(Priority::Batch), format!("t{topic}").as_bytes(), &payload);
             *sequence += 1;
         }
@@ -85,11 +85,11 @@ impl Run {
     }
 
     fn step(&mut self) {
-        if self.random.one_in(3) {
+        if self.random.usize(..3) == 0 {
             self.send();
         }
-        self.pipeline.advance(self.random.below(4_000_000) as u64);
-        let agent = self.random.pick(&self.pipeline.agents).clone();
+        self.pipeline.advance(self.random.u64(..4_000_000));
+        let agent = self.random.choice(&self.pipeline.agents).unwrap().clone();
         self.pipeline.step_one(&agent);
     }
 }

@@ -21,6 +21,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use fastrand::Rng;
 use raft::eraftpb::Entry;
 
 use crate::disk::Disk;
@@ -28,7 +29,6 @@ use crate::format::{
     HEADER_BYTES, Identity, Index, SegmentHeader, SegmentName, State, Tip, Vote, encode_entry, entry_bytes, epoch_of,
 };
 use crate::mend::{Mend, in_place};
-use crate::random::Random;
 use plan::Plan;
 use segment::Segment;
 
@@ -63,7 +63,7 @@ impl Item {
 pub struct Log {
     options: LogOptions,
     identity: Identity,
-    random: Random,
+    random: Rng,
     /// For entries that are not in memory any more.
     reader: Box<dyn Disk>,
     /// Why an entry could not be read back.
@@ -190,8 +190,7 @@ impl Log {
             self.plan.truncate_afterwards(last.file.clone(), last.end);
         }
         let before = self.tip();
-        let name =
-            SegmentName { number: self.next_number, base_index: before.index + 1, salt: self.random.number() as u32 };
+        let name = SegmentName { number: self.next_number, base_index: before.index + 1, salt: self.random.u32(..) };
         self.next_number += 1;
         let header = SegmentHeader { name, epoch, before };
         let segment = Segment::new(&header);

@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::io;
 
+use fastrand::Rng;
+
 use super::plan::Plan;
 use super::segment::{Scan, Segment};
 use super::{Item, Log, LogOptions};
@@ -18,7 +20,6 @@ use crate::format::{
     VOTE_FILE, Vote, first_term,
 };
 use crate::mend::{Mend, in_place};
-use crate::random::Random;
 
 /// Why a directory cannot be opened.
 #[derive(Debug)]
@@ -262,7 +263,7 @@ impl Log {
         let mut log = Self {
             options,
             identity,
-            random: Random(seed),
+            random: Rng::with_seed(seed),
             reader,
             unreadable: RefCell::new(None),
             vote,

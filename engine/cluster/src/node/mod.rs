@@ -21,6 +21,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 
+use fastrand::Rng;
 use raft::eraftpb::{Message, MessageType};
 use raft::{Config, RawNode, StateRole};
 
@@ -29,7 +30,6 @@ use crate::format::{Identity, State};
 use crate::ids::{CommittedIds, EventId};
 use crate::log::{Job, Log, LogOptions, OpenError};
 use crate::mend::{Mend, in_place};
-use crate::random::Random;
 use lead::Lead;
 
 #[derive(Clone, Debug)]
@@ -118,7 +118,7 @@ pub struct Node<R> {
     raft: RawNode<Log>,
     records: R,
     options: NodeOptions,
-    random: Random,
+    random: Rng,
     /// By the clock of this node, which has nothing to do with that of any other.
     now_ns: u64,
     /// The term and role for which the election timeout was drawn.
@@ -162,7 +162,7 @@ impl<R: Records> Node<R> {
         replayed?;
         states.iter().for_each(|state| log.note_applied(state));
         log.set_start(state.clone());
-        let (id, random) = (log.identity().node, Random(options.seed ^ 0x5eed));
+        let (id, random) = (log.identity().node, Rng::with_seed(options.seed ^ 0x5eed));
         let raft = RawNode::new(&config(id, commit, &options), log, &slog::Logger::root(slog::Discard, slog::o!()))
             .map_err(|error| OpenError::Damaged(error.to_string()))?;
         let mut this = Self {
@@ -337,7 +337,7 @@ impl<R: Records> Node<R> {
         if self.timeout_for != current {
             self.timeout_for = current;
             let ticks = self.options.election_ticks;
-            self.timeout_ticks = ticks + self.random.below(ticks as u64) as usize;
+            self.timeout_ticks = ticks + self.random.usize(..ticks);
         }
         self.raft.raft.set_randomized_election_timeout(self.timeout_ticks);
     }

@@ -1,5 +1,6 @@
 //! Situations that random runs meet too rarely to prove a mend by them.
 
+use fastrand::Rng;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
 
@@ -7,13 +8,12 @@ use super::{Node, NodeOptions};
 use crate::format::{Identity, Kind, Member, Members, Stamp, State, Tip};
 use crate::log::{Log, create};
 use crate::mend::{Mend, without};
-use crate::random::Random;
 use crate::simulator::{Profile, SimulatedDisk, TestRecords};
 
 type TestNode = Node<TestRecords>;
 
 fn options() -> NodeOptions {
-    Profile::GENERAL.options(&mut Random(1))
+    Profile::GENERAL.options(&mut Rng::with_seed(1))
 }
 
 fn members(voters: &[u64], learners: &[u64]) -> Members {

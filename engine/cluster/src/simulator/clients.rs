@@ -33,16 +33,16 @@ pub struct Handled {
 impl World<'_> {
     /// A client sends a few events: new ones, ones that were not answered, or ones that another copy of the feed brings again.
     pub fn send_events(&mut self, client: usize) {
-        let count = 1 + self.random.below(3);
+        let count = 1 + self.random.u64(..3);
         let mut ids = Vec::new();
         for _ in 0..count {
             let sender = &mut self.clients[client];
-            let choice = self.random.below(8);
+            let choice = self.random.u64(..8);
             let brings_again = choice == 0 && !self.is_healed;
             let old = if brings_again { &sender.answered } else { &sender.waiting };
             if !old.is_empty() && (choice < 4 || self.is_healed || sender.waiting.len() > 8) {
                 // Of the answered events, some are about as old as the window.
-                let back = self.random.below(old.len().min(if brings_again { 100 } else { 6 }) as u64) as usize;
+                let back = self.random.usize(..old.len().min(if brings_again { 100 } else { 6 }));
                 ids.push(old[old.len() - 1 - back]);
             } else if !self.is_healed {
                 sender.sent += 1;
@@ -60,8 +60,8 @@ impl World<'_> {
     /// Mostly a client, or the node that forwards its events, follows what a node says of the leader. It may be wrong.
     fn find_leader(&mut self, client: usize) {
         let asked = &self.machines[self.clients[client].leader];
-        let named = asked.node.as_ref().and_then(|node| node.leader()).filter(|_| self.random.below(6) > 0);
-        let any = self.random.below(self.machines.len() as u64);
+        let named = asked.node.as_ref().and_then(|node| node.leader()).filter(|_| self.random.u64(..6) > 0);
+        let any = self.random.u64(..self.machines.len() as u64);
         self.clients[client].leader = named.map_or(any, |leader| leader - 1) as usize;
     }
 
@@ -88,7 +88,7 @@ impl World<'_> {
             let start = self.machines[machine].start;
             let handled = Handled { machine, start, term: claimed_in, ids: claimed };
             // Most events are handled at once. Some take long, or ask to be handled again later.
-            let delay = if self.random.below(8) == 0 { self.random.below(self.profile.handler_delay) } else { 0 };
+            let delay = if self.random.u64(..8) == 0 { self.random.u64(..self.profile.handler_delay) } else { 0 };
             if delay == 0 { self.propose(handled) } else { self.handle_later(delay, handled) }
         }
     }
@@ -96,8 +96,8 @@ impl World<'_> {
     /// The handler is done with events, or gives them back.
     pub fn propose(&mut self, handled: Handled) {
         let Handled { machine, start, term, ids } = handled;
-        let filler = if self.random.below(30) == 0 { 3000 } else { self.random.below(40) as usize };
-        let gives_back = self.random.below(16) == 0;
+        let filler = if self.random.u64(..30) == 0 { 3000 } else { self.random.usize(..40) };
+        let gives_back = self.random.u64(..16) == 0;
         if self.machines[machine].paused_until > self.time {
             let delay = self.machines[machine].paused_until - self.time;
             return self.handle_later(delay, Handled { machine, start, term, ids });

@@ -6,9 +6,10 @@ use std::io;
 use std::ops::Range;
 use std::rc::Rc;
 
+use fastrand::Rng;
+
 use crate::disk::{Disk, read_all};
 use crate::format::{Index, SegmentHeader, VOTE_COPY_POSITIONS, VOTE_FILE, Vote};
-use crate::random::Random;
 
 /// Smaller than that of any device, so that small entries tear too.
 const SECTOR: usize = 64;
@@ -91,14 +92,14 @@ impl SimulatedDisk {
     }
 
     /// Takes back what no sync has covered, or parts of it.
-    pub fn power_cut(&self, random: &mut Random) {
+    pub fn power_cut(&self, random: &mut Rng) {
         let contents = &mut *self.0.borrow_mut();
         for (name, file) in std::mem::take(&mut contents.removed) {
-            if random.below(2) == 0 {
+            if random.bool() {
                 contents.files.entry(name).or_insert(file);
             }
         }
-        contents.files.retain(|_, file| file.is_name_synced || random.below(2) == 0);
+        contents.files.retain(|_, file| file.is_name_synced || random.bool());
         for file in contents.files.values_mut().filter(|file| !file.undo.is_empty()) {
             file.undo_some(random);
         }
@@ -117,7 +118,7 @@ impl SimulatedDisk {
     }
 
     /// Flips a bit of something that is durable, but not in the vote, and tells whether there was anything.
-    pub fn flip(&self, random: &mut Random) -> bool {
+    pub fn flip(&self, random: &mut Rng) -> bool {
         let contents = &mut *self.0.borrow_mut();
         // A power cut may have left a file without content.
         let files = contents.files.iter_mut().filter(|(name, file)| *name != VOTE_FILE && !file.bytes.is_empty());
@@ -125,15 +126,15 @@ impl SimulatedDisk {
         if files.is_empty() {
             return false;
         }
-        let chosen = random.below(files.len() as u64) as usize;
+        let chosen = random.usize(..files.len());
         let (name, file) = &mut files[chosen];
         let written = file.bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
-        let position = random.below(written as u64 + 1) as usize;
+        let position = random.usize(..=written);
         let is_recent = contents.recent.iter().any(|(recent, range)| recent == *name && range.contains(&position));
         if is_recent || !file.undo.is_empty() {
             return false;
         }
-        file.bytes[position] ^= 1 << random.below(8);
+        file.bytes[position] ^= 1 << random.u64(..8);
         true
     }
 
@@ -160,10 +161,10 @@ impl File {
         self.bytes[position..end].copy_from_slice(bytes);
     }
 
-    fn undo_some(&mut self, random: &mut Random) {
-        let (kind, salt) = (random.below(4), random.number());
+    fn undo_some(&mut self, random: &mut Rng) {
+        let (kind, salt) = (random.u64(..4), random.u64(..));
         let undo = std::mem::take(&mut self.undo);
-        let first_lost = random.below(undo.len() as u64) as usize;
+        let first_lost = random.usize(..undo.len());
         for (number, change) in undo.iter().enumerate().rev() {
             for start in (0..change.old.len()).step_by(SECTOR) {
                 let at = change.position + start;
@@ -171,7 +172,7 @@ impl File {
                     0 => false,
                     1 => true,
                     2 => number >= first_lost,
-                    _ => Random(salt ^ (at / SECTOR) as u64).below(2) == 0,
+                    _ => Rng::with_seed(salt ^ (at / SECTOR) as u64).bool(),
                 };
                 if is_lost {
                     let until = change.old.len().min(start + SECTOR);

@@ -1,10 +1,11 @@
 //! What goes wrong, how often, and in which clusters.
 
+use fastrand::Rng;
+
 use super::machine::Machine;
 use super::world::{Cut, ELECTION_TICKS, TICK, World};
 use crate::log::LogOptions;
 use crate::node::NodeOptions;
-use crate::random::Random;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
@@ -93,18 +94,18 @@ impl Profile {
     };
 
     /// About half of the faults, at least one. A cluster that knows all of them seldom gets far with any.
-    pub fn some_faults(&self, random: &mut Random) -> Vec<(Fault, u32)> {
-        let some: Vec<_> = self.faults.iter().copied().filter(|_| random.below(2) == 0).collect();
+    pub fn some_faults(&self, random: &mut Rng) -> Vec<(Fault, u32)> {
+        let some: Vec<_> = self.faults.iter().copied().filter(|_| random.bool()).collect();
         if some.is_empty() { self.faults.to_vec() } else { some }
     }
 
-    pub fn options(&self, random: &mut Random) -> NodeOptions {
-        let segment_bytes = self.segment_bytes[random.below(self.segment_bytes.len() as u64) as usize];
+    pub fn options(&self, random: &mut Rng) -> NodeOptions {
+        let segment_bytes = self.segment_bytes[random.usize(..self.segment_bytes.len())];
         let log = LogOptions {
             segment_bytes,
             retention_bytes: self.retention_bytes,
             window_ns: self.window * TICK,
-            tail_bytes: random.below(4000) as usize,
+            tail_bytes: random.usize(..4000),
         };
         NodeOptions {
             log,
@@ -112,9 +113,9 @@ impl Profile {
             election_ticks: ELECTION_TICKS,
             heartbeat_ticks: ELECTION_TICKS / 5,
             uncommitted_bytes: 8000,
-            message_bytes: random.below(4000),
+            message_bytes: random.u64(..4000),
             entry_bytes_max: 1 << 20,
-            messages_in_flight: 1 + random.below(16) as usize,
+            messages_in_flight: 1 + random.usize(..16),
             seed: 0,
         }
     }
@@ -123,7 +124,7 @@ impl Profile {
 impl World<'_> {
     pub fn go_wrong(&mut self) {
         let weights: u32 = self.faults.iter().map(|(_, weight)| weight).sum();
-        let mut choice = self.random.below(u64::from(weights)) as u32;
+        let mut choice = self.random.u32(..weights);
         let fault = self.faults.iter().copied().find(|(_, weight)| {
             let is_chosen = choice < *weight;
             choice = choice.saturating_sub(*weight);
@@ -131,14 +132,14 @@ impl World<'_> {
         });
         let Some((fault, _)) = fault else { return };
         let members: Vec<usize> = self.truth.state.members.keys().map(|id| *id as usize - 1).collect();
-        let at = members[self.random.below(members.len() as u64) as usize];
+        let at = members[self.random.usize(..members.len())];
         self.trace(|| format!("{fault:?} hits node {}", at + 1));
         self.commit(fault, at);
     }
 
     /// Lets a fault hit a machine.
     pub fn commit(&mut self, fault: Fault, at: usize) {
-        let lasts = TICK * (1 + self.random.below(4 * ELECTION_TICKS as u64));
+        let lasts = TICK * (1 + self.random.u64(..4 * ELECTION_TICKS as u64));
         let until = self.time + lasts;
         match fault {
             Fault::Kill => self.stop(at, false),
@@ -153,8 +154,8 @@ impl World<'_> {
                 }
             }
             Fault::CutLink | Fault::LinkFlaps => {
-                let other = self.random.below(self.machines.len() as u64) + 1;
-                let period = if fault == Fault::CutLink { u64::MAX } else { 1 + self.random.below(60 * TICK) };
+                let other = self.random.u64(..self.machines.len() as u64) + 1;
+                let period = if fault == Fault::CutLink { u64::MAX } else { 1 + self.random.u64(..60 * TICK) };
                 self.cut.insert((at as u64 + 1, other), Cut { until, period });
             }
             Fault::DiskHangs => self.machines[at].hangs_until = until,
@@ -165,7 +166,7 @@ impl World<'_> {
                 self.machines[at].disk.flip_vote();
             }
             Fault::FileFlips | Fault::DiskIsWiped => self.damage(fault, at),
-            Fault::Resize => self.target = [1, 3, 5][self.random.below(3) as usize],
+            Fault::Resize => self.target = [1, 3, 5][self.random.usize(..3)],
             Fault::RemoveLeader => {
                 self.leaving = self.machines.iter().find(|machine| machine.is_leader()).map(|leader| leader.id)
             }
@@ -182,7 +183,7 @@ impl World<'_> {
         machine.start += 1;
         if let Some(job) = machine.job.take() {
             machine.disk.begin_job();
-            machine.disk.stop_in(Some(self.random.below(12) as u32));
+            machine.disk.stop_in(Some(self.random.u32(..12)));
             let _ = job.perform(&mut machine.disk);
             machine.disk.stop_in(None);
         }

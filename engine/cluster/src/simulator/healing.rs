@@ -25,10 +25,9 @@ impl World<'_> {
         {
             return;
         }
-        let pick = |random: u64| members[random as usize];
-        let id = pick(self.random.below(members.len() as u64));
-        let other = pick(self.random.below(members.len() as u64));
-        match self.random.below(5) {
+        let id = members[self.random.usize(..members.len())];
+        let other = members[self.random.usize(..members.len())];
+        match self.random.u64(..5) {
             0 => {
                 self.trace(|| format!("node {id} stays away"));
                 self.machines[id as usize - 1].stays_away = true;

@@ -39,7 +39,7 @@ impl World<'_> {
             return self.may_remove(*node, &members).then_some(Change::Remove { node: *node });
         }
         self.leaving = None;
-        let any = self.random.below(members.len() as u64) as usize;
+        let any = self.random.usize(..members.len());
         let node = members.keys().nth(any).filter(|_| members.len() > self.target)?;
         self.may_remove(*node, &members).then_some(Change::Remove { node: *node })
     }

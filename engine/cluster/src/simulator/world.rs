@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
+use fastrand::Rng;
 use raft::eraftpb::{Message, MessageType};
 
 use super::clients::{Client, Handled};
@@ -13,7 +14,6 @@ use super::{Fault, Profile, Summary};
 use crate::format::{Identity, Member, State, Tip};
 use crate::log::{OpenError, create};
 use crate::node::{Node, NodeOptions, Stopped};
-use crate::random::Random;
 
 /// Time between two ticks of a node. All other times are in the same unit.
 pub const TICK: u64 = 100;
@@ -87,7 +87,7 @@ pub struct World<'p> {
     pub profile: &'p Profile,
     /// Those of the profile that this cluster meets.
     pub faults: Vec<(Fault, u32)>,
-    pub random: Random,
+    pub random: Rng,
     pub time: u64,
     pub machines: Vec<Machine>,
     pub clients: Vec<Client>,
@@ -112,7 +112,7 @@ pub struct World<'p> {
 
 impl<'p> World<'p> {
     pub fn new(seed: u64, profile: &'p Profile, is_traced: bool) -> Self {
-        let mut random = Random(seed.wrapping_mul(0x2545_f491_4f6c_dd1d) ^ 0x6a09_e667);
+        let mut random = Rng::with_seed(seed.wrapping_mul(0x2545_f491_4f6c_dd1d) ^ 0x6a09_e667);
         let options = profile.options(&mut random);
         let mut this = Self {
             profile,
@@ -135,7 +135,7 @@ impl<'p> World<'p> {
             events: BinaryHeap::new(),
             scheduled: 0,
         };
-        let count = profile.nodes[this.random.below(profile.nodes.len() as u64) as usize];
+        let count = profile.nodes[this.random.usize(..profile.nodes.len())];
         this.target = count as usize;
         let member = |id| (id, Member { votes: true, address: format!("node-{id}"), directory: id });
         let tip = Tip { index: 1, term: 1, time_ns: 1 << 40, ..Tip::default() };
@@ -153,8 +153,8 @@ impl<'p> World<'p> {
     /// A new machine, whose node begins with this state.
     pub fn add_machine(&mut self, state: &State) -> u64 {
         let id = self.machines.len() as u64 + 1;
-        let hours = if self.random.below(2) == 0 { 0 } else { self.random.below(1 << 30) };
-        let mut machine = Machine::new(id, ((1 << 40) + hours, self.random.below(10)));
+        let hours = if self.random.bool() { 0 } else { self.random.u64(..1 << 30) };
+        let mut machine = Machine::new(id, ((1 << 40) + hours, self.random.u64(..10)));
         let identity = Identity { cluster: 7, node: id, epoch: 1, directory: id };
         create(&mut machine.disk, &identity, state).unwrap();
         self.machines.push(machine);
@@ -222,7 +222,7 @@ impl<'p> World<'p> {
                 self.send_events(client);
                 let interval = self.profile.send_interval;
                 let delay = TICK * if self.is_healed { interval.min(8) } else { interval };
-                let delay = 1 + self.random.below(2 * delay);
+                let delay = 1 + self.random.u64(..2 * delay);
                 self.after(delay, Event::Send { client });
                 Some(self.clients[client].leader)
             }
@@ -235,14 +235,14 @@ impl<'p> World<'p> {
             Event::Fault => {
                 if !self.is_healed {
                     self.go_wrong();
-                    let delay = 1 + self.random.below(2 * self.profile.fault_interval * TICK);
+                    let delay = 1 + self.random.u64(..2 * self.profile.fault_interval * TICK);
                     self.after(delay, Event::Fault);
                 }
                 None
             }
             Event::Operate => {
                 let touched = self.operate();
-                let delay = TICK * (10 + self.random.below(40));
+                let delay = TICK * (10 + self.random.u64(..40));
                 self.after(delay, Event::Operate);
                 touched
             }
@@ -294,10 +294,10 @@ impl<'p> World<'p> {
             }
             return;
         }
-        if self.random.below(1000) < losses {
+        if self.random.u64(..1000) < losses {
             return;
         }
-        if self.random.below(1000) < losses {
+        if self.random.u64(..1000) < losses {
             let delay = self.delay();
             self.after(delay, Event::Deliver(Box::new(message.clone())));
         }
@@ -307,10 +307,10 @@ impl<'p> World<'p> {
 
     /// Most messages take a part of a tick. Some are overtaken by many others.
     fn delay(&mut self) -> u64 {
-        match self.random.below(if self.is_healed { 90 } else { 100 }) {
-            99 => 1 + self.random.below(40 * TICK),
-            95.. => 1 + self.random.below(5 * TICK),
-            _ => 1 + self.random.below(TICK / 2),
+        match self.random.u64(..if self.is_healed { 90 } else { 100 }) {
+            99 => 1 + self.random.u64(..40 * TICK),
+            95.. => 1 + self.random.u64(..5 * TICK),
+            _ => 1 + self.random.u64(..TICK / 2),
         }
     }
 
@@ -369,7 +369,7 @@ impl<'p> World<'p> {
     }
 
     pub fn start_later(&mut self, at: usize) {
-        let delay = 1 + self.random.below(if self.is_healed { 2 } else { self.profile.downtime } * TICK);
+        let delay = 1 + self.random.u64(..if self.is_healed { 2 } else { self.profile.downtime } * TICK);
         self.after(delay, Event::Start { machine: at });
     }
 
@@ -381,9 +381,9 @@ impl<'p> World<'p> {
         machine.start += 1;
         machine.disk.begin_job();
         machine.disk.fill(machine.is_full_until > self.time);
-        let stops_in = (!self.is_healed && self.random.below(10) == 0).then(|| 1 + self.random.below(12) as u32);
+        let stops_in = (!self.is_healed && self.random.u64(..10) == 0).then(|| 1 + self.random.u32(..12));
         machine.disk.stop_in(stops_in);
-        let options = NodeOptions { seed: self.random.number(), ..self.options.clone() };
+        let options = NodeOptions { seed: self.random.u64(..), ..self.options.clone() };
         let (mut disk, reader) = (machine.disk.clone(), Box::new(machine.disk.clone()));
         let opened = Node::open(&mut disk, reader, TestRecords, options);
         machine.disk.stop_in(None);
@@ -403,7 +403,7 @@ impl<'p> World<'p> {
             }
             Err(OpenError::Io(error)) => {
                 self.trace(|| format!("node {} cannot start: {error}", at + 1));
-                if self.random.below(2) == 0 {
+                if self.random.bool() {
                     self.machines[at].disk.power_cut(&mut self.random);
                 }
                 self.start_later(at);
@@ -439,8 +439,8 @@ impl<'p> World<'p> {
             let machine = &mut self.machines[at];
             machine.job = Some(job);
             machine.job_covers = machine.node.as_ref().map_or(Tip::default(), |node| node.log().tip());
-            let (start, slow) = (machine.start, if self.random.below(20) == 0 { 10 } else { 1 });
-            let delay = 1 + self.random.below(slow * TICK);
+            let (start, slow) = (machine.start, if self.random.u64(..20) == 0 { 10 } else { 1 });
+            let delay = 1 + self.random.u64(..slow * TICK);
             self.after(delay, Event::JobDone { machine: at, start });
         }
         output.messages.into_iter().for_each(|message| self.send(message));

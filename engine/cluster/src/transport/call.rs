@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use fastrand::Rng;
 use hyper_util::rt::TokioIo;
 use tonic::transport::{Channel, Endpoint};
 
@@ -9,7 +10,6 @@ use super::connection::{PeerTls, connect};
 use super::hello::objection;
 use super::wire::Hello;
 use super::{PROBE_INTERVAL, PROBE_TIME, Shared};
-use crate::random::Random;
 
 /// The first pause after a failure, which doubles with each further one.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -47,9 +47,9 @@ impl Shared {
 }
 
 /// Between half of the pause and all of it, so that nodes do not try in step.
-pub fn pause(failures: u32, random: &mut Random) -> Duration {
+pub fn pause(failures: u32, random: &mut Rng) -> Duration {
     let pause = PAUSE_MIN.saturating_mul(1 << failures.min(10)).min(PAUSE_MAX);
-    pause / 2 + Duration::from_millis(random.below(pause.as_millis() as u64 / 2 + 1))
+    pause / 2 + Duration::from_millis(random.u64(..=pause.as_millis() as u64 / 2))
 }
 
 #[cfg(test)]
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn pauses_grow_to_a_limit_and_differ() {
-        let mut random = Random(1);
+        let mut random = Rng::with_seed(1);
         for (failures, longest) in [(0, 50), (1, 100), (4, 800), (6, 2000), (u32::MAX, 2000)] {
             let pauses: Vec<_> = (0..100).map(|_| pause(failures, &mut random).as_millis()).collect();
             assert!(pauses.iter().all(|pause| (longest / 2..=longest).contains(pause)), "{failures}: {pauses:?}");

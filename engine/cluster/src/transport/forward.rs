@@ -10,6 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use fastrand::Rng;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
@@ -24,7 +25,6 @@ use super::wire::forward_answer::Content as Answered;
 use super::wire::forward_frame::Content as Frame;
 use super::wire::peer_client::PeerClient;
 use super::wire::{Answer, Batch, ForwardAnswer, ForwardFrame};
-use crate::random::Random;
 
 /// Batches that are sent and not answered. The leader's program decides how many it handles at a time.
 const UNANSWERED_MAX: usize = 256;
@@ -49,7 +49,7 @@ impl Forwarder {
     pub(super) fn start(shared: Arc<Shared>, seed: u64) -> Self {
         let (batches, incoming) = mpsc::channel(QUEUE);
         let bytes_max = shared.message_bytes_max;
-        tokio::spawn(run(shared, incoming, Random(seed)));
+        tokio::spawn(run(shared, incoming, Rng::with_seed(seed)));
         Self { batches, bytes_max }
     }
 
@@ -102,7 +102,7 @@ impl Unanswered {
     }
 }
 
-async fn run(shared: Arc<Shared>, mut incoming: mpsc::Receiver<Waiting>, mut random: Random) {
+async fn run(shared: Arc<Shared>, mut incoming: mpsc::Receiver<Waiting>, mut random: Rng) {
     let (mut unanswered, mut leader, mut failures) = (Unanswered::default(), shared.leader.subscribe(), 0);
     loop {
         let Ok(Some(node)) = leader.wait_for(Option::is_some).await.map(|leader| *leader) else { return };

@@ -7,6 +7,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use fastrand::Rng;
 use protobuf::Message as _;
 use raft::eraftpb::Message;
 use tokio::runtime::Handle;
@@ -22,7 +23,6 @@ use super::connection::HANDSHAKE_TIME;
 use super::wire::peer_client::PeerClient;
 use super::wire::raft_frame::Content;
 use super::wire::{Hello, RaftFrame};
-use crate::random::Random;
 
 /// Messages that wait for a connection to take them. Raft has fewer under way to a node that answers.
 const QUEUE_MESSAGES: usize = 1024;
@@ -74,7 +74,7 @@ impl Link {
         let (queue, messages) = mpsc::channel(QUEUE_MESSAGES);
         let (state, shared) = (Arc::new(LinkState::default()), shared.clone());
         let caller = Caller { shared, node, address: address.to_owned(), state: state.clone() };
-        let task = runtime.spawn(caller.run(messages, Random(seed))).abort_handle();
+        let task = runtime.spawn(caller.run(messages, Rng::with_seed(seed))).abort_handle();
         Self { queue, task, state }
     }
 
@@ -104,7 +104,7 @@ struct Caller {
 }
 
 impl Caller {
-    async fn run(self, mut messages: mpsc::Receiver<Message>, mut random: Random) {
+    async fn run(self, mut messages: mpsc::Receiver<Message>, mut random: Rng) {
         let mut failures = 0;
         loop {
             let trouble = match self.call().await {

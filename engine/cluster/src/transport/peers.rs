@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use fastrand::Rng;
 use raft::eraftpb::{Message, MessageType};
 use tokio::runtime::Handle;
 
@@ -12,7 +13,6 @@ use super::link::Link;
 use super::wire::Hello;
 use super::{Incoming, Shared};
 use crate::format::{Member, Members};
-use crate::random::Random;
 
 /// How long a node that is no member has to be silent until it is forgotten.
 const STRANGER_TIME: Duration = Duration::from_secs(10);
@@ -45,14 +45,14 @@ pub struct PeerStatus {
 pub struct Peers {
     runtime: Handle,
     shared: Arc<Shared>,
-    random: Random,
+    random: Rng,
     members: Members,
     peers: BTreeMap<u64, Peer>,
 }
 
 impl Peers {
     pub(super) fn new(runtime: Handle, shared: Arc<Shared>, seed: u64) -> Self {
-        Self { runtime, shared, random: Random(seed), members: Members::new(), peers: BTreeMap::new() }
+        Self { runtime, shared, random: Rng::with_seed(seed), members: Members::new(), peers: BTreeMap::new() }
     }
 
     /// Connects to new members, and gives up nodes that are none any more and have nothing to say. To be called now and then.
@@ -74,7 +74,7 @@ impl Peers {
         if self.peers.get(&node).is_some_and(|peer| (&peer.address, &peer.directory) == (address, directory)) {
             return;
         }
-        let mut link = || Link::new(&self.runtime, &self.shared, node, address, self.random.number());
+        let mut link = || Link::new(&self.runtime, &self.shared, node, address, self.random.u64(..));
         let (control, entries) = (link(), link());
         self.peers
             .insert(node, Peer { address: address.clone(), directory: *directory, heard: None, control, entries });

@@ -350,11 +350,10 @@ proptest! {
     #[test]
     fn forgets_early_only_what_it_counts(capacity in 16usize..200, span in 1u64..400, seed in any::<u64>()) {
         let (table, mut claimers) = table(capacity, 2);
-        let (mut state, mut forgotten) = (seed, 0u64);
+        let (mut random, mut forgotten) = (fastrand::Rng::with_seed(seed), 0u64);
         let mut claimed = HashMap::<u64, (u64, Option<ClaimToken>)>::new();
         for step in 0..4000u64 {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            let (n, who) = ((state >> 33) % span, (state >> 60) as usize % 2);
+            let (n, who) = (random.u64(..span), random.usize(..2));
             let now = step * TICK / 8;
             match claimers[who].claim(id(n), now) {
                 Claim::Won(token) => {
@@ -362,7 +361,7 @@ proptest! {
                         prop_assert!(pending.is_none(), "a pending id was forgotten");
                         forgotten += u64::from(now / TICK - time / TICK <= 100);
                     }
-                    let keep = token.is_remembered() && state >> 40 & 31 == 0;
+                    let keep = token.is_remembered() && random.u32(..32) == 0;
                     claimed.insert(n, (now, None));
                     if keep {
                         claimed.insert(n, (now, Some(token)));
@@ -374,7 +373,7 @@ proptest! {
                 Claim::Done => prop_assert!(claimed[&n].1.is_none()),
                 Claim::DeadLettered => prop_assert!(false),
             }
-            if state >> 45 & 15 == 0 && let Some(token) = claimed.get_mut(&n).and_then(|entry| entry.1.take()) {
+            if random.u32(..16) == 0 && let Some(token) = claimed.get_mut(&n).and_then(|entry| entry.1.take()) {
                 claimers[who].finish(token);
             }
         }

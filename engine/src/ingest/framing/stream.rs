@@ -391,7 +391,7 @@ mod tests {
         crate::fuzz::inputs(500, &samples, |bytes, random| {
             let whole = messages(bytes, bytes.len().max(1), 100_000);
             // Few enough pieces for a long stream.
-            let (piece, room) = (1 + bytes.len() / 50 + random.below(90), 1 + bytes.len() / 50 + random.below(90));
+            let (piece, room) = (1 + bytes.len() / 50 + random.usize(..90), 1 + bytes.len() / 50 + random.usize(..90));
             assert!(messages(bytes, piece, room) == whole, "pieces of {piece}, room {room}: {} lines", whole.0.len());
             let text_bytes: usize = whole.0.iter().map(Vec::len).sum();
             assert!(text_bytes <= bytes.len() && whole.0.iter().all(|line| (1..=LINE_BYTES_MAX).contains(&line.len())));

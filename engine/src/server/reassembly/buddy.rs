@@ -120,18 +120,14 @@ mod tests {
 
     #[test]
     fn runs_never_overlap_and_all_of_it_comes_back() {
-        let mut seed = 0x9e37_79b9_7f4a_7c15_u64;
-        let mut random = move |below: usize| {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (seed >> 33) as usize % below
-        };
+        let mut random = fastrand::Rng::with_seed(1);
         for blocks in [0, 1, 2, 3, 23, 64, 100, 257] {
             let mut buddy = Buddy::new(blocks);
             let mut used = vec![false; blocks];
             let mut extents: Vec<Extent> = Vec::new();
             for _ in 0..5000 {
-                if extents.is_empty() || random(5) < 3 {
-                    let order = random(7) as u8;
+                if extents.is_empty() || random.usize(..5) < 3 {
+                    let order = random.u8(..7);
                     let (has, taken) = (buddy.has(order), buddy.take(order));
                     assert_eq!(has, taken.is_some());
                     // Room for one more is there whenever a whole aligned stretch is unused.
@@ -143,7 +139,7 @@ mod tests {
                     used[range].fill(true);
                     extents.push(extent);
                 } else {
-                    let extent = extents.swap_remove(random(extents.len()));
+                    let extent = extents.swap_remove(random.usize(..extents.len()));
                     used[extent.first()..extent.first() + extent.blocks()].fill(false);
                     buddy.give_back(extent);
                 }

@@ -27,7 +27,7 @@ fn read_all(bench: &mut Bench, count: u64) {
     fuzz::inputs(count, &samples(), |stream, random| {
         let closed = bench.count(Counter::TCP_CONNECTIONS_CLOSED);
         let mut client = bench.connect();
-        for piece in stream.chunks(1 + random.below(stream.len() + 1)) {
+        for piece in stream.chunks(1 + random.usize(..=stream.len())) {
             // Fails once the engine has closed the connection.
             let _ = client.write_all(piece);
             bench.step();

@@ -227,16 +227,12 @@ fn an_unread_closing_error_ends_at_its_deadline() {
 /// Many streams with everything short at once: whatever is scarce, each arrives whole and in order.
 #[test]
 fn everything_short_at_once_loses_nothing() {
-    let mut seed = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut random = move |below: usize| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (seed >> 33) as usize % below
-    };
+    let mut random = fastrand::Rng::with_seed(1);
     for round in 0..6 {
         let mut setup = Setup { slots: 3, large_slots: 2, queue: 256, ..Setup::default() };
         setup.options.credits.limit = [3, 40, 1000][round % 3];
         setup.options.carry_bytes = [300, 6000, 100_000][(round + 1) % 3];
-        setup.options.connection_budget_bytes = 1 + random(5000);
+        setup.options.connection_budget_bytes = 1 + random.usize(..5000);
         // The test's clock runs faster than its bytes.
         setup.options.large_wait_ns = 1 << 60;
         setup.options.large_fill_ns = 1 << 60;
@@ -245,14 +241,16 @@ fn everything_short_at_once_loses_nothing() {
             .map(|client| {
                 let stream = bench.connect();
                 stream.set_nonblocking(true).unwrap();
-                let sizes: Vec<_> = (0..60).map(|_| [random(20), random(600), random(9000)][random(3)]).collect();
+                let sizes: Vec<_> = (0..60)
+                    .map(|_| [random.usize(..20), random.usize(..600), random.usize(..9000)][random.usize(..3)])
+                    .collect();
                 let bytes: Vec<u8> = sizes.iter().flat_map(|size| frame("t", &vec![client; *size])).collect();
                 (stream, sizes, bytes, 0)
             })
             .collect();
         while streams.iter().any(|(_, _, bytes, sent)| *sent < bytes.len()) {
-            let (stream, _, bytes, sent) = &mut streams[random(5)];
-            let end = (*sent + 1 + random(3000)).min(bytes.len());
+            let (stream, _, bytes, sent) = &mut streams[random.usize(..5)];
+            let end = (*sent + 1 + random.usize(..3000)).min(bytes.len());
             *sent += stream.write(&bytes[*sent..end]).unwrap_or(0);
             bench.step();
         }

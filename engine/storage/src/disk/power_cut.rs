@@ -6,6 +6,8 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use fastrand::Rng;
+
 use super::journal::{self, Change, Entry};
 
 /// A disk writes whole sectors; of a page some may be new and others old.
@@ -18,13 +20,13 @@ const SECTOR: u64 = 512;
 ///
 /// Gives the paths that it changed.
 pub fn power_cut(journal: &Path, directory: &Path, seed: u64) -> io::Result<Vec<PathBuf>> {
-    let mut random = Random(seed);
+    let mut random = Rng::with_seed(seed);
     let mut changed = Vec::new();
     for (path, file) in files(&journal::read(journal)?) {
         if !path.starts_with(directory) || !path.exists() {
             continue;
         }
-        if !file.name_is_synced && random.below(4) == 0 {
+        if !file.name_is_synced && random.u64(..4) == 0 {
             if path.is_dir() {
                 std::fs::remove_dir_all(&path)?
             } else {
@@ -103,11 +105,11 @@ enum Surviving {
 }
 
 /// Undoes changes from the last to the first. A sector that is kept is kept as the last change left it.
-fn undo(path: &Path, uncovered: &[Uncovered<'_>], random: &mut Random) -> io::Result<()> {
-    let surviving = match random.below(4) {
+fn undo(path: &Path, uncovered: &[Uncovered<'_>], random: &mut Rng) -> io::Result<()> {
+    let surviving = match random.u64(..4) {
         0 => Surviving::All,
         1 => Surviving::Nothing,
-        2 => Surviving::Until(random.below(uncovered.len() as u64) as usize),
+        2 => Surviving::Until(random.usize(..uncovered.len())),
         _ => Surviving::Sectors,
     };
     let file = File::options().read(true).write(true).open(path)?;
@@ -122,8 +124,8 @@ fn undo(path: &Path, uncovered: &[Uncovered<'_>], random: &mut Random) -> io::Re
             let keeps = match surviving {
                 Surviving::All => true,
                 Surviving::Nothing => false,
-                Surviving::Until(last) => index < last || (index == last && random.below(2) == 0),
-                Surviving::Sectors => random.below(2) == 0,
+                Surviving::Until(last) => index < last || (index == last && random.bool()),
+                Surviving::Sectors => random.bool(),
             };
             if keeps {
                 settled.insert(start / SECTOR);
@@ -138,7 +140,7 @@ fn undo(path: &Path, uncovered: &[Uncovered<'_>], random: &mut Random) -> io::Re
             Surviving::All => true,
             Surviving::Nothing => false,
             Surviving::Until(last) => index < last,
-            Surviving::Sectors => random.below(2) == 0,
+            Surviving::Sectors => random.bool(),
         };
         // A length is undone only with all that it gave room for.
         let has_settled = settled.last().is_some_and(|last| (last + 1) * SECTOR > *old_length);
@@ -156,18 +158,6 @@ fn restore(file: &File, old: &[u8], position: u64, start: u64, end: u64) -> io::
     let mut bytes = old.get(from..).unwrap_or_default().to_vec();
     bytes.resize((end - start) as usize, 0);
     file.write_all_at(&bytes, start)
-}
-
-/// SplitMix64: the same seed, the same cut.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed ^ (mixed >> 31)) % bound
-    }
 }
 
 #[cfg(test)]

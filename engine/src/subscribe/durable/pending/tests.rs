@@ -4,6 +4,8 @@ mod rules;
 
 use std::collections::BTreeMap;
 
+use fastrand::Rng;
+
 use super::*;
 use crate::subscribe::link::ConnectionKey;
 
@@ -33,21 +35,6 @@ struct Known {
     is_late: bool,
 }
 
-struct Random(u64);
-
-impl Random {
-    fn draw(&mut self) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0
-    }
-
-    fn below(&mut self, bound: u64) -> u64 {
-        self.draw() % bound
-    }
-}
-
 /// What a consumer is like in one run.
 #[derive(Clone, Copy, Debug)]
 struct Rules {
@@ -58,7 +45,7 @@ struct Rules {
 struct World {
     rules: Rules,
     pending: PendingDeliveries,
-    random: Random,
+    random: Rng,
     now: Nanos,
     turn: u64,
     records: BTreeMap<u64, Record>,
@@ -82,7 +69,7 @@ impl World {
         Self {
             rules,
             pending: PendingDeliveries::new(rules.by_topic, 0, []),
-            random: Random(seed),
+            random: Rng::with_seed(seed),
             now: 0,
             turn: 0,
             records: BTreeMap::new(),
@@ -99,9 +86,9 @@ impl World {
             return;
         }
         self.joined += 1;
-        let (key, most) = ((self.joined, 1), 1 + self.random.below(6) as u32);
-        let wait = self.rules.is_group.then(|| 5 + self.random.below(20));
-        let attempts_max = self.rules.is_group.then(|| 2 + self.random.below(3) as u8);
+        let (key, most) = ((self.joined, 1), 1 + self.random.u32(..6));
+        let wait = self.rules.is_group.then(|| 5 + self.random.u64(..20));
+        let attempts_max = self.rules.is_group.then(|| 2 + self.random.u8(..3));
         self.pending.join(Member::new(key, most, wait, attempts_max));
         let most = most as usize;
         self.members.insert(key, Known { most, wait, attempts_max, done_turn: 0, works: false, is_late: false });
@@ -150,7 +137,7 @@ impl World {
 
     fn any_member(&mut self) -> Option<Key> {
         let count = self.members.len() as u64;
-        let index = if count == 0 { return None } else { self.random.below(count) };
+        let index = if count == 0 { return None } else { self.random.u64(..count) };
         self.members.keys().nth(index as usize).copied()
     }
 
@@ -163,7 +150,7 @@ impl World {
     }
 
     fn expire(&mut self) {
-        self.now += self.random.below(8);
+        self.now += self.random.u64(..8);
         assert_eq!(self.pending.expire(self.now), self.next_over().is_some());
         while let Some((_, offset, key)) = self.next_over() {
             let (unseen, others_work) = (self.unseen(key), self.others_work(key));
@@ -228,11 +215,11 @@ impl World {
             let given = self.pending.give(offset, topic(offset), self.now);
             self.is_given(offset, given);
         }
-        let mut budget = 1 + self.random.below(10);
+        let mut budget = 1 + self.random.u64(..10);
         while budget > 0 && self.pending.may_read() && self.pending.next() < RECORDS {
             budget -= 1;
             let offset = self.pending.next();
-            if self.random.below(4) == 0 {
+            if self.random.u64(..4) == 0 {
                 // It is for somebody else.
                 self.pending.set_next(offset + 1);
                 continue;
@@ -247,7 +234,7 @@ impl World {
     fn done(&mut self) {
         let Some(key) = self.any_member() else { return };
         let mut done: Vec<u64> = self.held_by(key).into_iter().map(|(_, offset)| offset).collect();
-        done.retain(|_| self.random.below(3) == 0);
+        done.retain(|_| self.random.u64(..3) == 0);
         let open = self.records.iter().find(|(_, record)| record.is != Is::Ended && record.deliveries > 0);
         done.extend(open.map(|(offset, _)| *offset).filter(|offset| !done.contains(offset)));
         for offset in &done {
@@ -316,10 +303,10 @@ impl World {
 
     fn run(&mut self) {
         for _ in 0..400 {
-            match self.random.below(20) {
+            match self.random.u64(..20) {
                 0..2 => self.join(),
                 2 => self.leave(),
-                3 if self.random.below(4) == 0 => self.restart(),
+                3 if self.random.u64(..4) == 0 => self.restart(),
                 3..6 => self.expire(),
                 6..10 => self.done(),
                 10 => self.bury(),
@@ -353,7 +340,7 @@ fn every_record_is_done_or_dead_lettered_and_no_two_members_have_it() {
     let (mut dead, mut relieved) = (0, 0);
     for seed in 1..=40u64 {
         for (is_group, by_topic) in [(false, false), (true, false), (true, true)] {
-            let mut world = World::new(Rules { is_group, by_topic }, seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+            let mut world = World::new(Rules { is_group, by_topic }, seed);
             world.run();
             assert!(is_group || world.dead.is_empty());
             dead += world.dead.len();
