@@ -1,7 +1,6 @@
 //! What bridges have done, and what keeps them from it: metrics for Prometheus, and readiness.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -11,6 +10,7 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
 use eventstream_client::Handle;
+use eventstream_text::prometheus::Family;
 use tokio::net::TcpListener;
 
 use crate::lane::Lane;
@@ -146,11 +146,9 @@ fn metrics(statuses: &[Arc<Status>]) -> String {
     ];
     let mut text = String::new();
     for (name, kind, help, read) in families {
-        let _ = writeln!(text, "# HELP eventstream_gateway_{name} {help}\n# TYPE eventstream_gateway_{name} {kind}");
-        for status in statuses {
-            let label = status.name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            let _ = writeln!(text, "eventstream_gateway_{name}{{bridge=\"{label}\"}} {}", read(status));
-        }
+        let name = format!("eventstream_gateway_{name}");
+        let mut family = Family::new(&mut text, &name, kind, help);
+        statuses.iter().for_each(|status| family.sample([("bridge", &*status.name)], read(status)));
     }
     text
 }

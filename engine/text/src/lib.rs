@@ -4,6 +4,10 @@
 //!   UTF-16, as the specifications of JSON and YAML have it.
 //! - **Lines** end with LF or CR LF.
 //! - **Code pages** are never guessed. A caller that has no text without one says where it stands; a user may name the encoding.
+//!
+//! The engine and the gateway also share the writer for the [`prometheus`] text format.
+
+pub mod prometheus;
 
 use std::borrow::Cow;
 use std::fmt;

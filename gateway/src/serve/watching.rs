@@ -13,6 +13,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::middleware::Next;
 use axum::response::Response;
 use axum::routing::get;
+use eventstream_text::prometheus::Family;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
@@ -67,13 +68,11 @@ async fn readiness(State(gateway): State<Arc<Gateway>>) -> (StatusCode, String) 
 }
 
 fn metrics(gateway: &Gateway) -> String {
-    let mut text = String::from(
-        "# HELP eventstream_gateway_answers_total Answers to requests, by the first digit of their status.\n\
-         # TYPE eventstream_gateway_answers_total counter\n",
-    );
+    let mut text = String::new();
+    let help = "Answers to requests, by the first digit of their status.";
+    let mut answers = Family::new(&mut text, "eventstream_gateway_answers_total", "counter", help);
     for (class, count) in gateway.answers.0.iter().enumerate().skip(1) {
-        let count = count.load(Ordering::Relaxed);
-        let _ = writeln!(text, "eventstream_gateway_answers_total{{status=\"{class}xx\"}} {count}");
+        answers.sample([("status", &*format!("{class}xx"))], count.load(Ordering::Relaxed));
     }
     let connections = gateway.limits.connections - gateway.places.available_permits();
     let buffered = gateway.limits.buffered_bytes - gateway.memory.available_permits();
@@ -81,10 +80,7 @@ fn metrics(gateway: &Gateway) -> String {
         ("connections", "Callers that are connected.", connections),
         ("buffered_bytes", "Bodies of requests that are not answered yet.", buffered),
     ] {
-        let _ = writeln!(
-            text,
-            "# HELP eventstream_gateway_{name} {help}\n# TYPE eventstream_gateway_{name} gauge\neventstream_gateway_{name} {value}"
-        );
+        Family::new(&mut text, &format!("eventstream_gateway_{name}"), "gauge", help).sample([], value);
     }
     text
 }

@@ -11,7 +11,9 @@ mod manual;
 mod readings;
 mod table;
 
-use std::fmt::{Display, Write};
+use std::fmt::Display;
+
+use eventstream_text::prometheus::Family;
 
 pub(super) use readings::{Readings, SlowReadings};
 use table::{Metric, Source};
@@ -27,17 +29,12 @@ pub fn prometheus(report: &Report) -> String {
 pub(super) fn text(readings: &Readings<'_>) -> String {
     let mut out = String::new();
     for metric in table::all() {
-        let (name, before) = (metric.exported_name(), out.len());
-        // Writing to a string cannot fail.
-        let _ = writeln!(out, "# HELP {name} {}\n# TYPE {name} {}", metric.help, metric.kind.as_str());
-        let header_end = out.len();
-        let mut samples = Samples { out: &mut out, name: &name, metric: &metric };
+        let name = metric.exported_name();
+        let family = Family::new(&mut out, &name, metric.kind.as_str(), metric.help);
+        let mut samples = Samples { family, metric: &metric };
         match metric.source {
             Source::Plain => samples.add(&[], readings.report.counters.get(metric.name).copied().unwrap_or(0)),
             Source::Read(read) => read(readings, &mut samples),
-        }
-        if out.len() == header_end {
-            out.truncate(before);
         }
     }
     out
@@ -45,28 +42,16 @@ pub(super) fn text(readings: &Readings<'_>) -> String {
 
 /// Takes the values of one metric.
 struct Samples<'a> {
-    out: &'a mut String,
-    name: &'a str,
+    family: Family<'a>,
     metric: &'a Metric,
 }
 
 impl Samples<'_> {
     /// Adds a value, with those of the metric's labels in their order.
     fn add(&mut self, labels: &[&str], value: impl Display) {
-        debug_assert_eq!(labels.len(), self.metric.labels.len(), "{}", self.name);
-        self.out.push_str(self.name);
-        for (index, (label, value)) in self.metric.labels.iter().zip(labels).enumerate() {
-            let before = if index == 0 { '{' } else { ',' };
-            let _ = write!(self.out, "{before}{label}=\"{}\"", escaped(value));
-        }
-        let end = if labels.is_empty() { "" } else { "}" };
-        let _ = writeln!(self.out, "{end} {value}");
+        debug_assert_eq!(labels.len(), self.metric.labels.len(), "{}", self.metric.name);
+        self.family.sample(self.metric.labels.iter().copied().zip(labels.iter().copied()), value);
     }
-}
-
-/// Clients choose the names of subscriptions.
-fn escaped(value: &str) -> String {
-    value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use eventstream::admin::StatusLine;
 use eventstream::engine::Control;
+use sd_notify::NotifyState::{self, Custom, Ready, Status, Stopping, Watchdog};
 
 /// How often it is told how the engine is. More often if its watchdog wants that.
 pub const INTERVAL: Duration = Duration::from_secs(1);
@@ -50,34 +51,35 @@ impl Supervisor {
     /// Says that the engine is ready, and how it is. It says so each time, so that a lost message costs nothing.
     pub fn tell(&mut self, control: &Control) {
         let line = self.line.next(&control.report());
-        let mut text = format!("READY=1\nSTATUS={}", line.split_whitespace().collect::<Vec<_>>().join(" "));
+        let mut status = line.split_whitespace().collect::<Vec<_>>().join(" ");
         let standing = self.threads.standing(&control.data_thread_rounds());
-        if standing.is_empty() {
-            text += "\nWATCHDOG=1";
-        } else {
-            text += &format!("; standing still: {}", standing.join(", "));
+        if !standing.is_empty() {
+            status += &format!("; standing still: {}", standing.join(", "));
         }
         if let Some(watchdog) = self.watchdog
             && self.threads.stand_since(watchdog / 2)
         {
             tracing::error!(threads = ?standing, "data threads stand still; the supervisor restarts the engine unless they turn again");
         }
-        self.send(&text);
+        self.send([Ready, Status(&status)].into_iter().chain(standing.is_empty().then_some(Watchdog)));
     }
 
     /// Says that the engine ends, and how long that may take.
     pub fn tell_end(&mut self, drain_timeout: Duration) {
-        let patience = (drain_timeout + AFTER_DRAIN).as_micros();
-        self.send(&format!("STOPPING=1\nSTATUS=draining\nEXTEND_TIMEOUT_USEC={patience}\nWATCHDOG=1"));
+        // The crate's own variant for this holds only 71 minutes.
+        let extend = format!("EXTEND_TIMEOUT_USEC={}", (drain_timeout + AFTER_DRAIN).as_micros());
+        self.send([Stopping, Status("draining"), Custom(&extend), Watchdog]);
     }
 
     /// Feeds the watchdog while the engine drains, which has a time limit of its own.
     pub fn tell_draining(&mut self) {
-        self.send("WATCHDOG=1");
+        self.send([Watchdog]);
     }
 
-    fn send(&mut self, text: &str) {
-        let sent = self.socket.send(text.as_bytes());
+    /// Not `sd_notify::notify`, which blocks while the supervisor does not read, and cannot reach abstract sockets.
+    fn send<'a>(&mut self, states: impl IntoIterator<Item = NotifyState<'a>>) {
+        let lines: Vec<String> = states.into_iter().map(|state| state.to_string()).collect();
+        let sent = self.socket.send(lines.join("\n").as_bytes());
         if let Err(error) = &sent
             && !self.is_deaf
         {
