@@ -18,7 +18,6 @@ mod collector;
 mod engine;
 mod round;
 mod server;
-mod stream;
 mod syslog;
 #[cfg(test)]
 mod tests;

@@ -16,6 +16,7 @@ pub mod maps;
 pub mod packet;
 pub mod senders;
 pub mod stamp;
+mod verdict;
 
 #[cfg(not(target_arch = "bpf"))]
 mod object;

@@ -18,7 +18,7 @@
 //! | [`VERDICTS`]  | per-CPU array | [`verdict_index`]        | `u64` packets     | program    |
 //! | [`RUNS`]      | per-CPU array | [`row`]                  | `u64` packets     | program    |
 
-use crate::decision::Verdict;
+use crate::verdict::Verdict;
 use core::mem::{offset_of, size_of};
 
 /// Name of the program in the steering object.

@@ -1,6 +1,6 @@
 //! Packets for the steering tests: a builder, and one table of cases with the verdict each must get.
 //!
-//! The table is run twice, by the steer crate's own tests on the pure decision and by `steer_program` on the program in
+//! The table is run twice, by the steer crate's own tests on the pure decision and by `steering` on the program in
 //! the kernel, so that both are held to the same expectations.
 
 use eventstream_steer::Verdict;

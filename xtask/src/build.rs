@@ -9,6 +9,8 @@ use eventstream_support::{PROGRAMS_VARIABLE, Result};
 
 use crate::setup::{Installer, Purpose};
 
+/// Features for the tests that need libbpf and libxdp. `check` builds without them.
+pub const TEST_FEATURES: &str = "eventstream-tests/kernel,eventstream-tools/afxdp";
 const ENGINE_AND_BLAST: [&str; 8] =
     ["--package", "eventstream", "--bin", "eventstream", "--package", "eventstream-tools", "--bin", "blast"];
 
@@ -86,7 +88,7 @@ mod tests {
     #[test]
     fn check_and_test_share_their_dependencies() {
         let with = |features| crates(&["--workspace", "--edges", "dev", "--features", features]);
-        let (check, test) = (with(""), with(crate::checks::TEST_FEATURES));
+        let (check, test) = (with(""), with(TEST_FEATURES));
         let rebuilt = Vec::from_iter(check.difference(&test).filter(|line| !line.starts_with("eventstream-t")));
         assert!(rebuilt.is_empty(), "enable the missing features in tests/Cargo.toml: {rebuilt:#?}");
     }

@@ -1,6 +1,6 @@
 //! The command line of `cargo xtask`.
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 use eventstream_support::process::workspace_root;
 use eventstream_support::{Error, Result};
 
@@ -94,7 +94,7 @@ impl Cli {
             }
             Command::MutateOrderings(arguments) => orderings::run(&arguments),
             Command::Vm(arguments) => vm::run(&arguments, installer),
-            Command::Tidy => tidy::run(),
+            Command::Tidy => tidy::run(&Cli::command()),
         }
     }
 }
@@ -109,7 +109,6 @@ mod tests {
 
     #[test]
     fn the_definition_is_sound() {
-        use clap::CommandFactory;
         Cli::command().debug_assert();
     }
 

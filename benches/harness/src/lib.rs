@@ -21,6 +21,9 @@ const QUICK: &str = "EVENTSTREAM_BENCH_QUICK";
 const ONLY: &str = "EVENTSTREAM_BENCH_ONLY";
 const README: &str = "EVENTSTREAM_BENCH_README";
 
+/// Location of the result pages, relative to the workspace root.
+const RESULTS_DIRECTORY: &str = "docs/results";
+
 /// Amount of work that a benchmark does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effort {

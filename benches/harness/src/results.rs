@@ -8,10 +8,7 @@ use eventstream_support::{Error, Result};
 
 use super::row::Row;
 use super::setting::Setting;
-use super::table;
-
-/// From the workspace's root.
-pub const FOLDER: &str = "docs/results";
+use super::{RESULTS_DIRECTORY, table};
 
 /// Replaces the page of `benchmark`.
 pub fn write(benchmark: &str, setting: &Setting, rows: &[Row]) -> Result<()> {
@@ -19,7 +16,7 @@ pub fn write(benchmark: &str, setting: &Setting, rows: &[Row]) -> Result<()> {
 }
 
 fn write_below(root: &Path, benchmark: &str, setting: &str, rows: &[Row]) -> Result<()> {
-    let path = root.join(FOLDER).join(format!("{benchmark}.md"));
+    let path = root.join(RESULTS_DIRECTORY).join(format!("{benchmark}.md"));
     let text = format!(
         "# Results of `cargo xtask bench {benchmark}`\n\n\
          Written by `cargo xtask bench {benchmark} --readme`; do not edit. \
@@ -38,12 +35,12 @@ mod tests {
     #[test]
     fn the_committed_page_is_replaced_by_one_of_the_same_form() {
         let row = Row::of_rounds(("a", "throughput", "M/s"), &[30.0], "x", &[5.0], Better::More);
-        let root = std::env::temp_dir().join(format!("esc-results-{}", std::process::id()));
-        fs::create_dir_all(root.join(FOLDER)).unwrap();
-        write_below(&root, "e2e", "today", &[row]).unwrap();
-        let text = fs::read_to_string(root.join(FOLDER).join("e2e.md")).unwrap();
-        fs::remove_dir_all(&root).unwrap();
-        let committed = fs::read_to_string(workspace_root().join(FOLDER).join("e2e.md")).unwrap();
+        let scratch = tempfile::tempdir().unwrap();
+        let root = scratch.path();
+        fs::create_dir_all(root.join(RESULTS_DIRECTORY)).unwrap();
+        write_below(root, "e2e", "today", &[row]).unwrap();
+        let text = fs::read_to_string(root.join(RESULTS_DIRECTORY).join("e2e.md")).unwrap();
+        let committed = fs::read_to_string(workspace_root().join(RESULTS_DIRECTORY).join("e2e.md")).unwrap();
         let head = |text: &str| text.split("Measured ").next().unwrap().to_owned();
         assert_eq!(head(&text), head(&committed));
         assert!(

@@ -4,7 +4,7 @@ use std::{fmt, fs};
 
 use eventstream_support::process::{capture, tool, workspace_root};
 
-use super::results;
+use super::RESULTS_DIRECTORY;
 
 #[derive(Clone, Debug)]
 pub struct Setting {
@@ -52,7 +52,7 @@ impl fmt::Display for Setting {
 fn commit() -> String {
     let git = |arguments: &[&str]| capture(tool("git").current_dir(workspace_root()).args(arguments));
     let Ok(head) = git(&["rev-parse", "--short=10", "HEAD"]) else { return "unknown".into() };
-    let changed = git(&["status", "--porcelain", "--", ".", &format!(":!{}", results::FOLDER)])
+    let changed = git(&["status", "--porcelain", "--", ".", &format!(":!{RESULTS_DIRECTORY}")])
         .is_ok_and(|text| !text.trim().is_empty());
     format!("{}{}", head.trim(), if changed { " with changes" } else { "" })
 }

@@ -1,6 +1,6 @@
 //! Real threads on real atomics, with a checksum for everything that crosses: what a model leaves out for its size.
 //!
-//! `cargo xtask test` runs them as they are, and again under ThreadSanitizer and AddressSanitizer. The standard library
+//! `cargo xtask test` runs them as they are, and `verify` under ThreadSanitizer and AddressSanitizer. The standard library
 //! is not instrumented there, so ThreadSanitizer does not see what its own synchronisation orders, with the exception of
 //! starting and joining a thread. Hence two rules: every thread is joined by the one that started it, and that one keeps a
 //! handle of each shared structure until then, so that no `Arc` goes with its last owner inside a thread.

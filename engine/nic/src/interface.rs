@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 
 use super::device::{Device, Interrupt};
-use super::ethtool::{self, Settings};
+use super::ethtool::{self, Settings, text};
 use super::netlink::{self, Request, attributes, u16_at, u32_at};
 
 /// Bytes of `struct ifinfomsg` before its attributes.
@@ -154,11 +154,6 @@ fn read_attached(xdp: &[u8]) -> Vec<Attached> {
     attributes(xdp)
         .filter_map(|(kind, content)| Some(Attached { hook: hook(kind)?, program_id: u32_at(content, 0)? }))
         .collect()
-}
-
-pub(super) fn text(bytes: &[u8]) -> String {
-    let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
-    String::from_utf8_lossy(&bytes[..end]).into_owned()
 }
 
 #[cfg(test)]

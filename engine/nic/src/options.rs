@@ -5,8 +5,6 @@ use std::path::PathBuf;
 
 use eventstream_steer::senders::SourceRate;
 
-use super::senders::PortSenders;
-
 /// Names another steering object than the built-in one.
 pub const OBJECT_VARIABLE: &str = "EVENTSTREAM_STEER_OBJECT";
 
@@ -74,6 +72,14 @@ impl Mode {
             Self::Socket => "socket",
         }
     }
+}
+
+/// The networks that may send to a port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PortSenders {
+    pub port: u16,
+    /// First address and prefix length of each network; none given: everybody.
+    pub networks: Option<Vec<(IpAddr, u8)>>,
 }
 
 /// All that [`open`](super::open::open) needs to know.

@@ -25,10 +25,11 @@ use super::error::describe;
 use super::host_maps::{AddressChange, HostMaps};
 use super::interface::{Attached, Hook, Interface};
 use super::load::{Loaded, load, steer};
+use super::options::PortSenders;
 use super::options::{ChecksumPolicy, XdpOptions};
 use super::other_sockets::OtherSockets;
 use super::rights;
-use super::senders::{PortSenders, RefusedSources, SenderMap, SourceRefusal};
+use super::senders::{RefusedSources, SenderMap, SourceRefusal};
 
 const LOG_TARGET: &str = "eventstream::nic::program";
 

@@ -14,19 +14,12 @@ use eventstream_steer::maps::{self, AddressKey, v4_mapped};
 use eventstream_steer::senders::{NetworkKey, PORT_BITS, network_key};
 
 use super::error::describe;
+use super::options::PortSenders;
 
 /// Bits that stand before an IPv4 address where the maps have it as an IPv6 one.
 const V4_MAPPED_BITS: u32 = 96;
 const ADMITTED: u32 = 1;
 const REFUSED: u32 = 0;
-
-/// The networks that may send to a port.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PortSenders {
-    pub port: u16,
-    /// First address and prefix length of each network; none given: everybody.
-    pub networks: Option<Vec<(IpAddr, u8)>>,
-}
 
 /// Why a sender's datagrams are dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -2,7 +2,7 @@
 //!
 //! For figures, with the engine of a release build:
 //!
-//! `EVENTSTREAM_TEST_PROGRAMS=$PWD/target/release CLUSTER_EVENTS=10000000 CLUSTER_KILLS=40 cargo test --package eventstream-tests --test engine_cluster
+//! `EVENTSTREAM_TEST_PROGRAMS=$PWD/target/release CLUSTER_EVENTS=10000000 CLUSTER_KILLS=40 cargo test --package eventstream-tests --test engine
 //! failovers -- --nocapture`
 
 use std::io::Write as _;

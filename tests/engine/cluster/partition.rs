@@ -2,7 +2,7 @@
 //!
 //! For figures, with the engine of a release build:
 //!
-//! `EVENTSTREAM_TEST_PROGRAMS=$PWD/target/release CLUSTER_CUT_SECONDS=30 cargo test --package eventstream-tests --test engine_cluster
+//! `EVENTSTREAM_TEST_PROGRAMS=$PWD/target/release CLUSTER_CUT_SECONDS=30 cargo test --package eventstream-tests --test engine
 //! partition -- --nocapture`
 
 use std::io::Write as _;

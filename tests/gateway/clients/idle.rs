@@ -1,6 +1,6 @@
 //! Many subscribers at once. The figures are printed; `GATEWAY_SUBSCRIBERS` says how many wait:
 //!
-//! `GATEWAY_SUBSCRIBERS=10000 cargo test --package eventstream-tests --test gateway_clients many -- --nocapture`
+//! `GATEWAY_SUBSCRIBERS=10000 cargo test --package eventstream-tests --test gateway many -- --nocapture`
 
 use std::time::Instant;
 

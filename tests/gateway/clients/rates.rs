@@ -1,6 +1,6 @@
 //! How fast events come in over HTTP and gRPC, beside the engine's own protocol. The figures are printed:
 //!
-//! `GATEWAY_EVENTS=1000000 cargo test --package eventstream-tests --test gateway_clients rates -- --nocapture`
+//! `GATEWAY_EVENTS=1000000 cargo test --package eventstream-tests --test gateway rates -- --nocapture`
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;

@@ -12,10 +12,10 @@ use std::time::Instant;
 
 use eventstream_support::{Error, Result};
 
+use crate::build::TEST_FEATURES;
 use crate::outcome::Outcome;
 use crate::setup::{Installer, Purpose};
 use steps::Step;
-pub use steps::TEST_FEATURES;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Filter {
@@ -59,7 +59,7 @@ pub fn check(arguments: Filter) -> Result<()> {
 
 pub fn test(arguments: Filter, installer: Installer, is_strict: bool) -> Result<()> {
     installer.ensure(Purpose::TESTS)?;
-    let features = steps::TEST_FEATURES;
+    let features = TEST_FEATURES;
     run(steps::TEST, &Context { installer, features, filter: arguments.filter, is_full: false, is_strict })
 }
 
@@ -67,7 +67,7 @@ pub fn verify(arguments: &Verify, installer: Installer, is_strict: bool) -> Resu
     installer.ensure(Purpose::TESTS)?;
     let is_selected = |step: &&Step| arguments.step.as_ref().is_none_or(|name| name == step.name);
     let selected: Vec<Step> = steps::VERIFY.iter().filter(is_selected).copied().collect();
-    let features = steps::TEST_FEATURES;
+    let features = TEST_FEATURES;
     run(&selected, &Context { installer, features, filter: None, is_full: arguments.full, is_strict })
 }
 

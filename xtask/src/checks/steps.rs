@@ -11,10 +11,8 @@ use super::{Context, python};
 use crate::outcome::Outcome;
 use crate::setup::{Purpose, nightly};
 use crate::verification::{self, Sanitizer};
-use crate::{ebpf, tidy, vm};
+use crate::{ebpf, vm};
 
-/// Features for the tests that need libbpf and libxdp. `check` builds without them.
-pub const TEST_FEATURES: &str = "eventstream-tests/kernel,eventstream-tools/afxdp";
 /// Time for each fuzz target. That is enough to reach the parser's limits from the seeds, which are frames at those limits.
 const FUZZ_SECONDS: u32 = 20;
 /// Simulated clusters. A seeded fault shows within some hundreds. The rarest real faults took several thousand.
@@ -55,8 +53,7 @@ const fn step(
     Step { name, about, needs, run }
 }
 
-const TIDY: Step =
-    step("tidy", "rules for source, layering and documentation", &[], |_| tidy::run().map(|()| Outcome::pass()));
+const TIDY: Step = step("tidy", "rules for source, layering and documentation", &[], tidy);
 const FMT: Step = step("fmt", "formatting", &[Purpose::Style], |_| checked(cargo().args(["fmt", "--all", "--check"])));
 const PYTHON: Step = step("python", "ruff and mypy on new files", &[], |context| python::check(context.installer));
 const CLIPPY: Step = step("clippy", "lints", &[Purpose::Style], clippy);
@@ -100,6 +97,12 @@ pub const VERIFY: &[Step] = &[
 fn checked(command: &mut Command) -> Result<Outcome> {
     println!("    {}", shown(command));
     visible(command).map(|()| Outcome::pass())
+}
+
+/// Runs in a child, because it checks the manual against this program's whole command line, which this module does not know.
+fn tidy(_: &Context) -> Result<Outcome> {
+    let xtask = std::env::current_exe().map_err(|error| Error::of_io("the path of xtask", &error))?;
+    checked(Command::new(xtask).arg("tidy"))
 }
 
 fn clippy(context: &Context) -> Result<Outcome> {

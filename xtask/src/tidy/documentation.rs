@@ -6,10 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use clap::Parser;
-
 use super::configuration;
-use crate::cli::Cli;
 
 /// The README is one screen and an index.
 const README: &str = "README.md";
@@ -19,13 +16,18 @@ const README_BYTES_MAX: usize = 12 * 1024;
 const RESULTS: &str = "docs/results/";
 
 /// Checks all pages, given by their paths from `root`, against each other and the text of the default configuration.
-pub fn check(pages: &BTreeMap<String, String>, default_configuration: &str, root: &Path) -> Vec<String> {
+pub fn check(
+    pages: &BTreeMap<String, String>,
+    default_configuration: &str,
+    root: &Path,
+    xtask: &clap::Command,
+) -> Vec<String> {
     let keys = configuration::keys(default_configuration);
     let mut found = Vec::new();
     for (name, text) in pages {
         for (number, line) in lines(text) {
             let complaints = match line {
-                Line::Code(line) => command(line, root),
+                Line::Code(line) => command(line, root, xtask),
                 Line::Prose(line) => {
                     let broken = links(line).filter_map(|link| broken(name, link, pages, root));
                     broken.chain(unknown_keys(line, &keys)).collect()
@@ -100,13 +102,13 @@ fn lines(text: &str) -> impl Iterator<Item = (usize, Line<'_>)> {
 }
 
 /// What is wrong with a command: one of `cargo xtask` that this program refuses, or a configuration file that is not there.
-fn command(line: &str, root: &Path) -> Vec<String> {
+fn command(line: &str, root: &Path, xtask: &clap::Command) -> Vec<String> {
     let line = line.trim().trim_start_matches("$ ").trim_start_matches("sudo ");
     let command = line.split(" #").next().unwrap_or(line);
     let words: Vec<&str> = command.split_whitespace().collect();
     let mut found = Vec::new();
     if let ["cargo", "xtask", arguments @ ..] = words.as_slice()
-        && let Err(error) = Cli::try_parse_from(["cargo xtask"].iter().chain(arguments))
+        && let Err(error) = xtask.clone().try_get_matches_from(["cargo xtask"].iter().chain(arguments))
         && error.use_stderr()
     {
         let reason = error.to_string();
@@ -183,7 +185,7 @@ mod tests {
 
     fn complaints(pages: &[(&str, &str)]) -> Vec<String> {
         let pages = pages.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect();
-        check(&pages, KEYS, Path::new("/nowhere"))
+        check(&pages, KEYS, Path::new("/nowhere"), &<crate::cli::Cli as clap::CommandFactory>::command())
     }
 
     #[test]

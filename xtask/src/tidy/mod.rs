@@ -3,6 +3,7 @@
 
 mod configuration;
 mod documentation;
+mod layering;
 mod source;
 
 pub(crate) use source::code;
@@ -11,7 +12,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use eventstream_support::process::workspace_root;
+use eventstream_support::process::{metadata, workspace_root};
 use eventstream_support::{Error, Result};
 
 /// Folders that are built or fetched.
@@ -21,10 +22,10 @@ const TEXT: &[&str] = &["rs", "md", "toml", "yaml", "yml", "sh", "py", "proto", 
 
 const DEFAULT_CONFIGURATION: &str = "configs/default.yaml";
 
-/// `cargo xtask tidy`.
-pub fn run() -> Result<()> {
+/// `cargo xtask tidy`. `xtask` is this program's command line, against which the manual's commands are checked.
+pub fn run(xtask: &clap::Command) -> Result<()> {
     let root = workspace_root();
-    let complaints = check(&root)?;
+    let complaints = check(&root, xtask)?;
     for complaint in &complaints {
         println!("tidy: {complaint}");
     }
@@ -35,9 +36,9 @@ pub fn run() -> Result<()> {
 }
 
 /// Everything that is not as it should be, as `path:line: what`.
-pub fn check(root: &Path) -> Result<Vec<String>> {
+fn check(root: &Path, xtask: &clap::Command) -> Result<Vec<String>> {
     let files = files(root);
-    let mut complaints = Vec::new();
+    let mut complaints = layering::check(metadata()?, root, &files);
     let mut pages = BTreeMap::new();
     for path in files {
         let Ok(text) = fs::read_to_string(root.join(&path)) else {
@@ -56,7 +57,7 @@ pub fn check(root: &Path) -> Result<Vec<String>> {
     match fs::read_to_string(root.join(DEFAULT_CONFIGURATION)) {
         Ok(text) => {
             complaints.extend(configuration::undocumented(DEFAULT_CONFIGURATION, &text));
-            complaints.extend(documentation::check(&pages, &text, root));
+            complaints.extend(documentation::check(&pages, &text, root, xtask));
         }
         Err(error) => complaints.push(format!("{DEFAULT_CONFIGURATION}: {error}")),
     }

@@ -7,7 +7,7 @@ use eventstream_support::{Error, Result};
 
 use super::kernel::Release;
 use super::stripped;
-use crate::checks::TEST_FEATURES;
+use crate::build::TEST_FEATURES;
 
 /// Tests that belong together.
 pub struct Scenario {

@@ -1,4 +1,4 @@
-//! One thread against an oracle; threads against each other are in `tests/verification`.
+//! One thread against an oracle; threads against each other are in `tests/stress.rs`.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -27,10 +27,12 @@
 //! in the header and in the file's name, as does all that a damaged header would hide.
 
 mod header;
+mod position;
 mod reason;
 mod record;
 
 pub use header::{HEADER_BYTES, STREAM_NAME_BYTES_MAX, SegmentHeader, SegmentName};
+pub use position::Position;
 pub use reason::{is_without_quorum, parse_reason, reason_name, reason_of, reason_of_letter, rejection_text};
 pub use record::{
     Kind, LetterQueue, PREFIX_BYTES, RECORD_ALIGN, RECORD_BYTES_MAX, RECORD_BYTES_MIN, REJECTION_BYTES_MAX, Record,

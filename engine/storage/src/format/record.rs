@@ -105,8 +105,8 @@ pub struct Reference {
 }
 
 impl Reference {
-    pub const fn position(&self) -> crate::log::Position {
-        crate::log::Position { epoch: self.epoch, offset: self.offset }
+    pub const fn position(&self) -> super::Position {
+        super::Position { epoch: self.epoch, offset: self.offset }
     }
 }
 

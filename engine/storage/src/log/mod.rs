@@ -37,4 +37,6 @@ pub use reader::{Gap, Item, Reader, Start, Truncated};
 pub use replicated::{EventRecords, ReplicatedView, entries_of};
 pub use retention::AgeClock;
 pub use survey::{Cut, Damaged, Findings, Missing, Survey, Surveyed, Trust};
-pub use view::{Position, Segment, View};
+pub use view::{Segment, View};
+
+pub use crate::format::Position;

@@ -12,13 +12,7 @@ use arc_swap::ArcSwap;
 use super::super::disk::Disk;
 use super::super::format::{HEADER_BYTES, SegmentHeader};
 use super::index::{Entry, Index, Wanted};
-
-/// A place in a stream: an offset alone could be that of a record that was cut.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
-pub struct Position {
-    pub epoch: u32,
-    pub offset: u64,
-}
+pub(super) use crate::format::Position;
 
 /// A segment as readers see it.
 #[derive(Debug)]

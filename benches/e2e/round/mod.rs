@@ -1,5 +1,7 @@
 //! One measurement: a receiver of its own, a load for some seconds, and what became of its datagrams.
 
+mod stream;
+
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -11,10 +13,10 @@ use eventstream_support::testbed::Link;
 use eventstream_support::{Error, Result};
 use serde_json::Value;
 
+use self::stream::Stream;
 use super::case::{Backend, Case, Contestant, Keeps, Load as Way, Receiver, Writes};
 use super::child::Process;
 use super::engine::{Engine, Latency, Taken, free_udp_port};
-use super::stream::Stream;
 use super::{Cpus, Programs};
 
 /// For what is in a ring or a socket's buffer when the generator ends.

@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 
 use eventstream_core::memory::PoolMemory;
 
-use super::addresses::NetWatch;
-use super::interface::{Hook, Interface};
-use super::open::{NicSetup, QueueMode, bind, hooks, mode};
-use super::options::{Mode, XdpOptions};
-use super::program::{SteerProgram, clear_way};
-use super::renewal::Renewal;
-use super::xsk::{Binding, XskHold, XskRings};
+use super::{NicSetup, QueueMode, bind, hooks, mode};
+use crate::addresses::NetWatch;
+use crate::interface::{Hook, Interface};
+use crate::options::{Mode, XdpOptions};
+use crate::program::{SteerProgram, clear_way};
+use crate::renewal::Renewal;
+use crate::xsk::{Binding, XskHold, XskRings};
 
 const LOG_TARGET: &str = "eventstream::nic::keeper";
 

@@ -9,19 +9,22 @@
 //! interface's program; so the queues are bound first, each as well as it can be, and the program is attached once.
 //! Generic XDP cannot feed a zero-copy socket: when only that is left, such queues are bound anew.
 
+mod keeper;
+
 use std::net::IpAddr;
 
 use eventstream_core::memory::{Backing, FramePool, Placement, PoolMemory, PoolSpec, Region};
 
+pub use self::keeper::Kept;
+use self::keeper::{Keeper, Socket};
 use super::addresses::NetWatch;
 use super::error::NicError;
 use super::interface::{Hook, Interface};
-use super::keeper::{Keeper, Socket};
+use super::options::PortSenders;
 use super::options::{Attach, ChecksumPolicy, Mode, Require, XdpOptions};
 use super::program::{SteerProgram, clear_way};
 use super::queue::XskQueue;
 use super::rights;
-use super::senders::PortSenders;
 use super::xsk::{Binding, XskHold, XskRings, XskSpec};
 
 /// What one queue got.
@@ -58,7 +61,7 @@ pub struct NicSetup {
     /// Programs of killed runs that were taken away.
     pub stale_removed: Vec<u32>,
     /// Behind `queues`: a hold on their sockets would keep these open.
-    pub(super) keeper: Keeper,
+    keeper: Keeper,
 }
 
 impl NicSetup {

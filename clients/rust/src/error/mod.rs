@@ -1,5 +1,8 @@
 //! Errors. Each message says what happened and what to do about it.
 
+#[cfg(feature = "tls")]
+pub(crate) mod tls;
+
 use std::fmt;
 
 /// An error of this crate. It can be cloned, because several callers may wait for the same failed connection.
@@ -117,7 +120,7 @@ impl From<std::io::Error> for Failure {
     fn from(error: std::io::Error) -> Self {
         #[cfg(feature = "tls")]
         let error = match error.downcast::<rustls::Error>() {
-            Ok(refused) => return crate::tls::failure(refused),
+            Ok(refused) => return tls::failure(refused),
             Err(error) => error,
         };
         Self::Broken(error.to_string())

@@ -10,10 +10,10 @@ use eventstream_support::process::{self, bound_to_us};
 use eventstream_support::{Error, Result};
 use serde_json::Value;
 
-use super::case::{Contestant, Keeps, Receiver};
-use super::child::Process;
-use super::engine::{Engine, Latency, free_tcp_port};
-use super::round::{Facts, Place, Round, SETTLE};
+use super::{Facts, Place, Round, SETTLE};
+use crate::case::{Contestant, Keeps, Receiver};
+use crate::child::Process;
+use crate::engine::{Engine, Latency, free_tcp_port};
 
 /// Beyond its seconds: a server that is slow may have much to read at the end.
 const OVERTIME: Duration = Duration::from_secs(30);
@@ -153,8 +153,8 @@ fn round(stream: &Stream, sent: Sent, taken: u64, busy_seconds: f64, together: O
 
 #[cfg(test)]
 mod tests {
-    use super::super::case::{Case, Load, by_name};
     use super::*;
+    use crate::case::{Case, Load, by_name};
 
     fn stream(case: &Case) -> Stream {
         let Load::Stream { write_bytes, payload_bytes, events_per_s } = case.load else {

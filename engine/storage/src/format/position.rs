@@ -1,0 +1,12 @@
+//! The position of a record.
+
+/// A position in a stream of the event log.
+///
+/// The offset alone is ambiguous, because records that a crash has truncated give their offsets to new ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+pub struct Position {
+    /// Increases whenever the log is recovered after a crash.
+    pub epoch: u32,
+    /// Number of the record in its stream.
+    pub offset: u64,
+}

@@ -1,0 +1,187 @@
+//! Rejects dependency cycles between the workspace's crates, and between the top-level modules of each crate.
+//!
+//! Test code may use any module. So may `released.rs` files, which only keep the old paths of items that have moved.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use super::source::code;
+
+/// For each node, the nodes that it uses, with the first place that does so.
+type Graph = BTreeMap<String, BTreeMap<String, String>>;
+
+/// Checks the packages in the output of `cargo metadata`. `files` are the project's files, relative to `root`.
+pub fn check(metadata: &Value, root: &Path, files: &[PathBuf]) -> Vec<String> {
+    fn items<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
+        value[key].as_array().into_iter().flatten()
+    }
+    let text = |value: &Value, key: &str| value[key].as_str().unwrap_or_default().to_owned();
+    let mut crates = Graph::new();
+    let mut complaints = Vec::new();
+    for package in items(metadata, "packages") {
+        // Cargo itself allows cycles through dev-dependencies.
+        let used = items(package, "dependencies").map(|used| (text(used, "name"), text(package, "manifest_path")));
+        crates.insert(text(package, "name"), used.collect());
+        for target in
+            items(package, "targets").filter(|target| target["kind"][0] == "lib" || target["kind"][0] == "bin")
+        {
+            let path = PathBuf::from(text(target, "src_path"));
+            let path = path.strip_prefix(root).unwrap_or(&path);
+            let Some(directory) = path.parent().filter(|_| path.ends_with("lib.rs") || path.ends_with("main.rs"))
+            else {
+                continue;
+            };
+            let read = |file: &Path| std::fs::read_to_string(root.join(file)).unwrap_or_default();
+            let is_source =
+                |file: &&PathBuf| file.starts_with(directory) && file.extension().is_some_and(|it| it == "rs");
+            let sources = files.iter().filter(is_source).map(|file| (file.as_path(), read(file)));
+            complaints.extend(cycles(&modules(directory, &read(path), sources)));
+        }
+    }
+    complaints.extend(cycles(&crates));
+    complaints
+}
+
+/// Builds the graph of the top-level modules of the crate in `directory`, whose root file has the text `root`.
+fn modules<'a>(directory: &Path, root: &str, sources: impl Iterator<Item = (&'a Path, String)>) -> Graph {
+    let owners = owners(&code(root));
+    let mut graph = Graph::new();
+    for (file, text) in sources {
+        let path = file.strip_prefix(directory).unwrap_or(file).with_extension("");
+        let segments: Vec<&str> = path.iter().filter_map(|part| part.to_str()).filter(|part| *part != "mod").collect();
+        let is_exempt = |segment: &&str| ["tests", "models", "released"].contains(segment);
+        let Some(module) = segments.first().filter(|_| !segments.iter().any(is_exempt)) else { continue };
+        let text = code(text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default());
+        let supers = "super::".repeat(segments.len());
+        for (position, prefix) in text.match_indices("crate::").chain(text.match_indices(&supers)) {
+            for used in first_segments(&text[position + prefix.len()..]).filter_map(|name| owners.get(name)) {
+                let place = || format!("{}:{}", file.display(), text[..position].matches('\n').count() + 1);
+                if used != module {
+                    graph.entry((*module).to_owned()).or_default().entry(used.clone()).or_insert_with(place);
+                }
+            }
+        }
+    }
+    graph
+}
+
+/// Maps the names in a crate's root to their modules: each module to itself, and each imported item to its source.
+fn owners(root: &str) -> BTreeMap<String, String> {
+    let statements = || root.split(';').map(|statement| words(statement).collect::<Vec<_>>());
+    let declared = |words: Vec<&str>| match words[..] {
+        [.., "mod", name] => Some((name.to_owned(), name.to_owned())),
+        _ => None,
+    };
+    let mut owners: BTreeMap<String, String> = statements().filter_map(declared).collect();
+    for words in statements() {
+        let mut path = words
+            .into_iter()
+            .skip_while(|word| *word != "use")
+            .skip(1)
+            .filter(|word| !["crate", "self"].contains(word));
+        if let Some(module) = path.next().filter(|module| owners.contains_key(*module)) {
+            path.for_each(|name| _ = owners.entry(name.to_owned()).or_insert_with(|| module.to_owned()));
+        }
+    }
+    owners
+}
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|letter: char| !letter.is_alphanumeric() && letter != '_').filter(|word| !word.is_empty())
+}
+
+/// Returns the first segment of the path that `text` starts with, or of each path in `{a::b, c::{d, e}}`.
+fn first_segments(text: &str) -> impl Iterator<Item = &str> {
+    let mut starts = vec![0];
+    let mut depth = 0;
+    for (position, letter) in text.char_indices() {
+        match letter {
+            '{' => depth += 1,
+            '}' => depth -= 1,
+            ',' if depth == 1 && !text[position + 1..].trim_start().starts_with('}') => starts.push(position),
+            _ => {}
+        }
+        if depth <= 0 {
+            break;
+        }
+    }
+    starts.into_iter().filter_map(|start| words(&text[start..]).next())
+}
+
+/// Describes the shortest cycle through each node, leaving out nodes of cycles that are described already.
+fn cycles(graph: &Graph) -> Vec<String> {
+    let mut described = BTreeSet::new();
+    let mut complaints = Vec::new();
+    for start in graph.keys() {
+        let Some(cycle) = shortest_cycle(graph, start).filter(|_| !described.contains(start)) else { continue };
+        let edges = cycle.windows(2).map(|edge| format!("{} uses {} ({})", edge[0], edge[1], graph[edge[0]][edge[1]]));
+        complaints.push(format!("dependency cycle: {}", edges.collect::<Vec<_>>().join(", ")));
+        described.extend(cycle);
+    }
+    complaints
+}
+
+/// Searches breadth-first for a path from `start` back to itself.
+fn shortest_cycle<'a>(graph: &'a Graph, start: &'a String) -> Option<Vec<&'a String>> {
+    let mut seen = BTreeSet::new();
+    let mut paths = std::collections::VecDeque::from([vec![start]]);
+    while let Some(path) = paths.pop_front() {
+        for next in graph.get(*path.last()?).into_iter().flat_map(BTreeMap::keys).filter(|next| seen.insert(*next)) {
+            let longer = [&path[..], &[next]].concat();
+            if next == start {
+                return Some(longer);
+            }
+            paths.push_back(longer);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const ROOT: &str = "mod a; pub mod b;\n#[doc(hidden)]\nmod c; pub use c::{Item, Other};";
+
+    fn complaints(sources: &[(&str, &str)]) -> Vec<String> {
+        let sources = sources.iter().map(|(path, text)| (Path::new(*path), (*text).to_owned()));
+        cycles(&modules(Path::new("src"), ROOT, sources))
+    }
+
+    #[test]
+    fn a_cycle_is_found_however_the_path_is_written() {
+        let uses_of_c =
+            ["use crate::c::X;", "use super::super::c;", "use crate::{b::{X, Y}, c::Z,};", "fn f(_: crate::Item) {}"];
+        for text in uses_of_c {
+            let found = complaints(&[("src/a/x.rs", text), ("src/c/mod.rs", "\nuse super::a;")]);
+            assert_eq!(found, ["dependency cycle: a uses c (src/a/x.rs:1), c uses a (src/c/mod.rs:2)"], "{text}");
+        }
+        let long = [("src/a.rs", "crate::b::f()"), ("src/b.rs", "crate::c::f()"), ("src/c.rs", "crate::a::f()")];
+        assert_eq!(complaints(&long).len(), 1);
+    }
+
+    #[test]
+    fn comments_tests_released_paths_and_inner_modules_add_no_edge() {
+        for source in [
+            ("src/a.rs", "// crate::c\nconst S: &str = \"crate::c\";"),
+            ("src/a.rs", "#[cfg(test)]\nmod tests {\nuse crate::c; }"),
+            ("src/a/tests.rs", "use crate::c;"),
+            ("src/a/released.rs", "pub use crate::c::X;"),
+            ("src/a/x.rs", "use super::c; use crate::{b::{x, c},}; c"),
+        ] {
+            assert_eq!(complaints(&[source, ("src/c.rs", "use crate::a;")]), [""; 0], "{source:?}");
+        }
+    }
+
+    #[test]
+    fn a_cycle_of_crates_is_found() {
+        let package = |name, used| json!({"name": name, "manifest_path": name, "dependencies": [{"name": used}]});
+        let check = |last| check(&json!({"packages": [package("a", "b"), package("b", last)]}), Path::new(""), &[]);
+        assert_eq!(check("a"), ["dependency cycle: a uses b (a), b uses a (b)"]);
+        assert_eq!(check("serde"), [""; 0]);
+    }
+}
