@@ -110,6 +110,8 @@ pub fn released() -> Result<Released, String> {
     }
     let mut command = cargo();
     command.args(["build", "--quiet", "--package", "eventstream", "--target-dir"]).arg(target).current_dir(&sources);
+    // `cargo xtask` compiles with clippy, whose lints are of no interest here.
+    command.env_remove("RUSTC_WORKSPACE_WRAPPER");
     capture(&mut command).unwrap_or_else(|error| panic!("building the first release: {error}"));
     Ok(Released { sources, engine: target.join("debug").join(NAME) })
 }

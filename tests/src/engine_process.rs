@@ -171,10 +171,13 @@ impl Setup {
         if !self.wrapper.is_empty() {
             command.arg(&self.binary);
         }
-        // Older engines do not have the flag, and always print the tables.
-        command.arg("run").args((self.binary == crate::binaries::engine()).then_some("--verbose"));
-        command.arg("--config").arg(folder.path().join("config.yaml")).args(self.is_quiet.then_some("--quiet"));
+        command
+            .args(["run", "--config"])
+            .arg(folder.path().join("config.yaml"))
+            .args(self.is_quiet.then_some("--quiet"));
         command.arg("--report").arg(folder.path().join("report.json"));
+        // Older engines do not have the flag, and always print the tables.
+        command.args((self.binary == crate::binaries::engine()).then_some("--verbose"));
         if let Some(interface) = &self.interface {
             command.args(["--iface", interface]);
         }

@@ -45,7 +45,13 @@ impl Supervisor {
     /// The next message.
     pub fn next(&self) -> String {
         let mut bytes = [0; 4096];
-        let count = self.socket.recv(&mut bytes).expect("the engine says something");
+        // A signal, such as SIGCHLD from another test's child, interrupts a read that has a timeout.
+        let count = loop {
+            match self.socket.recv(&mut bytes) {
+                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+                result => break result.expect("the engine sends a message"),
+            }
+        };
         String::from_utf8(bytes[..count].to_vec()).unwrap()
     }
 

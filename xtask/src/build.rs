@@ -1,10 +1,11 @@
-//! Release builds of the engine and the tools that load it.
+//! Cargo builds: the release of the engine and its tools, and the tests.
 
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::LazyLock;
 
-use eventstream_support::process::{cargo, target_directory, visible};
+use eventstream_support::process::{capture, cargo, target_directory, tool, visible};
 use eventstream_support::{PROGRAMS_VARIABLE, Result};
 
 use crate::setup::{Installer, Purpose};
@@ -48,6 +49,18 @@ pub fn release(installer: Installer, tools: Tools, is_verbose: bool) -> Result<B
     Ok(in_directory(target_directory()?.join("release")))
 }
 
+/// Returns `cargo VERB` for the tests.
+///
+/// Every such command selects the whole workspace and must select a test, so that cargo resolves the same features and compiles
+/// nothing twice. For the same reason clippy is the compiler: a separate `cargo clippy` would analyze every crate again.
+pub fn cargo_for_tests(verb: &[&str], features: &str) -> Command {
+    static HAS_CLIPPY: LazyLock<bool> = LazyLock::new(|| capture(tool("clippy-driver").arg("--version")).is_ok());
+    let mut command = cargo();
+    command.args(verb).args(["--workspace", "--features", features]);
+    command.envs(HAS_CLIPPY.then_some(("RUSTC_WORKSPACE_WRAPPER", "clippy-driver")));
+    command
+}
+
 /// Unless `is_verbose`, cargo prints only errors, and on a terminal a progress bar.
 fn cargo_build(is_verbose: bool) -> Command {
     let mut command = cargo();
@@ -61,8 +74,6 @@ fn cargo_build(is_verbose: bool) -> Command {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
-
-    use eventstream_support::process::capture;
 
     use super::*;
 

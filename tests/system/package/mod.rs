@@ -126,7 +126,8 @@ fn the_gateways_package_waits_for_a_configuration_and_runs_with_it() {
     let supervisor = Supervisor::at(root.path("run/notify"));
     let (user, start) = (&unit.value("User"), unit.value("ExecStart"));
     let mut arguments = vec!["setpriv", "--reuid", user, "--regid", user, "--init-groups", "--bounding-set", "-all"];
-    arguments.extend(start.split_whitespace());
+    // Changing the user clears the signal that kills the process with this test.
+    arguments.extend(["--pdeathsig", "KILL"].into_iter().chain(start.split_whitespace()));
     let mut service = root.command(&arguments).env("NOTIFY_SOCKET", "/run/notify").spawn().unwrap();
     supervisor.wait_for("READY=1");
     assert!(terminate(&mut service, PATIENCE).unwrap().success());

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use eventstream_support::process::{capture, cargo, shown, target_directory, workspace_root};
 use eventstream_support::{Error, PROGRAMS_VARIABLE, Result};
 
+use crate::build::cargo_for_tests;
 use crate::libtest;
 use crate::outcome::Outcome;
 
@@ -45,8 +46,8 @@ impl Selection<'_> {
     }
 
     fn command(&self, verb: &[&str]) -> Result<Command> {
-        let mut command = cargo();
-        command.args(verb).args(["--workspace", "--features", self.features]).args(self.targets);
+        let mut command = cargo_for_tests(verb, self.features);
+        command.args(self.targets);
         command.arg("--").args(self.filters).args(self.skips.iter().flat_map(|skip| ["--skip", skip]));
         command.env(PROGRAMS_VARIABLE, target_directory()?.join("debug")).envs(self.environment.iter().copied());
         Ok(command)

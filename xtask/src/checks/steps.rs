@@ -7,7 +7,8 @@ use eventstream_support::process::{capture, cargo, shown, visible, workspace_roo
 use eventstream_support::{Error, Result};
 
 use super::runner::{Selection, count};
-use super::{Context, python};
+use super::{Context, lints, python};
+use crate::build::cargo_for_tests;
 use crate::outcome::Outcome;
 use crate::setup::{Purpose, nightly};
 use crate::verification::{self, Sanitizer};
@@ -56,16 +57,16 @@ const fn step(
 const TIDY: Step = step("tidy", "rules for source, layering and documentation", &[], tidy);
 const FMT: Step = step("fmt", "formatting", &[Purpose::Style], |_| checked(cargo().args(["fmt", "--all", "--check"])));
 const PYTHON: Step = step("python", "ruff and mypy on new files", &[], |context| python::check(context.installer));
-const CLIPPY: Step = step("clippy", "lints", &[Purpose::Style], clippy);
+const BUILD: Step =
+    step("clippy", "builds every target, with lints", &[Purpose::Style], |context| lints::build(context.features));
 
-pub const CHECK: &[Step] = &[TIDY, FMT, PYTHON, CLIPPY, step("tests", "unit and pipeline tests", &[], unit_tests)];
+pub const CHECK: &[Step] = &[TIDY, FMT, PYTHON, BUILD, step("tests", "unit and pipeline tests", &[], unit_tests)];
 
 pub const TEST: &[Step] = &[
     TIDY,
     FMT,
     PYTHON,
-    CLIPPY,
-    step("build", "binaries and tests", &[], |context| build(context, &["--tests"]).map(|()| Outcome::pass())),
+    BUILD,
     step("tests", "unit and integration tests", &[], all_tests),
     step("doctests", "examples in the API docs, and code that must not compile", &[], doctests),
 ];
@@ -105,26 +106,9 @@ fn tidy(_: &Context) -> Result<Outcome> {
     checked(Command::new(xtask).arg("tidy"))
 }
 
-fn clippy(context: &Context) -> Result<Outcome> {
-    checked(cargo().args([
-        "clippy",
-        "--workspace",
-        "--all-targets",
-        "--features",
-        context.features,
-        "--",
-        "-D",
-        "warnings",
-    ]))
-}
-
 /// Builds the binaries that tests start, and the test `targets`.
-///
-/// Every build in these steps selects the whole workspace and a test, so that cargo resolves the same features each time and
-/// compiles nothing twice.
 fn build(context: &Context, targets: &[&str]) -> Result<()> {
-    let arguments = ["build", "--workspace", "--features", context.features, "--bins", "--examples"];
-    checked(cargo().args(arguments).args(targets)).map(drop)
+    checked(cargo_for_tests(&["build"], context.features).arg("--bins").args(targets)).map(drop)
 }
 
 fn selection<'a>(context: &'a Context, targets: &'a [&'a str]) -> Selection<'a> {

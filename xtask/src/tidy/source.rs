@@ -63,7 +63,8 @@ fn issue_number(line: &str) -> Option<&str> {
 }
 
 pub fn length(name: &str, text: &str) -> Option<String> {
-    let lines = text.lines().count();
+    let is_generated = text.starts_with("// This file is @generated");
+    let lines = if is_generated { 0 } else { text.lines().count() };
     if lines > LINES_WANTED && lines <= LINES_ALLOWED {
         println!("tidy: {name} has {lines} lines; aim for at most {LINES_WANTED}");
     }

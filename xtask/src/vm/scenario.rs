@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use eventstream_support::process::{capture, cargo};
+use eventstream_support::process::capture;
 use eventstream_support::{Error, Result};
 
 use super::kernel::Release;
 use super::stripped;
-use crate::build::TEST_FEATURES;
+use crate::build::{TEST_FEATURES, cargo_for_tests};
 
 /// Tests that belong together.
 pub struct Scenario {
@@ -88,8 +88,7 @@ pub struct Programs(Vec<(String, PathBuf)>);
 impl Programs {
     /// Builds them as `cargo xtask test` does, so that nothing is built twice.
     pub fn build(cache: &Path) -> Result<Self> {
-        let mut command = cargo();
-        command.args(["build", "--quiet", "--workspace", "--features", TEST_FEATURES]);
+        let mut command = cargo_for_tests(&["build", "--quiet"], TEST_FEATURES);
         command.args(["--test", "kernel", "--bin", "eventstream", "--bin", "blast"]);
         let mut found = executables(&capture(command.args(["--message-format", "json-render-diagnostics"]))?);
         found.retain(|(name, _)| ["kernel", "eventstream", "blast"].contains(&name.as_str()));

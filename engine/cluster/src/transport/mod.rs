@@ -19,11 +19,7 @@ mod receive;
 mod take;
 #[cfg(test)]
 mod tests;
-
-/// Generated from `proto/peer.proto`.
-pub mod wire {
-    tonic::include_proto!("eventstream.cluster");
-}
+pub mod wire;
 
 pub use connection::PeerTls;
 pub use forward::Forwarder;

@@ -19,7 +19,7 @@ use super::threads::{self, ThreadWork};
 use super::waker::Waker;
 use crate::clock::{Clock, Nanos};
 
-const LOG_TARGET: &str = "eventstream_core::runtime::runner";
+const LOG_TARGET: &str = "eventstream::runtime::runner";
 
 /// How often counters and gauges are published while there is work.
 const HOUSEKEEPING_NS: Nanos = 1_000_000;

@@ -1,0 +1,56 @@
+//! Builds every target with clippy as the compiler, and fails on any warning.
+//!
+//! The warnings are counted instead of denied, so that the tests can still run.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
+use eventstream_support::process::shown;
+use eventstream_support::{Error, Result};
+use serde_json::Value;
+
+use crate::build::cargo_for_tests;
+use crate::outcome::Outcome;
+
+pub fn build(features: &str) -> Result<Outcome> {
+    let mut command = cargo_for_tests(&["build"], features);
+    command.args(["--all-targets", "--message-format", "json"]).stdout(Stdio::piped());
+    println!("    {}", shown(&command));
+    let mut child = command.spawn().map_err(|error| Error::of_io(&shown(&command), &error))?;
+    let count = child.stdout.take().map_or(0, |messages| print_diagnostics(BufReader::new(messages)));
+    let status = child.wait().map_err(|error| Error::of_io("wait", &error))?;
+    Ok(match count {
+        _ if !status.success() => Outcome::failure(format!("the build failed: {status}")),
+        0 => Outcome::pass(),
+        count => Outcome::failure(format!("{count} warning(s)")),
+    })
+}
+
+/// Prints the compiler's diagnostics among cargo's JSON messages, and returns their number.
+fn print_diagnostics(messages: impl BufRead) -> usize {
+    // A file that is part of several targets repeats its diagnostics.
+    let mut printed = BTreeSet::new();
+    for line in messages.lines().map_while(std::result::Result::ok) {
+        let message: Value = serde_json::from_str(&line).unwrap_or_default();
+        if let Some(text) = message["message"]["rendered"].as_str()
+            && printed.insert(text.to_owned())
+        {
+            eprint!("{text}");
+        }
+    }
+    printed.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_diagnostic_counts_once() {
+        let warning = r#"{"reason": "compiler-message", "message": {"level": "warning", "rendered": "w\n"}}"#;
+        let artifact = r#"{"reason": "compiler-artifact"}"#;
+        assert_eq!(print_diagnostics([artifact, warning, warning].join("\n").as_bytes()), 1);
+        assert_eq!(print_diagnostics(artifact.as_bytes()), 0);
+    }
+}
