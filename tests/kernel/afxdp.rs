@@ -473,9 +473,10 @@ const VICTIM_VARIABLE: &str = "EVENTSTREAM_TEST_VICTIM";
 #[test]
 fn a_killed_engine_leaves_nothing_attached() {
     const TEST: &str = "a_killed_engine_leaves_nothing_attached";
+    let arguments = child::sibling("victim");
     on_link(TEST, |link| {
         let mut victim = Command::new(std::env::current_exe().unwrap())
-            .args(child::sibling("victim"))
+            .args(&arguments)
             .env(VICTIM_VARIABLE, ENGINE)
             .stdout(Stdio::piped())
             .spawn()

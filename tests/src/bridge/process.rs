@@ -23,7 +23,7 @@ pub struct Ended {
 }
 
 fn new_file(bytes: &[u8]) -> NamedTempFile {
-    let file = NamedTempFile::with_suffix(".yaml").unwrap();
+    let file = NamedTempFile::with_suffix("-gateway.yaml").unwrap();
     std::fs::write(&file, bytes).unwrap();
     file
 }

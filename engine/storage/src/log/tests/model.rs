@@ -123,7 +123,8 @@ proptest! {
                 Action::Close => {
                     faults.fail_syncs(0);
                     faults.fail_writes(None);
-                    log.close(now).unwrap();
+                    // The first attempt may report a sync that was still running on the sync thread.
+                    log.close(now).or_else(|_| log.close(now)).unwrap();
                     let (opened, recovery) = open();
                     prop_assert_eq!(recovery.next_offset, model.next());
                     prop_assert!(!recovery.findings.is_damage(), "{:?}", recovery);
