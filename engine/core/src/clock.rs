@@ -83,6 +83,7 @@ impl Clock {
     }
 
     /// What to add to this clock for nanoseconds since the UNIX epoch; as [`to_kernel`](Self::to_kernel).
+    #[inline]
     pub fn to_unix(&self) -> Option<i64> {
         self.to(unix_now)
     }

@@ -47,6 +47,7 @@ impl StampReader {
         reader
     }
 
+    #[inline]
     pub fn now(&self) -> Nanos {
         self.clock.now()
     }
@@ -72,6 +73,7 @@ impl StampReader {
 
     /// How long the packet with this before it had been there at `now`, if it has a stamp that can be believed. What was in
     /// its frame before had arrived at `former`.
+    #[inline]
     pub fn waited(&mut self, before: &[u8; STAMP_BYTES], former: Nanos, now: Nanos) -> Option<Nanos> {
         let waited = stamped_time(before).and_then(|stamped| self.believed(stamped, former, now));
         match waited {

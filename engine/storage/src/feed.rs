@@ -210,6 +210,7 @@ impl LogProducer {
     }
 
     /// Whether there is room for one more event of any size, besides those that [`fits`](Self::fits) has counted.
+    #[inline]
     pub fn has_room(&mut self) -> bool {
         self.refill();
         self.spare.is_some() && self.current.room() >= self.largest && self.outstanding < OUTSTANDING_MAX

@@ -129,6 +129,7 @@ impl StreamAnswers {
         Self { streams, rest: status(&default) }
     }
 
+    #[inline]
     pub fn of_topic(&self, topic: &[u8]) -> AckStatus {
         let has = |filters: &[TopicFilter]| filters.iter().any(|filter| filter.matches(topic));
         self.streams.iter().find(|(filters, _)| has(filters)).map_or(self.rest, |(_, status)| *status)

@@ -42,6 +42,7 @@ impl Default for Histogram {
     }
 }
 
+#[inline]
 fn bucket(value: u64) -> usize {
     let value = value.min((1 << MAX_BITS) - 1);
     let bits = 64 - value.leading_zeros();

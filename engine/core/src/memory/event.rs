@@ -169,6 +169,7 @@ impl<'a> EventMaker<'a> {
         Self::new_open(shared, slot, events, 1 << shared.slot_shift)
     }
 
+    #[inline]
     pub(super) fn new_open(shared: &'a PoolShared, slot: u32, events: u32, sealed: u32) -> Self {
         // Relaxed: set by the owner's own thread, if at all.
         let before = if shared.peer_per_event.load(Ordering::Relaxed) { BYTES_BEFORE_COPY as u32 } else { 0 };

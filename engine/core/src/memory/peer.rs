@@ -15,6 +15,7 @@ impl Peer {
     /// Size of the form in which a copied event carries its peer.
     pub const BYTES: usize = 18;
 
+    #[inline]
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
         bytes[..16].copy_from_slice(&self.address);

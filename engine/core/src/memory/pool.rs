@@ -436,6 +436,7 @@ impl FramePool {
     }
 
     /// Whether every event made of the open slot has ended.
+    #[inline]
     pub fn is_idle(&self, open: &OpenSlot) -> bool {
         self.check(open.pool);
         // Relaxed: only whether the owner's own reference is the last; `close` and `reclaim` order the memory.
@@ -443,6 +444,7 @@ impl FramePool {
     }
 
     /// Whether events of the slot are on their way, or it is open. Of a slot that the owner has the token of it says nothing.
+    #[inline]
     pub fn is_referenced(&self, index: u32) -> bool {
         // Relaxed: `reclaim` orders the memory before the slot is used again.
         self.shared.states.get(index as usize).is_some_and(|state| state.references.load(Ordering::Relaxed) > 0)
@@ -458,6 +460,7 @@ impl FramePool {
     }
 
     /// When the first bytes of an open slot arrived.
+    #[inline]
     pub fn arrival_ns(&self, open: &OpenSlot) -> Nanos {
         self.check(open.pool);
         self.shared.states[open.index as usize].arrival_ns.with(|arrival_ns| {
@@ -467,6 +470,7 @@ impl FramePool {
     }
 
     /// When the events arrived that were in the slot before.
+    #[inline]
     pub fn former_arrival_ns(&self, slot: &Slot) -> Nanos {
         self.check(slot.pool);
         self.shared.states[slot.index as usize].arrival_ns.with(|arrival_ns| {

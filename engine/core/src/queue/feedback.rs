@@ -27,6 +27,7 @@ impl Lane {
         }
     }
 
+    #[inline]
     pub fn all() -> impl Iterator<Item = Self> {
         Class::ALL.into_iter().map(Self::Class).chain([Self::Replicated])
     }
@@ -82,6 +83,7 @@ struct Cells {
 
 impl Feedback {
     /// The dispatcher's.
+    #[inline]
     pub fn tell(&self, progress: Progress) {
         let Progress { dispatched, settled, full } = progress;
         self.0.full.store(full.0, Ordering::Relaxed);
@@ -91,6 +93,7 @@ impl Feedback {
     }
 
     /// The source's.
+    #[inline]
     pub fn read(&self) -> Progress {
         // First, and Acquire: paired with the Release in `tell`.
         let dispatched = self.0.dispatched.load(Ordering::Acquire);

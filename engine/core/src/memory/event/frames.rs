@@ -62,6 +62,7 @@ impl Frames {
     }
 
     /// The event as an [`ArrivalBatch`] of its own.
+    #[inline]
     pub fn run_of_one(&self, event: &Event) -> ArrivalBatch {
         let waited_ns = self.pool(event.pool()).waited_ns(event.arrival_delta_ns);
         ArrivalBatch { arrived_ns: self.arrival_ns(event), waited_ns, count: 1 }
@@ -100,6 +101,7 @@ impl Frames {
 
     /// What stands in the place of the frame's length field. Once the length is known the field is its owner's: over TCP
     /// it holds the low half of the frame's number among those of its connection that ask for an acknowledgement.
+    #[inline]
     pub fn ordinal(&self, event: &Event) -> u32 {
         let pool = self.pool(event.pool());
         if event.position() & ((1 << pool.slot_shift) - 1) < LENGTH_BYTES as u32 {
