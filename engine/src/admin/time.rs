@@ -6,14 +6,15 @@ use time::macros::format_description;
 
 /// Parses an RFC 3339 time with any UTC offset, or whole seconds since the UNIX epoch.
 pub(crate) fn parse(text: &str) -> Result<u64, String> {
-    let time_ns = match text.parse::<u64>() {
-        Ok(seconds) => i128::from(seconds) * 1_000_000_000,
-        Err(_) => OffsetDateTime::parse(text, &Rfc3339).map(OffsetDateTime::unix_timestamp_nanos).map_err(|error| {
-            format!(
-                "`{text}` is neither a time such as 2026-11-24T10:30:00Z nor a number of seconds since 1970: {error}"
-            )
-        })?,
-    };
+    // The crate accepts any character between the date and the time.
+    let has_separator = matches!(text.as_bytes().get(10), Some(b'T' | b't' | b' '));
+    let time = OffsetDateTime::parse(text, &Rfc3339).ok().filter(|_| has_separator);
+    let time_ns = time
+        .map(OffsetDateTime::unix_timestamp_nanos)
+        .or_else(|| Some(i128::from(text.parse::<u64>().ok()?) * 1_000_000_000));
+    let time_ns = time_ns.ok_or_else(|| {
+        format!("`{text}` is not a time; write it as 2026-11-24T10:30:00Z, with an offset such as +01:00 in place of the Z, or as seconds since 1970")
+    })?;
     time_ns.try_into().map_err(|_| format!("`{text}` is out of range: times must be between the years 1970 and 2554"))
 }
 
@@ -52,6 +53,8 @@ mod tests {
         for text in ["2026-11-24T11:30:00+01:00", "2026-11-24T05:00:00-05:30", "2026-11-24t10:30:00z"] {
             assert_eq!(parse(text), parse("2026-11-24T10:30:00Z"), "{text}");
         }
+        assert!(parse("2026-11-24X10:30:00Z").is_err());
+        assert!(parse("2026-11-24T10:30:00").unwrap_err().contains("with an offset"));
         for text in ["1970-01-01T00:30:00+01:00", "2555-01-01T00:00:00Z", "18446744074"] {
             assert!(parse(text).unwrap_err().contains("out of range"), "{text}");
         }
