@@ -16,9 +16,20 @@ use crate::run::run_one_load;
 use crate::setup::Installer;
 
 const SECONDS: f64 = 10.0;
+const USAGE: &str = "\
+Send load to the running engine, or to one that is started for it.
+
+Usage: cargo xtask blast [testrun|afxdp|pktgen|gso|udp|tcp] [OPTIONS]
+
+Without a name, the fastest generator that works here is used.
+`cargo xtask blast udp --help` builds the generator and lists its options.";
 
 /// `given`: a generator's name, or none, and its arguments.
 pub fn blast(given: &[String], installer: Installer) -> Result<()> {
+    if matches!(given, [only] if only == "--help" || only == "-h") {
+        println!("{USAGE}");
+        return Ok(());
+    }
     // `pktgen` falls back to AF_XDP on kernels without the module.
     let needs_xsk = given.first().is_some_and(|name| name == "afxdp" || name == "pktgen");
     let build = || build::release(installer, if needs_xsk { Tools::All } else { Tools::Blast }, false);

@@ -27,9 +27,9 @@ pub struct Filter {
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Verify {
     /// Run only this step.
-    #[arg(value_parser = clap::builder::PossibleValuesParser::new(steps::VERIFY.iter().map(|step| step.name)))]
+    #[arg(value_parser = clap::builder::PossibleValuesParser::new(steps::VERIFY.iter().chain(steps::FULL).map(|step| step.name)))]
     step: Option<String>,
-    /// Simulate five times as many clusters, boot every kernel, and fuzz the gateway's OpenAPI description.
+    /// Simulate ten times as many clusters, boot every kernel, fuzz the gateway's OpenAPI description, and add `embedding`.
     #[arg(long)]
     full: bool,
 }
@@ -67,7 +67,8 @@ pub fn test(arguments: Filter, installer: Installer, is_strict: bool) -> Result<
 pub fn verify(arguments: &Verify, installer: Installer, is_strict: bool) -> Result<()> {
     installer.ensure(Purpose::TESTS)?;
     let is_selected = |step: &&Step| arguments.step.as_ref().is_none_or(|name| name == step.name);
-    let selected: Vec<Step> = steps::VERIFY.iter().filter(is_selected).copied().collect();
+    let full = if arguments.full || arguments.step.is_some() { steps::FULL } else { &[] };
+    let selected: Vec<Step> = steps::VERIFY.iter().chain(full).filter(is_selected).copied().collect();
     let features = TEST_FEATURES;
     run(&selected, &Context { installer, features, filter: None, is_full: arguments.full, is_strict })
 }

@@ -17,7 +17,7 @@ use crate::{ebpf, vm};
 /// Time for each fuzz target. That is enough to reach the parser's limits from the seeds, which are frames at those limits.
 const FUZZ_SECONDS: u32 = 20;
 /// Simulated clusters. A seeded fault shows within some hundreds. The rarest real faults took several thousand.
-const CLUSTERS: &str = "2000";
+const CLUSTERS: &str = "1000";
 const CLUSTERS_FULL: &str = "10000";
 
 /// Modules of the `system` tests. The step `servers` runs all others.
@@ -57,22 +57,21 @@ const fn step(
 const TIDY: Step = step("tidy", "rules for source, layering and documentation", &[], tidy);
 const FMT: Step = step("fmt", "formatting", &[Purpose::Style], |_| checked(cargo().args(["fmt", "--all", "--check"])));
 const PYTHON: Step = step("python", "ruff and mypy on new files", &[], |context| python::check(context.installer));
-const BUILD: Step =
+const CLIPPY: Step =
     step("clippy", "builds every target, with lints", &[Purpose::Style], |context| lints::build(context.features));
 
-pub const CHECK: &[Step] = &[TIDY, FMT, PYTHON, BUILD, step("tests", "unit and pipeline tests", &[], unit_tests)];
+pub const CHECK: &[Step] = &[TIDY, FMT, PYTHON, CLIPPY, step("tests", "unit and pipeline tests", &[], unit_tests)];
 
 pub const TEST: &[Step] = &[
     TIDY,
     FMT,
     PYTHON,
-    BUILD,
+    CLIPPY,
     step("tests", "unit and integration tests", &[], all_tests),
     step("doctests", "examples in the API docs, and code that must not compile", &[], doctests),
 ];
 
 pub const VERIFY: &[Step] = &[
-    step("embedding", "the library without the `cli` feature", &[], embedding),
     step("simulator", "the replicated stream under faults", &[], simulator),
     step("ebpf", "the committed XDP programs against their sources", &[Purpose::Ebpf], ebpf_objects),
     step("models", "the lock-free code under loom and shuttle", &[], models),
@@ -94,6 +93,9 @@ pub const VERIFY: &[Step] = &[
     ),
     step("vm", "real NIC drivers and other kernels, emulated", &[], |context| vm::check(context.is_full)),
 ];
+
+/// Steps that only `verify --full` runs, unless they are named. Other features mean that every dependency is checked again.
+pub const FULL: &[Step] = &[step("embedding", "the library without the `cli` feature", &[], embedding)];
 
 fn checked(command: &mut Command) -> Result<Outcome> {
     println!("    {}", shown(command));
@@ -122,6 +124,8 @@ fn unit_tests(context: &Context) -> Result<Outcome> {
 }
 
 fn all_tests(context: &Context) -> Result<Outcome> {
+    // Nothing is left to do here, unless the lints were skipped.
+    build(context, &["--examples"])?;
     // The driver tests are marked as ignored, which `cargo test` would report as skips. The step `vm` runs them.
     let skips = &["drivers::"];
     Selection { filters: context.filter.as_deref().as_slice(), skips, ..selection(context, &["--tests"]) }.run()

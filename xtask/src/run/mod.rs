@@ -107,7 +107,7 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     let work = if arguments.no_load || arguments.iface.is_some() { Work::Wait } else { Work::Demonstration };
     drive(arguments, binaries, &ground, work, &stop)?;
     if matches!(work, Work::Demonstration) {
-        println!("\n{NEXT_STEPS}");
+        screen::print(&format!("\n{NEXT_STEPS}"));
     }
     Ok(())
 }
@@ -133,23 +133,23 @@ enum Work<'a> {
 fn testbed_or_loopback() -> Ground {
     match Testbed::create(&Options::demo()) {
         Ok(testbed) => {
-            println!(
+            screen::print(&format!(
                 "Testing XDP on a veth pair: the engine has {} ({}), the senders have {} ({}) in namespace {}.",
                 testbed.iface, testbed.engine_ip, testbed.peer, testbed.peer_ip, testbed.namespace
-            );
+            ));
             Ground::Testbed(testbed)
         }
         Err(Error::NotPermitted(reason)) => {
-            println!(
+            screen::print(&format!(
                 "Running on loopback with the kernel's UDP socket. As root, UDP would use AF_XDP on a veth pair instead \
                  ({reason})."
-            );
+            ));
             Ground::Loopback
         }
         Err(error) => {
-            println!(
+            screen::print(&format!(
                 "Running on loopback with the kernel's UDP socket, because no veth pair can be built here ({error})."
-            );
+            ));
             Ground::Loopback
         }
     }
@@ -199,9 +199,10 @@ fn drive(arguments: &Arguments, binaries: &Binaries, ground: &Ground, work: Work
     let merged = report::merge(engine_report, load.as_ref(), &phases);
     let pretty = serde_json::to_string_pretty(&merged).unwrap_or_default();
     fs::write(&report_file, pretty + "\n").map_err(|error| Error::of_io(&report_file.display().to_string(), &error))?;
-    print!("{}", if arguments.verbose { report::table(&phases) } else { report::summary(&phases) });
+    let table = if arguments.verbose { report::table(&phases) } else { report::summary(&phases) };
+    table.lines().for_each(screen::print);
     if arguments.report.is_some() {
-        println!("Report: {}", report_file.display());
+        screen::print(&format!("Report: {}", report_file.display()));
     }
     done?;
     conclude(status.success(), is_balanced(&merged), &status.to_string())
@@ -244,7 +245,7 @@ impl Session<'_> {
 
     fn wait(&mut self, seconds: Option<f64>) -> Result<()> {
         if seconds.is_none() {
-            println!("Press ctrl-c to stop.");
+            screen::print("Press ctrl-c to stop.");
         }
         let deadline = seconds.map(|seconds| Instant::now() + Duration::from_secs_f64(seconds));
         while !self.stop.requested() && deadline.is_none_or(|deadline| Instant::now() < deadline) {
@@ -272,7 +273,7 @@ impl Session<'_> {
                 break;
             }
             self.recovered()?;
-            screen::print(&format!("{}, {:.0} s: {}", phase.name, seconds * phase.share, phase.about));
+            screen::print(&format!("{}, {:.1} s: {}", phase.name, seconds * phase.share, phase.about));
             let first = self.phase(phase, seconds * phase.share, measured)?;
             if phase.measures {
                 // The pace follows what the engine received, not what the sender could send.

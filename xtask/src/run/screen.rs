@@ -26,7 +26,8 @@ pub fn status(line: &str, count: u64) {
         let columns = rustix::termios::tcgetwinsize(io::stdout()).map_or(0, |size| size.ws_col);
         let width = if columns == 0 { 79 } else { usize::from(columns) - 1 };
         write(&format!("{CLEAR_LINE}{}", line.chars().take(width).collect::<String>()));
-    } else if count % KEEP_EVERY == KEEP_EVERY / 2 {
+    } else if count % KEEP_EVERY == 2 {
+        // Not the first one, which may predate the load.
         print(line);
     }
 }

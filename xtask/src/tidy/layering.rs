@@ -55,9 +55,22 @@ fn modules<'a>(directory: &Path, root: &str, sources: impl Iterator<Item = (&'a 
         let Some(module) = segments.first().filter(|_| !segments.iter().any(is_exempt)) else { continue };
         let text = code(text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default());
         let supers = "super::".repeat(segments.len());
-        for (position, prefix) in text.match_indices("crate::").chain(text.match_indices(&supers)) {
-            for used in first_segments(&text[position + prefix.len()..]).filter_map(|name| owners.get(name)) {
-                let place = || format!("{}:{}", file.display(), text[..position].matches('\n').count() + 1);
+        for (position, prefix) in
+            ["crate::", "use crate as ", &supers].into_iter().flat_map(|prefix| text.match_indices(prefix))
+        {
+            let (before, path) = (&text[..position], &text[position + prefix.len()..]);
+            if before.trim_end().trim_end_matches("use").trim_end().ends_with("#[cfg(test)]") {
+                continue;
+            }
+            // A glob or an alias of the crate's root can reach any module.
+            let is_wildcard = prefix.ends_with("as ") || path.starts_with('*');
+            let names = if is_wildcard {
+                owners.keys().map(String::as_str).collect()
+            } else {
+                Vec::from_iter(first_segments(path))
+            };
+            for used in names.into_iter().filter_map(|name| owners.get(name)) {
+                let place = || format!("{}:{}", file.display(), before.matches('\n').count() + 1);
                 if used != module {
                     graph.entry((*module).to_owned()).or_default().entry(used.clone()).or_insert_with(place);
                 }
@@ -154,8 +167,14 @@ mod tests {
 
     #[test]
     fn a_cycle_is_found_however_the_path_is_written() {
-        let uses_of_c =
-            ["use crate::c::X;", "use super::super::c;", "use crate::{b::{X, Y}, c::Z,};", "fn f(_: crate::Item) {}"];
+        let uses_of_c = [
+            "use crate::c::X;",
+            "use super::super::c;",
+            "use crate::{b::{X, Y}, c::Z,};",
+            "fn f(_: crate::Item) {}",
+            "use crate::*;",
+            "use crate as root;",
+        ];
         for text in uses_of_c {
             let found = complaints(&[("src/a/x.rs", text), ("src/c/mod.rs", "\nuse super::a;")]);
             assert_eq!(found, ["dependency cycle: a uses c (src/a/x.rs:1), c uses a (src/c/mod.rs:2)"], "{text}");
@@ -169,6 +188,7 @@ mod tests {
         for source in [
             ("src/a.rs", "// crate::c\nconst S: &str = \"crate::c\";"),
             ("src/a.rs", "#[cfg(test)]\nmod tests {\nuse crate::c; }"),
+            ("src/a.rs", "#[cfg(test)]\nuse crate::c;"),
             ("src/a/tests.rs", "use crate::c;"),
             ("src/a/released.rs", "pub use crate::c::X;"),
             ("src/a/x.rs", "use super::c; use crate::{b::{x, c},}; c"),

@@ -74,7 +74,19 @@ impl Sanitizer {
         match self {
             // Only what crosses threads: the other tests hand things over by means it does not see.
             Self::Thread => command.args(["--test", "stress", "--", "--show-output"]),
-            Self::Address => command.args(["--lib", "--test", "stress", "--", "--show-output"]),
+            Self::Address => {
+                // Only these tests run the property tests, which take minutes if their generators are not optimized.
+                for name in ["proptest", "chacha20"] {
+                    let package = format!("profile.{PROFILE}.package.{name}");
+                    command.args([
+                        "--config",
+                        &format!("{package}.opt-level=2"),
+                        "--config",
+                        &format!("{package}.debug-assertions=false"),
+                    ]);
+                }
+                command.args(["--lib", "--test", "stress", "--", "--show-output"])
+            }
         };
         Ok(command)
     }

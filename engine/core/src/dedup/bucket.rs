@@ -51,6 +51,7 @@ impl Bucket {
         View { glance: Glance::of(&words, probe), words }
     }
 
+    #[cfg(all(target_arch = "x86_64", not(any(loom_model, shuttle_model))))]
     #[inline(always)]
     pub(super) fn words(&self) -> &[AtomicU64; SLOTS] {
         &self.words
