@@ -179,6 +179,7 @@ impl TopicTable {
     }
 
     /// Asks the cache for what the look-ups of these hashes touch, so that they do not wait for one another.
+    #[inline]
     pub fn fetch(&self, hashes: impl Iterator<Item = u32>) {
         for hash in hashes {
             prefetch(&self.buckets[self.place(hash)]);

@@ -48,6 +48,7 @@ impl ClaimToken {
     /// Names no cell: a word for one has its "present" bit set.
     const UNREMEMBERED: u64 = 1 << 63;
 
+    #[inline]
     pub(super) fn new(cell: u32, lap: u32) -> Self {
         // The word's "present" bit makes it non-zero.
         Self(NonZeroU64::new(Word::new(cell, lap, Word::probe(0)).0).expect("a word for a cell is not zero"))

@@ -165,6 +165,7 @@ pub struct EventMaker<'a> {
 }
 
 impl<'a> EventMaker<'a> {
+    #[inline]
     pub(super) fn new(shared: &'a PoolShared, slot: u32, events: u32) -> Self {
         Self::new_open(shared, slot, events, 1 << shared.slot_shift)
     }

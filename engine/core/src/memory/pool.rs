@@ -502,6 +502,7 @@ impl FramePool {
         debug_assert_eq!(free + kernel + u64::from(self.in_flight), slots, "a slot is nowhere");
     }
 
+    #[inline]
     fn check(&self, pool: u8) {
         assert!(pool == self.shared.index, "slot of pool {pool} given to pool {}", self.shared.index);
     }
