@@ -3,4 +3,5 @@
 mod handlers;
 mod order;
 mod overload;
+mod released_paths;
 mod windows;
