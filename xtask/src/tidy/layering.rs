@@ -63,7 +63,12 @@ fn modules<'a>(directory: &Path, root: &str, sources: impl Iterator<Item = (&'a 
                 continue;
             }
             // A glob or an alias of the crate's root can reach any module.
+            // An indented `use super::*` is in an inline module, and means its own file.
+            let is_indented = before.rsplit('\n').next().is_some_and(|line| line.starts_with(' '));
             let is_wildcard = prefix.ends_with("as ") || path.starts_with('*');
+            if is_wildcard && is_indented && prefix == supers {
+                continue;
+            }
             let names = if is_wildcard {
                 owners.keys().map(String::as_str).collect()
             } else {
@@ -189,6 +194,7 @@ mod tests {
             ("src/a.rs", "// crate::c\nconst S: &str = \"crate::c\";"),
             ("src/a.rs", "#[cfg(test)]\nmod tests {\nuse crate::c; }"),
             ("src/a.rs", "#[cfg(test)]\nuse crate::c;"),
+            ("src/a.rs", "mod inline {\n    use super::*;\n}"),
             ("src/a/tests.rs", "use crate::c;"),
             ("src/a/released.rs", "pub use crate::c::X;"),
             ("src/a/x.rs", "use super::c; use crate::{b::{x, c},}; c"),
