@@ -71,21 +71,23 @@ fn latencies_are_there_as_far_as_anything_was_measured() {
     };
     send(None);
     wait_for(&control, "the first", |control| control.ledger().events.processed.realtime == 3);
+    send(Some(unix_now() + 5_000_000_000)); // a clock that is ahead says nothing
+    wait_for(&control, "the second", |control| control.ledger().events.processed.realtime == 6);
     let first = serde_json::to_value(control.report()).unwrap();
     assert!(first["latency_ns"]["send_to_handler"].is_null() && first["latency_ns"]["rx_to_consumed"].is_null());
-    send(Some(unix_now() - 5_000_000_000));
-    send(Some(unix_now() + 5_000_000_000)); // a clock that is ahead says nothing
-    wait_for(&control, "all", |control| control.ledger().events.processed.realtime == 9);
+    (0..10).for_each(|_| send(Some(unix_now() - 5_000_000_000)));
+    wait_for(&control, "all", |control| control.ledger().events.processed.realtime == 36);
     let report = engine.drain();
     let (json, text) = (serde_json::to_value(&report).unwrap(), prometheus(&report));
     let latency = &json["latency_ns"];
     assert_eq!((&latency["rx_is"], &latency["rx_to_handler"]), (&"consumed".into(), &latency["consumed_to_handler"]));
-    assert_eq!((latency["rx_to_handler"]["count"].as_u64(), latency["rx_to_consumed"].is_null()), (Some(9), true));
+    assert_eq!((latency["rx_to_handler"]["count"].as_u64(), latency["rx_to_consumed"].is_null()), (Some(36), true));
     assert!(latency["consumed_to_dispatched"]["count"].as_u64() >= Some(1));
     let sent = &latency["send_to_handler"];
-    assert_eq!(sent["count"], 1, "once for the events of a datagram");
+    // One sample per datagram, and another where a burst ends inside a datagram. Never one per event.
+    assert!((10..20).contains(&sent["count"].as_u64().unwrap()), "{sent}");
     assert!(sent["p50"].as_u64() >= Some(5_000_000_000), "{sent}");
-    let busy = report.runners.iter().map(|runner| runner.busy_ns).sum::<u64>() as f64 / 9.0;
+    let busy = report.runners.iter().map(|runner| runner.busy_ns).sum::<u64>() as f64 / 36.0;
     assert!(busy > 0.0 && (report.busy_ns_per_event - busy).abs() < 1.0, "{busy} {}", report.busy_ns_per_event);
     for name in ["rx_to_handler_ns{quantile=\"0.5\"}", "send_to_handler_ns{quantile=\"1\"}", "runner_busy_ns_total{"] {
         assert!(text.contains(&format!("eventstream_{name}")), "{name}: {text}");
