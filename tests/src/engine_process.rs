@@ -143,7 +143,8 @@ impl Setup {
     /// Starts the engine and waits until it listens. From the thread that is to outlive it.
     pub fn start(&self) -> Engine {
         let mut engine = self.launch();
-        let ready = engine.output.wait_for("READY ", PATIENCE);
+        // In an emulated machine under a flood, a start on a busy host can take longer than any other wait.
+        let ready = engine.output.wait_for("READY ", 4 * PATIENCE);
         engine.ready = ready.unwrap_or_else(|| panic!("not ready; it said {:#?}", engine.log.lines())).0;
         engine
     }
