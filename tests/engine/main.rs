@@ -16,6 +16,8 @@ mod faults;
 mod files;
 mod inputs;
 mod layout;
+// Uses libbpf, which `cargo xtask check` does not build.
+#[cfg(feature = "kernel")]
 mod lifecycle;
 mod limits;
 mod log;
