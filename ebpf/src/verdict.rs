@@ -1,6 +1,6 @@
 //! The outcomes of the steering decision.
 
-/// What became of a packet: exactly one of these is counted for each run of the program.
+/// The outcome for a packet. Exactly one is counted for each run of the program.
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Verdict {

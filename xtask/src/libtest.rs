@@ -44,7 +44,7 @@ struct TestRun {
     part: Part,
     /// How many tests the program that has not ended yet announced.
     announced: Option<u64>,
-    /// What the failed tests of this program said, line by line.
+    /// The output of this program's failed tests, line by line.
     said: Vec<String>,
 }
 

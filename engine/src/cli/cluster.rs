@@ -203,7 +203,7 @@ fn lag(node: &ClusterNodeReport, overview: &ClusterOverview) -> String {
     node.role.as_ref().map_or_else(String::new, |_| (longest - node.last_entry).to_string())
 }
 
-/// What the checksums say, and whether all nodes are equal.
+/// Returns the checksum comparison as text, and whether all nodes are equal.
 fn verdict(overview: &ClusterOverview) -> (String, bool) {
     let entry = overview.compared_entry.unwrap_or_default();
     let mut by_checksum: Vec<(u32, Vec<String>)> = Vec::new();

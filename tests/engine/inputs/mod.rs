@@ -1,4 +1,4 @@
-//! What is no frame comes in by its port: datagrams, lines and streams of lines, each an event of the right topic, all of them counted.
+//! Raw inputs: datagrams, lines and streams of lines arrive by port, get the right topic, and are all counted.
 
 mod feeds;
 mod formats;
@@ -8,7 +8,7 @@ mod steered;
 use eventstream_tests::engine_process::Engine;
 use serde_json::Value;
 
-/// What the ledger says of an input: datagrams received, parsed and malformed, events.
+/// An input's ledger counts: datagrams received, parsed and malformed, events.
 fn flow(report: &Value, name: &str) -> [u64; 4] {
     let inputs = report["ledger"]["inputs"].as_array().expect("inputs are reported");
     let input = inputs.iter().find(|input| input["name"] == name).unwrap_or_else(|| panic!("no input {name}"));

@@ -24,7 +24,7 @@ pub struct Totals {
     pub lost: u64,
     pub in_flight: u64,
     pub bits: f64,
-    /// Of all runners: the time they have run, and how much of it went into rounds that found work.
+    /// The total run time of all runners, and how much of it went into rounds that found work.
     pub elapsed_ns: u64,
     pub busy_ns: u64,
 }
@@ -115,7 +115,7 @@ impl Totals {
         self.busy_ns as f64 / self.elapsed_ns.max(1) as f64
     }
 
-    /// What an event took of that time.
+    /// One event's share of that time.
     pub fn busy_ns_per_event(&self) -> f64 {
         self.busy_ns as f64 / self.accepted.max(1) as f64
     }

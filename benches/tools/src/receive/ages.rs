@@ -21,7 +21,7 @@ impl Ages {
         Histogram::new_with_max(LATENCY_MAX_NS, DIGITS).map(Self).map_err(|error| error.to_string())
     }
 
-    /// Of a datagram that was there at `now`, by the clock of [`unix_now`](eventstream_core::clock::unix_now). A sender's
+    /// Age of a datagram received at `now`, by the clock of [`unix_now`](eventstream_core::clock::unix_now). A sender's
     /// clock that is ahead says nothing.
     #[inline]
     pub fn record(&mut self, datagram: &[u8], now: u64) {

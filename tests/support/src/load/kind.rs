@@ -1,6 +1,6 @@
 //! Kinds of load, and the parameters of one load.
 
-/// What of the machine the senders reach the engine through.
+/// The path by which the senders reach the engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Path {
     /// The veth link, from the senders' namespace.
