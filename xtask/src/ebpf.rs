@@ -32,8 +32,8 @@ pub fn build(workspace_root: &Path, check: bool) -> Result<(), String> {
     let committed = workspace_root.join("ebpf/object");
     let sources = source_hash(workspace_root)?;
     let recorded = fs::read_to_string(committed.join("BUILD")).unwrap_or_default();
-    if check && !recorded.lines().any(|line| line == format!("sources {sources}")) {
-        return Err("ebpf/object does not match its sources; run `cargo xtask ebpf` and commit the result".into());
+    if check {
+        check_sources(workspace_root)?;
     }
     let toolchain = Toolchain::find()?;
     let record = format!("{}sources {sources}\n", toolchain.versions);
@@ -64,6 +64,17 @@ pub fn build(workspace_root: &Path, check: bool) -> Result<(), String> {
         rebuilt.display(),
     );
     Ok(())
+}
+
+/// Fails if the sources have changed since the committed objects were built. Needs no BPF toolchain.
+pub fn check_sources(workspace_root: &Path) -> Result<(), String> {
+    let recorded = fs::read_to_string(workspace_root.join("ebpf/object/BUILD")).unwrap_or_default();
+    let expected = format!("sources {}", source_hash(workspace_root)?);
+    if recorded.lines().any(|line| line == expected) {
+        Ok(())
+    } else {
+        Err("ebpf/object does not match its sources; run `cargo xtask ebpf` and commit the result".into())
+    }
 }
 
 /// Where a build leaves its objects before they are copied or compared.

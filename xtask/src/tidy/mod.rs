@@ -39,6 +39,7 @@ pub fn run(xtask: &clap::Command) -> Result<()> {
 fn check(root: &Path, xtask: &clap::Command) -> Result<Vec<String>> {
     let files = files(root);
     let mut complaints = layering::check(metadata()?, root, &files);
+    complaints.extend(crate::ebpf::check_sources(root).err());
     let mut pages = BTreeMap::new();
     for path in files {
         let Ok(text) = fs::read_to_string(root.join(&path)) else {
