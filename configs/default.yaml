@@ -232,15 +232,17 @@ access:
 # Ports whose datagrams or lines are events as they are, without the engine's frames: syslog, flow records, metrics, feeds.
 # docs/inputs.md has ready examples. A reload applies changes. Each entry has:
 #   udp_port or tcp_port   XDP steers a UDP port like that of `listen`; the kernel socket serves it where XDP does not.
-#   format                 datagram: each is an event, without a copy. lines: each line is one; over TCP also with syslog's octet
-#                          counts. Empty lines are none.
+#   format                 datagram: each is an event, without a copy. lines: each line is one. Empty lines are none.
+#   framing                TCP only: auto (default) | newline | nul | octet_count. See docs/tcp-inputs.md.
+#   tls                    TCP only: the keys of `tls`, with min_version 1.2 by default
+#   proxies                TCP only: networks whose connections start with a PROXY protocol header
 #   topic                  may contain {source} (the sender's address), {port} and {input}. At most 255 bytes in the end.
 #   priority               medium unless given: batch | low | medium | high | critical
 #   id                     drops copies within dedup.window_ms: {at: 4, bytes: 8} compares that field of the payload,
 #                          `payload` all of it. Inputs with the same `topic` share their ids.
 #   address                where to listen, if not at the address of `listen`. The kernel socket alone serves such an input.
 #   multicast_groups       groups to join for it
-#   allow                  networks that may send to its UDP port, like udp.allow: [10.0.0.0/8, 'fd00::/8']
+#   allow                  networks that may send to its port, like udp.allow: [10.0.0.0/8, 'fd00::/8']
 #   name                   for {input}, reports and metrics; udp-514 unless given
 # up to 64 inputs
 inputs: []

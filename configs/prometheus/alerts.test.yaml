@@ -24,6 +24,18 @@ tests:
         eval_time: 7m
         exp_samples: [{labels: '{alertname="EventStreamRingFull", instance="bad"}', value: 1}]
 
+  - name: a TCP input refuses connections
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_input_lines_refused_total{instance="bad", input="a"}', values: '0x10'}
+      - {series: 'eventstream_input_connections_refused_total{instance="bad", input="a"}', values: '0x5 3x5'}
+      - {series: 'eventstream_input_lines_refused_total{instance="good", input="a"}', values: '7x10'}
+      - {series: 'eventstream_input_connections_refused_total{instance="good", input="a"}', values: '7x10'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{labels: '{alertname="EventStreamInputRefusals", instance="bad"}', value: 1}]
+
   - name: packets that reach no socket
     interval: 1m
     input_series:

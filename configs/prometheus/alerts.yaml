@@ -51,6 +51,13 @@ groups:
 
   - name: eventstream-events
     rules:
+      - alert: EventStreamInputRefusals
+        expr: increase(eventstream_input_lines_refused_total[5m]) + increase(eventstream_input_connections_refused_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: TCP input {{ $labels.input }} refused {{ $value | humanize }} messages or connections in 5 minutes.
+          description: The engine's log has the sender and the reason. See docs/tcp-inputs.md.
+
       - alert: EventStreamMalformedDatagrams
         expr: increase(eventstream_datagrams_malformed_total[5m]) > 0
         for: 5m

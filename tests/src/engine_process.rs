@@ -275,6 +275,11 @@ impl Engine {
         self.log.wait_for(text, within).map(|(_, at)| at)
     }
 
+    /// Returns the lines of standard output so far.
+    pub fn printed(&self) -> Vec<String> {
+        self.output.lines()
+    }
+
     /// All it has said on standard error so far.
     pub fn log(&self) -> Vec<String> {
         self.log.lines()

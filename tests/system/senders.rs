@@ -1,4 +1,4 @@
-//! The senders that people have, from another host: `logger`, rsyslog, softflowd and a statsd client.
+//! The senders that people have, from another host: `logger`, rsyslog, HAProxy, softflowd, and Python's syslog and statsd clients.
 //!
 //! They are Debian's packages, unpacked into the target folder.
 
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use eventstream_support::debian::Suite;
 use eventstream_support::process::{capture, find_program, terminate};
+use eventstream_tests::certificates::Authority;
 use eventstream_tests::client::PATIENCE;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::Setup;
@@ -29,7 +30,9 @@ struct Programs(PathBuf);
 impl Programs {
     fn unpack() -> eventstream_support::Result<Self> {
         let suite = Suite::open("bookworm")?;
-        suite.programs("senders", &["rsyslog", "softflowd", "python3-statsd"]).map(Self)
+        suite
+            .programs("senders-and-proxy", &["rsyslog", "rsyslog-gnutls", "haproxy", "softflowd", "python3-statsd"])
+            .map(Self)
     }
 
     fn find(&self, name: &str) -> PathBuf {
@@ -49,21 +52,23 @@ impl Programs {
     }
 }
 
-/// Sends numbered messages to a relay, which forwards each over UDP and over TCP with octet counting. Returns it: once told to end, it reads
-/// no more.
-fn relay(programs: &Programs, link: &Veth, folder: &Path, [datagrams, stream]: [u16; 2]) -> Child {
+/// Returns an rsyslog action that forwards every message.
+fn forward(link: &Veth, port: u16, options: &str) -> String {
+    format!("action(type=\"omfwd\" target=\"{}\" port=\"{port}\" {options})\n", link.engine_ip)
+}
+
+/// Starts rsyslog with these actions, and gives it the numbered messages. The caller stops it once they have arrived.
+fn relay(programs: &Programs, link: &Veth, folder: &Path, actions: &str) -> Child {
     let modules = programs.libraries().join("rsyslog");
     let socket = folder.join("log");
-    let to = |port: u16, protocol: &str| {
-        format!("action(type=\"omfwd\" target=\"{}\" port=\"{port}\" protocol=\"{protocol}\"", link.engine_ip)
-    };
+    fs::create_dir_all(folder).unwrap();
+    let messages: String = (0..MESSAGES).map(|number| format!("message {number}\n")).collect();
+    fs::write(folder.join("messages"), messages).unwrap();
     let config = format!(
         "global(workDirectory=\"{}\")\nmodule(load=\"imuxsock\" SysSock.Use=\"off\")\n\
-         input(type=\"imuxsock\" Socket=\"{}\")\n{})\n{} TCP_Framing=\"octet-counted\")\n",
+         input(type=\"imuxsock\" Socket=\"{}\")\n{actions}",
         folder.display(),
         socket.display(),
-        to(datagrams, "udp"),
-        to(stream, "tcp"),
     );
     fs::write(folder.join("rsyslog.conf"), config).unwrap();
     let mut command = programs.command(link, programs.find("rsyslogd"));
@@ -103,7 +108,7 @@ fn write_flows(path: &Path) {
 fn numbers(events: &[Delivered]) -> Vec<usize> {
     let number = |event: &Delivered| {
         let text = String::from_utf8(event.payload.clone()).unwrap();
-        text.rsplit(' ').next().unwrap().parse().unwrap_or_else(|_| panic!("{text:?}"))
+        text.trim_end_matches('\0').rsplit(' ').next().unwrap().parse().unwrap_or_else(|_| panic!("{text:?}"))
     };
     let mut numbers: Vec<usize> = events.iter().map(number).collect();
     numbers.sort_unstable();
@@ -132,16 +137,15 @@ fn ordinary_senders_arrive_whole_under_their_topics() {
     subscriber.subscribe(r##"{"sub":1,"filter":"#"}"##);
     let files = DataFolder::new();
     let folder = files.path();
-    fs::create_dir_all(&folder).unwrap();
-    let messages: String = (0..MESSAGES).map(|number| format!("message {number}\n")).collect();
-    fs::write(folder.join("messages"), messages).unwrap();
+    let actions = forward(&link, relayed, r#"protocol="udp""#)
+        + &forward(&link, stream, r#"protocol="tcp" TCP_Framing="octet-counted""#);
+    let mut relay = relay(&programs, &link, &folder, &actions);
 
     let to = |port: u16| [link.engine_ip.to_string(), port.to_string()];
     let [host, port] = to(syslog);
     let mut logger = link.command(find_program("logger").unwrap());
     logger.args(["--udp", "--server", &host, "--port", &port, "--file"]).arg(folder.join("messages"));
     capture(&mut logger).unwrap();
-    let mut relay = relay(&programs, &link, &folder, [relayed, stream]);
     write_flows(&folder.join("flows"));
     let mut exporter = programs.command(&link, programs.find("softflowd"));
     exporter.args(["-v", "5", "-n", &to(netflow).join(":"), "-r"]).arg(folder.join("flows"));
@@ -171,4 +175,80 @@ fn ordinary_senders_arrive_whole_under_their_topics() {
     assert_eq!(topics.len(), 5, "{:?}", topics.keys());
     drop(subscriber);
     engine.drain().assert_balanced();
+}
+
+/// Sends multi-line messages with Python's `SysLogHandler`, over TCP and then over UDP.
+const PYTHON_SENDER: &str = "import logging.handlers, socket, sys
+for port, kind in (sys.argv[2], socket.SOCK_STREAM), (sys.argv[3], socket.SOCK_DGRAM):
+    handler = logging.handlers.SysLogHandler((sys.argv[1], int(port)), socktype=kind)
+    for number in range(int(sys.argv[4])):
+        handler.emit(logging.makeLogRecord({'msg': f'Traceback\\n  line {number}', 'levelname': 'ERROR'}))
+    handler.close()";
+
+#[test]
+fn syslog_over_tls_through_a_proxy_and_from_python_has_the_right_sender() {
+    const TEST: &str = "syslog_over_tls_through_a_proxy_and_from_python_has_the_right_sender";
+    let programs = match Programs::unpack() {
+        Ok(programs) => programs,
+        Err(error) => return skipped(TEST, &error.to_string()),
+    };
+    let Some(link) = Veth::create(TEST) else { return };
+    let [tls, proxied, proxy, python_tcp, python_udp] = free_ports();
+    let (ca, address) = (Authority::new(), link.engine_ip);
+    let (server, client) = (ca.sign("logs.test"), ca.sign("sender.test"));
+    let config = format!(
+        "inputs:\n- {{tcp_port: {tls}, address: {address}, format: lines, topic: 'tls/{{source}}', {}}}\n\
+         - {{tcp_port: {proxied}, format: lines, topic: 'proxied/{{source}}', proxies: [127.0.0.1]}}\n\
+         - {{tcp_port: {python_tcp}, address: {address}, format: lines, topic: 'python-tcp/{{source}}'}}\n\
+         - {{udp_port: {python_udp}, format: datagram, topic: 'python-udp/{{source}}'}}\n",
+        server.section(&format!("client_ca_file: {}", ca.file().display())).trim_end()
+    );
+    let engine = Setup::default().interface(&link.iface).config(&config).start();
+    let mut subscriber = Subscriber::connect(engine.tcp_port());
+    subscriber.subscribe(r##"{"sub":1,"filter":"#"}"##);
+
+    let haproxy_config = format!(
+        "global\n maxconn 16\nlisten syslog\n mode tcp\n bind {address}:{proxy}\n timeout connect 60s\n timeout client 60s\n \
+         timeout server 60s\n server engine 127.0.0.1:{proxied} send-proxy-v2 check inter 100ms\n"
+    );
+    fs::write(ca.folder().join("haproxy.cfg"), haproxy_config).unwrap();
+    let mut haproxy = Command::new(programs.find("haproxy"));
+    haproxy.env("LD_LIBRARY_PATH", programs.libraries()).arg("-f").arg(ca.folder().join("haproxy.cfg"));
+    let mut haproxy = haproxy.spawn().unwrap();
+    let deadline = Instant::now() + PATIENCE;
+    while std::net::TcpStream::connect((address, proxy)).is_err() {
+        assert!(Instant::now() < deadline && haproxy.try_wait().unwrap().is_none(), "haproxy does not listen");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+
+    let files = format!(
+        "global(DefaultNetstreamDriverCAFile={:?} DefaultNetstreamDriverCertFile={:?} DefaultNetstreamDriverKeyFile={:?})\n",
+        ca.file(),
+        client.certificate,
+        client.key
+    );
+    let with_tls = r#"protocol="tcp" TCP_Framing="octet-counted" StreamDriver="gtls" StreamDriverMode="1"
+        StreamDriverAuthMode="x509/name" StreamDriverPermittedPeers="logs.test""#;
+    let actions = files + &forward(&link, tls, with_tls) + &forward(&link, proxy, r#"protocol="tcp""#);
+    let mut relay = relay(&programs, &link, ca.folder(), &actions);
+    let mut python = link.command(find_program("python3").unwrap());
+    let arguments = [address.to_string(), python_tcp.to_string(), python_udp.to_string(), MESSAGES.to_string()];
+    capture(python.args(["-c", PYTHON_SENDER]).args(arguments)).unwrap();
+
+    let mut topics: BTreeMap<String, Vec<Delivered>> = BTreeMap::new();
+    for event in subscriber.events(4 * MESSAGES) {
+        topics.entry(event.topic.clone()).or_default().push(event);
+    }
+    for server in [&mut relay, &mut haproxy] {
+        terminate(server, Duration::from_secs(20)).unwrap();
+    }
+    for topic in ["tls", "proxied", "python-tcp", "python-udp"] {
+        let events = &topics[&format!("{topic}/{}", link.peer_ip)];
+        assert_eq!(numbers(events), (0..MESSAGES).collect::<Vec<_>>(), "{topic}");
+    }
+    drop(subscriber);
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!(ended.count("/events/accepted"), 4 * MESSAGES as u64);
+    assert_eq!(ended.count("/inputs/1/stream/connections_refused"), 0, "health checks are not refusals");
 }

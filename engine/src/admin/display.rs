@@ -191,13 +191,18 @@ pub fn ledger_table(report: &Report) -> String {
     table.reasons("lost: ", &e.lost);
     table.row("in flight", e.in_flight);
     table.note("links to stalled workers", report.stalled_links);
-    for InputFlow { name, datagrams, events, lines_refused, .. } in &ledger.inputs {
+    for InputFlow { name, datagrams, events, lines_refused, stream, .. } in &ledger.inputs {
         table.head(&format!("events from input {name}"), *events);
         if let Some(datagrams) = datagrams {
             table.note("datagrams", datagrams.received);
             table.note("of these malformed", datagrams.malformed);
         }
-        table.note("lines above the limit", *lines_refused);
+        table.note("messages refused: too long or truncated", *lines_refused);
+        if let Some(stream) = stream {
+            table.note("bytes refused", stream.refused_bytes);
+            table.note("connections refused", stream.connections_refused);
+            table.note("connections interrupted", stream.connections_interrupted);
+        }
     }
     let acks = &ledger.acks;
     if acks.asked > 0 {

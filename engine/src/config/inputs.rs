@@ -9,6 +9,7 @@ use super::ingest::read_multicast_groups;
 use super::limit::{Limit, range};
 use super::reader::{Section, integer, ip_address};
 use super::senders::Senders;
+use super::stream::StreamOptions;
 use super::topics;
 use super::words::{InputFormat, Priority};
 
@@ -53,15 +54,23 @@ pub struct Input {
     /// Multicast groups to join for this input.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub multicast_groups: Vec<IpAddr>,
-    /// Networks that may send to its UDP port.
+    /// Networks that may send to its port.
     #[serde(skip_serializing_if = "Senders::is_all")]
     pub allow: Senders,
+    /// Framing, TLS and proxies of a TCP input.
+    #[serde(flatten)]
+    pub stream: StreamOptions,
 }
 
 impl Input {
     /// Returns the input's UDP or TCP port, or 0 if neither is set.
     pub fn port(&self) -> u16 {
         self.udp_port.or(self.tcp_port).unwrap_or_default()
+    }
+
+    /// Returns whether connections from `address` start with a PROXY protocol header.
+    pub fn is_proxy(&self, address: IpAddr) -> bool {
+        self.stream.proxies.as_ref().is_some_and(|proxies| proxies.contains(address))
     }
 
     /// Returns a matcher for the topics that this input can produce.
@@ -222,11 +231,21 @@ fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16) -> Option<Input> {
         s.error("multicast_groups", "a TCP input has no multicast groups");
     }
     let allow = Senders::read(s);
-    if tcp_port.is_some() && !allow.is_all() {
-        s.error("allow", "only a UDP input can be limited to networks");
-    }
+    let stream = StreamOptions::read(s);
     port?;
-    Some(Input { name, udp_port, tcp_port, address, format, topic: topic?, priority, id, multicast_groups, allow })
+    Some(Input {
+        name,
+        udp_port,
+        tcp_port,
+        address,
+        format,
+        topic: topic?,
+        priority,
+        id,
+        multicast_groups,
+        allow,
+        stream,
+    })
 }
 
 fn check_name(name: &str) -> Result<Box<str>, String> {
@@ -304,7 +323,6 @@ mod tests {
             (&format!("{{{valid}, id: {{at: 0, bytes: 65}}}}"), "1..=64"),
             (&format!("{{{valid}, multicast_groups: [10.0.0.1]}}"), "not a multicast address"),
             (&format!("{{{valid}, allow: [10.0.0.1/8]}}"), "the network is 10.0.0.0/8"),
-            ("{tcp_port: 514, format: lines, topic: t, allow: [10.0.0.0/8]}", "only a UDP input"),
             (&format!("{{{valid}}}, {{{valid}, name: b}}"), "already input udp-514's"),
             (&format!("{{{valid}}}, {{udp_port: 515, format: lines, topic: t, name: udp-514}}"), "listed twice"),
             ("{udp_port: 8082, format: lines, topic: t}", "configured twice"),

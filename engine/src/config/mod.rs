@@ -26,6 +26,7 @@ mod reload;
 mod rules;
 mod senders;
 mod storage;
+mod stream;
 mod subscriptions;
 mod tls;
 mod topics;
@@ -66,6 +67,7 @@ pub use process::Process;
 pub use reload::{ReloadDiff, diff_reload, refused_file, refused_move};
 pub use senders::{NETWORKS_MAX, Network, Senders};
 pub use storage::{Storage, Stream, StreamPolicy};
+pub use stream::StreamOptions;
 pub use subscriptions::Subscriptions;
 pub use tls::Tls;
 pub use topics::{TOPICS_MAX, Topic, WINDOWS_MAX};
@@ -74,8 +76,8 @@ pub(crate) use users::AdminRight;
 pub use users::{TokenHash, User, check_name, hex_of, load_users, parse_users};
 pub(crate) use words::Word;
 pub use words::{
-    AdminAction, ChecksumPolicy, Class, FsyncPolicy, Gro, Idle, InputFormat, LayoutMode, LogFormat, LogLevel, Priority,
-    TlsVersion, TopicOrder, XdpMode, XdpRequire,
+    AdminAction, ChecksumPolicy, Class, Framing, FsyncPolicy, Gro, Idle, InputFormat, LayoutMode, LogFormat, LogLevel,
+    Priority, TlsVersion, TopicOrder, XdpMode, XdpRequire,
 };
 
 /// Everything that can be configured. `configs/default.yaml` explains every key, its unit, range and default.
@@ -89,7 +91,7 @@ pub struct Config {
     pub udp: Udp,
     /// TCP listener and its connection limits.
     pub tcp: Tcp,
-    /// TLS for the TCP port of `listen`. TCP inputs do not use TLS.
+    /// TLS for the TCP port of `listen`. A TCP input has its own `tls`.
     pub tls: Tls,
     /// Client authentication and permissions, for the TCP port and the admin port.
     pub access: Access,
@@ -209,6 +211,19 @@ impl Config {
     pub fn window_of(&self, topic: &Topic) -> Option<Window> {
         let window = topic.window.unwrap_or(self.batch.window);
         (topic.class == Class::Batch && window.is_on()).then_some(window)
+    }
+
+    /// Returns one line that describes where an input listens, for the operator.
+    pub fn describe_input(&self, input: &Input) -> String {
+        let (protocol, default) = match (input.tcp_port, &input.stream.tls) {
+            (None, _) => ("udp", self.listen.udp_address),
+            (Some(_), None) => ("tcp", self.listen.tcp_address),
+            (Some(_), Some(_)) => ("tls", self.listen.tcp_address),
+        };
+        let address = std::net::SocketAddr::new(input.address.unwrap_or(default), input.port());
+        let is_local = input.address.is_none() && default.is_loopback();
+        let hint = if is_local { " (this host only; set the input's `address` to accept others)" } else { "" };
+        format!("input {} listens on {protocol} {address}{hint}", input.name)
     }
 
     /// UDP ports that XDP steers: that of the engine's frames, and those of inputs without an address of their own.

@@ -1,4 +1,4 @@
-//! Networks whose hosts may send datagrams to a port.
+//! Networks whose hosts may send to a port.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -96,7 +96,7 @@ pub enum Senders {
     /// Any address may send.
     #[default]
     All,
-    /// Only addresses in these networks may send. Datagrams from other addresses are dropped and counted.
+    /// Only addresses in these networks may send. Other datagrams and connections are refused and counted.
     These(Vec<Network>),
 }
 
@@ -114,11 +114,23 @@ impl Senders {
         }
     }
 
+    /// Returns whether `address` is in one of the networks. An IPv4-mapped address counts as IPv4.
+    pub fn contains(&self, address: IpAddr) -> bool {
+        let address = address.to_canonical();
+        let contains = |network: &Network| {
+            network.address.is_ipv4() == address.is_ipv4() && first_of(address, network.prefix_bits) == network.address
+        };
+        self.is_all() || self.networks().iter().any(contains)
+    }
+
     pub(super) fn read(s: &mut Section<'_, '_>) -> Self {
-        const KEY: &str = "allow";
-        let Some(count) = s.list_len(KEY) else {
+        Self::read_key(s, "allow")
+    }
+
+    pub(super) fn read_key(s: &mut Section<'_, '_>, key: &'static str) -> Self {
+        let Some(count) = s.list_len(key) else {
             return s.value(
-                KEY,
+                key,
                 Self::All,
                 || ALLOWED.to_owned(),
                 |value| match value {
@@ -128,7 +140,7 @@ impl Senders {
             );
         };
         let mut networks = Vec::new();
-        s.list(KEY, NETWORKS_MAX, "networks", |item| {
+        s.list(key, NETWORKS_MAX, "networks", |item| {
             match Network::parse(item.text()?) {
                 Err(message) => item.error(message),
                 Ok(network) if networks.contains(&network) => item.error(format!("{network} is listed twice")),
@@ -137,7 +149,7 @@ impl Senders {
             Some(())
         });
         if count == 0 {
-            s.error(KEY, "the list is empty, so that nobody could send; name the networks, or `all`");
+            s.error(key, "the list is empty; name the networks, or `all`");
         }
         Self::These(networks)
     }

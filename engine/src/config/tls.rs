@@ -13,7 +13,7 @@ use super::words::TlsVersion;
 
 /// TLS for TCP clients. With a certificate, the TCP port takes TLS clients only: a port that took both would let a client that forgot its
 /// options send everything in the clear, and nobody would notice.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Tls {
     /// The engine's certificate, and those between it and its authority. `None`: no TLS.
     #[serde(serialize_with = "super::path")]
@@ -50,7 +50,11 @@ impl Default for Tls {
 
 impl Tls {
     pub(super) fn read(s: &mut Section<'_, '_>) -> Self {
-        let d = Self::default();
+        Self::read_over(s, Self::default())
+    }
+
+    /// Reads the section with the defaults `d`.
+    pub(super) fn read_over(s: &mut Section<'_, '_>, d: Self) -> Self {
         Self {
             cert_file: s.optional_text("cert_file", "an absolute path", file),
             key_file: s.optional_text("key_file", "an absolute path", file),

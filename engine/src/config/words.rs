@@ -84,6 +84,20 @@ words! {
 }
 
 words! {
+    /// Method of finding the end of each message in a TCP stream.
+    Framing {
+        /// Detects the method for each connection.
+        Auto = "auto",
+        /// A message ends with LF or CR LF.
+        Newline = "newline",
+        /// A message ends with a NUL byte.
+        Nul = "nul",
+        /// A message follows its length and a space (RFC 6587).
+        OctetCount = "octet_count",
+    }
+}
+
+words! {
     /// How the payloads of an input become events.
     InputFormat {
         /// Each datagram is one.

@@ -197,6 +197,7 @@ pub fn check_files(config: &Config) -> Result<(), String> {
             Prepared::load(tls, section, &config.places)?;
         }
     }
+    crate::server::InputCertificates::load(config)?;
     if config.access.is_on() {
         Directory::load(config)?;
     }

@@ -18,6 +18,7 @@ pub use self::head::HEAD_BYTES_MAX;
 pub(super) use self::head::{Head, Sources};
 use self::unknown::Noted;
 pub use self::unknown::{UnknownDatagram, UnknownDatagrams};
+use super::framing::stream::{Refusal, StreamTotals};
 use crate::config::{Input, InputFormat};
 use crate::frame::{FLAG_DEDUP, ParsedFrame, Parser};
 use crate::memory::{Peer, off_data_path};
@@ -32,6 +33,7 @@ pub struct InputTotals {
     pub malformed: AtomicU64,
     pub events: AtomicU64,
     pub lines_refused: AtomicU64,
+    pub stream: StreamTotals,
 }
 
 /// What one agent has counted since it last published.
@@ -81,11 +83,17 @@ impl InputEntry {
         }
     }
 
+    /// Counts and logs a refused connection.
+    pub(crate) fn refuse_connection(&self, sender: Peer, refusal: Refusal) {
+        self.totals.stream.connections_refused.fetch_add(1, Ordering::Relaxed);
+        self.totals.stream.warn(&self.input.name, sender, refusal);
+    }
+
     /// As the ledger has it.
     pub fn flow(&self) -> InputFlow {
         // Acquire: paired with the Release in `add`. What datagrams became is read before how many there were.
         let read = |total: &AtomicU64| total.load(Ordering::Acquire);
-        let InputTotals { datagrams, parsed, malformed, events, lines_refused } = &*self.totals;
+        let InputTotals { datagrams, parsed, malformed, events, lines_refused, stream } = &*self.totals;
         let (events, parsed, malformed) = (read(events), read(parsed), read(malformed));
         let datagrams = InputDatagrams { parsed, malformed, received: read(datagrams) };
         InputFlow {
@@ -95,6 +103,7 @@ impl InputEntry {
             datagrams: self.input.udp_port.map(|_| datagrams),
             events,
             lines_refused: read(lines_refused),
+            stream: self.input.tcp_port.map(|_| stream.read()),
         }
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Counter, CounterBlock, DeadLetterReason, LostReason, MalformedReason, NO_QUORUM};
+use super::{Counter, CounterBlock, DeadLetterReason, InputStream, LostReason, MalformedReason, NO_QUORUM};
 use crate::frame::Class;
 
 /// Counts by reason; reasons that never occurred are left out.
@@ -238,8 +238,11 @@ pub struct InputFlow {
     pub datagrams: Option<InputDatagrams>,
     /// Events accepted from the input.
     pub events: u64,
-    /// Lines that were no events: above the limit.
+    /// Messages of a TCP input that were too long or truncated.
     pub lines_refused: u64,
+    /// Bytes and connections of a TCP input. Absent for UDP.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stream: Option<InputStream>,
 }
 
 /// Datagrams of one input. They are part of those in [`Datagrams`].
@@ -443,6 +446,7 @@ impl Ledger {
                 self.imbalances.push(format!("datagrams of input {name} = parsed + malformed: {sides}"));
             }
         }
+        self.imbalances.extend(self.inputs.iter().filter_map(|input| input.stream?.imbalance(&input.name)));
         if self.events.in_flight > 0 {
             self.imbalances.push(format!("{} events are still in flight", self.events.in_flight));
         }

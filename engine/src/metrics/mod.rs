@@ -2,6 +2,7 @@
 //!
 //! The control thread builds both from the counters that the data threads publish.
 
+mod input_stream;
 mod latency;
 mod ledger;
 mod report;
@@ -10,6 +11,7 @@ mod report;
 pub use eventstream_core::counters::{Counter, CounterBlock, Counters, Histogram};
 pub use eventstream_core::counters::{DeadLetterReason, LatencySummary, LostReason, MalformedReason, NO_QUORUM};
 pub use eventstream_storage::DiskTrouble;
+pub use input_stream::InputStream;
 pub use latency::{Latencies, Rx, Span, Spans};
 pub use ledger::{
     Acks, ByReason, Datagrams, DeadLetters, Events, InputDatagrams, InputFlow, KernelDrops, Ledger, Processed,

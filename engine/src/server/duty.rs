@@ -318,7 +318,7 @@ impl TcpBackend {
     /// Starts a drain: from now on only bytes that are in the sockets already are read.
     fn start_draining(&mut self, intake: &mut Intake) {
         self.listener = None;
-        self.line_listeners.clear();
+        off_data_path(|| self.close_listeners(|_| true, intake));
         let deadline = self.now + self.drain_wait_ns;
         self.drain_deadline = Some(deadline);
         self.watch_until = deadline + SWEEP_RETRY_NS;
@@ -337,9 +337,9 @@ impl TcpBackend {
                 connection.drain_left = Some(usize::MAX);
             }
             if let Some(lines) = &mut connection.lines {
-                // It counts what it reads by itself: the frames that it makes are longer.
-                lines.end_after(unread);
-                connection.drain_left = Some(usize::MAX);
+                // It ends its own stream, because the frames that it makes are longer than the bytes that it reads.
+                off_data_path(|| lines.stop(&connection.socket));
+                connection.drain_left = None;
             }
             connection.readable = true;
             connection.waits_for_reassembly_room = false;
@@ -378,7 +378,7 @@ impl Backend for TcpBackend {
         if state == State::Paused {
             return work;
         }
-        work += self.accept(intake);
+        work += self.accept(intake) + self.empty_inbox(intake);
         self.resume_classes();
         self.resume_retries();
         work += self.serve_waiting(intake);
@@ -393,7 +393,7 @@ impl Backend for TcpBackend {
     }
 
     fn start(&mut self, intake: &mut Intake) {
-        self.changes.take().into_iter().for_each(|change| self.change(change));
+        self.changes.take().into_iter().for_each(|change| self.change(change, intake));
         self.reader.start(intake);
     }
 
@@ -411,12 +411,15 @@ impl Backend for TcpBackend {
 
     fn drained(&self) -> bool {
         // Acknowledgements of closed connections are awaited, too, because the ledger counts them.
-        self.listener.is_none() && self.connections.is_empty() && !self.reader.acks.are_in_flight()
+        self.listener.is_none()
+            && self.inbox.is_none()
+            && self.connections.is_empty()
+            && !self.reader.acks.are_in_flight()
     }
 
     fn housekeeping(&mut self, intake: &mut Intake, now: Nanos) {
         let changes = off_data_path(|| self.changes.take());
-        off_data_path(|| changes.into_iter().for_each(|change| self.change(change)));
+        off_data_path(|| changes.into_iter().for_each(|change| self.change(change, intake)));
         self.follow_access(intake);
         self.reader.housekeeping(intake, now);
         self.sweep(intake, now);
@@ -444,6 +447,7 @@ impl Backend for TcpBackend {
         }
         if !self.lists.is_empty(List::Ready)
             || !self.lists.is_empty(List::Room)
+            || self.is_inbox_ready
             || due.is_some_and(|due| due <= self.now)
         {
             return Blocking::Forbidden;

@@ -20,7 +20,7 @@ use crate::runtime::clock::Nanos;
 const LOG_TARGET: &str = "eventstream::ingest::tcp::listener";
 
 /// Connections that the kernel queues between two duty cycles. It caps this at `net.core.somaxconn` (4096 by default).
-const BACKLOG: i32 = 4096;
+pub(super) const BACKLOG: i32 = 4096;
 /// How long accepting pauses after the process or the host ran out of descriptors or memory.
 const EXHAUSTED_PAUSE_NS: Nanos = 100_000_000;
 
@@ -125,7 +125,9 @@ impl Listener {
     }
 
     /// The next connection, if there is one and nothing is short.
-    pub(super) fn accept(&mut self, now: Nanos) -> Option<Accepted> {
+    ///
+    /// Also returns the peer's address, unless the connection is relayed. `getpeername` would fail if the peer has already reset it.
+    pub(super) fn accept(&mut self, now: Nanos) -> Option<(Accepted, Option<SocketAddr>)> {
         let _ = self.admission.take_if(|admission| admission.is_open());
         if self.ready && self.admission.is_some() {
             self.not_before = now + CLOSED_PAUSE_NS;
@@ -136,11 +138,13 @@ impl Listener {
                 Source::Relay(inlet) => {
                     let accepted = off_data_path(|| inlet.waiting.try_recv().ok());
                     self.ready = accepted.is_some();
-                    return accepted;
+                    return accepted.map(|accepted| (accepted, None));
                 }
             };
-            match rustix::net::accept_with(port, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK) {
-                Ok(socket) => return Some(Accepted { socket, origin: None }),
+            match rustix::net::acceptfrom_with(port, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK) {
+                Ok((socket, peer)) => {
+                    return Some((Accepted { socket, origin: None }, peer.and_then(|peer| peer.try_into().ok())));
+                }
                 Err(Errno::AGAIN) => self.ready = false,
                 Err(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM) => {
                     self.not_before = now + EXHAUSTED_PAUSE_NS;

@@ -25,8 +25,8 @@ mod control;
 mod duty;
 mod gate;
 mod handover;
+mod inputs;
 mod large_slots;
-mod line_ports;
 mod listener;
 mod lists;
 mod reader;
@@ -51,14 +51,15 @@ pub use self::acks::AckInlet;
 use self::connection::Connection;
 use self::control::Fault;
 pub use self::handover::{Accepted, Handover, RelayedPort};
-pub use self::line_ports::{LineListener, TcpChange};
+use self::inputs::Inbox;
+pub(crate) use self::inputs::{HandshakeThread, Handshakes, InputCertificates};
+pub use self::inputs::{LineListener, TcpChange};
 pub use self::listener::Admission;
 use self::listener::Listener;
 use self::lists::{List, Lists};
 use self::reader::Reader;
 use self::slab::{Key, Slab};
 use crate::frame::{Class, LENGTH_BYTES, Shape};
-use crate::ingest::inputs::InputEntry;
 use crate::ingest::{Changes, Intake};
 use crate::memory::{FramePool, off_data_path};
 use crate::metrics::Counter;
@@ -86,7 +87,9 @@ const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
 /// Unanswered keepalive probes after which the kernel closes the connection.
 const KEEPALIVE_TRIES: u32 = 3;
 
+/// Epoll data of the listener and the inbox. The inputs' listeners count down from there.
 const LISTENER: u64 = u64::MAX;
+const INBOX: u64 = LISTENER - 1;
 
 /// How many events may be on their way to the workers.
 #[derive(Clone, Debug)]
@@ -195,6 +198,10 @@ pub struct TcpBackend {
     /// Of inputs; a place stays while others have theirs.
     line_listeners: Vec<Option<LineListener>>,
     changes: Changes<TcpChange>,
+    handshakes: Handshakes,
+    /// Connections of inputs that have finished their handshakes. `None` once a drain has stopped waiting for them.
+    inbox: Option<Inbox>,
+    is_inbox_ready: bool,
     local_port: u16,
     max_connections: usize,
     idle_timeout_ns: Option<Nanos>,
@@ -231,9 +238,11 @@ impl TcpBackend {
             let set = epoll::create(epoll::CreateFlags::CLOEXEC)?;
             let flags = epoll::EventFlags::IN | epoll::EventFlags::ET;
             epoll::add(&set, &listener, epoll::EventData::new_u64(LISTENER), flags)?;
-            rustix::io::Result::Ok(set)
+            let inbox = Inbox::new()?;
+            epoll::add(&set, &inbox, epoll::EventData::new_u64(INBOX), flags)?;
+            rustix::io::Result::Ok((set, inbox))
         };
-        let epoll = watch().map_err(|error| format!("cannot watch TCP port {}: {error}", listener.port()))?;
+        let (epoll, inbox) = watch().map_err(|error| format!("cannot watch TCP port {}: {error}", listener.port()))?;
         Ok(Self {
             epoll,
             last_harvest: 0,
@@ -241,6 +250,9 @@ impl TcpBackend {
             listener: Some(listener),
             line_listeners: Vec::new(),
             changes: Changes::default(),
+            handshakes: Handshakes::default(),
+            inbox: Some(inbox),
+            is_inbox_ready: false,
             max_connections: options.max_connections,
             idle_timeout_ns: options.idle_timeout_ns,
             connections: Slab::new(options.max_connections + REFUSED_WAITING_MAX, options.agent, options.agents),
@@ -266,6 +278,12 @@ impl TcpBackend {
             self.reader.acks.expect_cluster();
         }
         self.reader.replicated = topics;
+        self
+    }
+
+    /// Sets the thread that performs the TLS and PROXY handshakes of inputs.
+    pub(crate) fn with_handshakes(mut self, handshakes: Handshakes) -> Self {
+        self.handshakes = handshakes;
         self
     }
 
@@ -309,8 +327,12 @@ impl TcpBackend {
                 self.listener.iter_mut().for_each(Listener::set_ready);
                 continue;
             }
+            if data == INBOX {
+                self.is_inbox_ready = true;
+                continue;
+            }
             if let Some(place) =
-                usize::try_from(LISTENER - 1 - data).ok().filter(|place| *place < self.line_listeners.len())
+                usize::try_from(INBOX - 1 - data).ok().filter(|place| *place < self.line_listeners.len())
             {
                 self.line_listeners[place].iter_mut().for_each(|known| known.listener.set_ready());
                 continue;
@@ -332,57 +354,53 @@ impl TcpBackend {
     fn accept(&mut self, intake: &mut Intake) -> usize {
         for accepted in 0..CYCLE_ACCEPTS {
             let now = self.now;
-            if let Some(accepted) = self.listener.as_mut().and_then(|listener| listener.accept(now)) {
-                off_data_path(|| self.admit(accepted, None, intake));
-                continue;
-            }
-            let mut inputs = self.line_listeners.iter_mut().flatten();
-            let Some((accepted, entry)) =
-                inputs.find_map(|known| Some((known.listener.accept(now)?, known.entry.clone())))
-            else {
+            if let Some((accepted, _)) = self.listener.as_mut().and_then(|listener| listener.accept(now)) {
+                off_data_path(|| self.admit(accepted, intake));
+            } else if !self.accept_input(intake) {
                 return accepted;
-            };
-            off_data_path(|| self.admit(accepted, Some(&entry), intake));
+            }
         }
         CYCLE_ACCEPTS
     }
 
-    /// Serves a new client; `input`: the one whose port it came to.
-    fn admit(&mut self, accepted: Accepted, input: Option<&InputEntry>, intake: &mut Intake) {
-        let Accepted { socket, origin } = accepted;
-        match &origin {
-            Some(client) => prepare(client),
-            None => prepare(&socket),
-        }
-        if !descriptors::may_keep(&socket, descriptors::Use::Client) {
-            intake.counters.add(Counter::TCP_CONNECTIONS_REFUSED, 1);
-            self.warn_about_descriptors();
-            return self.refuse_at_once(&socket);
-        }
-        let refused = self.connections.len() >= self.max_connections;
-        let counter = if refused { Counter::TCP_CONNECTIONS_REFUSED } else { Counter::TCP_CONNECTIONS_OPENED };
-        let Some(key) = self.connections.next_key() else {
-            intake.counters.add(Counter::TCP_CONNECTIONS_REFUSED, 1);
-            return self.refuse_at_once(&socket);
-        };
+    /// Adds a socket to the epoll set. The caller inserts the connection next. Returns the socket if there is no capacity for it.
+    fn register(&mut self, Accepted { socket, origin }: Accepted) -> Result<Box<Connection>, OwnedFd> {
+        let Some(key) = self.connections.next_key() else { return Err(socket) };
         let flags = epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::RDHUP | epoll::EventFlags::ET;
         if epoll::add(&self.epoll, &socket, epoll::EventData::new_u64(key.raw()), flags).is_err() {
-            intake.counters.add(Counter::TCP_CONNECTIONS_REFUSED, 1);
-            return self.refuse_at_once(&socket);
+            return Err(socket);
         }
-        intake.counters.add(counter, 1);
-        let number = self.connections.numbering.number(key);
-        let mut connection = Box::new(Connection::new(socket, number, self.now));
+        let mut connection = Box::new(Connection::new(socket, self.connections.numbering.number(key), self.now));
         connection.origin = origin;
-        match input {
-            Some(input) => line_ports::bring_lines(&mut connection, input),
-            None => {
-                let is_relayed = self.listener.as_ref().is_some_and(Listener::is_relayed);
-                // A relay names the client; what comes without one is from within this process.
-                let is_own = is_relayed && connection.origin.is_none();
-                self.guard(&mut connection, is_own);
-            }
+        Ok(connection)
+    }
+
+    /// Serves a new client.
+    fn admit(&mut self, accepted: Accepted, intake: &mut Intake) {
+        match &accepted.origin {
+            Some(client) => prepare(client),
+            None => prepare(&accepted.socket),
         }
+        if !descriptors::may_keep(&accepted.socket, descriptors::Use::Client) {
+            intake.counters.add(Counter::TCP_CONNECTIONS_REFUSED, 1);
+            self.warn_about_descriptors();
+            return self.refuse_at_once(&accepted.socket);
+        }
+        let refused = self.connections.len() >= self.max_connections;
+        let mut connection = match self.register(accepted) {
+            Ok(connection) => connection,
+            Err(socket) => {
+                intake.counters.add(Counter::TCP_CONNECTIONS_REFUSED, 1);
+                return self.refuse_at_once(&socket);
+            }
+        };
+        intake
+            .counters
+            .add(if refused { Counter::TCP_CONNECTIONS_REFUSED } else { Counter::TCP_CONNECTIONS_OPENED }, 1);
+        let is_relayed = self.listener.as_ref().is_some_and(Listener::is_relayed);
+        // A relay names the client; what comes without one is from within this process.
+        let is_own = is_relayed && connection.origin.is_none();
+        self.guard(&mut connection, is_own);
         if refused {
             connection.refused = true;
             self.reader.refuse(&mut connection, self.refusal(), self.now);

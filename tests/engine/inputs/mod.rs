@@ -4,6 +4,7 @@ mod feeds;
 mod formats;
 mod reload;
 mod steered;
+mod streams;
 
 use eventstream_tests::engine_process::Engine;
 use serde_json::Value;

@@ -12,12 +12,12 @@ use eventstream::frame::{FrameHeader, Priority, encode};
 use eventstream_client::{
     Delivery, Message, Options, Publisher, Receipt, Start, Status, Subscriber, Subscription, Tls,
 };
-use eventstream_tests::certificates::Authority;
+use eventstream_tests::certificates::{Authority, Signed};
 use eventstream_tests::client::PATIENCE;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::{Engine, Setup, count};
-use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 fn address(engine: &Engine) -> String {
@@ -98,14 +98,29 @@ fn a_durable_name_keeps_what_a_client_has_done_last() {
 
 /// A client that writes frames itself.
 fn raw(engine: &Engine, authority: &Authority) -> StreamOwned<ClientConnection, TcpStream> {
+    secure(TcpStream::connect(address(engine)).unwrap(), authority, None)
+}
+
+/// Starts TLS on a connection to 127.0.0.1, optionally with a client certificate.
+pub fn secure(
+    socket: TcpStream,
+    authority: &Authority,
+    identity: Option<&Signed>,
+) -> StreamOwned<ClientConnection, TcpStream> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(authority.file()).unwrap()).unwrap();
     #[allow(deprecated)] // the alternative takes far longer to build
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-    let config = Arc::new(config.with_root_certificates(roots).with_no_client_auth());
-    let session = ClientConnection::new(config, std::net::Ipv4Addr::LOCALHOST.into()).unwrap();
-    StreamOwned::new(session, TcpStream::connect(address(engine)).unwrap())
+    let config = config.with_root_certificates(roots);
+    let config = match identity {
+        None => config.with_no_client_auth(),
+        Some(Signed { certificate, key }) => {
+            let chain = vec![CertificateDer::from_pem_file(certificate).unwrap()];
+            config.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(key).unwrap()).unwrap()
+        }
+    };
+    StreamOwned::new(ClientConnection::new(Arc::new(config), std::net::Ipv4Addr::LOCALHOST.into()).unwrap(), socket)
 }
 
 /// Waits until `holds` accepts the kernel's columns for the socket at port `local` that is connected to port `remote`. One port alone

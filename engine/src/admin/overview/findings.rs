@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::stages::{NOT_ALLOWED, SOURCE_OVER_RATE, SOURCE_REFUSED};
+use super::stages::{CONNECTIONS_REFUSED, LINES_REFUSED, NOT_ALLOWED, SOURCE_OVER_RATE, SOURCE_REFUSED};
 use super::{Consumer, Ingest, Loss, Overview, cluster};
 use crate::admin::display::short;
 
@@ -227,7 +227,14 @@ fn rejected(overview: &Overview) -> Vec<Finding> {
         let remedy = "Correct the client, or give its user the right to publish there.";
         found.push(warning("Clients publish what they may not".into(), detail, remedy));
     }
-    let (malformed, why) = of(&mut losses(1).filter(|loss| loss.reason != NOT_ALLOWED));
+    let is_of_input = |loss: &Loss| [LINES_REFUSED, CONNECTIONS_REFUSED].contains(&loss.reason.as_str());
+    let (refused, why) = of(&mut losses(1).filter(|loss| is_of_input(loss)));
+    if refused > 0.0 {
+        let detail = format!("{}/s: {why}.", short(refused));
+        let remedy = "The log has the input, a sender and the reason.";
+        found.push(warning("A TCP input refuses messages or connections".into(), detail, remedy));
+    }
+    let (malformed, why) = of(&mut losses(1).filter(|loss| loss.reason != NOT_ALLOWED && !is_of_input(loss)));
     if malformed > 0.0 {
         let detail = format!("{}/s are not valid: {why}.", short(malformed));
         found.push(warning(

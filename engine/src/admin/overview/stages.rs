@@ -39,6 +39,18 @@ pub(super) const SOURCE_OVER_RATE: &str = "source_over_rate";
 /// Frames that their client may not publish.
 pub(super) const NOT_ALLOWED: &str = "not_allowed";
 
+/// Messages and connections that TCP inputs refuse.
+pub(super) const LINES_REFUSED: &str = "lines_refused";
+pub(super) const CONNECTIONS_REFUSED: &str = "connections_refused";
+
+fn lines_refused(report: &Report) -> u64 {
+    report.ledger.inputs.iter().map(|input| input.lines_refused).sum()
+}
+
+fn connections_refused(report: &Report) -> u64 {
+    report.ledger.inputs.iter().filter_map(|input| input.stream).map(|stream| stream.connections_refused).sum()
+}
+
 pub(super) fn between(step: &Step<'_>) -> Vec<Stage> {
     let dead_lettered = |report: &Report| report.ledger.events.dead_lettered.clone();
     let lost = |report: &Report| report.ledger.events.lost.clone();
@@ -80,6 +92,7 @@ pub(super) fn between(step: &Step<'_>) -> Vec<Stage> {
                 reasons(step, |report| report.ledger.datagrams.malformed.clone(), false),
                 reasons(step, |report| report.ledger.tcp_frames.malformed.clone(), false),
                 counted(step, &[(NOT_ALLOWED, |report| report.ledger.tcp_frames.refused)]),
+                counted(step, &[(LINES_REFUSED, lines_refused), (CONNECTIONS_REFUSED, connections_refused)]),
             ]
             .concat(),
         },

@@ -7,7 +7,8 @@ use eventstream_steer::Verdict;
 
 use super::{Readings, Samples};
 use crate::metrics::{
-    ByReason, Counter, DeadLetterReason, InputDatagrams, InputFlow, LatencySummary, LostReason, MalformedReason,
+    ByReason, Counter, DeadLetterReason, InputDatagrams, InputFlow, InputStream, LatencySummary, LostReason,
+    MalformedReason,
 };
 use crate::runtime::State;
 
@@ -193,6 +194,28 @@ const METRICS: &[Metric] = &[
     counter("input_lines_refused", &["input"], "Lines of an input that were too long or unfinished.", |all, out| {
         of_inputs(all, out, |input| input.lines_refused);
     }),
+    counter("input_received_bytes", &["input"], "Bytes read from the connections of a TCP input.", |all, out| {
+        of_streams(all, out, |stream| stream.received_bytes);
+    }),
+    counter(
+        "input_refused_bytes",
+        &["input"],
+        "Bytes of a TCP input's refused messages and connections.",
+        |all, out| {
+            of_streams(all, out, |stream| stream.refused_bytes);
+        },
+    ),
+    counter("input_connections_refused", &["input"], "Connections that a TCP input refused.", |all, out| {
+        of_streams(all, out, |stream| stream.connections_refused);
+    }),
+    counter(
+        "input_connections_interrupted",
+        &["input"],
+        "Connections to a TCP input that their sender did not close normally.",
+        |all, out| {
+            of_streams(all, out, |stream| stream.connections_interrupted);
+        },
+    ),
     counter("input_datagrams", &["input"], "Datagrams received for an input.", |all, out| {
         of_datagrams(all, out, |datagrams| datagrams.received);
     }),
@@ -358,6 +381,12 @@ fn malformed(counts: &ByReason, out: &mut Samples<'_>) {
 
 fn of_inputs(all: &Readings<'_>, out: &mut Samples<'_>, value: fn(&InputFlow) -> u64) {
     all.report.ledger.inputs.iter().for_each(|input| out.add(&[&input.name], value(input)));
+}
+
+fn of_streams(all: &Readings<'_>, out: &mut Samples<'_>, value: fn(&InputStream) -> u64) {
+    for input in &all.report.ledger.inputs {
+        input.stream.iter().for_each(|stream| out.add(&[&input.name], value(stream)));
+    }
 }
 
 fn of_datagrams(all: &Readings<'_>, out: &mut Samples<'_>, value: fn(&InputDatagrams) -> u64) {

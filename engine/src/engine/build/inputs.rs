@@ -14,7 +14,7 @@ use crate::ingest::senders::SenderRules;
 use crate::ingest::udp::UdpChange;
 use crate::metrics::InputFlow;
 use crate::nic::{Memberships, NicSetup, SourceRefusal, UdpSocket};
-use crate::server::{Admission, LineListener, TcpChange};
+use crate::server::{Admission, HandshakeThread, LineListener, TcpChange};
 
 /// Where inputs come in.
 pub(crate) struct InputPorts {
@@ -26,6 +26,7 @@ pub(crate) struct InputPorts {
     tcp: Vec<Changes<TcpChange>>,
     /// Of TCP clients.
     admission: Admission,
+    pub handshakes: HandshakeThread,
     /// In the multicast groups of inputs.
     memberships: Memberships,
 }
@@ -37,8 +38,9 @@ impl InputPorts {
         udp: Vec<Changes<UdpChange>>,
         tcp: Vec<Changes<TcpChange>>,
         admission: Admission,
+        handshakes: HandshakeThread,
     ) -> Self {
-        Self { cell, senders, udp, tcp, admission, memberships: Memberships::default() }
+        Self { cell, senders, udp, tcp, admission, handshakes, memberships: Memberships::default() }
     }
 
     /// Serves the first inputs, whose ports the interface steers already. The reason on failure is for the operator.
@@ -64,6 +66,7 @@ impl InputPorts {
     ) -> Result<(), String> {
         let before =
             |input: &Input| old.iter().find(|old| (old.udp_port, old.tcp_port) == (input.udp_port, input.tcp_port));
+        let certificates = self.handshakes.prepare(new)?;
         let mut bound = Vec::new();
         for input in &new.inputs {
             let failed = |error| format!("input {}: {error}", input.name);
@@ -89,13 +92,22 @@ impl InputPorts {
             return Err(error);
         }
         self.memberships = memberships;
+        self.handshakes.apply(certificates);
+        let table = self.cell.load();
         for sockets in bound {
             match sockets {
                 Bound::Udp(sockets) => give(&self.udp, sockets.into_iter().map(UdpChange::Add)),
-                Bound::Tcp(listeners) => give(&self.tcp, listeners.into_iter().map(TcpChange::Add)),
+                Bound::Tcp(mut listeners) => {
+                    // An agent may accept a connection before it sees the `Replace` below, and must count it on the published entry.
+                    for listener in &mut listeners {
+                        let published = table.configured().iter().find(|entry| entry.input == listener.entry.input);
+                        published.into_iter().for_each(|entry| listener.entry = entry.clone());
+                    }
+                    give(&self.tcp, listeners.into_iter().map(TcpChange::Add));
+                }
             }
         }
-        for entry in self.cell.load().configured().iter().filter(|entry| entry.input.tcp_port.is_some()) {
+        for entry in table.configured().iter().filter(|entry| entry.input.tcp_port.is_some()) {
             give(&self.tcp, self.tcp.iter().map(|_| TcpChange::Replace(entry.clone())));
         }
         let is_gone = |old: &&Input| {

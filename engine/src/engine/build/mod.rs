@@ -63,6 +63,7 @@ pub(crate) struct Context<'a> {
     /// For the UDP agents.
     pub inputs: Arc<InputCell>,
     pub senders: Arc<SenderRules>,
+    pub handshakes: crate::server::Handshakes,
     pub hash_seed: u64,
     pub run_id: String,
     /// The identity of the event log, if there is one.
@@ -129,6 +130,7 @@ impl<'a> Context<'a> {
             clock,
             inputs: InputCell::new(&config.inputs),
             senders: Arc::new(SenderRules::new(config)),
+            handshakes: Default::default(),
             // The hash of topics that senders choose must not be theirs to predict.
             hash_seed: std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0u8),
             run_id,
@@ -236,7 +238,7 @@ pub(crate) fn build<F: HandlerFactory>(
     let mut acks = std::mem::take(&mut sources.acks);
     let memberships = std::mem::take(&mut sources.memberships);
     let relayed = std::mem::take(&mut sources.relayed);
-    let mut inputs = sources.input_ports(&context);
+    let mut inputs = sources.input_ports(&mut context);
     inputs.open(context.config, interface_index).map_err(EngineError)?;
     let ports = sources.start(&mut context, &mut producers, &mut agents);
     if let Some(clustering) = &mut clustering {

@@ -25,7 +25,7 @@ use crate::replication::NAME;
 use crate::runtime::agent::Agent;
 use crate::runtime::clock::Nanos;
 use crate::runtime::waker::Waker;
-use crate::server::{AckInlet, Credits, RelayedPort, TcpBackend, TcpOptions};
+use crate::server::{AckInlet, Credits, HandshakeThread, RelayedPort, TcpBackend, TcpOptions};
 use crate::storage::REPLAYED_MAX;
 use crate::topology::{AgentPlan, DEAD_LETTER, Role, ack_link_depth};
 
@@ -237,6 +237,7 @@ pub(crate) fn open(
         let inlet = acks.inlet(context, &plan.name);
         let backend = TcpBackend::bind(options, large, class_of, inlet).map_err(EngineError)?;
         let mut backend = backend.admitted_by(context.admission.clone()).with_replicated(context.replicated.clone());
+        backend = backend.with_handshakes(context.handshakes.clone());
         if let Some(access) = &context.access {
             backend = backend.guarded_by(access.clone());
         }
@@ -308,10 +309,19 @@ impl Sources {
     }
 
     /// For control: how the UDP agents get the sockets of inputs.
-    pub fn input_ports(&self, context: &Context<'_>) -> InputPorts {
+    pub fn input_ports(&self, context: &mut Context<'_>) -> InputPorts {
         let udp = self.udp.iter().map(|(backend, _)| backend.changes()).collect();
         let tcp = self.tcp.iter().map(|source| source.backend.changes()).collect();
-        InputPorts::new(context.inputs.clone(), context.senders.clone(), udp, tcp, context.admission.clone())
+        let handshakes = HandshakeThread::new(context.handshakes.clone(), &context.plan.control_cpus);
+        context.observers.blocks.push(handshakes.counters());
+        InputPorts::new(
+            context.inputs.clone(),
+            context.senders.clone(),
+            udp,
+            tcp,
+            context.admission.clone(),
+            handshakes,
+        )
     }
 
     /// Makes the ingest agents.

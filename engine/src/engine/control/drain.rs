@@ -65,6 +65,7 @@ impl Shared {
         detach(&mut guarded);
         self.stop_runners(&mut guarded);
         guarded.tls.iter_mut().for_each(|tls| tls.end(TLS_PATIENCE));
+        guarded.inputs.handshakes.stop();
         if let Some(exporter) = guarded.exporter.take() {
             exporter.end(TRACE_PATIENCE);
         }
@@ -135,6 +136,7 @@ impl Shared {
         detach(&mut guarded);
         self.stop_runners(&mut guarded);
         guarded.tls = None;
+        guarded.inputs.handshakes.stop();
     }
 }
 

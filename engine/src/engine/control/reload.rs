@@ -46,12 +46,20 @@ impl Shared {
         if config.inputs != guarded.config.inputs || config.udp.allow != guarded.config.udp.allow {
             // What else of the new configuration concerns them needs a restart.
             let udp = config::Udp { allow: config.udp.allow.clone(), ..guarded.config.udp.clone() };
-            let inputs = Config { inputs: config.inputs.clone(), udp, ..guarded.config.clone() };
+            let inputs =
+                Config { inputs: config.inputs.clone(), udp, places: config.places.clone(), ..guarded.config.clone() };
             let Guarded { inputs: ports, nic, config, .. } = &mut *guarded;
             ports.change(&config.inputs, &inputs, nic.as_mut()).map_err(ReloadError)?;
+            for input in inputs.inputs.iter().filter(|input| !config.inputs.contains(input)) {
+                tracing::info!(target: LOG_TARGET, "{}", inputs.describe_input(input));
+            }
             config.inputs = inputs.inputs;
             config.udp = inputs.udp;
             Self::wake_all(&guarded);
+        } else {
+            // The inputs' certificate files may have been renewed.
+            let certificates = guarded.inputs.handshakes.prepare(&config).map_err(ReloadError)?;
+            guarded.inputs.handshakes.apply(certificates);
         }
         self.put_in_force(files, &mut guarded, &config);
         let count = self.topics.publish(&topic_entries(&config));

@@ -123,6 +123,12 @@ impl Reader {
     pub(in super::super) fn expire(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos) {
         let at_byte = c.position;
         intake.counters.add(Counter::TCP_CONNECTIONS_IDLE, 1);
+        if let Some(lines) = &mut c.lines {
+            // Lingering would read and discard the messages that the sender writes next.
+            off_data_path(|| lines.stop(&c.socket));
+            (c.readable, c.last_active) = (true, now);
+            return;
+        }
         self.count_truncated(c, intake);
         let seconds = now.saturating_sub(c.last_active) as f64 / 1e9;
         let message = format!("nothing was received for {seconds:.1} s");

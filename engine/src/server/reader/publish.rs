@@ -58,8 +58,8 @@ impl Reader {
         if let Some(gate) = &c.gate {
             gate.write_priorities(intake.pool.spare_mut(open), &self.frames);
         }
-        if let Some(lines) = &c.lines {
-            lines.entry.note_events(&mut self.frames);
+        if let Some(lines) = &mut c.lines {
+            lines.note_events(&mut self.frames);
         }
         intake.stream(open, consumed, &self.frames, c.number, now);
         self.count_accepted(intake);

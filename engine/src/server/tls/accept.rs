@@ -7,17 +7,17 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream as StdUnixStream;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream, UnixStream};
-use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
 
 use super::client::Client;
 use super::relay::Relay;
 use super::troubles::Refused;
-use super::{Shared, Stage};
+use super::{RelayHandle, Shared, Stage};
 use crate::metrics::Counter;
 use crate::nic::TcpOrigin;
 use crate::runtime::descriptors;
@@ -30,11 +30,19 @@ const CLOSED_PAUSE: Duration = Duration::from_millis(5);
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves clients that have finished their handshake.
-pub trait Server: Clone + Send + 'static {
+pub trait Server: Send + Sync + 'static {
     /// Takes a client over. False: too many wait already, or it serves no more.
     fn take(&self, accepted: Accepted) -> bool;
     /// What a client without TLS is told, in the clear.
     fn tls_required() -> Vec<u8>;
+    /// Notes a failed handshake. Returns whether to count and log it.
+    fn note_refusal(&self, _why: &Refused) -> bool {
+        true
+    }
+    /// Returns the handle on which the relay reports how the connection closed, if the server needs to know.
+    fn relay_handle(&self) -> Option<RelayHandle> {
+        None
+    }
 }
 
 impl Server for Handover {
@@ -55,16 +63,29 @@ pub struct Port<S> {
     pub to: S,
 }
 
-/// A client that has yet to finish its handshake.
-struct Unfinished {
-    client: SocketAddr,
-    /// Gone with the handshake.
-    is_at_it: Weak<()>,
-    task: AbortHandle,
+/// The unfinished handshakes of one port, oldest first.
+#[derive(Default)]
+pub(super) struct UnfinishedHandshakes(Mutex<VecDeque<oneshot::Sender<()>>>);
+
+impl UnfinishedHandshakes {
+    /// Adds a handshake, and evicts the oldest one if the limit is reached. The receiver completes when this one is evicted; drop it
+    /// when the handshake is done.
+    pub(super) fn add(&self, shared: &Shared) -> oneshot::Receiver<()> {
+        let limit = shared.settings.load().max_handshakes;
+        let mut handshakes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if handshakes.len() >= limit {
+            handshakes.retain(|handshake| !handshake.is_closed());
+            let excess = (handshakes.len() + 1).saturating_sub(limit);
+            handshakes.drain(..excess);
+        }
+        let (evict, evicted) = oneshot::channel();
+        handshakes.push_back(evict);
+        evicted
+    }
 }
 
 /// Serves the port until the engine has ended, and every client with it.
-pub async fn serve<S: Server>(port: Port<S>, shared: Arc<Shared>, mut stage: watch::Receiver<Stage>) {
+pub async fn serve<S: Server + Clone>(port: Port<S>, shared: Arc<Shared>, mut stage: watch::Receiver<Stage>) {
     let mut clients = JoinSet::new();
     let (end, mut drain) = (ended(stage.clone()), stage.clone());
     let served = async {
@@ -90,7 +111,7 @@ async fn ended(mut stage: watch::Receiver<Stage>) {
     }
 }
 
-async fn accept<S: Server>(
+async fn accept<S: Server + Clone>(
     port: Port<S>,
     shared: &Arc<Shared>,
     clients: &mut JoinSet<()>,
@@ -104,16 +125,13 @@ async fn accept<S: Server>(
     while admission.as_ref().is_some_and(|admission| !admission.is_open()) {
         tokio::time::sleep(CLOSED_PAUSE).await;
     }
-    let mut handshakes = VecDeque::new();
+    let unfinished = UnfinishedHandshakes::default();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((socket, client)) => {
-                    make_room(&mut handshakes, shared);
-                    let token = Arc::new(());
-                    let is_at_it = Arc::downgrade(&token);
-                    let served = serve_client(socket, client, shared.clone(), to.clone(), stage.clone(), token);
-                    handshakes.push_back(Unfinished { client, is_at_it, task: clients.spawn(served) });
+                    let evicted = unfinished.add(shared);
+                    clients.spawn(serve_client(socket, client, shared.clone(), to.clone(), stage.clone(), evicted));
                 }
                 // Of the one connection that was next, or of the process: then its clients wait in the kernel.
                 Err(_) => tokio::time::sleep(EXHAUSTED_PAUSE).await,
@@ -123,60 +141,56 @@ async fn accept<S: Server>(
     }
 }
 
-/// Ends the oldest unfinished handshake if there are as many as there may be.
-fn make_room(handshakes: &mut VecDeque<Unfinished>, shared: &Shared) {
-    let handshakes_max = shared.settings.load().max_handshakes;
-    if handshakes.len() < handshakes_max {
-        return;
-    }
-    handshakes.retain(|handshake| handshake.is_at_it.strong_count() > 0);
-    while handshakes.len() >= handshakes_max {
-        let Some(oldest) = handshakes.pop_front() else { return };
-        oldest.task.abort();
-        refused(shared, oldest.client, &Refused::TooSlow);
-    }
-}
-
-fn refused(shared: &Shared, client: SocketAddr, why: &Refused) {
-    shared.count(Counter::TLS_HANDSHAKES_FAILED);
-    shared.troubles.log(client, why, shared.settings.load().section);
-}
-
-/// Serves one client. `token` is dropped when its handshake is over.
-async fn serve_client<S: Server>(
+/// Performs one client's handshake, unless it is evicted first, and then relays its connection.
+pub(super) async fn serve_client<S: Server>(
     socket: TcpStream,
     address: SocketAddr,
     shared: Arc<Shared>,
     to: S,
     mut stage: watch::Receiver<Stage>,
-    token: Arc<()>,
+    mut evicted: oneshot::Receiver<()>,
 ) {
     let settings = shared.settings.load_full();
+    let refuse = |why: &Refused| {
+        if to.note_refusal(why) {
+            shared.count(Counter::TLS_HANDSHAKES_FAILED);
+            shared.troubles.log(address, why, &settings.section);
+        }
+    };
     if !descriptors::may_keep(&socket, descriptors::Use::Client) {
-        return refused(&shared, address, &Refused::NoDescriptors);
+        return refuse(&Refused::NoDescriptors);
     }
     let mut client = match Client::new(socket, settings.server.clone()) {
         Ok(client) => client,
-        Err(why) => return refused(&shared, address, &why),
+        Err(why) => return refuse(&why),
     };
     let shaken = tokio::select! {
         shaken = tokio::time::timeout(settings.handshake_timeout, client.handshake()) => shaken,
+        _ = &mut evicted => return refuse(&Refused::TooSlow),
         _ = stage.changed() => return,
     };
     if let Err(why) = shaken.unwrap_or(Err(Refused::TooSlow)) {
-        refused(&shared, address, &why);
+        refuse(&why);
         let reason = match why {
             Refused::Plain => S::tls_required(),
             _ => Vec::new(),
         };
-        return client.dismiss(&reason).await;
+        tokio::select! {
+            biased;
+            () = client.dismiss(&reason) => {}
+            _ = evicted => {}
+        }
+        return;
     }
-    drop(token);
+    drop(evicted);
     shared.count(Counter::TLS_HANDSHAKES);
-    match hand_over(&client, &to) {
-        Ok(engine) => Relay::new(client, engine).run(stage).await,
-        Err(why) => refused(&shared, address, &why),
-    }
+    let relay = match hand_over(&client, &to) {
+        Ok(engine) => Relay::new(client, engine, to.relay_handle()),
+        Err(why) => return refuse(&why),
+    };
+    // A drain waits for the handshakes of inputs until their servers are dropped.
+    drop(to);
+    relay.run(stage).await;
 }
 
 /// Gives the server one end of a socket pair. Returns the other.

@@ -31,7 +31,7 @@ pub struct Settings {
     expires: SystemTime,
     asks_clients: bool,
     /// The section of the configuration that they are from.
-    pub section: &'static str,
+    pub section: String,
 }
 
 impl Settings {
@@ -39,8 +39,12 @@ impl Settings {
         let left = self.expires.duration_since(SystemTime::now()).unwrap_or_default();
         let days = left.as_secs() / 86_400;
         let client_certificates = if self.asks_clients { "required" } else { "not asked for" };
-        let section = self.section;
-        let clients = if section == "tls" { "TCP clients" } else { "clients of the admin port" };
+        let section = self.section.as_str();
+        let clients = match section {
+            "tls" => "TCP clients".to_owned(),
+            "admin.tls" => "clients of the admin port".to_owned(),
+            _ => format!("senders to {}", section.trim_end_matches(".tls")),
+        };
         tracing::info!(target: LOG_TARGET, expires_in_days = days, client_certificates, "{clients} need TLS");
         if left < EXPIRES_SOON {
             tracing::warn!(
@@ -53,7 +57,7 @@ impl Settings {
 }
 
 /// Reads the files of a section with TLS. An error names the key with its place, the file, and what is wrong.
-pub fn load(tls: &Tls, section: &'static str, places: &Places) -> Result<Settings, String> {
+pub fn load(tls: &Tls, section: &str, places: &Places) -> Result<Settings, String> {
     let Tls { cert_file: Some(cert_file), key_file: Some(key_file), .. } = tls else {
         return Err(format!("{section}.cert_file and {section}.key_file are not set"));
     };
@@ -97,7 +101,7 @@ pub fn load(tls: &Tls, section: &'static str, places: &Places) -> Result<Setting
         max_handshakes: tls.max_handshakes as usize,
         expires,
         asks_clients: tls.client_ca_file.is_some(),
-        section,
+        section: section.to_owned(),
     })
 }
 

@@ -20,6 +20,8 @@ const READ_BYTES: usize = 64 << 10;
 const LINGER: Duration = Duration::from_secs(2);
 /// The first byte of a TLS record that begins a handshake, and the first one of its version.
 const HANDSHAKE: [u8; 2] = [22, 3];
+/// The first bytes of the PROXY protocol's two versions.
+const PROXY_HEADERS: [[u8; 2]; 2] = [*b"PR", *b"\r\n"];
 
 pub struct Client {
     pub socket: Arc<TcpStream>,
@@ -31,6 +33,7 @@ pub struct Client {
     left: Option<usize>,
     /// The client has ended its side, or nothing more is to be read.
     pub has_ended: bool,
+    pub has_sent_close_notify: bool,
 }
 
 /// What a look at the socket brought.
@@ -63,7 +66,15 @@ impl Client {
         let mut tls = ServerConnection::new(config).map_err(Refused::Handshake)?;
         // The relay takes no more from the engine before this is written.
         tls.set_buffer_limit(None);
-        Ok(Self { socket: Arc::new(socket), tls, records: Vec::new(), taken: 0, left: None, has_ended: false })
+        Ok(Self {
+            socket: Arc::new(socket),
+            tls,
+            records: Vec::new(),
+            taken: 0,
+            left: None,
+            has_ended: false,
+            has_sent_close_notify: false,
+        })
     }
 
     /// Decrypts a portion of what the client has sent. Only when all plaintext before it has been taken.
@@ -91,7 +102,8 @@ impl Client {
         }
         self.taken += self.tls.read_tls(&mut &self.records[self.taken..])?;
         let state = self.tls.process_new_packets().map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
-        self.has_ended |= state.peer_has_closed();
+        self.has_sent_close_notify = state.peer_has_closed();
+        self.has_ended |= self.has_sent_close_notify;
         Ok(Received::Something)
     }
 
@@ -116,7 +128,8 @@ impl Client {
     pub async fn handshake(&mut self) -> Result<(), Refused> {
         let mut first = [0; HANDSHAKE.len()];
         match self.socket.peek(&mut first).await {
-            Ok(0) | Err(_) => return Err(Refused::Gone),
+            Ok(0) | Err(_) => return Err(Refused::NoData),
+            Ok(_) if PROXY_HEADERS.contains(&first) => return Err(Refused::Proxy),
             Ok(count) if first[..count] != HANDSHAKE[..count] => return Err(Refused::Plain),
             Ok(_) => {}
         }

@@ -15,6 +15,7 @@
 mod accept;
 mod certificates;
 mod client;
+mod input;
 mod peers;
 mod relay;
 mod troubles;
@@ -24,6 +25,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::config::{Places, Tls};
@@ -35,7 +37,9 @@ use crate::server::{Handover, RelayedPort};
 pub use accept::{Port, Server};
 use certificates::Settings;
 pub use certificates::provider;
+pub(crate) use input::{InputTls, RelayHandle};
 pub use peers::load as load_peers;
+pub(crate) use troubles::Refused;
 use troubles::Troubles;
 
 const LOG_TARGET: &str = "eventstream::tls";
@@ -53,7 +57,7 @@ enum Stage {
 /// What all threads share.
 struct Shared {
     settings: ArcSwap<Settings>,
-    counters: Mutex<Counters>,
+    counters: Arc<Mutex<Counters>>,
     troubles: Troubles,
 }
 
@@ -71,7 +75,7 @@ pub struct Prepared(Settings);
 
 impl Prepared {
     /// Reads the certificates that a section of the configuration names. The reason on failure names file and key.
-    pub fn load(tls: &Tls, section: &'static str, places: &Places) -> Result<Self, String> {
+    pub fn load(tls: &Tls, section: &str, places: &Places) -> Result<Self, String> {
         certificates::load(tls, section, places).map(Self)
     }
 }
@@ -80,9 +84,12 @@ impl Shared {
     fn new(settings: Prepared) -> (Arc<Self>, Arc<CounterBlock>) {
         let counters = Counters::default();
         let block = counters.block();
+        (Self::with_counters(settings, Arc::new(Mutex::new(counters))), block)
+    }
+
+    fn with_counters(settings: Prepared, counters: Arc<Mutex<Counters>>) -> Arc<Self> {
         settings.0.announce();
-        let settings = ArcSwap::from_pointee(settings.0);
-        (Arc::new(Self { settings, counters: Mutex::new(counters), troubles: Troubles::default() }), block)
+        Arc::new(Self { settings: ArcSwap::from_pointee(settings.0), counters, troubles: Troubles::default() })
     }
 
     fn reload(&self, settings: Prepared) {
@@ -110,7 +117,7 @@ impl TlsTasks {
     }
 
     /// Serves a port, on the runtime of the caller, until that ends.
-    pub fn serve<S: Server + Sync>(&self, port: Port<S>) {
+    pub fn serve<S: Server + Clone>(&self, port: Port<S>) {
         tokio::spawn(accept::serve(port, self.shared.clone(), self.stage.subscribe()));
     }
 
@@ -127,23 +134,10 @@ impl TlsThreads {
         let (stage, _) = watch::channel(Stage::Serving);
         let local = ports.first().map(|port| port.to.clone());
         let mut started = Self { shared, block, stage, threads: Vec::new(), local };
-        for (index, port) in ports.into_iter().enumerate() {
-            let (shared, stage, cpus) = (started.shared.clone(), started.stage.subscribe(), cpus.to_vec());
-            let failed = |error: std::io::Error| format!("cannot start a thread for TLS: {error}");
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
-            let run = move || {
-                if let Err(error) = confine(&cpus) {
-                    tracing::warn!(
-                        target: LOG_TARGET, %error,
-                        "cannot keep a TLS thread off the data threads' CPUs; latency may suffer"
-                    );
-                }
-                threads::begin(ThreadWork::Data);
-                let RelayedPort { listener, admission, to } = port;
-                runtime.block_on(accept::serve(Port { listener, admission, to }, shared, stage));
-            };
-            let thread = std::thread::Builder::new().name(format!("tls-{index}")).spawn(run).map_err(failed)?;
-            started.threads.push(thread);
+        for (index, RelayedPort { listener, admission, to }) in ports.into_iter().enumerate() {
+            let served =
+                accept::serve(Port { listener, admission, to }, started.shared.clone(), started.stage.subscribe());
+            started.threads.push(spawn_thread(&format!("tls-{index}"), cpus, served)?.1);
         }
         Ok(started)
     }
@@ -180,6 +174,28 @@ impl TlsThreads {
             let _ = thread.join();
         }
     }
+}
+
+/// Starts a thread on `cpus` that runs `task`, and whatever is spawned on the returned runtime, until `task` completes.
+pub(crate) fn spawn_thread(
+    name: &str,
+    cpus: &[u32],
+    task: impl Future<Output = ()> + Send + 'static,
+) -> Result<(Handle, JoinHandle<()>), String> {
+    let failed = |error: std::io::Error| format!("cannot start the thread {name}: {error}");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
+    let (handle, cpus) = (runtime.handle().clone(), cpus.to_vec());
+    let run = move || {
+        if let Err(error) = confine(&cpus) {
+            tracing::warn!(
+                target: LOG_TARGET, %error,
+                "cannot keep a TLS thread off the data threads' CPUs; latency may suffer"
+            );
+        }
+        threads::begin(ThreadWork::Data);
+        runtime.block_on(task);
+    };
+    Ok((handle, std::thread::Builder::new().name(name.to_owned()).spawn(run).map_err(failed)?))
 }
 
 impl Drop for TlsThreads {

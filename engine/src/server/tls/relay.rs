@@ -14,8 +14,8 @@ use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
 
-use super::Stage;
 use super::client::{Client, Received};
+use super::{RelayHandle, Stage};
 
 /// Bytes taken from the engine at once.
 const TAKE_BYTES: usize = 64 << 10;
@@ -47,11 +47,12 @@ pub struct Relay {
     engine_has_ended: bool,
     /// The client has something to read. A drain does not wait for others to end their side.
     has_answered: bool,
+    handle: Option<RelayHandle>,
 }
 
 impl Relay {
-    pub const fn new(client: Client, engine: UnixStream) -> Self {
-        Self { client, engine, discards: false, is_shut: false, engine_has_ended: false, has_answered: false }
+    pub const fn new(client: Client, engine: UnixStream, handle: Option<RelayHandle>) -> Self {
+        Self { client, engine, discards: false, is_shut: false, engine_has_ended: false, has_answered: false, handle }
     }
 
     /// Until both directions have ended, or one has failed.
@@ -106,6 +107,9 @@ impl Relay {
                 Received::NothingYet => return Ok(Wait::ForClient),
                 Received::End => {
                     if !std::mem::replace(&mut self.is_shut, true) {
+                        if let Some(handle) = self.handle.as_ref().filter(|_| self.client.has_sent_close_notify) {
+                            handle.set_closed_normally();
+                        }
                         let _ = rustix::net::shutdown(&self.engine, Shutdown::Write);
                     }
                     return Ok(Wait::Over);

@@ -16,6 +16,10 @@ const EVERY: Duration = Duration::from_secs(60);
 pub enum Refused {
     /// Its first bytes are no TLS.
     Plain,
+    /// It starts with a PROXY protocol header.
+    Proxy,
+    /// It closed the connection without sending a byte.
+    NoData,
     Handshake(Error),
     /// It ended the connection during the handshake.
     Gone,
@@ -39,8 +43,8 @@ impl Troubles {
     /// Logs the refusal, unless one of its kind was logged within the last minute.
     pub fn log(&self, client: SocketAddr, refused: &Refused, section: &str) {
         let kind = match refused {
-            Refused::Plain => 0,
-            Refused::Handshake(_) | Refused::Gone | Refused::TooSlow | Refused::Busy => 1,
+            Refused::Plain | Refused::Proxy => 0,
+            Refused::Handshake(_) | Refused::NoData | Refused::Gone | Refused::TooSlow | Refused::Busy => 1,
             Refused::NoDescriptors => 2,
         };
         let mut logged = self.0[kind].lock().unwrap_or_else(PoisonError::into_inner);
@@ -81,7 +85,8 @@ fn reason(refused: &Refused, section: &str) -> String {
             format!("its TLS handshake took longer than {section}.handshake_timeout_ms, or others needed its place")
         }
         Refused::Busy => "too many clients came at once, or the engine drains".to_owned(),
-        Refused::Gone => "it ended the connection during the TLS handshake".to_owned(),
+        Refused::Proxy => "it starts with a PROXY protocol header, which only an input's `proxies` may send".to_owned(),
+        Refused::NoData | Refused::Gone => "it ended the connection during the TLS handshake".to_owned(),
         Refused::Handshake(Error::NoCertificatesPresented) => {
             format!("it has no certificate, and {section}.client_ca_file asks for one")
         }

@@ -24,7 +24,7 @@ pub fn layout(control: &Control, rights: &Rights, is_verbose: bool) -> String {
     text
 }
 
-/// Returns the mode of each queue, and the `READY` line with the engine's addresses.
+/// Returns the mode of each queue, the address of each input, and the `READY` line with the engine's addresses.
 pub fn announcement(
     control: &Control,
     config: &Config,
@@ -40,6 +40,9 @@ pub fn announcement(
     }
     if steered {
         let _ = writeln!(text, "note: firewall rules and tcpdump do not see steered datagrams");
+    }
+    for input in &config.inputs {
+        let _ = writeln!(text, "{}", config.describe_input(input));
     }
     let ports = control.ports();
     let mut ready = format!("READY udp={}:{}", bracketed(config.listen.udp_address), ports.udp);

@@ -41,6 +41,9 @@ pub fn of_run(config: &Config, config_file: Option<&Path>, report: Option<&Path>
     if config.admin.enabled {
         named.extend(tls(&config.admin.tls, ["admin.tls.cert_file", "admin.tls.key_file", "admin.tls.client_ca_file"]));
     }
+    for input in config.inputs.iter().filter_map(|input| input.stream.tls.as_ref()) {
+        named.extend(tls(input, ["inputs: tls.cert_file", "inputs: tls.key_file", "inputs: tls.client_ca_file"]));
+    }
     named.extend(read("access.users_file", config.access.users_file.as_deref()));
     named.extend(report.map(|path| to_write("--report", path)));
     // The socket is made there, and removed at the end.

@@ -1,0 +1,276 @@
+//! Reads a connection of a TCP input, and turns its messages into frames. The server then treats it like any other client.
+//!
+//! - **Thread**: the ingest agent's. **In**: bytes from a socket. **Out**: one frame for each message.
+//! - **Overload**: the buffers have a fixed size. When they are full, the socket is not read.
+//! - **Invariant**: every byte that is read is counted in [`StreamTotals`], however the connection ends.
+
+mod buffer;
+mod splitter;
+#[cfg(test)]
+mod tests;
+mod totals;
+
+use std::cell::RefCell;
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering::Relaxed;
+
+use rustix::io::Errno;
+use rustix::net::RecvFlags;
+
+use self::buffer::Buffer;
+pub(crate) use self::splitter::Refusal;
+use self::splitter::{End, Part, Splitter};
+pub use self::totals::StreamTotals;
+use crate::frame::ParsedFrame;
+use crate::ingest::inputs::{HEAD_BYTES_MAX, InputEntry, Sources};
+use crate::memory::Peer;
+
+/// Maximum length of a message. With its frame header, it fits in a slot.
+pub const LINE_BYTES_MAX: usize = 65_000;
+
+thread_local! {
+    static SOURCES: RefCell<Sources> = RefCell::default();
+}
+
+/// Another thread that decrypts the sender's connection, and writes the plaintext to the socket that [`Lines`] reads.
+pub(crate) trait Relayed: Send + std::fmt::Debug {
+    /// Makes the relay pass on what the sender has sent so far, and then close the socket.
+    fn stop(&self);
+    /// Returns whether the sender closed its connection normally. Valid once the socket is closed.
+    fn is_closed_normally(&self) -> bool;
+}
+
+/// The reading half of one connection.
+#[derive(Debug)]
+pub(crate) struct Lines {
+    entry: InputEntry,
+    /// Address of the sender. Behind a proxy, it comes from the PROXY header.
+    peer: Peer,
+    /// Address of the proxy, if there is one.
+    proxy: Option<Peer>,
+    relay: Option<Box<dyn Relayed>>,
+    splitter: Splitter,
+    read: Buffer,
+    /// Frames that the server has not read yet.
+    frames: Buffer,
+    end: End,
+    /// `read` holds no complete message.
+    needs_bytes: bool,
+    /// The last read emptied the socket.
+    is_dry: bool,
+    /// After [`Self::stop`], the number of bytes that may still be read.
+    left_bytes: Option<usize>,
+    /// Number and payload size of the messages that have become frames, but not yet events.
+    pending_count: u64,
+    pending_bytes: u64,
+    /// This connection's share of the input's `buffered_bytes`.
+    reported_bytes: u64,
+}
+
+impl Lines {
+    pub(crate) fn new(entry: InputEntry, peer: Peer, proxy: Option<Peer>, relay: Option<Box<dyn Relayed>>) -> Self {
+        Self {
+            splitter: Splitter::new(entry.input.stream.framing),
+            entry,
+            peer,
+            proxy,
+            relay,
+            read: Buffer::default(),
+            frames: Buffer::default(),
+            end: End::Open,
+            needs_bytes: true,
+            is_dry: false,
+            left_bytes: None,
+            pending_count: 0,
+            pending_bytes: 0,
+            reported_bytes: 0,
+        }
+    }
+
+    pub(crate) fn port(&self) -> u16 {
+        self.entry.input.port()
+    }
+
+    /// Applies reloaded settings. Stops the connection if the input would no longer accept it.
+    pub(crate) fn reconfigure(&mut self, entry: &InputEntry, socket: &OwnedFd) {
+        let (input, address) = (&entry.input, |peer: Peer| peer.socket_address().ip());
+        let is_accepted = input.allow.contains(address(self.peer))
+            && input.stream.tls.is_some() == self.relay.is_some()
+            && input.is_proxy(address(self.proxy.unwrap_or(self.peer))) == self.proxy.is_some();
+        if is_accepted {
+            (self.splitter.framing, self.needs_bytes) = (input.stream.framing, false);
+            self.entry = entry.clone();
+        } else {
+            self.stop(socket);
+        }
+    }
+
+    /// Ends the stream after the bytes that have arrived so far.
+    pub(crate) fn stop(&mut self, socket: &OwnedFd) {
+        match &self.relay {
+            Some(relay) => relay.stop(),
+            None => {
+                let unread = rustix::io::ioctl_fionread(socket).unwrap_or(0);
+                self.left_bytes.get_or_insert(usize::try_from(unread).unwrap_or(0));
+            }
+        }
+    }
+
+    /// Reads frames, like a non-blocking `recv`. A connection that fails ends like one that is closed.
+    pub(crate) fn receive(&mut self, socket: &OwnedFd, into: &mut [u8], flags: RecvFlags) -> Result<usize, Errno> {
+        loop {
+            let frames = self.frames.filled();
+            if !frames.is_empty() {
+                let count = frames.len().min(into.len());
+                into[..count].copy_from_slice(&frames[..count]);
+                if !flags.contains(RecvFlags::PEEK) {
+                    self.frames.consume(count);
+                }
+                return Ok(count);
+            }
+            if !self.needs_bytes {
+                self.encode();
+            } else if self.end == End::Open {
+                self.read_more(socket)?;
+            } else {
+                return Ok(0);
+            }
+        }
+    }
+
+    /// Returns whether another `receive` may return something before new bytes arrive.
+    pub(crate) fn has_more(&self) -> bool {
+        !self.is_dry || !self.needs_bytes || self.end != End::Open || !self.frames.filled().is_empty()
+    }
+
+    /// Counts frames that have become events.
+    pub(crate) fn note_events(&mut self, frames: &mut [ParsedFrame]) {
+        let bytes: u64 = frames.iter().map(|frame| u64::from(frame.length) - frame.shape.payload_start() as u64).sum();
+        self.entry.note_events(frames);
+        self.totals().event_bytes.fetch_add(bytes, Relaxed);
+        self.pending_count -= frames.len() as u64;
+        self.pending_bytes -= bytes;
+        self.report_buffered();
+    }
+
+    fn totals(&self) -> &StreamTotals {
+        &self.entry.totals.stream
+    }
+
+    fn report_buffered(&mut self) {
+        let buffered = self.read.filled().len() as u64 + self.pending_bytes;
+        self.totals().buffered_bytes.fetch_add(buffered.wrapping_sub(self.reported_bytes), Relaxed);
+        self.reported_bytes = buffered;
+    }
+
+    fn read_more(&mut self, socket: &OwnedFd) -> Result<(), Errno> {
+        let spare = self.read.spare();
+        let want = spare.len().min(self.left_bytes.unwrap_or(usize::MAX));
+        let received = match want {
+            // The stream was stopped. Its last line is complete only if the sender has closed it too.
+            0 => rustix::net::recv(socket, &mut [0], RecvFlags::DONTWAIT | RecvFlags::PEEK),
+            _ => rustix::net::recv(socket, &mut spare[..want], RecvFlags::DONTWAIT),
+        };
+        let received = received.map(|(_, count)| count);
+        let count = received.unwrap_or(0).min(want);
+        self.read.commit(count);
+        self.totals().received_bytes.fetch_add(count as u64, Relaxed);
+        self.left_bytes = self.left_bytes.map(|left| left - count);
+        self.is_dry = count < want;
+        match received {
+            Ok(0) if self.relay.as_ref().is_none_or(|relay| relay.is_closed_normally()) => self.end = End::Closed,
+            Ok(1..) | Err(Errno::INTR) if want > 0 => {}
+            Err(Errno::AGAIN) if want > 0 => return Err(Errno::AGAIN),
+            _ => self.interrupt(),
+        }
+        self.needs_bytes = false;
+        Ok(())
+    }
+
+    #[cold]
+    fn interrupt(&mut self) {
+        self.end = End::Interrupted;
+        self.totals().connections_interrupted.fetch_add(1, Relaxed);
+    }
+
+    /// Turns the messages that were read into frames, until the frame buffer is full.
+    fn encode(&mut self) {
+        let mut framing_bytes = 0;
+        self.needs_bytes = loop {
+            let bytes = self.read.filled();
+            if bytes.is_empty() {
+                break true;
+            }
+            let before = self.splitter;
+            match self.splitter.next(bytes, self.end) {
+                Part::Message { payload, next } => {
+                    if !payload.is_empty() && !self.write(payload.clone()) {
+                        self.splitter = before;
+                        break false;
+                    }
+                    framing_bytes += (next - payload.len()) as u64;
+                    self.read.consume(next);
+                }
+                Part::Refused { bytes, reason } => self.refuse(bytes, reason),
+                Part::Fatal(reason) => {
+                    self.entry.refuse_connection(self.peer, reason);
+                    self.end = End::Interrupted;
+                    self.refuse(bytes.len(), None);
+                }
+                Part::Incomplete => break true,
+            }
+        };
+        self.totals().framing_bytes.fetch_add(framing_bytes, Relaxed);
+        self.report_buffered();
+    }
+
+    /// Discards bytes that were read. With a reason, they count as one refused message.
+    #[cold]
+    fn refuse(&mut self, bytes: usize, reason: Option<Refusal>) {
+        self.read.consume(bytes);
+        self.totals().refused_bytes.fetch_add(bytes as u64, Relaxed);
+        if let Some(reason) = reason {
+            self.entry.totals.lines_refused.fetch_add(1, Relaxed);
+            self.totals().warn(&self.entry.input.name, self.peer, reason);
+        }
+    }
+
+    /// Appends the frame of a message. Returns false if the buffer is full.
+    fn write(&mut self, payload: Range<usize>) -> bool {
+        let Self { entry, peer, read, frames, .. } = self;
+        let (message, spare) = (&read.filled()[payload], frames.spare());
+        let (at, end) = (HEAD_BYTES_MAX, HEAD_BYTES_MAX + message.len());
+        let Some(target) = spare.get_mut(at..end) else { return false };
+        target.copy_from_slice(message);
+        let written = SOURCES.with_borrow_mut(|sources| entry.head.write(sources, peer, spare, at, message.len()));
+        let Some(start) = written else { return false };
+        spare.copy_within(start..end, 0);
+        frames.commit(end - start);
+        self.pending_count += 1;
+        self.pending_bytes += message.len() as u64;
+        true
+    }
+}
+
+/// Counts what is left if the server closes the connection before it has read everything, as it does when a drain times out.
+impl Drop for Lines {
+    fn drop(&mut self) {
+        if self.end == End::Open {
+            self.interrupt();
+        }
+        while let bytes @ [_, ..] = self.read.filled() {
+            match self.splitter.next(bytes, End::Interrupted) {
+                Part::Message { payload, next } => {
+                    self.refuse(next, (!payload.is_empty()).then_some(Refusal::Truncated))
+                }
+                Part::Refused { bytes, reason } => self.refuse(bytes, reason),
+                Part::Fatal(_) | Part::Incomplete => self.refuse(bytes.len(), Some(Refusal::Truncated)),
+            }
+        }
+        self.entry.totals.lines_refused.fetch_add(self.pending_count, Relaxed);
+        let pending_bytes = std::mem::take(&mut self.pending_bytes);
+        self.totals().refused_bytes.fetch_add(pending_bytes, Relaxed);
+        self.report_buffered();
+    }
+}

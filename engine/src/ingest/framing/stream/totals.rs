@@ -1,0 +1,72 @@
+//! Counters of a TCP input, and its warnings about refused messages and connections.
+//!
+//! **Invariant**: bytes received = in events + framing + refused + buffered.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use super::{LINE_BYTES_MAX, Refusal};
+use crate::memory::{Peer, off_data_path};
+use crate::metrics::InputStream;
+
+const LOG_TARGET: &str = "eventstream::ingest::tcp::line_ports";
+const WARNING_INTERVAL_S: u64 = 60;
+
+/// Totals over all connections of one input.
+#[derive(Debug, Default)]
+pub struct StreamTotals {
+    pub(super) received_bytes: AtomicU64,
+    pub(super) event_bytes: AtomicU64,
+    pub(super) framing_bytes: AtomicU64,
+    pub(super) refused_bytes: AtomicU64,
+    pub(super) buffered_bytes: AtomicU64,
+    pub(crate) connections_refused: AtomicU64,
+    pub(super) connections_interrupted: AtomicU64,
+    /// Unix time of the last warning for each [`Refusal`].
+    warned_at_s: [AtomicU64; Refusal::TooManyConnections as usize + 1],
+}
+
+impl StreamTotals {
+    pub(crate) fn read(&self) -> InputStream {
+        InputStream {
+            received_bytes: self.received_bytes.load(Relaxed),
+            event_bytes: self.event_bytes.load(Relaxed),
+            framing_bytes: self.framing_bytes.load(Relaxed),
+            refused_bytes: self.refused_bytes.load(Relaxed),
+            buffered_bytes: self.buffered_bytes.load(Relaxed),
+            connections_refused: self.connections_refused.load(Relaxed),
+            connections_interrupted: self.connections_interrupted.load(Relaxed),
+        }
+    }
+
+    /// Logs a refusal, at most once a minute for each reason.
+    #[cold]
+    pub(crate) fn warn(&self, input: &str, sender: Peer, refusal: Refusal) {
+        let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let is_due = |last_s: u64| (now_s.abs_diff(last_s) >= WARNING_INTERVAL_S).then_some(now_s);
+        if self.warned_at_s[refusal as usize].fetch_update(Relaxed, Relaxed, is_due).is_ok() {
+            let sender = sender.socket_address();
+            off_data_path(|| tracing::warn!(target: LOG_TARGET, input, %sender, "{}", explanation(refusal)));
+        }
+    }
+}
+
+fn explanation(refusal: Refusal) -> String {
+    let reason = match refusal {
+        Refusal::TooLong => {
+            return format!(
+                "refused a message of more than {LINE_BYTES_MAX} bytes; if the sender's messages are shorter, check the input's `framing`"
+            );
+        }
+        Refusal::Truncated => return "refused a truncated message: the connection closed before its end".to_owned(),
+        Refusal::NoOctetCount => "a message does not start with its length, which `framing: octet_count` requires",
+        Refusal::UnexpectedTls => "it starts a TLS handshake; add `tls` to the input, or turn TLS off in the sender",
+        Refusal::UnexpectedProxy => "it starts with a PROXY protocol header; add the proxy to the input's `proxies`",
+        Refusal::NotAllowed => "the sender's address is not in the input's `allow`",
+        Refusal::InvalidProxyHeader => {
+            "its address is in the input's `proxies`, but it does not start with a valid PROXY protocol header"
+        }
+        Refusal::TooManyConnections => "tcp.max_connections or the limit of open files has been reached",
+    };
+    format!("refused a connection: {reason}")
+}

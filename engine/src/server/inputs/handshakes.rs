@@ -1,0 +1,211 @@
+//! Reads the PROXY header and performs the TLS handshake of an input's connection, then returns it to the agent that accepted it.
+//!
+//! - **Thread**: `tcp-inputs`, on the CPUs that the data threads leave free. It starts with the first input that needs it, and also
+//!   decrypts the inputs' TLS connections.
+//! - **Overload**: TLS handshakes are limited as those of clients are. A PROXY header has no timeout, because only trusted proxies
+//!   send one, and some wait for the sender's first bytes.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::thread::JoinHandle;
+
+use arc_swap::ArcSwap;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+use super::InputConnection;
+use super::inbox::Ticket;
+use super::proxy_header::{self, Header};
+use crate::config::{Config, Input};
+use crate::ingest::framing::stream::{Refusal, Relayed};
+use crate::ingest::inputs::InputEntry;
+use crate::metrics::{CounterBlock, Counters};
+use crate::server::Accepted;
+use crate::server::tls::{self, InputTls, Prepared, Refused, RelayHandle, Server};
+
+/// The agents' handle to the thread.
+#[derive(Clone, Default)]
+pub(crate) struct Handshakes(Arc<HandshakeState>);
+
+#[derive(Default)]
+struct HandshakeState {
+    runtime: OnceLock<Handle>,
+    tls_by_port: ArcSwap<HashMap<u16, Arc<InputTls>>>,
+}
+
+/// The control thread's handle. Dropping it stops the thread.
+pub(crate) struct HandshakeThread {
+    handshakes: Handshakes,
+    cpus: Vec<u32>,
+    counters: Arc<Mutex<Counters>>,
+    thread: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
+}
+
+/// The certificates of all TLS inputs, by port.
+pub(crate) struct InputCertificates(Vec<(u16, Prepared)>);
+
+impl InputCertificates {
+    /// Reads the files. An error names the key and the file.
+    pub fn load(config: &Config) -> Result<Self, String> {
+        let load = |(index, input): (usize, &Input)| {
+            let loaded = Prepared::load(input.stream.tls.as_ref()?, &format!("inputs[{index}].tls"), &config.places);
+            Some(loaded.map(|settings| (input.port(), settings)))
+        };
+        config.inputs.iter().enumerate().filter_map(load).collect::<Result<_, _>>().map(Self)
+    }
+}
+
+impl HandshakeThread {
+    pub fn new(handshakes: Handshakes, cpus: &[u32]) -> Self {
+        Self { handshakes, cpus: cpus.to_vec(), counters: Arc::default(), thread: None }
+    }
+
+    pub fn counters(&self) -> Arc<CounterBlock> {
+        self.counters.lock().unwrap_or_else(PoisonError::into_inner).block()
+    }
+
+    /// Reads the inputs' certificates, and starts the thread if an input needs it. Connections are not affected yet.
+    pub fn prepare(&mut self, config: &Config) -> Result<InputCertificates, String> {
+        let certificates = InputCertificates::load(config)?;
+        let is_needed = |input: &Input| input.stream.tls.is_some() || input.stream.proxies.is_some();
+        if self.thread.is_none() && config.inputs.iter().any(is_needed) {
+            let (stop, stopped) = oneshot::channel();
+            let (runtime, thread) = tls::spawn_thread("tcp-inputs", &self.cpus, async { _ = stopped.await })?;
+            self.handshakes.0.runtime.get_or_init(|| runtime);
+            self.thread = Some((stop, thread));
+        }
+        Ok(certificates)
+    }
+
+    /// Uses these certificates for new connections.
+    pub fn apply(&self, certificates: InputCertificates) {
+        let tls = |(port, settings)| (port, Arc::new(InputTls::new(settings, self.counters.clone())));
+        self.handshakes.0.tls_by_port.store(Arc::new(certificates.0.into_iter().map(tls).collect()));
+    }
+
+    /// Closes the remaining connections, and waits for the thread.
+    pub fn stop(&mut self) {
+        if let Some((stop, thread)) = self.thread.take() {
+            drop(stop);
+            // The panic hook has logged a thread that panicked.
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Drop for HandshakeThread {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl Handshakes {
+    /// Starts the handshakes of a connection from `peer`.
+    pub(super) fn start(&self, socket: OwnedFd, peer: SocketAddr, entry: InputEntry, ticket: Ticket) {
+        let Some(runtime) = self.0.runtime.get() else {
+            return entry.refuse_connection(peer.into(), Refusal::TooManyConnections);
+        };
+        let tls = self.0.tls_by_port.load().get(&entry.input.port()).cloned();
+        runtime.spawn(shake_hands(socket, Sender { entry, address: peer, proxy: None, ticket }, tls));
+    }
+}
+
+async fn shake_hands(socket: OwnedFd, mut sender: Sender, tls: Option<Arc<InputTls>>) {
+    let Ok(mut socket) = TcpStream::from_std(socket.into()) else { return sender.refuse(Refusal::TooManyConnections) };
+    let input = sender.entry.input.clone();
+    if input.is_proxy(sender.address.ip()) {
+        let Some(header) = read_proxy_header(&mut socket).await else { return };
+        let Header::Complete(source) = header else { return sender.refuse(Refusal::InvalidProxyHeader) };
+        sender.proxy = Some(sender.address);
+        sender.address = source.unwrap_or(sender.address);
+        if !input.allow.contains(sender.address.ip()) {
+            // The proxy's health checks send no data, and are not refusals.
+            if socket.peek(&mut [0]).await.is_ok_and(|count| count > 0) {
+                sender.refuse(Refusal::NotAllowed);
+            }
+            return;
+        }
+    }
+    match (&input.stream.tls, tls) {
+        (Some(_), Some(tls)) => tls.serve(socket, sender.address, |relay| TlsSender { sender, relay }).await,
+        // A reload has just removed the input's TLS settings.
+        (Some(_), None) => sender.count_refusal(),
+        (None, _) => {
+            if !socket
+                .into_std()
+                .is_ok_and(|socket| sender.deliver(Accepted { socket: socket.into(), origin: None }, None))
+            {
+                sender.count_refusal();
+            }
+        }
+    }
+}
+
+/// Returns `None` if the connection closes without a byte, as a port check does.
+async fn read_proxy_header(socket: &mut TcpStream) -> Option<Header> {
+    let mut bytes = Vec::new();
+    loop {
+        let header = proxy_header::parse(&bytes);
+        let Header::Incomplete(missing) = header else { return Some(header) };
+        if (&mut *socket).take(missing as u64).read_buf(&mut bytes).await.unwrap_or(0) == 0 {
+            return (!bytes.is_empty()).then_some(header);
+        }
+    }
+}
+
+/// A connection during its handshakes.
+struct Sender {
+    entry: InputEntry,
+    address: SocketAddr,
+    proxy: Option<SocketAddr>,
+    ticket: Ticket,
+}
+
+impl Sender {
+    fn refuse(&self, refusal: Refusal) {
+        self.entry.refuse_connection(self.address.into(), refusal);
+    }
+
+    fn count_refusal(&self) {
+        self.entry.totals.stream.connections_refused.fetch_add(1, Relaxed);
+    }
+
+    /// Returns the connection to its agent. Returns false if the agent has stopped.
+    fn deliver(&self, accepted: Accepted, relay: Option<Box<dyn Relayed>>) -> bool {
+        let Self { entry, address, proxy, ticket } = self;
+        ticket.deliver(InputConnection { accepted, entry: entry.clone(), sender: *address, proxy: *proxy, relay })
+    }
+}
+
+struct TlsSender {
+    sender: Sender,
+    relay: RelayHandle,
+}
+
+impl Server for TlsSender {
+    fn take(&self, accepted: Accepted) -> bool {
+        self.sender.deliver(accepted, Some(Box::new(self.relay.clone())))
+    }
+
+    fn tls_required() -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn note_refusal(&self, why: &Refused) -> bool {
+        // Load balancers and monitors check a port by connecting and closing.
+        let is_refusal = !matches!(why, Refused::NoData);
+        if is_refusal {
+            self.sender.count_refusal();
+        }
+        is_refusal
+    }
+
+    fn relay_handle(&self) -> Option<RelayHandle> {
+        Some(self.relay.clone())
+    }
+}

@@ -1,0 +1,68 @@
+//! Carries connections from the handshake thread back to the agent that accepted them.
+
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use rustix::event::{EventfdFlags, eventfd};
+
+use super::InputConnection;
+
+struct Queue {
+    /// `None` once the inbox is closed.
+    connections: Mutex<Option<Vec<InputConnection>>>,
+    /// An eventfd in the agent's epoll set.
+    signal: OwnedFd,
+}
+
+impl Queue {
+    fn lock(&self) -> MutexGuard<'_, Option<Vec<InputConnection>>> {
+        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The agent's end.
+pub(in crate::server) struct Inbox(Arc<Queue>);
+
+/// The handshake thread's end, for one connection.
+pub(super) struct Ticket(Arc<Queue>);
+
+impl Inbox {
+    pub(in crate::server) fn new() -> rustix::io::Result<Self> {
+        let signal = eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)?;
+        Ok(Self(Arc::new(Queue { connections: Mutex::new(Some(Vec::new())), signal })))
+    }
+
+    pub(super) fn ticket(&self) -> Ticket {
+        Ticket(self.0.clone())
+    }
+
+    /// Returns whether any handshake is in progress.
+    pub(super) fn has_tickets(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+
+    pub(super) fn take(&self) -> Vec<InputConnection> {
+        self.0.lock().as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    /// Takes the last connections. Later ones are refused.
+    pub(super) fn close(self) -> Vec<InputConnection> {
+        self.0.lock().take().unwrap_or_default()
+    }
+}
+
+impl AsFd for Inbox {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.signal.as_fd()
+    }
+}
+
+impl Ticket {
+    /// Returns false if the inbox is closed.
+    pub(super) fn deliver(&self, connection: InputConnection) -> bool {
+        let is_open = self.0.lock().as_mut().map(|connections| connections.push(connection)).is_some();
+        // A full counter (EAGAIN) signals as well.
+        let _ = rustix::io::write(&self.0.signal, &1u64.to_ne_bytes());
+        is_open
+    }
+}
