@@ -444,6 +444,11 @@ storage:
   # 0..=315360000000 (ms, 0: never)
   retention_age_ms: 604800000
 
+  # When the disk has less free space than this, the engine deletes the oldest segments of all streams, whatever their size and
+  # age. `eventstream doctor` suggests a value.
+  # 0..=1125899906842624 (bytes, 0: off)
+  min_free_bytes: 0
+
   # Streams for some topics, with offsets, syncs and retention of their own. Each has a name, its topics (`+` stands for one level,
   # `#` for the rest), and optionally fsync, fsync_every_ms, retention_bytes and retention_age_ms in place of those above. A
   # topic goes to the first stream that matches, otherwise to the stream `default`.

@@ -39,6 +39,17 @@ pub fn letter_options(config: &Config, bytes: u64, after_crash: bool) -> LetterO
     }
 }
 
+impl From<&Storage> for RetentionLimits {
+    fn from(config: &Storage) -> Self {
+        let streams = config.policies().map(|(stream, policy)| StreamRetention {
+            stream: stream.to_owned(),
+            bytes: policy.retention_bytes,
+            age: policy.retention_age,
+        });
+        Self { min_free_bytes: config.min_free_bytes, streams: streams.collect() }
+    }
+}
+
 impl From<&Storage> for StreamSpecs {
     fn from(config: &Storage) -> Self {
         let named = config.streams.iter().map(|stream| StreamSpec {

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use serde_json::Value;
 
 use super::words::TopicOrder;
-use super::{Class, Config, Topic};
+use super::{Class, Config, Storage, Topic};
 
 /// Keys, and groups of keys, whose changes need no restart: they are read from snapshots that can be swapped.
 const LIVE: [&str; 12] = [
@@ -46,11 +46,16 @@ pub fn diff_reload(old: &Config, new: &Config) -> ReloadDiff {
         diff.live.push("topics".to_owned());
     }
     // The topics have been compared; as values they would be far larger than everything else.
-    let value = |config: &Config| {
-        let rest = Config { topics: Vec::new(), ..config.clone() };
+    let value = |config: &Config, storage: &Storage| {
+        let rest = Config { topics: Vec::new(), storage: storage.clone(), ..config.clone() };
         serde_json::to_value(rest).unwrap_or_default()
     };
-    compare("", &value(old), &value(new), &mut diff);
+    // Retention is live, also inside the list of streams. Any storage key that still differs afterwards needs a restart.
+    let storage = old.storage.with_retention_of(&new.storage);
+    let (applied, mut retention) = (value(old, &storage), ReloadDiff::default());
+    compare("", &value(old, &old.storage), &applied, &mut retention);
+    diff.live.extend(retention.restart);
+    compare("", &applied, &value(new, &new.storage), &mut diff);
     // Another kind of listener; and nobody is to switch off identities by leaving out a line.
     let switched = [
         ("tls.", old.tls.is_on() != new.tls.is_on()),
@@ -117,6 +122,27 @@ fn compare(path: &str, old: &Value, new: &Value, diff: &mut ReloadDiff) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn retention_is_live_and_the_rest_of_storage_is_not() {
+        let config = |keys: &str| Config::parse(&format!("storage: {{{keys}}}"), "test").unwrap();
+        let old = config("directory: /a, streams: [{name: s, topics: [s]}]");
+        let check = |keys: &str, live: &[&str], restart: &[&str]| {
+            let diff = diff_reload(&old, &config(keys));
+            let short = |keys: &[String]| {
+                let mut keys: Vec<String> = keys.iter().map(|key| key.replace("storage.", "")).collect();
+                keys.sort();
+                keys
+            };
+            assert_eq!(short(&diff.live), live, "{keys}");
+            assert_eq!(short(&diff.restart), restart, "{keys}");
+        };
+        check("directory: /a, min_free_bytes: 1, streams: [{name: s, topics: [s]}]", &["min_free_bytes"], &[]);
+        check("directory: /a, streams: [{name: s, topics: [s], retention_age_ms: 0}]", &["streams"], &[]);
+        check("directory: /a, streams: [{name: s, topics: [t], retention_age_ms: 0}]", &["streams"], &["streams"]);
+        check("directory: /a, retention_age_ms: 0, fsync: never", &["retention_age_ms"], &["fsync", "streams"]);
+        check("directory: /b, retention_age_ms: 0", &[], &["directory", "retention_age_ms", "streams"]);
+    }
 
     #[test]
     fn a_change_of_class_is_refused_if_events_would_be_overtaken() {

@@ -22,6 +22,8 @@ pub struct Storage {
     pub segment_bytes: u64,
     /// For each stream: memory for records that are not durable yet.
     pub buffer_bytes: u64,
+    /// Free disk space in bytes below which the oldest segments of all streams are deleted. 0 turns this off.
+    pub min_free_bytes: u64,
     /// Policy of the stream `default`, and of streams without their own.
     #[serde(flatten)]
     pub policy: StreamPolicy,
@@ -62,6 +64,7 @@ impl Default for Storage {
             directory: None,
             segment_bytes: 128 << 20,
             buffer_bytes: 32 << 20,
+            min_free_bytes: 0,
             policy: StreamPolicy {
                 fsync: FsyncPolicy::Every,
                 fsync_every: Duration::from_millis(5),
@@ -86,9 +89,32 @@ impl Storage {
             // Positions in it are aligned, and what is set aside for it is a whole number of pages.
             segment_bytes: s.integer("segment_bytes", range(1 << 20, 4 << 30, "bytes"), d.segment_bytes),
             buffer_bytes: s.integer("buffer_bytes", range(1 << 20, 4 << 30, "bytes"), d.buffer_bytes),
+            min_free_bytes: s.integer("min_free_bytes", range(0, 1 << 50, "bytes, 0: off"), d.min_free_bytes),
             streams: read_streams(s, &policy),
             policy,
         }
+    }
+
+    /// Returns the name and policy of every stream, `default` last.
+    pub(crate) fn policies(&self) -> impl Iterator<Item = (&str, &StreamPolicy)> {
+        self.streams.iter().map(|stream| (&*stream.name, &stream.policy)).chain([(DEFAULT_STREAM, &self.policy)])
+    }
+
+    /// Returns these settings with the retention of `new`, which is the part that a reload applies. Limits that are meant for another
+    /// directory, or for none, must not delete events in this one.
+    pub(crate) fn with_retention_of(&self, new: &Self) -> Self {
+        let mut this = self.clone();
+        if new.directory != self.directory {
+            return this;
+        }
+        this.min_free_bytes = new.min_free_bytes;
+        let streams = this.streams.iter_mut().map(|stream| (&*stream.name, &mut stream.policy));
+        for (name, policy) in streams.chain([(DEFAULT_STREAM, &mut this.policy)]) {
+            if let Some((_, new)) = new.policies().find(|(other, _)| *other == name) {
+                (policy.retention_bytes, policy.retention_age) = (new.retention_bytes, new.retention_age);
+            }
+        }
+        this
     }
 }
 

@@ -58,6 +58,7 @@ impl Config {
             ("storage.fsync_every_ms", policy.fsync_every != usual.fsync_every),
             ("storage.retention_bytes", policy.retention_bytes != usual.retention_bytes),
             ("storage.retention_age_ms", policy.retention_age != usual.retention_age),
+            ("storage.min_free_bytes", storage.min_free_bytes != default.min_free_bytes),
             ("storage.streams", !storage.streams.is_empty()),
         ];
         let in_vain = settings.into_iter().filter(|(_, is_changed)| *is_changed);

@@ -13,6 +13,8 @@ mod agents;
 mod check;
 mod discover;
 mod disk;
+#[doc(hidden)]
+pub mod disk_budget;
 mod machine;
 mod nic;
 mod place;

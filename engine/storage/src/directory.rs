@@ -155,7 +155,26 @@ impl DataDirectory {
 
     fn write_run(&self, ended_in_order: bool) -> Result<(), StorageError> {
         let run = Run { run_id: self.owner.run_id.clone(), started_ns: self.owner.started_ns, ended_in_order };
-        self.replace("run", &serde_json::to_string(&run).unwrap_or_default())
+        let text = serde_json::to_string(&run).unwrap_or_default();
+        match self.replace("run", &text) {
+            Err(error) if error.is_disk_full() => self.overwrite_run(&text),
+            replaced => replaced,
+        }
+    }
+
+    /// Writes the run file in place, which needs no free block. A torn or empty file counts as a crash, so this is safe.
+    fn overwrite_run(&self, text: &str) -> Result<(), StorageError> {
+        let path = self.path.join("run");
+        let written = || {
+            let mut file = OpenOptions::new().write(true).create(true).truncate(false).open(&path)?;
+            keep_owner(&path);
+            // A copy-on-write file system does need a block. The file is then left empty.
+            let length = file.write_all(text.as_bytes()).map_or(0, |()| text.len());
+            file.set_len(length as u64)?;
+            file.sync_all()?;
+            File::open(&self.path)?.sync_all()
+        };
+        written().map_err(StorageError::at(&path, "write"))
     }
 
     /// Writes a file as a whole, or leaves it as it is.

@@ -22,10 +22,19 @@ impl StorageError {
         move |error| Self::new(path, doing, error)
     }
 
+    /// Returns whether the file system, or the user's quota on it, is out of space.
+    pub fn is_disk_full(&self) -> bool {
+        is_full(&self.error)
+    }
+
     /// Of content that is not as it has to be.
     pub fn invalid(path: &Path, doing: &'static str, why: impl Into<String>) -> Self {
         Self::new(path, doing, io::Error::new(io::ErrorKind::InvalidData, why.into()))
     }
+}
+
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 impl fmt::Display for StorageError {

@@ -91,6 +91,8 @@ pub struct LetterAgent {
     retained_at: Nanos,
     now: Nanos,
     writable: bool,
+    /// Whether the lack of a reserve has been logged.
+    lacks_reserve: bool,
     troubles: DiskTroubles,
 }
 
@@ -113,6 +115,7 @@ impl LetterAgent {
             retained_at: 0,
             now: 0,
             writable: true,
+            lacks_reserve: false,
             troubles: DiskTroubles::default(),
             spec,
         };
@@ -287,6 +290,15 @@ impl LetterAgent {
                 );
             }
         }
+        let lacks_reserve = failed.log().lacks_reserve() || shed.log().lacks_reserve();
+        if lacks_reserve && !self.lacks_reserve {
+            tracing::warn!(
+                target: LOG_TARGET,
+                "too little free disk space to reserve a segment for dead letters; they cannot be stored if the disk fills up. \
+                 Free up space, or lower dlq.failed_disk_bytes and dlq.shed_disk_bytes"
+            );
+        }
+        self.lacks_reserve = lacks_reserve;
     }
 
     /// Lets replays go on, and hears what has become of their events.

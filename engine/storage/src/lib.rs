@@ -8,6 +8,7 @@
 //! log                      the event log of one stream: writing, reading, recovery
 //! streams                  the streams of the event log, by topic
 //! feed, log_writer         records from the workers to the log, and reports back
+//! retainer                 retention of all streams, by size, age and free space
 //! letters, letter_agent    dead letters on disk
 //! consumer_letters         events that no member of a group has processed, on their way to the dead letters
 //! replay, letter_control   replays of dead letters, and operators' commands
@@ -32,6 +33,7 @@ pub mod log;
 mod log_readers;
 mod log_writer;
 mod replay;
+mod retainer;
 mod streams;
 #[cfg(test)]
 mod testing;
@@ -60,6 +62,7 @@ pub const fn is_logged(class: Class) -> bool {
 pub use eventstream_protocol::DEFAULT_STREAM;
 pub use log::Position;
 pub use log::{EventRecords, ReplicatedView, entries_of};
+pub use retainer::{RetentionLimits, RetentionUpdates, StreamRetention, retain_offline};
 pub use streams::{StreamAnswers, StreamSpec, StreamSpecs, Streams};
 pub use topics::TopicFilter;
 pub use troubles::{DiskTrouble, DiskTroubles};

@@ -22,16 +22,14 @@ use eventstream_core::runtime::{State, StateCell};
 use super::directory::DataDirectory;
 use super::feed::{Batch, LogConsumer, LogOutcome, OUTSTANDING_MAX, Part, Settled};
 use super::format::{Prefix, Record, topic_of};
-use super::log::{AgeClock, Appended, EventLog, Refused, Segment};
+use super::log::{Appended, EventLog, Refused};
 use super::log_readers::LogReaders;
 use super::replay::Replays;
+use super::retainer::{Retainer, RetentionUpdates};
 use super::streams::Streams;
 use super::troubles::{Change, DiskTroubles};
 
 const LOG_TARGET: &str = "eventstream::storage::log_writer";
-
-/// Interval between checks for segments to delete by retention.
-const RETENTION_INTERVAL_NS: Nanos = 1_000_000_000;
 
 /// What happened to a worker's frames.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -124,9 +122,7 @@ pub struct LogWriter {
     directory: Arc<DataDirectory>,
     replays: Replays,
     counters: Counters,
-    /// Set at the first check of retention.
-    age_clock: Option<AgeClock>,
-    retained_at: Nanos,
+    retainer: Retainer,
     now: Nanos,
     /// By stream.
     health: Vec<Health>,
@@ -147,6 +143,7 @@ impl LogWriter {
             sources: inlets.into_iter().map(source).collect(),
             health: vec![Health::Works; streams.logs().len()],
             troubles: DiskTroubles::default(),
+            retainer: Retainer::new(streams.logs().len()),
             streams,
             directory,
             replays,
@@ -154,8 +151,6 @@ impl LogWriter {
             drain_wait_ns,
             give_up_at: None,
             counters: Counters::default(),
-            age_clock: None,
-            retained_at: 0,
             now: 0,
             readers: None,
         }
@@ -169,6 +164,12 @@ impl LogWriter {
     /// Reports disk failures to `troubles`.
     pub fn with_troubles(self, troubles: DiskTroubles) -> Self {
         Self { troubles, ..self }
+    }
+
+    /// Takes retention limits from `updates`.
+    pub fn with_retention(mut self, updates: RetentionUpdates) -> Self {
+        self.retainer.updates = updates;
+        self
     }
 
     pub fn counters(&self) -> &Counters {
@@ -317,53 +318,8 @@ impl LogWriter {
         count
     }
 
-    fn retain(&mut self, now: Nanos) {
-        let last_record_ns = || self.streams.logs().iter().filter_map(EventLog::last_record_ns).max();
-        let age_clock = self.age_clock.get_or_insert_with(|| AgeClock::new(unix_now(), last_record_ns(), now));
-        let time_ns = age_clock.advance(unix_now(), now);
-        for log in self.streams.logs_mut() {
-            let mut deleted = Deleted::default();
-            let retained = log.retain(time_ns, now, |segment| deleted.add(segment));
-            let stream = log.stream();
-            if let Deleted { segments: 1.., bytes, from, until } = deleted {
-                let segments = deleted.segments;
-                tracing::info!(
-                    target: LOG_TARGET, %stream, segments, bytes, from, until,
-                    "retention deleted the oldest events, by storage.retention_bytes or storage.retention_age_ms"
-                );
-            }
-            let change = self.troubles.note(&format!("retention of event log {stream}"), &retained);
-            if let (Err(error), Change::Fails) = (&retained, change) {
-                tracing::warn!(target: LOG_TARGET, %stream, %error, "retention failed; retrying every second");
-            }
-        }
-    }
-
     fn next_due(&self) -> Option<Nanos> {
         self.streams.logs().iter().filter_map(|log| log.due(self.now)).min()
-    }
-}
-
-/// What retention has deleted of a stream: offsets from `from` on, before `until`.
-#[derive(Clone, Copy, Debug, Default)]
-struct Deleted {
-    segments: usize,
-    bytes: u64,
-    from: u64,
-    until: u64,
-}
-
-impl Deleted {
-    fn add(&mut self, segment: &Segment) {
-        if segment.next_offset() == segment.base_offset() {
-            return; // it was empty
-        }
-        if self.segments == 0 {
-            self.from = segment.base_offset();
-        }
-        self.segments += 1;
-        self.bytes += segment.end();
-        self.until = segment.next_offset();
     }
 }
 
@@ -404,15 +360,14 @@ impl Agent for LogWriter {
         off_data_path(|| {
             let taken = self.take_in();
             self.flush();
-            taken + self.abandon_if_due() + self.settle()
+            let work = taken + self.abandon_if_due() + self.settle();
+            self.retainer.follow_writes(self.streams.logs_mut(), &self.troubles, self.now);
+            work
         })
     }
 
     fn housekeeping(&mut self, now: Nanos) {
-        if now.saturating_sub(self.retained_at) >= RETENTION_INTERVAL_NS {
-            self.retained_at = now;
-            self.retain(now);
-        }
+        self.retainer.tick(self.streams.logs_mut(), &self.troubles, now);
         let counts = self.streams.logs().iter().map(EventLog::counts);
         let sum = |of: fn(&super::log::LogCounts) -> u64| counts.clone().map(|counts| of(&counts)).sum();
         self.counters.set(Counter::LOG_RECORDS_APPENDED, sum(|counts| counts.records_appended));
@@ -438,6 +393,7 @@ impl Agent for LogWriter {
     }
 
     fn close(&mut self) {
+        self.retainer.report(self.streams.logs(), self.now);
         let mut in_order = !self.replays.were_cut_short();
         for log in self.streams.logs_mut() {
             if let Err(error) = log.close(self.now) {

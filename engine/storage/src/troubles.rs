@@ -43,7 +43,7 @@ impl DiskTroubles {
     pub fn failed(&self, what: &str, error: &StorageError) -> Change {
         // The path may be that of another file each time.
         let errno = Errno::from_io_error(&error.error).unwrap_or(Errno::IO);
-        let disk_full = matches!(errno, Errno::NOSPC | Errno::DQUOT);
+        let disk_full = error.is_disk_full();
         let trouble = DiskTrouble { what: what.to_owned(), disk_full, error: error.to_string() };
         let before = self.lock().insert(what.to_owned(), (errno, trouble));
         if before.is_some_and(|(before, _)| before == errno) { Change::Nothing } else { Change::Fails }

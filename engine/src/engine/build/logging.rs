@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use super::Context;
 use super::sources::AckRings;
+use super::{Context, disk_space};
 use crate::acks::{AckSender, AckStatus};
 use crate::config::{FsyncPolicy, Input, InputTopics};
 use crate::dedup::{Claimer, EventId, Outcome};
@@ -70,6 +70,7 @@ impl Logging {
     pub fn lock(context: &mut Context<'_>) -> Result<Option<DataDirectory>, EngineError> {
         let Some(path) = &context.config.storage.directory else { return Ok(None) };
         let directory = DataDirectory::lock_or_make(path, Owner::this("the engine", &*context.run_id))?;
+        disk_space::retain_if_low(context.config, &directory)?;
         context.log_id = directory.identity().map_or_else(
             |error| {
                 tracing::warn!(
@@ -118,6 +119,7 @@ impl Logging {
             let removed = remove_replayed(&streams, &mut Queues { failed: &mut failed, shed: &mut shed })?;
             tracing::info!(target: LOG_TARGET, removed, "removed dead letters that were replayed before the crash");
         }
+        disk_space::warn_if_disk_is_too_small(context.config);
         let policies = storage.streams.iter().map(|stream| &stream.policy).chain([&storage.policy]);
         let never = policies.into_iter().any(|policy| policy.fsync == FsyncPolicy::Never);
         let waker = Waker::new().map_err(|error| EngineError(format!("cannot create an eventfd: {error}")))?;
@@ -328,6 +330,7 @@ impl Logging {
             commands: Some(control.1),
         })
         .with_troubles(context.observers.disk.clone());
+        context.observers.retention.send((&context.config.storage).into());
         let log = LogWriter::new(LogWriterSpec {
             streams,
             directory,
@@ -338,6 +341,7 @@ impl Logging {
             drain_wait_ns: context.config.drain.timeout.as_nanos() as Nanos / 3,
         })
         .with_readers(readers)
+        .with_retention(context.observers.retention.clone())
         .with_troubles(context.observers.disk.clone());
         context.observers.blocks.extend([letters.counters().block(), log.counters().block()]);
         context.observers.dead_letters = Some(letters.gauges());

@@ -2,6 +2,7 @@
 
 pub(super) mod cluster;
 mod dead_letters;
+pub(super) mod disk_space;
 pub(super) mod inputs;
 mod logging;
 pub(super) mod observe;

@@ -107,6 +107,7 @@ pub(crate) struct Observers {
     /// Per dispatcher: links whose workers stand still.
     pub stalled_links: Vec<Arc<AtomicU64>>,
     pub disk: DiskTroubles,
+    pub retention: crate::storage::RetentionUpdates,
     pub dedup: Option<Arc<DedupTable>>,
 }
 

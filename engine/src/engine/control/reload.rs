@@ -4,6 +4,7 @@
 
 use super::{Guarded, ReloadError, Shared};
 use crate::config::{self, Config, diff_reload, refused_move};
+use crate::engine::build::disk_space::warn_if_disk_is_too_small;
 use crate::engine::build::topics::{claiming, topic_entries};
 use crate::frame::Class;
 use crate::server::access::Directory;
@@ -54,6 +55,12 @@ impl Shared {
             Self::wake_all(&guarded);
         }
         self.put_in_force(files, &mut guarded, &config);
+        let storage = guarded.config.storage.with_retention_of(&config.storage);
+        if storage != guarded.config.storage {
+            self.observers.retention.send((&storage).into());
+            guarded.config.storage = storage;
+            warn_if_disk_is_too_small(&guarded.config);
+        }
         let count = self.topics.publish(&topic_entries(&config));
         guarded.controller.configure(&config.control);
         guarded.config.topics = config.topics;

@@ -108,6 +108,10 @@ impl Disk for FaultyDisk {
         self.shared.journal.add(directory, &Change::DirectorySynced);
         Ok(())
     }
+
+    fn free_bytes(&self, directory: &Path) -> Option<u64> {
+        RealDisk.free_bytes(directory)
+    }
 }
 
 impl FaultyFile {

@@ -49,6 +49,10 @@ pub trait Disk: Send + Sync {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Makes the names of a directory's files durable.
     fn sync_directory(&self, directory: &Path) -> io::Result<()>;
+    /// Returns the bytes that an unprivileged process can still write to a directory's file system, if that is known.
+    fn free_bytes(&self, _directory: &Path) -> Option<u64> {
+        None
+    }
 }
 
 /// An open file. Positions are explicit: there is no cursor that two users could fight over.
@@ -82,6 +86,12 @@ pub fn make_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageEr
         Err(error) if error.kind() != io::ErrorKind::PermissionDenied => Err(StorageError::new(parent, "sync", error)),
         _ => Ok(()),
     }
+}
+
+/// Returns whether a file may be preallocated. It may take at most half of the free space, because space that is reserved and unused must
+/// not make other writes fail. Trying is not harmless either: on ext4, a failed `fallocate` keeps every block that it got.
+pub(crate) fn may_preallocate(disk: &dyn Disk, directory: &Path, bytes: u64) -> bool {
+    disk.free_bytes(directory).is_none_or(|free| bytes <= free / 2)
 }
 
 /// The disk that the process works on: the real one, unless a build for tests was told to make it fail.

@@ -71,6 +71,12 @@ impl Disk for RealDisk {
     fn sync_directory(&self, directory: &Path) -> io::Result<()> {
         File::open(directory)?.sync_all()
     }
+
+    fn free_bytes(&self, directory: &Path) -> Option<u64> {
+        // File systems without a size, such as ramfs, report zero blocks.
+        let space = rustix::fs::statvfs(directory).ok().filter(|space| space.f_blocks > 0)?;
+        Some(space.f_bavail.saturating_mul(space.f_frsize))
+    }
 }
 
 /// Gives what root has made to the owner of the directory that it is in: an engine that runs as that user has to open it.

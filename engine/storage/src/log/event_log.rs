@@ -7,7 +7,7 @@ use std::sync::Arc;
 use eventstream_core::clock::Nanos;
 use eventstream_core::counters::Histogram;
 
-use super::super::disk::{Disk, DiskFile, make_directory};
+use super::super::disk::{Disk, DiskFile};
 use super::super::error::StorageError;
 use super::super::format::{Prefix, RecordView, SegmentHeader, SegmentName, topic_of};
 use super::super::topics::TopicSet;
@@ -15,6 +15,7 @@ use super::files::Files;
 use super::index::Index;
 use super::options::{Fsync, LogOptions};
 use super::pending::Pending;
+use super::recovery::PendingEpoch;
 use super::retention::SegmentDates;
 use super::survey::{Findings, Survey, Trust};
 use super::syncer::Syncer;
@@ -75,6 +76,8 @@ pub struct EventLog {
     /// Segments without readers, whose files are still to be removed.
     pub(super) doomed: VecDeque<SegmentName>,
     pub(super) dates: SegmentDates,
+    /// Set while the current epoch is not on disk yet. No record is written before it is.
+    pub(super) pending_epoch: Option<PendingEpoch>,
 }
 
 /// The segment that records are written to.
@@ -102,25 +105,22 @@ impl Confirmed {
 }
 
 impl EventLog {
-    /// Opens a stream's directory, creates it if it is missing, and repairs it after a crash.
-    ///
-    /// Unless the log was closed in order, a new epoch begins, and is on disk before anything is cut: a reader may have seen records that
-    /// are lost without a trace.
-    pub fn open(disk: Arc<dyn Disk>, directory: &Path, options: LogOptions) -> Result<(Self, Recovery), StorageError> {
-        make_directory(&*disk, directory)?;
+    /// Reads a stream's directory without changing any segment. Unless the returned recovery is clean, the log has a pending epoch.
+    pub(super) fn load(
+        disk: Arc<dyn Disk>,
+        directory: &Path,
+        options: LogOptions,
+    ) -> Result<(Self, Recovery), StorageError> {
         let survey = Survey::of(&*disk, directory, &options.stream, Trust::Indexes)?;
         let clean = survey.ended_cleanly() && !options.after_crash;
         let epoch = survey.epoch().map_or(1, |last| last + u32::from(!clean));
         let (next_offset, next_number) = (survey.next_offset(), survey.last_number.map_or(1, |last| last + 1));
-        let mut files = Files::new(disk.clone(), directory, &options);
-        files.prepare();
-        files.await_prepared();
+        let files = Files::new(disk.clone(), directory, &options);
+        let pending_epoch = (!clean).then(|| PendingEpoch::of(&survey));
         let Survey { segments, findings, .. } = survey;
-        let unindexed: Vec<Index> =
-            segments.iter().filter(|found| !found.has_index_file).map(|found| found.index.clone()).collect();
         let closed = segments.into_iter().map(|found| Arc::new(Segment::closed(found.index))).collect();
         let of = (disk, directory.to_owned(), options.stream.clone());
-        let mut log = Self {
+        let log = Self {
             files,
             view: Arc::new(View::new(of, epoch, closed, next_offset)),
             counts: LogCounts::default(),
@@ -140,33 +140,9 @@ impl EventLog {
             retry_at: 0,
             doomed: VecDeque::new(),
             dates: SegmentDates::default(),
+            pending_epoch,
         };
-        if !clean {
-            log.begin_epoch(&unindexed, &findings)?;
-        }
-        for name in findings.superseded.iter().filter_map(|file| SegmentName::of_file(file, SegmentName::SEGMENT)) {
-            log.files.remove(&name)?;
-        }
-        // If the disk is full, the reserve is made later.
-        let _ = log.files.reserve();
         Ok((log, Recovery { clean, epoch, next_offset, findings }))
-    }
-
-    /// Makes the new epoch durable, then cuts the remains of the last epoch after its last record.
-    fn begin_epoch(&mut self, unindexed: &[Index], findings: &Findings) -> Result<(), StorageError> {
-        self.begin_segment()?;
-        for index in unindexed {
-            let path = self.files.path(&index.header.name);
-            let file = self.files.disk.open(&path).map_err(StorageError::at(&path, "open"))?;
-            file.truncate(index.end).map_err(StorageError::at(&path, "cut"))?;
-            file.fdatasync().map_err(StorageError::at(&path, "sync"))?;
-            self.files.write_index(index)?;
-        }
-        for file in &findings.discarded {
-            let path = self.files.directory.join(file);
-            self.files.disk.remove(&path).map_err(StorageError::at(&path, "remove"))?;
-        }
-        self.files.sync_directory()
     }
 
     /// The log as readers see it.
@@ -222,6 +198,11 @@ impl EventLog {
         self.failures == 0
     }
 
+    /// Returns whether the log should keep a reserve for a full disk, and there is too little free space for it.
+    pub(crate) fn lacks_reserve(&self) -> bool {
+        self.files.lacks_reserve
+    }
+
     /// Writes appended records, with one system call unless a segment is full. Does nothing during the pause after a failure.
     pub fn write(&mut self, now: Nanos) -> Result<(), StorageError> {
         if self.failures > 0 && now < self.retry_at {
@@ -231,6 +212,9 @@ impl EventLog {
     }
 
     fn write_all(&mut self, now: Nanos) -> Result<(), StorageError> {
+        if self.pending_epoch.is_some() {
+            self.begin_epoch()?;
+        }
         while self.pending.has_unwritten() {
             if self.active.is_none() {
                 self.begin_segment()?;
@@ -316,7 +300,11 @@ impl EventLog {
         self.counts.segments_abandoned += 1;
         if confirmed.records == 0 {
             let segments = self.view.segments();
-            let kept = segments.iter().filter(|kept| !Arc::ptr_eq(kept, &segment)).cloned().collect();
+            let kept: Vec<_> = segments.iter().filter(|kept| !Arc::ptr_eq(kept, &segment)).cloned().collect();
+            if kept.last().is_some_and(|last| last.header.epoch < self.view.epoch) {
+                // This segment was the only record of the epoch.
+                self.pending_epoch.get_or_insert_default();
+            }
             // If the file stays, it does no harm: the next segment begins at the same offset.
             self.view.replace_segments(kept);
             let _ = self.files.remove(&index.header.name);

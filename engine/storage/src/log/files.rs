@@ -4,11 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::io::Errno;
-
-use super::super::disk::{Disk, DiskFile};
-use super::super::error::StorageError;
-use super::super::format::{SegmentHeader, SegmentName};
+use super::super::disk::{Disk, DiskFile, may_preallocate};
+use super::super::error::{StorageError, is_full};
+use super::super::format::{HEADER_BYTES, SegmentHeader, SegmentName};
 use super::index::Index;
 use super::options::LogOptions;
 use super::prewrite::{self, Prewriter};
@@ -24,6 +22,8 @@ pub(super) struct Files {
     pub directory: PathBuf,
     pub segment_bytes: u64,
     pub keeps_reserve: bool,
+    /// The last attempt to create the reserve found too little free space.
+    pub lacks_reserve: bool,
     pub prewriter: Option<Prewriter>,
 }
 
@@ -35,7 +35,7 @@ impl Files {
             prewrite::clean_up(&*disk, directory, None);
         }
         let (directory, keeps_reserve) = (directory.to_owned(), options.keeps_reserve);
-        Self { disk, directory, segment_bytes, keeps_reserve, prewriter }
+        Self { disk, directory, segment_bytes, keeps_reserve, lacks_reserve: false, prewriter }
     }
 
     pub fn path(&self, name: &SegmentName) -> PathBuf {
@@ -72,27 +72,49 @@ impl Files {
         }
     }
 
+    /// Creates a segment's file: preallocated if there is space for that, otherwise from the reserve, otherwise empty.
     fn create(&self, path: &Path) -> Result<Box<dyn DiskFile>, StorageError> {
-        let created = self.disk.create(path).and_then(|file| match file.preallocate(self.segment_bytes) {
-            Err(error) if is_full(&error) && self.keeps_reserve => Err(error),
-            // Without room set aside a segment is written all the same, if a little slower.
-            _ => Ok(file),
-        });
-        match created {
-            Err(error) if is_full(&error) && self.keeps_reserve => {
-                let reserve = self.directory.join(RESERVE);
-                self.disk.rename(&reserve, path).map_err(|_| StorageError::new(path, "make", error))?;
-                self.disk.open(path).map_err(StorageError::at(path, "open"))
-            }
-            created => created.map_err(StorageError::at(path, "make")),
+        let created = self.disk.create(path);
+        let is_short_of_space = created.as_ref().map_or_else(is_full, |file| self.is_too_full_to_preallocate(&**file));
+        if is_short_of_space && self.keeps_reserve && self.disk.rename(&self.directory.join(RESERVE), path).is_ok() {
+            return self.disk.open(path).map_err(StorageError::at(path, "open"));
         }
+        created.map_err(StorageError::at(path, "make"))
     }
 
-    /// Puts the file for a full disk in its place, if it is not there.
-    pub fn reserve(&self) -> Result<(), StorageError> {
-        let path = self.directory.join(RESERVE);
-        if !self.keeps_reserve || self.disk.open_to_read(&path).is_ok() {
+    /// Tries to preallocate a segment. One that is not preallocated still works, only a little slower.
+    fn is_too_full_to_preallocate(&self, file: &dyn DiskFile) -> bool {
+        if !may_preallocate(&*self.disk, &self.directory, self.segment_bytes) {
+            return true;
+        }
+        let is_too_full = file.preallocate(self.segment_bytes).is_err_and(|error| is_full(&error));
+        if is_too_full {
+            // Releases a partial allocation.
+            let _ = file.truncate(0);
+        }
+        is_too_full
+    }
+
+    /// Creates the reserve, unless it exists. Too little free space is not an error, because no record has failed to be written.
+    pub fn reserve(&mut self) -> Result<(), StorageError> {
+        if !self.keeps_reserve {
             return Ok(());
+        }
+        let reserved = self.create_reserve();
+        self.lacks_reserve = reserved.as_ref().is_err_and(StorageError::is_disk_full);
+        if self.lacks_reserve { Ok(()) } else { reserved }
+    }
+
+    fn create_reserve(&self) -> Result<(), StorageError> {
+        let path = self.directory.join(RESERVE);
+        match self.disk.open_to_read(&path).and_then(|file| file.length()) {
+            Ok(length) if length == self.segment_bytes => return Ok(()),
+            // It was created for another segment size.
+            Ok(_) => self.disk.remove(&path).map_err(StorageError::at(&path, "remove"))?,
+            Err(_) => {}
+        }
+        if !may_preallocate(&*self.disk, &self.directory, self.segment_bytes) {
+            return Err(StorageError::new(&path, "set aside", std::io::ErrorKind::StorageFull.into()));
         }
         let made = self.disk.create(&path).and_then(|file| {
             match file.preallocate(self.segment_bytes) {
@@ -133,11 +155,17 @@ impl Files {
         }
     }
 
+    /// Removes a segment's index and records, and keeps the header with its epoch.
+    pub fn cut_to_header(&self, name: &SegmentName) -> Result<(), StorageError> {
+        let _ = self.disk.remove(&self.directory.join(name.index_file()));
+        self.sync_directory()?;
+        let path = self.path(name);
+        let cut =
+            self.disk.open(&path).and_then(|file| file.truncate(HEADER_BYTES as u64).and_then(|()| file.fdatasync()));
+        cut.map_err(StorageError::at(&path, "cut"))
+    }
+
     pub fn sync_directory(&self) -> Result<(), StorageError> {
         self.disk.sync_directory(&self.directory).map_err(StorageError::at(&self.directory, "sync"))
     }
-}
-
-fn is_full(error: &std::io::Error) -> bool {
-    matches!(Errno::from_io_error(error), Some(Errno::NOSPC | Errno::DQUOT))
 }

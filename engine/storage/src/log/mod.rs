@@ -18,6 +18,7 @@ mod options;
 mod pending;
 mod prewrite;
 mod reader;
+mod recovery;
 mod replicated;
 mod retention;
 mod scan;
@@ -36,6 +37,7 @@ pub use options::{Fsync, LogOptions};
 pub use reader::{Gap, Item, Reader, Start, Truncated};
 pub use replicated::{EventRecords, ReplicatedView, entries_of};
 pub use retention::AgeClock;
+pub(crate) use retention::Limit;
 pub use survey::{Cut, Damaged, Findings, Missing, Survey, Surveyed, Trust};
 pub use view::{Segment, View};
 

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use eventstream_core::runtime::threads::{self, ThreadWork};
 
-use super::super::disk::{Disk, DiskFile};
+use super::super::disk::{Disk, DiskFile, may_preallocate};
 
 const PREWRITTEN: &str = "prewritten";
 /// The file before it is full.
@@ -49,6 +49,9 @@ impl Prewriter {
         let prewritten = self.directory.join(PREWRITTEN);
         let is_under_way = self.work.as_ref().is_some_and(|work| !work.is_finished());
         if is_under_way || self.disk.open_to_read(&prewritten).is_ok() {
+            return;
+        }
+        if !may_preallocate(&*self.disk, &self.directory, self.bytes) {
             return;
         }
         let (disk, bytes, stop) = (self.disk.clone(), self.bytes, self.stop.clone());

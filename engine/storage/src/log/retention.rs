@@ -10,6 +10,7 @@
 mod dates;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use eventstream_core::clock::{Nanos, unix_now};
 
@@ -44,26 +45,104 @@ impl AgeClock {
     }
 }
 
+/// The limit that a segment is deleted for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Limit {
+    Age,
+    /// The stream is too large, and the segment is not too old.
+    Size,
+    FreeSpace,
+}
+
 impl EventLog {
     /// Deletes the oldest segments while all together are larger than `retention_bytes`, and those whose last record is older
     /// than `retention_age` at `time_ns`, which is to come from an [`AgeClock`]. Calls `removed` with each before it goes.
-    pub fn retain(&mut self, time_ns: u64, now: Nanos, removed: impl FnMut(&Segment)) -> Result<(), StorageError> {
-        let age = self.options.retention_age.map(|age| u64::try_from(age.as_nanos()).unwrap_or(u64::MAX));
-        let too_old = |last_ns: u64| age.is_some_and(|age| last_ns.saturating_add(age) < time_ns);
-        let dates = if age.is_some() { self.date_segments(time_ns, unix_now()) } else { Vec::new() };
-        if dates.last().is_some_and(|last_ns| too_old(*last_ns)) {
+    pub fn retain(&mut self, time_ns: u64, now: Nanos, mut removed: impl FnMut(&Segment)) -> Result<(), StorageError> {
+        self.apply_retention(time_ns, now, |segment, _| removed(segment))
+    }
+
+    /// Does the same as [`retain`](Self::retain), and also passes the limit that each segment exceeds.
+    pub(crate) fn apply_retention(
+        &mut self,
+        time_ns: u64,
+        now: Nanos,
+        mut removed: impl FnMut(&Segment, Limit),
+    ) -> Result<(), StorageError> {
+        // Deletes first: replacing the last segment needs free space.
+        if self.remove_expired(time_ns, &mut removed)? {
             self.empty_last(now)?;
+            self.remove_expired(time_ns, &mut removed)?;
         }
+        self.files.reserve()
+    }
+
+    /// Deletes the segments that exceed a limit, except the last one, and writes nothing. Returns whether the last one is too old as well.
+    pub(crate) fn remove_expired(
+        &mut self,
+        time_ns: u64,
+        mut removed: impl FnMut(&Segment, Limit),
+    ) -> Result<bool, StorageError> {
+        let old_count = self.options.retention_age.map_or(0, |age| {
+            let age = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
+            self.date_segments(time_ns, unix_now()).partition_point(|last_ns| last_ns.saturating_add(age) < time_ns)
+        });
+        let segments = self.view.segments();
+        let last_old = segments[..old_count].last().map(|segment| segment.header.name.number);
+        let is_old = |segment: &Segment| last_old.is_some_and(|last| segment.header.name.number <= last);
         let retention_bytes = self.options.retention_bytes;
-        let mut bytes: u64 = self.view.segments().iter().map(|segment| segment.end()).sum();
-        let mut dates = dates.into_iter();
+        let mut bytes: u64 = segments.iter().map(|segment| segment.end()).sum();
         let goes = |segment: &Segment| {
-            let goes = dates.next().is_some_and(too_old) || bytes > retention_bytes;
+            let goes = is_old(segment) || bytes > retention_bytes;
             bytes -= segment.end();
             goes
         };
-        self.remove_oldest(goes, removed)?;
-        self.files.reserve()
+        self.remove_oldest(goes, |segment| removed(segment, if is_old(segment) { Limit::Age } else { Limit::Size }))?;
+        Ok(old_count > 0 && old_count == segments.len())
+    }
+
+    pub(crate) fn set_retention(&mut self, bytes: u64, age: Option<Duration>) {
+        (self.options.retention_bytes, self.options.retention_age) = (bytes, age);
+    }
+
+    pub(crate) fn has_age_limit(&self) -> bool {
+        self.options.retention_age.is_some()
+    }
+
+    /// Returns the free space of the log's file system, if that is known.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        self.files.disk.free_bytes(&self.files.directory)
+    }
+
+    /// Returns the time of the last record in the oldest segment, if that segment can be deleted.
+    pub(crate) fn oldest_removable_ns(&self) -> Option<u64> {
+        let segments = self.view.segments();
+        Some(segments.split_last()?.1.first()?.index()?.last_time_ns)
+    }
+
+    /// Deletes a stream's only segment if it was written with a larger `segment_bytes`, and either exceeds `retention_bytes` or
+    /// `is_space_short`. A disk that is smaller than one segment could never be freed otherwise. Only for a log without readers.
+    pub(crate) fn remove_oversized(
+        &mut self,
+        is_space_short: bool,
+        mut removed: impl FnMut(&Segment, Limit),
+    ) -> Result<(), StorageError> {
+        let segments = self.view.segments();
+        let [only] = &segments[..] else { return Ok(()) };
+        let limit = match only.end() {
+            bytes if bytes <= self.options.segment_bytes => return Ok(()),
+            bytes if bytes > self.options.retention_bytes => Limit::Size,
+            _ if is_space_short => Limit::FreeSpace,
+            _ => return Ok(()),
+        };
+        match self.empty_last(0) {
+            // Its own blocks are the only space for its successor's header. A crash in between looks like a torn tail.
+            Err(error) if error.is_disk_full() => {
+                self.files.cut_to_header(&only.header.name)?;
+                self.empty_last(0)?;
+            }
+            emptied => emptied?,
+        }
+        self.remove_oldest(|_| true, |segment| removed(segment, limit))
     }
 
     /// Lets the last segment go, where nothing comes in any more: an empty one takes its place, which knows the next offset and the

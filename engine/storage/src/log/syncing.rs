@@ -24,7 +24,7 @@ impl EventLog {
         if self.syncing.is_some() {
             return None;
         }
-        if self.failures > 0 && self.pending.has_unwritten() {
+        if self.failures > 0 && (self.pending.has_unwritten() || self.pending_epoch.is_some()) {
             return Some(self.retry_at.max(now));
         }
         self.sync_due.map(|due| due.max(now))

@@ -101,6 +101,39 @@ fn a_full_disk_has_room_for_the_segment_that_was_set_aside() {
 }
 
 #[test]
+fn a_crashed_log_opens_on_a_full_disk_and_begins_its_epoch_later() {
+    let place = Place::new();
+    let (mut log, _) = place.open(&options(Fsync::Always));
+    put_all(&mut log, 0..200);
+    drop(log);
+    place.disk.faults().fill(true);
+    for _ in 0..2 {
+        let (mut log, recovery) = place.open(&options(Fsync::Always));
+        assert_eq!((recovery.clean, recovery.epoch, log.writable()), (false, 2, false));
+        assert_eq!(all(&log.view()), numbered(0..=199));
+        assert!(log.close(0).unwrap_err().is_disk_full(), "the epoch is not on disk");
+    }
+    let (mut log, _) = place.open(&options(Fsync::Always));
+    place.disk.faults().fill(false);
+    log.write(log.due(0).unwrap()).unwrap();
+    assert!(log.writable());
+    log.close(0).unwrap();
+    let (_, recovery) = place.open(&options(Fsync::Always));
+    assert_eq!((recovery.clean, recovery.epoch, recovery.next_offset), (true, 2, 200));
+}
+
+#[test]
+fn old_segments_are_deleted_on_a_full_disk() {
+    let place = Place::new();
+    let retention_age = Some(std::time::Duration::from_secs(1));
+    let (mut log, _) = place.open(&LogOptions { retention_age, ..options(Fsync::Always) });
+    put_all(&mut log, 0..200);
+    place.disk.faults().fill(true);
+    assert!(log.retain(9_000_000_000, 0, |_| {}).is_err(), "the last segment cannot be replaced");
+    assert_eq!(log.view().segments().len(), 1);
+}
+
+#[test]
 fn a_slow_disk_is_only_slow() {
     let place = Place::new();
     let (mut log, _) = place.open(&options(Fsync::Every(5)));

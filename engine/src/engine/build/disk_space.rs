@@ -1,0 +1,32 @@
+//! Checks the disk's space at startup and after a reload.
+
+use crate::config::Config;
+use crate::engine::EngineError;
+use crate::storage::directory::DataDirectory;
+use crate::storage::{disk, retain_offline};
+use crate::topology::disk_budget::{DiskSpace, headroom_bytes, needed_bytes};
+
+const LOG_TARGET: &str = "eventstream::engine::logging";
+
+/// Applies retention before anything is written, if the disk is nearly full. Otherwise this is left to the log writer, so that a start
+/// after a crash reads the log only once.
+pub(super) fn retain_if_low(config: &Config, directory: &DataDirectory) -> Result<(), EngineError> {
+    let (storage, disk) = (&config.storage, disk::for_process().map_err(EngineError)?);
+    if disk.free_bytes(directory.path()).is_some_and(|free| free < headroom_bytes(storage))
+        && let Err(error) = retain_offline(&disk, directory, storage, storage.min_free_bytes)
+    {
+        tracing::warn!(target: LOG_TARGET, %error, "cannot apply retention before the start; retrying afterwards");
+    }
+    Ok(())
+}
+
+/// Warns if the configured limits let the engine fill its disk.
+pub(crate) fn warn_if_disk_is_too_small(config: &Config) {
+    let needed_bytes = needed_bytes(config);
+    if let Some(space) = DiskSpace::of(config).filter(|space| space.available_bytes < needed_bytes) {
+        tracing::warn!(
+            target: LOG_TARGET, needed_bytes, available_bytes = space.available_bytes,
+            "the disk can fill up before retention deletes anything; `eventstream doctor` suggests limits that fit"
+        );
+    }
+}

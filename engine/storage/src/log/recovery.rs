@@ -1,0 +1,121 @@
+//! Opens a log, and repairs it after a crash.
+//!
+//! - **Thread**: the one that starts the engine. If the disk is full then, the log's writer finishes the repair later.
+//! - **Invariant**: a reader may have seen records that a crash has lost without a trace, so a new epoch begins after each crash. The epoch
+//!   is on disk before any record is written, and before the directory can look as if it had been closed cleanly.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::super::disk::{Disk, make_directory};
+use super::super::error::StorageError;
+use super::super::format::SegmentName;
+use super::event_log::{EventLog, Recovery};
+use super::index::Index;
+use super::options::LogOptions;
+use super::survey::{Findings, Survey};
+
+/// The cleanup that has to wait until a new epoch is on disk.
+#[derive(Default)]
+pub(super) struct PendingEpoch {
+    /// Indexes of the segments that have no index file.
+    unindexed: Vec<Index>,
+    /// Segment files that hold neither a header nor a record.
+    discarded: Vec<String>,
+}
+
+impl PendingEpoch {
+    pub fn of(survey: &Survey) -> Self {
+        let unindexed = survey.segments.iter().filter(|found| !found.has_index_file);
+        let unindexed = unindexed.map(|found| found.index.clone()).collect();
+        Self { unindexed, discarded: survey.findings.discarded.clone() }
+    }
+}
+
+impl EventLog {
+    /// Opens a stream's directory, creates it if it is missing, and repairs it after a crash.
+    ///
+    /// A log also opens on a full disk. It can then be read and retention works, but it is not [writable](Self::writable) until a
+    /// [`write`](Self::write) has finished the repair.
+    pub fn open(disk: Arc<dyn Disk>, directory: &Path, options: LogOptions) -> Result<(Self, Recovery), StorageError> {
+        make_directory(&*disk, directory)?;
+        let (mut log, recovery) = Self::load(disk, directory, options)?;
+        log.files.prepare();
+        log.files.await_prepared();
+        match log.begin_epoch() {
+            Err(error) if error.is_disk_full() => {
+                // Releases the preallocated space of the last segment. It also makes the records durable that readers are about to see,
+                // so that another crash finds the same end for the same epoch.
+                log.cut_torn_tails()?;
+                log.failures = 1;
+            }
+            begun => begun?,
+        }
+        log.remove_superseded(&recovery.findings)?;
+        // Retention tries again.
+        let _ = log.files.reserve();
+        Ok((log, recovery))
+    }
+
+    /// Opens an existing stream only to delete segments, which needs no free space.
+    pub(crate) fn open_for_retention(
+        disk: Arc<dyn Disk>,
+        directory: &Path,
+        options: LogOptions,
+    ) -> Result<Self, StorageError> {
+        let (log, recovery) = Self::load(disk, directory, options)?;
+        // They would come back to life if the segments that replaced them were deleted.
+        log.remove_superseded(&recovery.findings)?;
+        Ok(log)
+    }
+
+    fn remove_superseded(&self, findings: &Findings) -> Result<(), StorageError> {
+        let mut names = findings.superseded.iter().filter_map(|file| SegmentName::of_file(file, SegmentName::SEGMENT));
+        names.try_for_each(|name| self.files.remove(&name))
+    }
+
+    /// Makes a pending epoch durable, then cleans up after the previous one. May be called again after an error.
+    pub(super) fn begin_epoch(&mut self) -> Result<(), StorageError> {
+        if self.pending_epoch.is_none() {
+            return Ok(());
+        }
+        if self.active.is_none() {
+            self.begin_segment()?;
+        }
+        self.cut_torn_tails()?;
+        for index in self.unindexed() {
+            match self.files.write_index(index) {
+                // Without an index file, the next start reads the whole segment.
+                Err(error) if error.is_disk_full() => {}
+                written => written?,
+            }
+        }
+        while let Some(file) = self.pending_epoch.as_mut().and_then(|epoch| epoch.discarded.pop()) {
+            let path = self.files.directory.join(file);
+            self.files.disk.remove(&path).map_err(StorageError::at(&path, "remove"))?;
+        }
+        self.files.sync_directory()?;
+        self.pending_epoch = None;
+        if !self.pending.has_unwritten() {
+            self.failures = 0;
+        }
+        Ok(())
+    }
+
+    /// Returns the indexes that a pending epoch has to write, except those of segments that retention has deleted meanwhile.
+    fn unindexed(&self) -> impl Iterator<Item = &Index> {
+        let oldest = self.view.segments().first().map_or(0, |segment| segment.header.name.number);
+        let indexes = self.pending_epoch.iter().flat_map(|epoch| &epoch.unindexed);
+        indexes.filter(move |index| index.header.name.number >= oldest)
+    }
+
+    fn cut_torn_tails(&self) -> Result<(), StorageError> {
+        for index in self.unindexed() {
+            let path = self.files.path(&index.header.name);
+            let file = self.files.disk.open(&path).map_err(StorageError::at(&path, "open"))?;
+            file.truncate(index.end).map_err(StorageError::at(&path, "cut"))?;
+            file.fdatasync().map_err(StorageError::at(&path, "sync"))?;
+        }
+        Ok(())
+    }
+}

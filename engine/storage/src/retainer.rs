@@ -1,0 +1,275 @@
+//! Applies retention to all streams: each stream's size and age limits, and the free space that their file system must keep.
+//!
+//! - **Thread**: the log writer's. It runs once a second, and sooner when the log grows fast.
+//! - **In**: new limits from a reload. **Out**: deleted segments, and log messages at a bounded rate.
+//! - **Invariant**: a stream loses its oldest segment first, and always keeps its last one.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use eventstream_core::clock::{Nanos, unix_now};
+
+use super::directory::DataDirectory;
+use super::disk::Disk;
+use super::error::StorageError;
+use super::log::{AgeClock, EventLog, Limit, Segment};
+use super::streams::StreamSpecs;
+use super::troubles::{Change, DiskTroubles};
+
+const LOG_TARGET: &str = "eventstream::storage::log_writer";
+
+const INTERVAL_NS: Nanos = 1_000_000_000;
+/// A log at its size limit deletes all the time, so the warning is repeated only this often.
+const WARNING_INTERVAL_NS: Nanos = 3_600_000_000_000;
+/// Minimum of bytes written between two checks of the free space.
+const CHECK_BYTES_MIN: u64 = 256 << 10;
+
+/// The retention settings, all of which can change while the engine runs.
+#[derive(Clone, Debug)]
+pub struct RetentionLimits {
+    /// Free space below which the oldest segments of all streams are deleted. 0 turns this off.
+    pub min_free_bytes: u64,
+    pub streams: Vec<StreamRetention>,
+}
+
+/// The size and age limits of one stream.
+#[derive(Clone, Debug)]
+pub struct StreamRetention {
+    pub stream: String,
+    pub bytes: u64,
+    pub age: Option<Duration>,
+}
+
+/// Passes new limits to the log writer, which applies them within a second.
+#[derive(Clone, Debug, Default)]
+pub struct RetentionUpdates(Arc<Mutex<Option<RetentionLimits>>>);
+
+impl RetentionUpdates {
+    pub fn send(&self, limits: RetentionLimits) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(limits);
+    }
+
+    fn take(&self) -> Option<RetentionLimits> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+}
+
+/// Applies retention to streams that are not open. This needs no free space, so it can free a full disk before the engine starts.
+pub fn retain_offline(
+    disk: &Arc<dyn Disk>,
+    directory: &DataDirectory,
+    specs: impl Into<StreamSpecs>,
+    min_free_bytes: u64,
+) -> Result<(), StorageError> {
+    let StreamSpecs { named, default } = specs.into();
+    let mut logs = Vec::new();
+    for options in named.into_iter().map(|spec| spec.options).chain([default]) {
+        let path = directory.stream(&options.stream);
+        if path.is_dir() {
+            logs.push(EventLog::open_for_retention(disk.clone(), &path, options)?);
+        }
+    }
+    let mut retainer = Retainer { min_free_bytes, ..Retainer::new(logs.len()) };
+    let retained = retainer.run_offline(&mut logs);
+    retainer.report(&logs, 0);
+    retained
+}
+
+pub(crate) struct Retainer {
+    pub updates: RetentionUpdates,
+    min_free_bytes: u64,
+    /// Set at the first run.
+    age_clock: Option<AgeClock>,
+    ticked_at: Nanos,
+    /// Segments begun and bytes written by all streams, as of the last run.
+    progress: (u64, u64),
+    /// By stream: deletions that are not logged yet.
+    deleted: Vec<Deleted>,
+    /// By stream.
+    size_warnings: Vec<Throttle>,
+    /// Bytes that were still missing from `min_free_bytes` when nothing was left to delete.
+    shortfall_bytes: u64,
+    free_space_warning: Throttle,
+    shortfall_warning: Throttle,
+}
+
+impl Retainer {
+    pub fn new(stream_count: usize) -> Self {
+        Self {
+            updates: RetentionUpdates::default(),
+            min_free_bytes: 0,
+            age_clock: None,
+            ticked_at: 0,
+            progress: (0, 0),
+            deleted: vec![Deleted::default(); stream_count],
+            size_warnings: vec![Throttle::default(); stream_count],
+            shortfall_bytes: 0,
+            free_space_warning: Throttle::default(),
+            shortfall_warning: Throttle::default(),
+        }
+    }
+
+    /// Applies retention and logs the deletions, at most once a second.
+    pub fn tick(&mut self, logs: &mut [EventLog], troubles: &DiskTroubles, now: Nanos) {
+        if now.saturating_sub(self.ticked_at) >= INTERVAL_NS {
+            self.ticked_at = now;
+            self.run(logs, troubles, now);
+            self.report(logs, now);
+        }
+    }
+
+    /// Applies retention if a segment has begun, or a quarter of `min_free_bytes` was written. A fast writer would otherwise exceed the
+    /// limits by a whole second of events.
+    pub fn follow_writes(&mut self, logs: &mut [EventLog], troubles: &DiskTroubles, now: Nanos) {
+        let (segments, bytes) = progress(logs);
+        let step_bytes = (self.min_free_bytes / 4).max(CHECK_BYTES_MIN);
+        if segments != self.progress.0 || (self.min_free_bytes > 0 && bytes - self.progress.1 >= step_bytes) {
+            self.run(logs, troubles, now);
+        }
+    }
+
+    fn run(&mut self, logs: &mut [EventLog], troubles: &DiskTroubles, now: Nanos) {
+        if let Some(limits) = self.updates.take() {
+            self.min_free_bytes = limits.min_free_bytes;
+            for StreamRetention { stream, bytes, age } in limits.streams {
+                logs.iter_mut().filter(|log| log.stream() == stream).for_each(|log| log.set_retention(bytes, age));
+            }
+        }
+        let time_ns = self.time_ns(logs, now);
+        for (log, deleted) in logs.iter_mut().zip(&mut self.deleted) {
+            let retained = log.apply_retention(time_ns, now, |segment, limit| deleted.add(segment, limit));
+            note(troubles, &format!("retention of event log {}", log.stream()), &retained);
+        }
+        note(troubles, "retention by free space", &self.free_space(logs));
+        self.progress = progress(logs);
+    }
+
+    fn run_offline(&mut self, logs: &mut [EventLog]) -> Result<(), StorageError> {
+        let time_ns = self.time_ns(logs, 0);
+        for (log, deleted) in logs.iter_mut().zip(&mut self.deleted) {
+            log.remove_expired(time_ns, |segment, limit| deleted.add(segment, limit))?;
+        }
+        self.free_space(logs)?;
+        let is_space_short = std::mem::take(&mut self.shortfall_bytes) > 0;
+        for (log, deleted) in logs.iter_mut().zip(&mut self.deleted) {
+            log.remove_oversized(is_space_short, |segment, limit| deleted.add(segment, limit))?;
+        }
+        Ok(())
+    }
+
+    fn time_ns(&mut self, logs: &[EventLog], now: Nanos) -> u64 {
+        let last_record_ns = || logs.iter().filter_map(EventLog::last_record_ns).max();
+        let age_clock = self.age_clock.get_or_insert_with(|| AgeClock::new(unix_now(), last_record_ns(), now));
+        age_clock.advance(unix_now(), now)
+    }
+
+    /// Deletes the oldest segments of all streams until `min_free_bytes` are free.
+    fn free_space(&mut self, logs: &mut [EventLog]) -> Result<(), StorageError> {
+        let free_bytes = logs.first().filter(|_| self.min_free_bytes > 0).and_then(EventLog::free_bytes);
+        // Counts deleted bytes instead of measuring again: a file that a reader has open is freed only when the reader closes it.
+        let mut missing_bytes = free_bytes.map_or(0, |free| self.min_free_bytes.saturating_sub(free));
+        while missing_bytes > 0 {
+            let streams = logs.iter_mut().zip(&mut self.deleted);
+            let candidates = streams.filter_map(|(log, deleted)| Some((log.oldest_removable_ns()?, log, deleted)));
+            let Some((_, log, deleted)) = candidates.min_by_key(|(time_ns, ..)| *time_ns) else { break };
+            let mut is_first = true;
+            let removed = |segment: &Segment| {
+                missing_bytes = missing_bytes.saturating_sub(segment.end());
+                deleted.add(segment, Limit::FreeSpace);
+            };
+            log.remove_oldest(|_| std::mem::take(&mut is_first), removed)?;
+        }
+        self.shortfall_bytes = missing_bytes;
+        Ok(())
+    }
+
+    /// Logs the deletions since the last call.
+    pub fn report(&mut self, logs: &[EventLog], now: Nanos) {
+        let min_free_bytes = self.min_free_bytes;
+        for ((log, deleted), size_warning) in logs.iter().zip(&mut self.deleted).zip(&mut self.size_warnings) {
+            let Deleted { segments, bytes, from, until, by_size_ns, is_for_free_space } = std::mem::take(deleted);
+            let stream = log.stream();
+            if segments > 0 {
+                tracing::info!(
+                    target: LOG_TARGET, %stream, segments, bytes, from, until,
+                    "retention deleted the oldest events"
+                );
+            }
+            if let Some(time_ns) = by_size_ns.filter(|_| log.has_age_limit() && size_warning.admits(now)) {
+                let age_seconds = unix_now().saturating_sub(time_ns) / 1_000_000_000;
+                tracing::warn!(
+                    target: LOG_TARGET, %stream, age_seconds,
+                    "retention_bytes deleted events that retention_age_ms would have kept; raise retention_bytes to keep them longer"
+                );
+            }
+            if is_for_free_space && self.free_space_warning.admits(now) {
+                tracing::warn!(
+                    target: LOG_TARGET, %stream, min_free_bytes,
+                    "storage.min_free_bytes deleted events that retention would have kept; free up disk space to keep them longer"
+                );
+            }
+        }
+        if self.shortfall_bytes > 0 && self.shortfall_warning.admits(now) {
+            tracing::warn!(
+                target: LOG_TARGET, min_free_bytes, missing_bytes = self.shortfall_bytes,
+                "free disk space is below storage.min_free_bytes, and the event log has no old segment left to delete"
+            );
+        }
+    }
+}
+
+fn progress(logs: &[EventLog]) -> (u64, u64) {
+    let counts = logs.iter().map(EventLog::counts);
+    counts.fold((0, 0), |(segments, bytes), counts| (segments + counts.segments_begun, bytes + counts.bytes_written))
+}
+
+fn note(troubles: &DiskTroubles, what: &str, outcome: &Result<(), StorageError>) {
+    if let (Err(error), Change::Fails) = (outcome, troubles.note(what, outcome)) {
+        tracing::warn!(target: LOG_TARGET, %error, "retention failed; retrying every second");
+    }
+}
+
+/// Limits a warning to one in [`WARNING_INTERVAL_NS`].
+#[derive(Clone, Copy, Default)]
+struct Throttle {
+    next_at: Nanos,
+}
+
+impl Throttle {
+    fn admits(&mut self, now: Nanos) -> bool {
+        let is_due = now >= self.next_at;
+        if is_due {
+            self.next_at = now + WARNING_INTERVAL_NS;
+        }
+        is_due
+    }
+}
+
+/// The deleted segments of one stream, which held the offsets `from..until`.
+#[derive(Clone, Copy, Default)]
+struct Deleted {
+    segments: usize,
+    bytes: u64,
+    from: u64,
+    until: u64,
+    /// Time of the newest record that the size limit deleted.
+    by_size_ns: Option<u64>,
+    is_for_free_space: bool,
+}
+
+impl Deleted {
+    fn add(&mut self, segment: &Segment, limit: Limit) {
+        let Some(index) = segment.index().filter(|index| index.records > 0) else { return };
+        if self.segments == 0 {
+            self.from = segment.base_offset();
+        }
+        self.segments += 1;
+        self.bytes += segment.end();
+        self.until = segment.next_offset();
+        match limit {
+            Limit::Age => {}
+            Limit::Size => self.by_size_ns = Some(index.last_time_ns),
+            Limit::FreeSpace => self.is_for_free_space = true,
+        }
+    }
+}
