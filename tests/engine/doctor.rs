@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::TcpListener;
+use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::process::Command;
 
 use eventstream_support::process::{capture, find_program};
@@ -108,6 +109,52 @@ fn missing_rights_taken_ports_and_a_disk_without_room_are_problems() {
     let (level, fix) = findings.finding("rights").unwrap();
     assert!(level == "problem" && fix.starts_with("setcap cap_bpf,"), "{fix}");
     assert!(fix.contains("cap_net_bind_service+ep"), "for port 514: {fix}");
+}
+
+#[test]
+fn the_service_is_judged_by_its_own_user_capabilities_and_limits() {
+    const NOBODY: u32 = 65534;
+    if !rustix::process::geteuid().is_root() {
+        return skipped(
+            "the_service_is_judged_by_its_own_user_capabilities_and_limits",
+            "only root can change its user",
+        );
+    }
+    let folder = DataFolder::new();
+    let (data, config) = (folder.path(), folder.path().with_file_name("config.yaml"));
+    let units = data.parent().unwrap();
+    fs::set_permissions(units, fs::Permissions::from_mode(0o755)).unwrap();
+    fs::create_dir(&data).unwrap();
+    fs::write(&config, folder.storage("") + "xdp: {interface: lo}\n").unwrap();
+    let unit = include_str!("../../packaging/eventstream.service");
+    let unit = unit.replace("/etc/eventstream/eventstream.yaml", config.to_str().unwrap());
+    fs::write(units.join("eventstream.service"), unit).unwrap();
+    let drop_ins = units.join("eventstream.service.d");
+    fs::create_dir(&drop_ins).unwrap();
+    let with = |settings: &str| {
+        fs::write(drop_ins.join("a.conf"), format!("[Service]\nUser=nobody\nGroup={NOBODY}\n{settings}")).unwrap();
+        Findings::of(doctor().arg("--config").arg(&config).env("SYSTEMD_UNIT_PATH", units))
+    };
+    let findings = with("MemoryMax=8M\nCPUQuota=50%\n");
+    for (check, fix) in
+        [("rights", "xdp.conf"), ("memory", "MemoryMax="), ("cpu limit", "CPUQuota="), ("files", "ReadWritePaths=")]
+    {
+        let found = findings.finding(check);
+        assert!(found.is_some_and(|found| found.0 == "problem" && found.1.contains(fix)), "{check}: {found:?}");
+    }
+    fs::write(drop_ins.join("xdp.conf"), include_str!("../../packaging/xdp.conf")).unwrap();
+    let writable = format!("ReadWritePaths={}\n", data.display());
+    let findings = with(&writable);
+    assert_eq!(findings.finding("rights"), None);
+    assert!(findings.finding("files").is_some(), "the directory is root's");
+
+    let as_user = config.with_file_name("user.yaml");
+    fs::write(&as_user, folder.storage("") + "process: {user: nobody}\n").unwrap();
+    let by_process_user = || Findings::of(doctor().arg("--config").arg(&as_user));
+    assert_eq!(by_process_user().finding("user").unwrap().0, "problem");
+    chown(&data, Some(NOBODY), None).unwrap();
+    assert_eq!(by_process_user().finding("user"), None);
+    assert_eq!(with(&writable).finding("files"), None);
 }
 
 #[test]

@@ -21,13 +21,13 @@ const FREE_BYTES: usize = 6 << 20;
 const EVENTS_EACH: u64 = 15_000;
 
 /// A file system in memory at a folder. Dropped, it is taken away.
-struct Mounted(PathBuf);
+pub(super) struct Mounted(PathBuf);
 
 impl Mounted {
-    fn at(path: PathBuf) -> Result<Self, String> {
+    pub(super) fn at(path: PathBuf, bytes: usize) -> Result<Self, String> {
         fs::create_dir_all(&path).expect("the folder is ours");
         let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", &format!("size={DISK_BYTES}"), "tmpfs"]).arg(&path);
+        mount.args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"]).arg(&path);
         capture(&mut mount).map_err(|error| error.to_string())?;
         Ok(Self(path))
     }
@@ -54,7 +54,7 @@ impl Drop for Mounted {
 #[test]
 fn on_a_full_disk_publishers_wait_and_go_on_when_there_is_room() {
     let folder = DataFolder::new();
-    let mounted = match Mounted::at(folder.path()) {
+    let mounted = match Mounted::at(folder.path(), DISK_BYTES) {
         Ok(mounted) => mounted,
         Err(why) => return skipped("on_a_full_disk_publishers_wait_and_go_on_when_there_is_room", &why),
     };

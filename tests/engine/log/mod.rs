@@ -4,6 +4,7 @@
 mod clock;
 mod crashes;
 mod dead_disk;
+mod disk_space;
 mod failures;
 mod files;
 mod full_disk;

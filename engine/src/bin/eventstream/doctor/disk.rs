@@ -1,11 +1,14 @@
 //! The disk of the data directory: how long a sync takes, and whether what is to be kept has room.
 
 use std::fs::File;
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use eventstream::config::Storage;
+use eventstream::config::Config;
+use eventstream::topology::disk_budget::{
+    DiskSpace, fitted, headroom_bytes, max_min_free_bytes, needed_bytes, suggested_min_free_bytes,
+};
 use rustix::fs::{Mode, OFlags};
 
 use super::check::Check;
@@ -18,8 +21,8 @@ const WRITTEN: [u8; 4096] = [0; 4096];
 /// Above this a disk syncs fewer than a hundred times a second: one without a cache that survives a power failure.
 const SLOW: Duration = Duration::from_millis(10);
 
-pub fn checks(storage: &Storage) -> Vec<Check> {
-    let Some(directory) = &storage.directory else {
+pub fn checks(config: &Config) -> Vec<Check> {
+    let Some(directory) = &config.storage.directory else {
         let fix = "set storage.directory";
         return vec![
             Check::advice("disk", "no storage.directory is configured", "no event survives a restart").mended_by(fix),
@@ -29,14 +32,21 @@ pub fn checks(storage: &Storage) -> Vec<Check> {
     let Some(place) = directory.ancestors().find(|place| place.is_dir()) else { return Vec::new() };
     let mut checks = vec![match sync_times(place) {
         Ok(times) => syncs(&times),
-        Err(error) => Check::problem("disk", format!("cannot write in {}: {error}", place.display()), "no event is kept")
-            .mended_by(format!("give the engine's user the right to write there, for example with chown, or choose another directory than {}", directory.display())),
+        Err(error) => {
+            let fix = match error.kind() {
+                ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+                    "free up disk space, or lower retention".to_owned()
+                }
+                _ => format!(
+                    "give the engine's user the right to write there, for example with chown, or choose another directory than {}",
+                    directory.display()
+                ),
+            };
+            Check::problem("disk", format!("cannot write in {}: {error}", place.display()), "no event is kept")
+                .mended_by(fix)
+        }
     }];
-    checks.extend(rustix::fs::statvfs(place).ok().map(|disk| {
-        let streams = storage.streams.iter().map(|stream| stream.policy.retention_bytes);
-        let kept = streams.chain([storage.policy.retention_bytes]).fold(0, u64::saturating_add);
-        space(kept, disk.f_bavail * disk.f_frsize + used(directory), directory)
-    }));
+    checks.extend(DiskSpace::of(config).map(|disk| space(config, disk)).unwrap_or_default());
     checks
 }
 
@@ -65,30 +75,78 @@ fn syncs(times: &[Duration]) -> Check {
         .mended_by("put storage.directory on a disk whose cache survives a power failure")
 }
 
-/// Bytes that the data directory has already, and may give back.
-fn used(directory: &Path) -> u64 {
-    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let size = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(data) if data.is_dir() => used(&entry.path()),
-        Ok(data) => data.len(),
-        Err(_) => 0,
-    };
-    entries.map(size).sum()
+fn size(bytes: u64) -> String {
+    if bytes < 10 << 30 {
+        format!("{} MiB", bytes >> 20)
+    } else {
+        format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30))
+    }
 }
 
-fn space(kept: u64, room: u64, directory: &Path) -> Check {
-    let gibibytes = |bytes: u64| bytes as f64 / f64::from(1 << 30);
+/// Checks the configured limits against the disk, and then `storage.min_free_bytes` against the limits that fit.
+fn space(config: &Config, disk: DiskSpace) -> Vec<Check> {
+    let needed_bytes = needed_bytes(config);
     let found = format!(
-        "retention keeps up to {:.1} GiB of events, {} has room for {:.1} GiB",
-        gibibytes(kept),
-        directory.display(),
-        gibibytes(room)
+        "events, dead letters and reserves need up to {}, and the disk has {} for them",
+        size(needed_bytes),
+        size(disk.available_bytes)
     );
-    if kept <= room {
-        return Check::ok("disk space", found);
+    if needed_bytes <= disk.available_bytes {
+        return [Check::ok("disk space", found)].into_iter().chain(free_space(config, disk)).collect();
     }
-    Check::problem("disk space", found, "the disk fills up before old events are deleted, and new ones wait")
-        .mended_by(format!("storage.retention_bytes: {}, or a larger disk", room / 10 * 9))
+    let problem =
+        Check::problem("disk space", found, "the disk fills up before old events are deleted, and new ones wait");
+    let Some(fitted) = fitted(config, disk.available_bytes) else {
+        return vec![problem.mended_by("free up disk space, or use a larger disk")];
+    };
+    let keys = changed_keys(config, &fitted);
+    let together = if keys.len() > 1 { ", all set together" } else { "" };
+    let problem = problem.mended_by(format!("{}{together}, or a larger disk", keys.join(", ")));
+    // Prefers a `min_free_bytes` that also works without those changes.
+    let basis = if suggested_min_free_bytes(config, disk).is_some() { config } else { &fitted };
+    [problem].into_iter().chain(free_space(basis, disk)).collect()
+}
+
+/// Returns `key: value` for each limit that was lowered.
+fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
+    let limits = |config: &Config| {
+        let Config { storage, dlq, cluster, .. } = config;
+        let general = [
+            ("storage.retention_bytes", storage.policy.retention_bytes),
+            ("storage.segment_bytes", storage.segment_bytes),
+            ("storage.buffer_bytes", storage.buffer_bytes),
+            ("dlq.failed_disk_bytes", dlq.failed_disk_bytes),
+            ("dlq.shed_disk_bytes", dlq.shed_disk_bytes),
+            ("cluster.retention_bytes", cluster.retention_bytes),
+        ];
+        let streams = storage.streams.iter().enumerate();
+        let streams = streams
+            .map(|(index, stream)| (format!("storage.streams[{index}].retention_bytes"), stream.policy.retention_bytes))
+            // The other streams inherit the general limit.
+            .filter(|(key, _)| old.places.has(key));
+        general.into_iter().map(|(key, bytes)| (key.to_owned(), bytes)).chain(streams).collect::<Vec<_>>()
+    };
+    let changed = limits(old).into_iter().zip(limits(new)).filter(|(old, new)| old != new);
+    changed.map(|(_, (key, bytes))| format!("{key}: {bytes}")).collect()
+}
+
+fn free_space(config: &Config, disk: DiskSpace) -> Option<Check> {
+    const NAME: &str = "free space";
+    let (min_free_bytes, headroom_bytes) = (config.storage.min_free_bytes, headroom_bytes(&config.storage));
+    let fix = |bytes: u64| format!("storage.min_free_bytes: {bytes}");
+    let suggested = suggested_min_free_bytes(config, disk);
+    let kept = format!("retention keeps {} free", size(min_free_bytes));
+    if min_free_bytes > max_min_free_bytes(config, disk) {
+        let found = format!("storage.min_free_bytes leaves no space for events: {kept}");
+        return Some(Check::problem(NAME, found, "events are deleted at once").mended_by(fix(suggested.unwrap_or(0))));
+    }
+    let found = match min_free_bytes {
+        0 => "retention does not follow the disk's free space".to_owned(),
+        bytes if bytes < headroom_bytes => format!("{kept}, but the log can grow by {} at once", size(headroom_bytes)),
+        _ => return Some(Check::ok(NAME, kept)),
+    };
+    let costs = "if other files fill the disk, new events wait instead of replacing the oldest ones";
+    Some(Check::advice(NAME, found, costs).mended_by(fix(suggested?)))
 }
 
 #[cfg(test)]
@@ -97,12 +155,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_disk_and_a_small_one_are_found() {
+    fn a_slow_disk_is_found() {
         let syncing = |ms| syncs(&[Duration::from_millis(ms)]).level;
         assert_eq!([syncing(9), syncing(10)], [Level::Ok, Level::Advice]);
-        let keeping = |kept| space(kept, 100 << 30, Path::new("/data"));
-        assert_eq!(keeping(100 << 30).level, Level::Ok);
-        let full = keeping(101 << 30);
-        assert_eq!((full.level, full.fix.unwrap().contains("96636764160")), (Level::Problem, true));
+    }
+
+    #[test]
+    fn the_fix_names_only_streams_with_their_own_limit() {
+        let streams = "[{name: a, topics: [a]}, {name: b, topics: [b], retention_bytes: 99999999999}]";
+        let config = Config::parse(&format!("storage: {{directory: /a, streams: {streams}}}"), "test").unwrap();
+        let checks = space(&config, DiskSpace { size_bytes: 20 << 30, available_bytes: 20 << 30 });
+        let fix = checks[0].fix.as_deref().unwrap();
+        assert!(fix.contains("streams[1].retention_bytes: ") && !fix.contains("streams[0]"), "{fix}");
+    }
+
+    #[test]
+    fn min_free_bytes_must_be_neither_too_small_nor_too_large() {
+        let level = |bytes: u64| {
+            let config =
+                Config::parse(&format!("storage: {{directory: /a, min_free_bytes: {bytes}}}"), "test").unwrap();
+            free_space(&config, DiskSpace { size_bytes: 20 << 30, available_bytes: 20 << 30 }).unwrap().level
+        };
+        assert_eq!(
+            [0, 1 << 20, 1 << 30, 19 << 30].map(level),
+            [Level::Advice, Level::Advice, Level::Ok, Level::Problem]
+        );
     }
 }

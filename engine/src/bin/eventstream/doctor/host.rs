@@ -10,21 +10,33 @@ use eventstream::runtime::descriptors;
 use eventstream::topology::Plan;
 use rustix::process::{Resource, getrlimit};
 
+use super::cgroup::{self, Limits};
 use super::check::Check;
+use super::service::Service;
 
 /// The oldest kernel that the steering program is tested on.
 const KERNEL_MIN: (u32, u32) = (5, 10);
 /// Below this port number a process needs a right.
 const LOW_PORTS: u16 = 1024;
+/// The capabilities that the package's `xdp.conf` adds to the service.
+const XDP_DROP_IN: [&str; 3] = ["CAP_BPF", "CAP_PERFMON", "CAP_NET_RAW"];
 
-pub fn checks(config: &Config, plan: &Result<Plan, String>) -> Vec<Check> {
-    let mut checks = vec![kernel(config), rights(config)];
-    checks.extend(receive_buffer(config));
+pub fn checks(config: &Config, plan: &Result<Plan, String>, service: Option<&Service>) -> Vec<Check> {
+    let mut checks = vec![kernel(config)];
     checks.extend(ports(config));
-    checks.push(open_files(config, descriptors::hard_limit()));
-    checks.extend(plan.as_ref().ok().and_then(|plan| memory(plan.memory_bytes(), &read("/proc/meminfo"))));
+    checks.push(open_files(config, service.map_or_else(descriptors::hard_limit, Service::open_files)));
+    if let Ok(plan) = plan {
+        let limits = service.map_or_else(|| Limits::of(None), Service::limits);
+        checks.extend(memory(plan.memory_bytes(), &read("/proc/meminfo"), limits.memory_bytes));
+        checks.extend(limits.cpu_percent.map(|percent| cgroup::cpu(plan, percent)));
+    }
     checks.extend(clocks());
     checks
+}
+
+/// Checks the capabilities of this process, which must have become the engine's user by now.
+pub fn capabilities(config: &Config, service: Option<&Service>) -> Vec<Check> {
+    [rights(config, service)].into_iter().chain(receive_buffer(config)).collect()
 }
 
 fn read(path: &str) -> String {
@@ -83,17 +95,18 @@ fn all_ports(config: &Config) -> Vec<(PortKind, SocketAddr, String)> {
     ports
 }
 
-fn rights(config: &Config) -> Check {
+fn rights(config: &Config, service: Option<&Service>) -> Check {
     let low_port = all_ports(config).iter().any(|(_, address, _)| address.port() < LOW_PORTS);
     let xdp = config.xdp.interface.is_some();
     let mut missing = missing_rights(xdp, low_port);
     // What only the receive buffer needs has a check of its own.
     missing.retain(|right| xdp || *right != "CAP_NET_ADMIN");
-    if getrlimit(Resource::Memlock).current.is_none() {
+    if service.map_or_else(|| getrlimit(Resource::Memlock).current.is_none(), Service::has_unlimited_locked_memory) {
         missing.retain(|right| *right != "CAP_IPC_LOCK");
     }
+    let who = if service.is_some() { "the service" } else { "this user" };
     if missing.is_empty() {
-        return Check::ok("rights", "this user has every capability that the configuration needs");
+        return Check::ok("rights", format!("{who} has every capability that the configuration needs"));
     }
     let program = std::env::current_exe().map_or_else(|_| "eventstream".into(), |path| path.display().to_string());
     let names = missing.join(",").to_lowercase();
@@ -101,8 +114,22 @@ fn rights(config: &Config) -> Check {
         (_, true) => "the engine cannot bind ports below 1024",
         _ => "the kernel's slower UDP socket takes all datagrams",
     };
-    Check::problem("rights", format!("this user lacks {}", missing.join(", ")), costs)
-        .mended_by(format!("setcap {names}+ep {program} # or run the engine as root"))
+    let fix = match service {
+        None => format!("setcap {names}+ep {program} # or run the engine as root"),
+        Some(_) if missing.iter().all(|right| XDP_DROP_IN.contains(right)) => {
+            let directory = "/etc/systemd/system/eventstream.service.d";
+            format!(
+                "mkdir -p {directory} && ln -sf /usr/share/eventstream/xdp.conf {directory}/ && systemctl daemon-reload"
+            )
+        }
+        Some(_) => {
+            format!(
+                "systemctl edit eventstream # add {} to AmbientCapabilities= and CapabilityBoundingSet=",
+                missing.join(" ")
+            )
+        }
+    };
+    Check::problem("rights", format!("{who} lacks {}", missing.join(", ")), costs).mended_by(fix)
 }
 
 /// Without the right to exceed it, the kernel's limit holds.
@@ -148,16 +175,27 @@ fn open_files(config: &Config, limit: u64) -> Check {
     ))
 }
 
-fn memory(needed: u64, meminfo: &str) -> Option<Check> {
+fn memory(needed: u64, meminfo: &str, limit: Option<u64>) -> Option<Check> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
     let available = line.trim().trim_end_matches(" kB").parse::<u64>().ok()? * 1024;
     let mebibytes = |bytes: u64| bytes.div_ceil(1 << 20);
-    let found = format!("the engine needs up to {} MiB, {} MiB are available", mebibytes(needed), mebibytes(available));
-    Some(if needed <= available {
+    let mut found =
+        format!("the engine needs up to {} MiB, {} MiB are available", mebibytes(needed), mebibytes(available));
+    let mut fix =
+        "eventstream run --check-config # shows what takes it; lower xdp.frames, udp.slots or tcp.slots".to_owned();
+    if let Some(limit) = limit {
+        found += &format!(", and the cgroup's limit is {} MiB", mebibytes(limit));
+        if limit < needed {
+            fix += &format!(
+                ", or raise the limit (MemoryMax={}M in a unit, limits.memory in Kubernetes)",
+                mebibytes(needed)
+            );
+        }
+    }
+    Some(if needed <= available.min(limit.unwrap_or(u64::MAX)) {
         Check::ok("memory", found)
     } else {
-        Check::problem("memory", found, "under load the kernel may kill the engine")
-            .mended_by("eventstream run --check-config # shows what takes it; lower xdp.frames, udp.slots or tcp.slots")
+        Check::problem("memory", found, "under load the kernel may kill the engine").mended_by(fix)
     })
 }
 
@@ -189,9 +227,11 @@ mod tests {
 
     #[test]
     fn too_little_memory_and_too_few_files_are_found() {
-        let level = |needed| memory(needed, "MemTotal: 9 kB\nMemAvailable:    2048 kB\n").map(|check| check.level);
+        let level =
+            |needed| memory(needed, "MemTotal: 9 kB\nMemAvailable:    2048 kB\n", None).map(|check| check.level);
         assert_eq!([level(2 << 20), level((2 << 20) + 1)], [Some(Level::Ok), Some(Level::Problem)]);
-        assert_eq!(memory(1, ""), None);
+        assert_eq!(memory(1, "", None), None);
+        assert_eq!(memory(2000, "MemAvailable: 2048 kB", Some(1999)).unwrap().level, Level::Problem);
         let config = Config::default();
         let few = open_files(&config, 1024);
         assert_eq!(few.level, Level::Advice);

@@ -4,24 +4,29 @@
 //! configuration ─┬► host    kernel, rights, ports, limits, memory, clock
 //!                ├► nic     queues, RSS, rings, offloads, MTU, interrupts
 //!                ├► disk    sync time, space
+//!                ├► process the user and files of the systemd service, or of this shell
 //!                └► layout  what the plan refuses or notes
 //! ```
 //!
 //! The facts are those that the engine itself starts with. Each check turns some of them into one [`Check`].
 
+mod cgroup;
 mod check;
 mod disk;
 mod host;
 mod nic;
+mod process;
+mod service;
 
 use std::process::ExitCode;
 
 use eventstream::config::Config;
-use eventstream::topology::{Machine, Plan};
+use eventstream::topology::{Machine, Plan, confine};
 
 use crate::options::{LayoutOptions, configured, machine_of, planned};
 use crate::print;
 use check::{Check, Level};
+use service::Service;
 
 /// Exit code when something is wrong.
 const PROBLEMS: u8 = 1;
@@ -43,12 +48,23 @@ struct Findings {
 
 pub fn run(options: &DoctorOptions) -> Result<ExitCode, String> {
     let config = configured(&options.layout)?;
+    let config_file = options.layout.config.as_deref();
+    let (service, chosen) = process::choose(config_file);
+    let service = service.as_ref();
+    if let Some(cpus) = service.map(Service::cpus).filter(|cpus| !cpus.is_empty()) {
+        // The layout follows this thread's affinity. If none of these CPUs exists, the layout stays that of the whole host.
+        let _ = confine(&cpus);
+    }
     let machine = machine_of(&config);
     let plan = planned(&config, &machine);
-    let mut checks = host::checks(&config, &plan);
+    let mut checks = vec![chosen];
+    checks.extend(host::checks(&config, &plan, service));
     checks.extend(nic::checks(&config, &machine));
-    checks.extend(disk::checks(&config.storage));
+    checks.extend(disk::checks(&config));
     checks.extend(layout(&config, &plan));
+    // Last, because the checks above see more as root.
+    checks.extend(process::assume(&config, config_file, service));
+    checks.extend(host::capabilities(&config, service));
     let problems = checks.iter().filter(|check| check.level == Level::Problem).count();
     let findings = Findings { problems, checks };
     if options.json {

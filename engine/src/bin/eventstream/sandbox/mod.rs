@@ -15,9 +15,9 @@
 //! would be out of its reach, and that cannot open AF_XDP sockets over this one's memory. So the rights are few, too. And a process of root's owns root's files
 //! without any capability: `process.user` is for that.
 
-mod files;
+pub mod files;
 mod filter;
-mod user;
+pub mod user;
 
 use std::collections::BTreeMap;
 use std::io;

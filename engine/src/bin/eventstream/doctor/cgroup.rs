@@ -1,0 +1,133 @@
+//! Reads the memory and CPU limits of a control group, in cgroup v1 and v2, and checks the CPU limit.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use eventstream::runtime::IdleStrategy;
+use eventstream::topology::Plan;
+
+use super::check::Check;
+
+/// The tightest limits of a control group and its ancestors.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Limits {
+    pub memory_bytes: Option<u64>,
+    /// CPU time, where 100 is one CPU.
+    pub cpu_percent: Option<u64>,
+}
+
+impl Limits {
+    /// Reads the limits of the control group at `path`, or of this process's.
+    pub fn of(path: Option<&str>) -> Self {
+        let read = |file| fs::read_to_string(file).unwrap_or_default();
+        Self::read(&read("/proc/self/mountinfo"), &read("/proc/self/cgroup"), path)
+    }
+
+    fn read(mountinfo: &str, memberships: &str, path: Option<&str>) -> Self {
+        let mut limits = Self::default();
+        for membership in memberships.lines() {
+            let [_, controllers, own] = membership.splitn(3, ':').collect::<Vec<_>>()[..] else { continue };
+            let Some((root, mount)) = mountinfo.lines().find_map(|line| mount_of(line, controllers)) else { continue };
+            // A container may have only its own group mounted.
+            let group = Path::new(path.unwrap_or(own)).strip_prefix(root).unwrap_or(Path::new(""));
+            limits = group.ancestors().map(|group| Self::in_directory(&mount.join(group))).fold(limits, Self::tightest);
+        }
+        limits
+    }
+
+    fn in_directory(directory: &Path) -> Self {
+        let read = |file| fs::read_to_string(directory.join(file)).unwrap_or_default();
+        // "No limit" is `max` in v2. In v1 it is -1 for the CPU, and a number near i64::MAX for memory.
+        let number = |text: &str| text.trim().parse::<u64>().ok().filter(|number| *number < 1 << 62);
+        let percent = |quota: &str, period: &str| (number(quota)? * 100).checked_div(number(period)?);
+        let v2_percent = read("cpu.max").split_once(' ').and_then(|(quota, period)| percent(quota, period));
+        Self {
+            memory_bytes: number(&read("memory.max")).or_else(|| number(&read("memory.limit_in_bytes"))),
+            cpu_percent: v2_percent.or_else(|| percent(&read("cpu.cfs_quota_us"), &read("cpu.cfs_period_us"))),
+        }
+    }
+
+    pub fn tightest(self, other: Self) -> Self {
+        let lower = |one: Option<u64>, other: Option<u64>| one.into_iter().chain(other).min();
+        Self {
+            memory_bytes: lower(self.memory_bytes, other.memory_bytes),
+            cpu_percent: lower(self.cpu_percent, other.cpu_percent),
+        }
+    }
+}
+
+/// Returns the root and mount point of a mountinfo line (proc(5)), if it mounts the hierarchy of `controllers`. These are empty for v2.
+fn mount_of<'a>(line: &'a str, controllers: &str) -> Option<(&'a str, PathBuf)> {
+    let (mount, file_system) = line.split_once(" - ")?;
+    let is_wanted = match file_system.split(' ').collect::<Vec<_>>()[..] {
+        ["cgroup2", ..] => controllers.is_empty(),
+        ["cgroup", _, options] => {
+            controllers.split(',').all(|wanted| options.split(',').any(|option| option == wanted))
+        }
+        _ => false,
+    };
+    let mut fields = mount.split(' ').skip(3);
+    Some((fields.next()?, fields.next()?.into())).filter(|_| is_wanted)
+}
+
+/// Checks a CPU quota. Once that is used up, the kernel stops all threads for the rest of its period, which is 100 ms by default.
+pub fn cpu(plan: &Plan, percent: u64) -> Check {
+    const NAME: &str = "cpu limit";
+    let threads = plan.runners.len() as u64;
+    let spinning = plan.runners.iter().filter(|runner| runner.idle != IdleStrategy::Backoff).count() as u64;
+    let found =
+        format!("the cgroup's CPU quota is {percent}% of one CPU; data threads: {threads}, spinning: {spinning}");
+    // One more CPU for the event log, subscribers and the control plane.
+    let wanted = threads + 1;
+    let fix = format!(
+        "raise the quota to {wanted} CPUs (CPUQuota={wanted}00% in a unit, limits.cpu in Kubernetes), or remove it"
+    );
+    if percent >= wanted * 100 {
+        Check::ok(NAME, found)
+    } else if percent <= spinning * 100 || percent < 100 {
+        Check::problem(NAME, found, "the kernel throttles the data threads, and datagrams are lost meanwhile")
+            .mended_by(fix)
+    } else {
+        Check::advice(NAME, found, "under full load the kernel throttles the engine").mended_by(fix)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// File names and contents are those of the kernel's admin-guide/cgroup-v2.rst, cgroup-v1/memory.rst and scheduler/sched-bwc.rst.
+    #[test]
+    fn the_tightest_limit_of_all_ancestors_counts() {
+        let scratch = tempfile::tempdir().unwrap();
+        for (file, text) in [
+            ("v2/pods/memory.max", "1000\n"),
+            ("v2/pods/cpu.max", "max 100000\n"),
+            ("v2/pods/a/memory.max", "max\n"),
+            ("v2/pods/a/cpu.max", "150000 100000\n"),
+            ("memory/memory.limit_in_bytes", "2000\n"),
+            ("memory/b/memory.limit_in_bytes", "9223372036854771712\n"),
+            ("cpu/cpu.cfs_quota_us", "-1\n"),
+            ("cpu/cpu.cfs_period_us", "100000\n"),
+            ("cpu/b/cpu.cfs_quota_us", "25000\n"),
+            ("cpu/b/cpu.cfs_period_us", "50000\n"),
+        ] {
+            let path = scratch.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        let top = scratch.path().display();
+        let mounts = format!(
+            "30 24 0:26 /docker {top}/memory rw shared:4 - cgroup cgroup rw,memory\n\
+             31 24 0:27 / {top}/cpu rw - cgroup cgroup rw,cpu,cpuacct\n\
+             32 24 0:28 / {top}/v2 rw - cgroup2 cgroup2 rw\n"
+        );
+        let read = |memberships, path| {
+            let limits = Limits::read(&mounts, memberships, path);
+            (limits.memory_bytes, limits.cpu_percent)
+        };
+        assert_eq!(read("0::/pods/a\n", None), (Some(1000), Some(150)));
+        assert_eq!(read("0::/pods/a\n", Some("/system.slice")), (None, None));
+        assert_eq!(read("4:memory:/docker/b\n1:cpu,cpuacct:/b\n0::/\n", None), (Some(2000), Some(50)));
+    }
+}

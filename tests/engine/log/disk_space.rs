@@ -1,0 +1,165 @@
+//! Retention on small and full file systems: at startup, after a reload, by free space, and with the limits that `doctor` suggests.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::process::Command;
+
+use eventstream::frame::Priority;
+use eventstream_tests::client::{PATIENCE, connect, event};
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::engine_process::{Ended, Engine, Setup, count};
+use eventstream_tests::{binaries, skipped};
+use serde_json::{Value, json};
+
+use super::full_disk::Mounted;
+
+const DISK_MIB: u64 = 16;
+const EVENTS_PER_MIB: u64 = 32;
+
+/// A data directory that is a small file system of its own.
+struct SmallDisk {
+    _mounted: Mounted,
+    folder: DataFolder,
+    config: Value,
+}
+
+impl SmallDisk {
+    fn new(test: &str, mut storage: Value) -> Option<Self> {
+        let folder = DataFolder::new();
+        let mounted =
+            Mounted::at(folder.path(), (DISK_MIB << 20) as usize).inspect_err(|why| skipped(test, why)).ok()?;
+        storage["directory"] = json!(folder.path());
+        let config = json!({"storage": storage, "limits": {"frame_bytes": 65536}, "drain": {"timeout_ms": 3000}});
+        Some(Self { _mounted: mounted, folder, config })
+    }
+
+    fn yaml(&self) -> String {
+        self.config.as_object().unwrap().iter().map(|(section, keys)| format!("{section}: {keys}\n")).collect()
+    }
+
+    fn start(&self) -> Engine {
+        Setup::default().config(&self.yaml()).start()
+    }
+
+    /// Lets the engine fill the disk, kills it, and takes the last free blocks.
+    fn fill(&self, engine: Engine) {
+        send(&engine, DISK_MIB);
+        engine.wait_until("a full disk", is_full);
+        engine.kill();
+        self.take_free_blocks();
+    }
+
+    fn take_free_blocks(&self) {
+        let mut other = File::options().create(true).append(true).open(self.folder.path().join("other")).unwrap();
+        while other.write_all(&[1; 4096]).is_ok() {}
+    }
+
+    fn free_bytes(&self) -> u64 {
+        let disk = rustix::fs::statvfs(self.folder.path()).unwrap();
+        disk.f_bavail * disk.f_frsize
+    }
+
+    /// Returns `doctor`'s finding of a check.
+    fn doctor(&self, check: &str) -> Value {
+        let file = self.folder.path().with_file_name("doctor.yaml");
+        fs::write(&file, self.yaml()).unwrap();
+        let output =
+            Command::new(binaries::engine()).args(["doctor", "--json", "--config"]).arg(file).output().unwrap();
+        let findings: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+        findings["checks"].as_array().unwrap().iter().find(|found| found["check"] == check).expect(check).clone()
+    }
+
+    /// Sets the keys that `doctor` suggests for a check, which must then be satisfied.
+    fn follow_doctor(&mut self, check: &str) {
+        let finding = self.doctor(check);
+        let fix = finding["fix"].as_str().unwrap_or_else(|| panic!("{finding}"));
+        for (key, value) in fix.split(", ").filter_map(|setting| setting.split_once(": ")) {
+            let (section, key) = key.split_once('.').unwrap();
+            self.config[section][key] = json!(value.parse::<u64>().unwrap());
+        }
+        assert_eq!(self.doctor(check)["level"], "ok", "after {fix}");
+    }
+}
+
+fn is_full(report: &Value) -> bool {
+    report["disk_troubles"]
+        .as_array()
+        .is_some_and(|troubles| troubles.iter().any(|trouble| trouble["disk_full"] == true))
+}
+
+fn send(engine: &Engine, mebibytes: u64) {
+    let (mut stream, event) = (connect(engine.tcp_port()), event(Priority::Medium, "a", &[7; 32 << 10]));
+    (0..mebibytes * EVENTS_PER_MIB).for_each(|_| stream.write_all(&event).unwrap());
+}
+
+/// Sends events, and checks that all of them are logged.
+fn finish(engine: Engine, mebibytes: u64) -> Ended {
+    send(&engine, mebibytes);
+    let events = mebibytes * EVENTS_PER_MIB;
+    engine.wait_until("all events", |report| count(report, "/events/accepted") == events && !is_full(report));
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!(ended.processed(), events);
+    ended
+}
+
+fn assert_no_write_failed(ended: &Ended) {
+    assert_eq!(ended.report["counters"]["log_failures"].as_u64().unwrap_or(0), 0, "{:#?}", ended.log);
+    assert!(!ended.log.iter().any(|line| line.contains("ERROR")), "{:#?}", ended.log);
+}
+
+#[test]
+fn the_engine_starts_on_a_full_disk_and_a_reload_of_retention_frees_it() {
+    const NAME: &str = "the_engine_starts_on_a_full_disk_and_a_reload_of_retention_frees_it";
+    let Some(mut disk) = SmallDisk::new(NAME, json!({"segment_bytes": 1 << 20})) else { return };
+    disk.fill(disk.start());
+    // Whatever one start can free, the next one cannot.
+    disk.start().kill();
+    disk.take_free_blocks();
+    let engine = disk.start();
+    disk.take_free_blocks();
+    engine.wait_until("a full disk", is_full);
+    disk.config["storage"]["retention_bytes"] = json!(2 << 20);
+    engine.rewrite_config(&disk.yaml());
+    assert_eq!(engine.ask(&["reload"]).trim(), "configuration reloaded");
+    assert!(engine.heard("that retention_age_ms would have kept", PATIENCE).is_some());
+    engine.wait_until("recovery without any new event", |report| !is_full(report));
+    finish(engine, 1);
+}
+
+#[test]
+fn a_disk_that_is_smaller_than_a_segment_works_and_doctors_limits_free_it() {
+    const NAME: &str = "a_disk_that_is_smaller_than_a_segment_works_and_doctors_limits_free_it";
+    let Some(mut disk) = SmallDisk::new(NAME, json!({})) else { return };
+    let engine = disk.start();
+    assert!(engine.heard("the disk can fill up", PATIENCE).is_some());
+    assert!(engine.heard("to reserve a segment for dead letters", PATIENCE).is_some());
+    assert!(!is_full(&engine.status()), "no write has failed");
+    disk.fill(engine);
+    disk.follow_doctor("disk space");
+    let ended = finish(disk.start(), 2 * DISK_MIB);
+    assert_no_write_failed(&ended);
+    assert!(!ended.log.iter().any(|line| line.contains("the disk can fill up")), "the engine agrees with doctor");
+}
+
+#[test]
+fn retention_follows_free_space_across_streams() {
+    let streams = json!([{"name": "old", "topics": ["old"]}]);
+    let storage = json!({"segment_bytes": 1 << 20, "buffer_bytes": 1 << 20, "streams": streams});
+    let Some(mut disk) = SmallDisk::new("retention_follows_free_space_across_streams", storage) else { return };
+    disk.config["dlq"] = json!({"failed_disk_bytes": 1 << 20, "shed_disk_bytes": 1 << 20});
+    disk.config["storage"]["streams"][0]["topics"] = json!(["a"]);
+    finish(disk.start(), 4);
+    disk.config["storage"]["streams"] = streams;
+    assert_eq!(disk.doctor("disk space")["level"], "problem");
+    disk.follow_doctor("free space");
+    assert_eq!(disk.doctor("disk space")["level"], "ok");
+    let ended = finish(disk.start(), 2 * DISK_MIB);
+    assert_no_write_failed(&ended);
+    assert!(ended.log.iter().any(|line| line.contains("storage.min_free_bytes deleted events")), "{:#?}", ended.log);
+    let min_free_bytes = disk.config["storage"]["min_free_bytes"].as_u64().unwrap();
+    let free_bytes = disk.free_bytes();
+    assert!(free_bytes.abs_diff(min_free_bytes) < 3 << 20, "{free_bytes} free for {min_free_bytes}");
+    let files = fs::read_dir(disk.folder.path().join("log/old")).unwrap().count();
+    assert_eq!(files, 2, "the idle stream has the oldest events, and keeps only its last segment and that index");
+}
