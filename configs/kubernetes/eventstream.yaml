@@ -28,6 +28,10 @@ data:
     xdp: {interface: eth0}
     storage: {directory: /var/lib/eventstream}
     log: {format: json}
+    # Lets Prometheus scrape the pods. Until you configure users, every host that reaches the node can read metrics and reports.
+    admin: {address: 0.0.0.0}
+    # Create the Secret eventstream-access first: see docs/kubernetes.md.
+    # access: {users_file: /etc/eventstream-access/users.yaml}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -44,6 +48,10 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: eventstream
+      annotations:
+        prometheus.io/scrape: "true"
+        prometheus.io/port: "8080"
+        prometheus.io/path: /metrics
     spec:
       serviceAccountName: eventstream
       automountServiceAccountToken: false
@@ -64,6 +72,9 @@ spec:
               protocol: UDP
               containerPort: 8082
               hostPort: 8082
+            - name: admin
+              containerPort: 8080
+              hostPort: 8080
           securityContext:
             # Kubernetes gives capabilities to root alone.
             runAsUser: 0
@@ -89,13 +100,17 @@ spec:
             httpGet: {host: 127.0.0.1, port: 8080, path: /livez}
             periodSeconds: 10
             timeoutSeconds: 5
+          # Unlike /readyz, this path needs no token when users are configured.
           readinessProbe:
-            httpGet: {host: 127.0.0.1, port: 8080, path: /readyz}
+            httpGet: {host: 127.0.0.1, port: 8080, path: /ready}
             periodSeconds: 5
             timeoutSeconds: 5
           volumeMounts:
             - name: configuration
               mountPath: /etc/eventstream
+              readOnly: true
+            - name: access
+              mountPath: /etc/eventstream-access
               readOnly: true
             - name: data
               mountPath: /var/lib/eventstream
@@ -105,6 +120,10 @@ spec:
         - name: configuration
           configMap:
             name: eventstream
+        - name: access
+          secret:
+            secretName: eventstream-access
+            optional: true
         # Events stay on their node.
         - name: data
           hostPath:

@@ -7,6 +7,7 @@ use eventstream_tests::client::{PATIENCE, publish};
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::http::{self, Answer};
+use eventstream_tests::users::Users;
 use serde_json::Value;
 
 /// Asks until the reasons are these, and lives all the time.
@@ -40,6 +41,17 @@ fn a_paused_engine_is_not_ready() {
     wait_for(engine.http_port(), &["paused"]);
     engine.set_state("running");
     wait_for(engine.http_port(), &[]);
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_probe_without_a_token_learns_only_whether_the_engine_is_ready() {
+    let users = Users::new();
+    let engine = Setup::default().config(&users.section("")).with_http().start();
+    let get = |path| http::get(engine.http_port(), path).unwrap();
+    assert_eq!((get("/ready").status, get("/readyz").status), (200, 401));
+    engine.set_state("paused");
+    assert_eq!(get("/ready"), Answer { status: 503, body: "not ready".into() });
     engine.drain().assert_balanced();
 }
 

@@ -69,6 +69,13 @@ fn the_engine_runs_in_its_image_with_what_the_manifests_give_it() {
     for probe in ["startupProbe", "livenessProbe", "readinessProbe"] {
         engine.wait_for_probe(&pod["containers"][0][probe]["httpGet"]);
     }
+    let port: u16 = of_kind("DaemonSet")["spec"]["template"]["metadata"]["annotations"]["prometheus.io/port"]
+        .as_str()
+        .unwrap()
+        .parse()
+        .unwrap();
+    // Prometheus scrapes the node's address, so a listener on 127.0.0.1 alone must not pass.
+    engine.wait_for_probe(&serde_json::json!({"host": "127.0.0.2", "port": port, "path": "/metrics"}));
     let status: Value = serde_json::from_str(&engine.command(&["status", "--json"])).unwrap();
     let queue = &status["queues"][0];
     assert!(queue["mode"].as_str().unwrap().starts_with("xdp-native"), "{queue}");

@@ -21,6 +21,8 @@ use crate::server::access::{AccessControl, Credential, Denied, Identity};
 
 /// For supervisors, which only want to know whether anything answers.
 pub(super) const OPEN_PATH: &str = "/livez";
+/// For readiness probes that cannot send a token, such as the kubelet's.
+pub(super) const READY_PATH: &str = "/ready";
 
 /// The same routes for clients that may use them.
 pub(super) fn guarded(router: Router, access: Arc<AccessControl>) -> Router {
@@ -52,7 +54,7 @@ async fn authorize(
     request: Request,
     next: Next,
 ) -> Response {
-    if request.uri().path() == OPEN_PATH {
+    if matches!(request.uri().path(), OPEN_PATH | READY_PATH) {
         return next.run(request).await;
     }
     let identity = match identify(&access, &peer, &request) {

@@ -1,5 +1,5 @@
 //! The admin interface over HTTP: `/metrics` for Prometheus, `/report` with the live ledger, `/health` with the state, for
-//! supervisors `/livez` and `/readyz`, and for people a [page]. Users with the right may change the log's levels at `/log/level`.
+//! supervisors `/livez`, `/ready` and `/readyz`, and for people a [page]. Users with the right may change the log's levels at `/log/level`.
 //!
 //! ```text
 //!   connections   accepts clients, with or without TLS, and bounds what they may cost
@@ -40,6 +40,7 @@ pub async fn serve(address: SocketAddr, control: Control) -> Result<SocketAddr, 
         .route("/report", get(report))
         .route("/health", get(|Extract(control): Extract<Control>| async move { control.state().name() }))
         .route(authorize::OPEN_PATH, get(|| async { "alive" }))
+        .route(authorize::READY_PATH, get(ready))
         .route("/readyz", get(readiness))
         .merge(changes(&control))
         .with_state(control.clone())
@@ -99,6 +100,12 @@ async fn readiness(Extract(control): Extract<Control>) -> Result<impl IntoRespon
     let obstacles = elsewhere(move || control.obstacles()).await?;
     let status = if obstacles.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     Ok((status, Json(obstacles)))
+}
+
+/// Responds with the status of `/readyz`, without its reasons.
+async fn ready(Extract(control): Extract<Control>) -> Result<impl IntoResponse, StatusCode> {
+    let is_ready = elsewhere(move || control.obstacles().is_empty()).await?;
+    Ok(if is_ready { (StatusCode::OK, "ready") } else { (StatusCode::SERVICE_UNAVAILABLE, "not ready") })
 }
 
 async fn put_log_level(Extract(control): Extract<Control>, levels: String) -> (StatusCode, String) {
