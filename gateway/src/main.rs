@@ -33,6 +33,7 @@ mod target;
 mod template;
 
 use std::io::IsTerminal as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -114,10 +115,18 @@ fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err((code, error)) => {
-            eprintln!("eventstream-gateway: {error}");
+            // The prefix gives a line error priority in the journal: see sd-daemon(3).
+            let priority = if is_journal() { "<3>" } else { "" };
+            format!("eventstream-gateway: {error}").lines().for_each(|line| eprintln!("{priority}{line}"));
             ExitCode::from(code)
         }
     }
+}
+
+/// Returns whether standard error is the journal, whose device and inode systemd passes in `JOURNAL_STREAM`.
+fn is_journal() -> bool {
+    let own = std::fs::metadata("/proc/self/fd/2").map(|own| format!("{}:{}", own.dev(), own.ino()));
+    own.is_ok_and(|own| std::env::var("JOURNAL_STREAM") == Ok(own))
 }
 
 /// An error: the exit code, and what is wrong.

@@ -1,8 +1,15 @@
 //! An engine under a supervisor such as systemd: it says that it is ready, how it is, and that it ends, and feeds the watchdog while
 //! its data threads turn.
 
+use std::fs::{self, File};
+use std::net::TcpListener;
+use std::os::unix::fs::MetadataExt as _;
+use std::process::Command;
+
 use eventstream::frame::Priority;
+use eventstream_tests::binaries;
 use eventstream_tests::client::{PATIENCE, publish};
+use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::held::Held;
 use eventstream_tests::supervisor::Supervisor;
@@ -42,6 +49,36 @@ fn the_watchdog_is_fed_only_while_every_data_thread_turns() {
     drop(held);
     supervisor.wait_for("WATCHDOG=1");
     engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_failed_start_has_error_priority_and_is_retried_only_if_that_can_help() {
+    let unit = include_str!("../../packaging/eventstream.service");
+    let setting = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).expect(key);
+    let final_code: i32 = setting("RestartPreventExitStatus=").parse().unwrap();
+    let (variable, value) = setting("Environment=").split_once('=').unwrap();
+    let folder = DataFolder::new();
+    let [config, journal] = ["config.yaml", "journal"].map(|name| folder.path().with_file_name(name));
+    let start = |program: &std::path::Path, verb: &str, text: &str, value: &str| {
+        fs::write(&config, text).unwrap();
+        let stream = File::create(&journal).unwrap();
+        let metadata = stream.metadata().unwrap();
+        let mut command = Command::new(program);
+        command.args([verb, "--config"]).arg(&config).env(variable, value).stderr(stream);
+        let status = command.env("JOURNAL_STREAM", format!("{}:{}", metadata.dev(), metadata.ino())).status().unwrap();
+        let log = fs::read_to_string(&journal).unwrap();
+        assert!(log.lines().last().is_some_and(|line| line.starts_with("<3>")), "{log}");
+        assert!(log.lines().all(|line| line.starts_with('<')), "{log}");
+        status.code().unwrap()
+    };
+    for invalid in ["topcis: []\ninptus: []", "access: {users_file: /nonexistent}", "process: {user: no-such-user}"] {
+        assert_eq!(start(binaries::engine(), "run", invalid, value), final_code, "{invalid}");
+    }
+    assert_eq!(start(binaries::gateway(), "bridge", "brigdes: []", value), final_code);
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let in_use = format!("listen: {{udp_port: 0, tcp_port: {}}}", taken.local_addr().unwrap().port());
+    assert_eq!(start(binaries::engine(), "run", &in_use, value), 75);
+    assert_eq!(start(binaries::engine(), "run", &in_use, ""), 2, "outside the unit");
 }
 
 #[test]

@@ -9,6 +9,8 @@ use tokio::sync::{mpsc, oneshot};
 /// Interval of the lines that keep an asker waiting: clients of the control socket give up after ten seconds without any.
 const KEEPALIVE: Duration = Duration::from_secs(2);
 const DRAINING: &str = "the engine is draining and does not reload";
+/// Precedes the keys that a reload could not apply. Released engines use the same words.
+const NEEDS_RESTART: &str = "these changes need a restart: ";
 
 /// A request to read the configuration again, and the way back to the asker.
 #[derive(Debug)]
@@ -18,6 +20,11 @@ impl ReloadRequest {
     /// One that nobody waits for.
     pub const fn by_signal() -> Self {
         Self(None)
+    }
+
+    /// Returns whether the control socket's response to a reload lists changes that were not applied.
+    pub fn needs_restart(response: &str) -> bool {
+        response.contains(NEEDS_RESTART)
     }
 
     /// Tells the asker the keys that need a restart, or why nothing has changed.
@@ -56,7 +63,7 @@ impl Reloads {
         };
         Ok(match restart.as_slice() {
             [] => "configuration reloaded".to_owned(),
-            keys => format!("configuration reloaded; these changes need a restart: {}", keys.join(", ")),
+            keys => format!("configuration reloaded only in part; {NEEDS_RESTART}{}", keys.join(", ")),
         })
     }
 }

@@ -22,8 +22,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use eventstream::admin::Request;
+use eventstream::admin::{ReloadRequest, Request};
 use eventstream::cli::{ClusterOptions, DlqCommand, LogCommand, SubscriptionsCommand, UserCommand, Verdict};
+use eventstream::config::LogFormat;
 
 use control_socket::{ask, ask_for_letters};
 use doctor::DoctorOptions;
@@ -97,8 +98,8 @@ enum Command {
     },
     /// Makes a running engine reload its configuration file, and waits for the result.
     ///
-    /// Exit codes: 0, the changes are in force, except for those named: they need a restart. 2, the engine refused the file and keeps its
-    /// configuration.
+    /// Exit codes: 0, all changes are applied. 1, the listed changes need a restart, and the others are applied. 2, the engine refused
+    /// the file and keeps its configuration.
     Reload {
         /// The running engine's configuration file, needed if it sets control.socket.
         #[arg(long)]
@@ -146,8 +147,10 @@ fn main() -> ExitCode {
         Command::Top(options) => top::run(&options),
         Command::State { action, config } => state::run(&action, config.as_deref()),
         Command::Reload { config } => ask(&Request::Reload, config.as_deref()).and_then(|answer| {
-            print(answer.as_str().unwrap_or_default())?;
-            Ok(ExitCode::SUCCESS)
+            let answer = answer.as_str().unwrap_or_default();
+            print(answer)?;
+            // `systemctl reload` shows only the exit code.
+            Ok(ExitCode::from(u8::from(ReloadRequest::needs_restart(answer))))
         }),
         Command::Log { command } => command.run().map(code),
         Command::Subscriptions { command } => command.run(ask).map(|()| ExitCode::SUCCESS),
@@ -156,8 +159,7 @@ fn main() -> ExitCode {
         Command::Dlq { command } => command.run(ask_for_letters).map(code),
     };
     result.unwrap_or_else(|message| {
-        // If standard error is closed, only the exit code tells.
-        let _ = writeln!(std::io::stderr(), "eventstream: {message}");
+        logging::print_error(&message, LogFormat::Text);
         ExitCode::from(FAILED)
     })
 }

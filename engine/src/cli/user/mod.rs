@@ -16,7 +16,8 @@ use edit::UsersFile;
 pub enum UserCommand {
     /// Adds a user and prints its token, which is shown only this once.
     ///
-    /// What is not given is not allowed. A running engine knows the user after `eventstream reload`.
+    /// What is not given is not allowed. An engine that was started with access.users_file knows the user after
+    /// `eventstream reload`. Any other engine needs a restart.
     Add(Box<NewUser>),
     /// Lists users and what they may do.
     List {
@@ -183,7 +184,11 @@ impl NewUser {
         if file.is_new() {
             eprintln!("eventstream: made {path}; the engine's own user has to be able to read it");
         }
-        eprintln!("eventstream: added `{}` to {path}; `eventstream reload` puts it in force", self.name);
+        eprintln!(
+            "eventstream: added `{}` to {path}; `eventstream reload` applies it if the engine was started with access.users_file. \
+             Otherwise set that key and restart the engine, which accepts clients without a token until then",
+            self.name
+        );
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ mod lines;
 mod repeats;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
-use std::io::{self, IsTerminal as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::os::linux::fs::MetadataExt as _;
 use std::sync::Arc;
 
@@ -88,6 +88,14 @@ impl Messages {
             self.output.print(lines);
         }
     }
+}
+
+/// Prints the error that a command exits with while no log is running. In the journal it gets error priority.
+pub fn print_error(message: &str, format: LogFormat) {
+    let lines = Lines::new(false, is_journal());
+    lines.set_json(format == LogFormat::Json);
+    // If standard error is closed, only the exit code tells.
+    let _ = io::stderr().write_all(lines.plain(Level::ERROR, &format!("eventstream: {message}")).as_bytes());
 }
 
 /// The levels of the engine's own modules begin with its name. The cluster's is also a package.

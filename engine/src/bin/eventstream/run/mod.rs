@@ -18,7 +18,7 @@ use eventstream::runtime::threads::{self, ThreadWork};
 use eventstream::topology;
 
 use crate::control_socket::socket_paths;
-use crate::logging::Messages;
+use crate::logging::{Messages, print_error};
 use crate::options::{LayoutOptions, configured, machine_of, planned};
 use crate::output::Output;
 use crate::sandbox::Rights;
@@ -30,6 +30,8 @@ use supervisor::Supervisor;
 const UNBALANCED: u8 = 1;
 /// Exit code of `eventstream run` when events were lost because event log writes failed until the engine ended.
 const LOST_AT_THE_END: u8 = 3;
+/// `EX_TEMPFAIL` of sysexits.h.
+const TEMPORARY_FAILURE: u8 = 75;
 
 /// How long the engine waits at its end for a reader of the ledger: long enough for a pager, but not for ever if a script has forgotten
 /// its pipe.
@@ -82,21 +84,32 @@ pub fn run(options: &RunOptions) -> Result<ExitCode, String> {
     if options.check_config {
         return check_config(&config, options.json);
     }
-    let rights = Rights::take(&config, options.layout.config.as_deref(), options.report.as_deref())?;
-    options.report.as_deref().map_or(Ok(()), report_file::check)?;
+    let rights = Rights::take(&config, options.layout.config.as_deref(), options.report.as_deref())
+        .and_then(|rights| options.report.as_deref().map_or(Ok(()), report_file::check).map(|()| rights));
+    let Ok(rights) = rights.inspect_err(|message| print_error(message, config.log.format)) else {
+        return Ok(ExitCode::from(FAILED));
+    };
     let raised = descriptors::raise_limit();
     let log = Messages::start(&config.log).map_err(|error| format!("cannot start the log's thread: {error}"))?;
     if let Err(error) = raised {
         tracing::warn!(%error, "cannot raise the limit of open files; the engine serves fewer TCP clients");
     }
-    let result = run_engine(options, config, &log, &rights);
+    let result = run_engine(options, config.clone(), &log, &rights);
     log.print_rest();
     let code = result.unwrap_or_else(|message| {
         log.error(&format!("eventstream: {message}"));
-        FAILED
+        failure_code(&config)
     });
     let _ = log.output.flush(LEDGER_PATIENCE);
     Ok(ExitCode::from(code))
+}
+
+/// Returns the exit code of a failed start. A supervisor can ask for a separate code where a retry may help, which is whenever
+/// `--check-config` accepts the configuration: a port or the data directory may be in use only for now.
+fn failure_code(config: &Config) -> u8 {
+    let is_valid = || planned(config, &machine_of(config)).is_ok() && eventstream::engine::check_files(config).is_ok();
+    let is_requested = std::env::var_os("EVENTSTREAM_EXIT_TEMPFAIL").is_some_and(|value| value == "1");
+    if is_requested && is_valid() { TEMPORARY_FAILURE } else { FAILED }
 }
 
 /// Runs the engine to its end and prints the ledger. Returns the code that the process ends with.
