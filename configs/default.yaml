@@ -351,8 +351,8 @@ retry:
   # a power of two in 16..=65536 (events)
   queue_depth: 1024
 
-# Memory for copies of events whose worker holds its share of a frame pool. When it is full too, datagram events are
-# dead-lettered as link_full. TCP events stay in their slots, and the engine stops reading events of that class; only those for a
+# Memory for copies of events whose worker holds its share of a frame pool. When it is full too, datagram events wait
+# (control.burst_ms) or are dead-lettered as link_full. TCP events stay in their slots, and the engine stops reading events of that class; only those for a
 # stalled worker are dead-lettered.
 spill:
   # Bytes for each class, at least two frames of limits.frame_bytes.
@@ -570,6 +570,12 @@ control:
   # The shortest time in a state before a milder one may follow.
   # 0..=600000 (ms)
   dwell_ms: 1000
+
+  # A burst of datagrams waits in the socket buffer or the RX ring while its worker is making progress. This is how long it may block
+  # events of other classes or priorities in the same buffer or ring. It is also how long queue depth, pool use or latency must stay
+  # above a threshold before the engine sheds. When the kernel drops datagrams that were waiting, both times end at once.
+  # 0..=600000 (ms, 0: datagrams never wait)
+  burst_ms: 5000
 
   # The engine leaves a state that sheds only if the busiest data thread, with the shed events added to its load, would be busy for at
   # most this share of its time. Queues cannot tell, because they are short while events are shed. After 60 dwell times the

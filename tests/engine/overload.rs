@@ -193,7 +193,7 @@ fn hysteresis_halves_the_transitions_of_a_swinging_load() {
     };
     let inputs = |leave: u32| {
         format!(
-            "dropping: {{queue_depth_percent: off, pool_used_percent: off, loss_per_million: off, \
+            "burst_ms: 0\n  dropping: {{queue_depth_percent: off, pool_used_percent: off, loss_per_million: off, \
              worker_latency_ms: {{enter: 10, leave: {leave}}}}}\n  \
              emergency: {{queue_depth_percent: off, pool_used_percent: off, worker_latency_ms: off, loss_per_million: off}}"
         )

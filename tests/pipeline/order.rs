@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use eventstream::control::State;
-use eventstream::dispatch::TopicEntry;
+use eventstream::dispatch::{BurstLimits, TopicEntry};
 use eventstream::frame::{Class, FrameHeader, Priority, encode};
 use eventstream::metrics::{Counter, Ledger};
 use eventstream::worker::Outcome;
@@ -80,11 +80,13 @@ fn strict_topics() -> Vec<TopicEntry> {
     (0..TOPICS).map(|number| TopicEntry { strict: true, ..topic(&name(number), class(number)) }).collect()
 }
 
-fn spec(plan: Plan) -> PipelineSpec {
+fn spec(seed: u64, plan: Plan) -> PipelineSpec {
     let tight = PipelineSpec {
         sources: SOURCES,
         workers: [2, 2, 1],
         spsc_depth: 16,
+        // Every second seed parks what finds no capacity, instead of dead-lettering it.
+        bursts: seed.is_multiple_of(2).then_some(BurstLimits { blocking_ns: 1_000_000_000, drain_ns: 1_000_000_000 }),
         dedup: [false; 3],
         topics: if plan.retries { strict_topics() } else { Vec::new() },
         ..PipelineSpec::default()
@@ -111,7 +113,7 @@ impl Run {
     fn new(seed: u64, plan: Plan) -> Self {
         let log = Log::default();
         let mut seeds = Rng::with_seed(seed ^ 1);
-        let spec = spec(plan);
+        let spec = spec(seed, plan);
         let pipeline = Pipeline::new(&spec, |_, _| recorder(&log, plan.retries.then(|| seeds.u64(..))));
         Self { random: Rng::with_seed(seed), plan, pipeline, log, next_sequence: HashMap::new(), table: spec.topics }
     }

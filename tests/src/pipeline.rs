@@ -12,14 +12,15 @@ use eventstream::acks::{AckSender, AckStatus};
 use eventstream::control::{State, StateCell};
 use eventstream::dedup::{Claimer, DedupConfig, DedupTable, GapTable};
 use eventstream::dispatch::{
-    Dispatcher, DispatcherSpec, Link, LinkSpec, SourceAccount, SpillPool, TopicEntry, TopicTableCell, WindowLimits,
+    BurstLimits, Dispatcher, DispatcherSpec, Link, LinkSpec, SourceAccount, SpillPool, TopicEntry, TopicTableCell,
+    WindowLimits,
 };
 use eventstream::frame::{Class, FrameHeader, Limits, Parser, Priority, Transport, encode};
 use eventstream::ingest::memory::{MemoryBackend, MemorySender};
 use eventstream::ingest::{IngestAgent, Intake, IntakeSpec};
 use eventstream::memory::{Event, FramePool, Frames, PoolGauges, PoolSpec, Region};
 use eventstream::metrics::{Counter, CounterBlock, Ledger, Processed, Totals};
-use eventstream::queue::{Feedback, Progress, mpsc, spsc};
+use eventstream::queue::{Backpressure, Feedback, Progress, mpsc, spsc};
 use eventstream::runtime::agent::Agent;
 use eventstream::runtime::clock::{Clock, Nanos};
 use eventstream::runtime::invoker::Invoker;
@@ -51,6 +52,8 @@ pub struct PipelineSpec {
     pub spill_slots: usize,
     pub spill_slot_bytes: usize,
     pub stall_ns: Nanos,
+    /// Turns backpressure on the sources on.
+    pub bursts: Option<BurstLimits>,
     pub retry: RetryPolicy,
     pub retry_depth: usize,
     pub dedup: [bool; 3],
@@ -85,6 +88,7 @@ impl Default for PipelineSpec {
             spill_slots: 4,
             spill_slot_bytes: 2048,
             stall_ns: 1_000_000_000,
+            bursts: None,
             retry: RetryPolicy { max_attempts: 3, backoff_initial_ns: 10_000_000, backoff_max_ns: 1_000_000_000 },
             retry_depth: 16,
             dedup: [false, true, false],
@@ -110,6 +114,7 @@ struct Observed {
     pools: Vec<(String, Arc<PoolGauges>)>,
     /// Per source.
     feedback: Vec<Arc<Feedback>>,
+    backpressure: Vec<Arc<Backpressure>>,
     stalled_links: Arc<AtomicU64>,
     worker_depths: Vec<(Class, spsc::Depth<Event>)>,
     dead_letter_depths: Vec<spsc::Depth<DeadLetter>>,
@@ -211,6 +216,7 @@ impl Maker<'_> {
         let mut senders = Vec::new();
         for (index, (pool, queue)) in pools.into_iter().zip(queues).enumerate() {
             self.observed.feedback.push(Arc::default());
+            self.observed.backpressure.push(Arc::default());
             let (sender, backend) = MemoryBackend::new();
             let parser = parser(self.spec.max_priority);
             let intake = Intake::new(IntakeSpec { pool, queue, parser, waker: None });
@@ -252,7 +258,11 @@ impl Maker<'_> {
             accounts,
             clock: self.clock.clone(),
         };
-        let agent = Dispatcher::new(spec);
+        let mut agent = Dispatcher::new(spec);
+        if let Some(limits) = self.spec.bursts {
+            agent = agent.with_backpressure((0..=u8::MAX).zip(self.observed.backpressure.clone()).collect(), limits);
+        }
+        self.observed.pending.push(agent.parked_gauge());
         self.observed.blocks.push(agent.counters().block());
         self.observed.stalled_links = agent.stalled_links_gauge();
         self.agents.push(Box::new(agent));
@@ -455,6 +465,11 @@ impl Pipeline {
     /// What the dispatcher has told a source.
     pub fn progress(&self, source: usize) -> Progress {
         self.observed.feedback[source].read()
+    }
+
+    /// Returns the backpressure signals of a source.
+    pub fn backpressure(&self, source: usize) -> &Backpressure {
+        &self.observed.backpressure[source]
     }
 
     /// Links whose workers stand still, as of the dispatcher's last housekeeping.

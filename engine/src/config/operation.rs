@@ -25,6 +25,9 @@ pub struct Control {
     /// Shortest time in a state before a milder one may follow.
     #[serde(rename = "dwell_ms", serialize_with = "millis")]
     pub dwell: Duration,
+    /// Time for which a backlog counts as a burst instead of an overload. Zero turns backpressure on datagrams off.
+    #[serde(rename = "burst_ms", serialize_with = "millis")]
+    pub burst: Duration,
     /// The engine leaves a state only if the busiest data thread, with the shed events added to its load, would be busy for at most this
     /// share of its time. 0: not considered.
     pub readmit_percent: u32,
@@ -40,6 +43,7 @@ impl Default for Control {
             socket: None,
             evaluate: Duration::from_millis(100),
             dwell: Duration::from_millis(1000),
+            burst: Duration::from_millis(5000),
             readmit_percent: 80,
             dropping: Thresholds {
                 queue_depth_percent: Some(Threshold { enter: 75, leave: 50 }),
@@ -67,6 +71,7 @@ impl Control {
             socket: s.optional_text("socket", "an absolute path", socket_path),
             evaluate: s.millis("evaluate_ms", range(10, 10_000, "ms"), d.evaluate),
             dwell: s.millis("dwell_ms", range(0, 600_000, "ms"), d.dwell),
+            burst: s.millis("burst_ms", range(0, 600_000, "ms, 0: datagrams never wait"), d.burst),
             readmit_percent: s.integer(
                 "readmit_percent",
                 range(0, 100, "percent, 0: not looked at"),

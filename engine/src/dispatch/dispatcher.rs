@@ -1,8 +1,9 @@
 //! The dispatcher: takes events off the ingest queue, decides class and worker, and moves them to the worker's ring.
 //!
 //! - **Thread**: its runner's. **In**: one MPSC queue. **Out**: one ring for each worker, the dead letter link.
-//! - **Overload**: it never waits. Events that would pin more than the worker's share of a pool's slots are copied to the spill pool
-//!   of their class. Datagram events are dead-lettered with `link_full` when that pool or the worker's ring is full. TCP agents learn
+//! - **Overload**: it never blocks. Events that would pin more than the worker's share of a pool's slots are copied to the spill pool
+//!   of their class. When that pool or the worker's ring is full, datagram events [wait](super::bursts), or are dead-lettered with
+//!   `link_full` if they cannot. TCP agents learn
 //!   which classes hold their share of slots or credits, and read no more events of those; events already on their way stay
 //!   in their slots. For a stalled worker TCP agents do not wait: its events are dead-lettered, too.
 //! - **Invariant**: every event taken is dispatched, dead-lettered or lost, and counted as exactly one of them.
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::account::SourceAccount;
+use super::bursts::Bursts;
 use super::link::{AdmissionPriority, Link};
 use super::replicated::Replicated;
 use super::routes::{Destination, Destinations, RUN, Routes};
@@ -29,13 +31,15 @@ use crate::metrics::{Counter, Counters, DeadLetterReason, Spans};
 use crate::queue::mpsc;
 use crate::queue::picks::Picks;
 use crate::runtime::StateCell;
-use crate::runtime::agent::{Agent, Cycle};
+use crate::runtime::agent::{Agent, Blocking, Cycle};
 use crate::runtime::clock::{Clock, Nanos};
 use crate::storage::{DeadLetterSender, Sent};
 
 /// Events a duty cycle takes: at least what a source brings in one of its own (64 datagrams of 23 events), so that on a
 /// shared core the queue in front does not grow from cycle to cycle.
 const BURST: usize = 2048;
+/// Polling interval while a source waits: a worker on another thread does not wake the dispatcher when it frees capacity.
+const WAIT_POLL_NS: Nanos = 1_000_000;
 
 /// What a dispatcher is made of.
 pub struct DispatcherSpec {
@@ -68,12 +72,14 @@ pub struct Dispatcher {
     destinations: Destinations,
     sampler: Option<Sampler>,
     stalled_links: Arc<AtomicU64>,
+    /// Time of the last housekeeping.
+    now: Nanos,
 }
 
 /// The dispatcher without its queue, which hands it the events one by one.
 pub(super) struct Router {
     pub(super) links: Vec<Link>,
-    spill: [SpillPool; 3],
+    pub(super) spill: [SpillPool; 3],
     frames: Frames,
     topics: Arc<TopicTableCell>,
     pub(super) dead_letters: DeadLetterSender,
@@ -92,7 +98,8 @@ pub(super) struct Router {
     pub(super) settled: Box<[u64]>,
     /// Where events of replicated topics go.
     pub(super) replicated: Option<Replicated>,
-    counters: Counters,
+    pub(super) bursts: Bursts,
+    pub(super) counters: Counters,
     releaser: Releaser,
     waits: Waits,
 }
@@ -128,6 +135,7 @@ impl Dispatcher {
             pin_limits,
             settled: vec![0; frames.pool_count()].into(),
             replicated: None,
+            bursts: Bursts::default(),
             counters: Counters::default(),
             releaser: Releaser::new(frames.clone()),
             links,
@@ -142,7 +150,7 @@ impl Dispatcher {
             waits: Waits::new(clock),
         };
         let destinations = Destinations::new();
-        Self { name, queue, table, router, destinations, sampler: None, stalled_links: Arc::default() }
+        Self { name, queue, table, router, destinations, sampler: None, stalled_links: Arc::default(), now: 0 }
     }
 
     /// Shows the events to a sampler.
@@ -226,6 +234,7 @@ impl Router {
         for account in &self.accounts {
             account.feedback.tell(self.progress(account));
         }
+        self.publish_congestion();
     }
 
     /// Moves a run of events to their workers, one worker after the other: the loop over a worker's events keeps the ring's state in registers.
@@ -235,7 +244,7 @@ impl Router {
             let at = destinations.get(first).link;
             let (link, mut own) = (&mut self.links[at as usize], events.split_off(destinations.indices_of(at)));
             link.push_picks(&mut own, &destinations.words, &self.frames, &self.pin_limits[link.class() as usize]);
-            own.for_each(|(index, event)| self.forward(event, destinations.get(index), now));
+            own.for_each(|(index, event)| self.route_or_park(event, destinations.get(index), None, now));
         }
     }
 
@@ -255,6 +264,26 @@ impl Router {
         {
             gaps.observe(EventId(id));
         }
+        self.route_or_park(event, to, shedding, now);
+    }
+
+    #[inline(never)]
+    fn route_or_park(&mut self, event: Event, to: Destination, shedding: Option<Shedding>, now: Nanos) {
+        let waiting = if self.bursts.blocks(&event) { Some(event) } else { self.route(event, to, shedding, now) };
+        if let Some(event) = waiting {
+            self.bursts.park(event);
+        }
+    }
+
+    /// Sheds or forwards one event. Returns it if it has to wait.
+    #[inline]
+    pub(super) fn route(
+        &mut self,
+        event: Event,
+        to: Destination,
+        shedding: Option<Shedding>,
+        now: Nanos,
+    ) -> Option<Event> {
         let to = match &self.replicated {
             Some(lane) if lane.topics.have(self.frames.view(&event).topic_bytes()) => {
                 Destination { link: lane.link as u32, word: 0 }
@@ -265,83 +294,84 @@ impl Router {
         match shedding {
             // Events of a source that waits for credit are never shed.
             Some(shedding) if shedding.hits(&event) && !self.frames.slot(&event).is_reliable() => {
+                self.bursts.note_shed(&event, now);
                 self.dead_letter(event, self.links[to.link as usize].class(), shedding.reason, now);
+                None
             }
             _ => self.forward(event, to, now),
         }
     }
 
-    /// The slow path, for an event for which the link may lack room, or whose slot it may not pin.
-    #[inline(never)]
-    fn forward(&mut self, event: Event, to: Destination, now: Nanos) {
+    /// The slow path, for an event for which the link may lack room, or whose slot it may not pin. Returns the event if it has to wait.
+    #[inline]
+    fn forward(&mut self, event: Event, to: Destination, now: Nanos) -> Option<Event> {
         let (link, word) = (to.link as usize, to.word);
         let class = self.links[link].class();
         // A copy takes the room that its original may take.
         let priority = AdmissionPriority::of(&self.frames.slot(&event), &event);
-        let Some(event) = self.admit(event, class, link, now) else { return };
+        let event = match self.admit(event, class, link, now) {
+            Ok(event) => event,
+            Err(event) => return self.find_no_room(event, class, link, now),
+        };
         let pushed = self.links[link].push(priority, || event, word);
         debug_assert!(pushed, "the link has room, or the event would not have been admitted");
         if let Some(transition) = &mut self.transition {
             transition.queued(link, &self.links[link]);
         }
+        None
     }
 
-    /// Checks that the link has room for the event and may pin its slot. Returns the event to push: the same, or a copy. `None`: it
-    /// was dead-lettered.
+    /// Checks that the link has room for the event and may pin its slot. Returns the event to push: the same, or a copy. Without
+    /// room, the event is returned as the error.
     #[inline]
-    fn admit(&mut self, event: Event, class: Class, link: usize, now: Nanos) -> Option<Event> {
+    fn admit(&mut self, event: Event, class: Class, link: usize, now: Nanos) -> Result<Event, Event> {
         let slot = self.frames.slot(&event);
         let priority = AdmissionPriority::of(&slot, &event);
         if !self.links[link].has_room(priority) {
             self.refresh(now);
             if !self.links[link].has_room(priority) {
-                self.find_no_room(event, class, link, now);
-                return None;
+                return Err(event);
             }
         }
         if !self.links[link].is_new_slot(&slot) {
-            return Some(event);
+            return Ok(event);
         }
         let limit = self.pin_limits[class as usize][usize::from(slot.pool())];
         // A quarter more than other events may pin: critical events are rare, and a part of the slots belongs to no class.
         let limit = if priority == AdmissionPriority::Critical { limit + limit / 4 } else { limit };
         if self.links[link].pins(slot.pool()) < limit {
             self.links[link].pin_slot(&slot);
-            return Some(event);
+            return Ok(event);
         }
-        let event = self.copy_out(event, class, link, now)?;
+        let event = self.copy_out(event, class, link)?;
         let slot = self.frames.slot(&event);
         if self.links[link].is_new_slot(&slot) {
             self.links[link].pin_slot(&slot);
         }
-        Some(event)
+        Ok(event)
     }
 
     /// Replaces an event by a copy in the spill pool, because the worker pins its share of slots. Returns the event itself when it
-    /// stays in its slot, and `None` when it was dead-lettered.
+    /// stays in its slot, and as the error when there is no room.
     #[cold]
-    fn copy_out(&mut self, event: Event, class: Class, at: usize, now: Nanos) -> Option<Event> {
+    fn copy_out(&mut self, event: Event, class: Class, at: usize) -> Result<Event, Event> {
         let link = &self.links[at];
         let waits = self.frames.slot(&event).is_reliable() && !link.is_stalled();
         if waits && !link.has_room(AdmissionPriority::Lossy) {
             // A copy holds no credit: on the part of the ring that credits are given for it would take another's place.
-            return Some(event);
+            return Ok(event);
         }
         let spill = match &mut self.replicated {
             Some(lane) if lane.link == at => &mut lane.spill,
             _ => &mut self.spill[class as usize],
         };
         let Some(copy) = spill.copy(&event, &self.frames) else {
-            if waits {
-                return Some(event);
-            }
-            self.find_no_room(event, class, at, now);
-            return None;
+            return if waits { Ok(event) } else { Err(event) };
         };
         self.counters.add(Counter::COPIED_OUT, 1);
         self.settled[usize::from(event.pool())] += 1;
         self.releaser.release(event);
-        Some(copy)
+        Ok(copy)
     }
 
     #[cold]
@@ -387,9 +417,14 @@ impl Agent for Dispatcher {
             || router.transition.is_some()
             || router.replicated.is_some()
             || fault::is_armed(Stage::Dispatcher);
+        let was_parked = router.bursts.parked_count;
+        let resumed = if was_parked > 0 { router.retry_parked(table, shedding, cycle.now) } else { 0 };
         let count = queue.take_turns(BURST, |lane, available| {
             let count = lane.peek(0..available.min(RUN)).contiguous().len();
             let run = lane.peek(0..count);
+            if run.ahead(0).is_some_and(|first| router.bursts.blocks(first)) {
+                return;
+            }
             if let Some(first) = run.ahead(0).filter(|_| !router.waits.has_begun()) {
                 router.waits.begin(router.frames.arrival_ns(first));
             }
@@ -397,6 +432,7 @@ impl Agent for Dispatcher {
                 sampler.look(&run);
             }
             router.routes.of_run(table, &lane.peek(0..available), destinations);
+            router.bursts.observe(&run, destinations, &router.links);
             let events = lane.take_picks(count);
             if watches {
                 events
@@ -405,20 +441,27 @@ impl Agent for Dispatcher {
                 router.dispatch(events, destinations, cycle.now);
             }
         });
-        if count > 0 {
-            router.counters.add(Counter::DISPATCHER_TAKEN, count as u64);
+        if count + resumed > 0 {
+            router.counters.add(Counter::DISPATCHER_TAKEN, (count + was_parked - router.bursts.parked_count) as u64);
             queue.release();
         }
         router.publish();
         router.waits.publish();
-        count
+        count + resumed
+    }
+
+    fn blocking(&self) -> Blocking {
+        if self.router.bursts.is_waiting() { Blocking::Until(self.now + WAIT_POLL_NS) } else { Blocking::Allowed }
     }
 
     fn housekeeping(&mut self, now: Nanos) {
         if let Some(sampler) = &mut self.sampler {
             sampler.housekeeping(now);
         }
+        self.now = now;
         let router = &mut self.router;
+        router.bursts.housekeeping(router.state.get(), now);
+        router.bursts.publish_gauge();
         router.spill.iter_mut().for_each(SpillPool::housekeeping);
         router.replicated.iter_mut().for_each(|lane| lane.spill.housekeeping());
         let stalled = router.links.iter().filter(|link| link.is_stalled()).count();

@@ -13,6 +13,10 @@ use crate::runtime::clock::Nanos;
 use crate::runtime::waker::Waker;
 use crate::trace::Marker;
 
+/// Maximum time that one step of the clock adds to a wait. An idle dispatcher runs every 100 ms, so after a longer step the process
+/// was suspended, and its workers with it.
+pub(super) const TICK_MAX_NS: Nanos = 200_000_000;
+
 /// How much of a ring an event may use. A higher priority may use positions that are reserved for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AdmissionPriority {
@@ -62,6 +66,9 @@ pub struct Link {
     last_consumed: u64,
     last_progress_ns: Nanos,
     stalled: bool,
+    /// Time since the worker last completed an event. Unlike a stall, it includes waiting for the event log.
+    idle_ns: Nanos,
+    refreshed_ns: Nanos,
     /// Chooses events to trace.
     marker: Option<Box<Marker>>,
 }
@@ -75,6 +82,8 @@ impl Link {
             last_consumed: 0,
             last_progress_ns: 0,
             stalled: false,
+            idle_ns: 0,
+            refreshed_ns: 0,
             marker: None,
             spec,
         }
@@ -90,6 +99,16 @@ impl Link {
 
     pub fn is_stalled(&self) -> bool {
         self.stalled
+    }
+
+    /// Returns whether the ring has events and its worker is completing them, so that waiting will free capacity.
+    pub(super) fn is_draining(&self) -> bool {
+        self.spec.producer.occupied() > 0 && self.idle_ns <= self.spec.stall_ns
+    }
+
+    /// Returns whether half of the capacity for datagram events is in use.
+    pub(super) fn is_half_full(&self) -> bool {
+        self.spec.producer.occupied() >= self.limits[AdmissionPriority::Lossy as usize] / 2
     }
 
     #[inline]
@@ -193,6 +212,9 @@ impl Link {
     #[inline]
     pub fn refresh(&mut self, now: Nanos, settle: impl FnMut(u8, u64)) {
         let consumed = self.spec.producer.refresh();
+        let elapsed_ns = now.saturating_sub(std::mem::replace(&mut self.refreshed_ns, now)).min(TICK_MAX_NS);
+        let is_idle = consumed == self.last_consumed && self.spec.producer.occupied() > 0;
+        self.idle_ns = if is_idle { self.idle_ns + elapsed_ns } else { 0 };
         if consumed != self.last_consumed {
             self.last_consumed = consumed;
             self.last_progress_ns = now;

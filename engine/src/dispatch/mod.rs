@@ -2,6 +2,7 @@
 //! there is no room.
 
 mod account;
+mod bursts;
 mod dispatcher;
 mod link;
 mod pins;
@@ -17,6 +18,7 @@ mod windows;
 
 pub use crate::frame::UNNAMED_TOPICS;
 pub use account::SourceAccount;
+pub use bursts::BurstLimits;
 pub use dispatcher::{Dispatcher, DispatcherSpec};
 pub use link::{Link, LinkSpec};
 pub(crate) use replicated::ReplicatedRoute;

@@ -40,12 +40,16 @@ impl Dispatcher {
 }
 
 impl Router {
-    /// Dead-letters an event whose link is full.
+    /// Dead-letters an event whose link is full, or returns it if it may wait.
     #[cold]
-    pub(super) fn find_no_room(&mut self, event: Event, class: Class, link: usize, now: Nanos) {
+    pub(super) fn find_no_room(&mut self, event: Event, class: Class, link: usize, now: Nanos) -> Option<Event> {
+        if self.bursts.may_wait(&event, &self.links[link], now) {
+            return Some(event);
+        }
         if self.replicated.as_ref().is_some_and(|lane| lane.link == link && !lane.node.has_leader()) {
             self.dead_letters.explain_no_quorum();
         }
         self.dead_letter(event, class, DeadLetterReason::LinkFull, now);
+        None
     }
 }

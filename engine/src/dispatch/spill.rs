@@ -24,6 +24,10 @@ impl SpillPool {
         Peer::BYTES + event.length() as usize <= self.pool.slot_bytes()
     }
 
+    pub(super) fn is_half_full(&self) -> bool {
+        self.pool.free() < self.pool.slots() / 2
+    }
+
     /// Copies `event`; `None` when there is no room or it is larger than a slot. The original stays the caller's.
     pub fn copy(&mut self, event: &Event, frames: &Frames) -> Option<Event> {
         let length = BYTES_BEFORE_COPY + event.length() as usize;

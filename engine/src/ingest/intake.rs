@@ -5,11 +5,14 @@
 //! - **Invariant**: a datagram is validated whole and its events counted before the first is published.
 
 mod payloads;
+mod throttle;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use self::payloads::Split;
+pub use self::throttle::LaneOf;
+use self::throttle::Throttle;
 use super::inputs::InputReader;
 use super::pktgen::{self, HEAD_BYTES};
 use crate::fault::{self, Stage};
@@ -58,7 +61,10 @@ pub struct Intake {
     inputs: Option<Box<InputReader>>,
     pktgen: pktgen::Sequences,
     /// Payloads that wait for slots to be copied to.
-    split: Option<Box<Split>>,
+    split: Option<Split>,
+    /// Holds the payloads of `split` when their own slot is needed for the first copies.
+    scratch: Box<[u8]>,
+    throttle: Option<Throttle>,
 }
 
 impl Intake {
@@ -66,6 +72,8 @@ impl Intake {
         // A slot bounds a datagram, so none of these ever grows on the data path.
         let most = Parser::max_frames(spec.pool.slot_bytes()).max(CLAIM_EVENTS);
         Self {
+            scratch: vec![0; spec.pool.slot_bytes()].into(),
+            throttle: None,
             pool: spec.pool,
             counters: Counters::default(),
             parser: spec.parser,
@@ -296,8 +304,8 @@ impl Intake {
 
     /// Gives back what waits here, when nothing goes on any more.
     pub(super) fn end(&mut self) {
-        if let Some(split) = self.split.take() {
-            self.pool.give_back(split.slot());
+        if let Some(slot) = self.split.take().and_then(Split::slot) {
+            self.pool.give_back(slot);
         }
     }
 
@@ -313,6 +321,7 @@ impl Intake {
     pub fn flush_counters(&mut self) {
         self.pending_gauge.store(self.pending.len() as u64, Ordering::Release);
         self.counters.flush();
+        self.publish_kernel_drops();
         if let Some(inputs) = &mut self.inputs {
             inputs.housekeeping();
         }

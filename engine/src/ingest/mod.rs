@@ -112,6 +112,7 @@ impl<B: Backend> Agent for IngestAgent<B> {
     }
 
     fn start(&mut self) {
+        self.intake.start();
         self.backend.start(&mut self.intake);
     }
 

@@ -28,6 +28,7 @@ use super::{Backend, Intake};
 use crate::memory::{Peer, Slot};
 use crate::metrics::Counter;
 use crate::nic::{Messages, UdpSocket};
+use crate::queue::Lane;
 use crate::runtime::State;
 use crate::runtime::agent::{Blocking, Cycle};
 use crate::runtime::clock::Nanos;
@@ -106,6 +107,8 @@ pub struct UdpBackend {
     was_empty: bool,
     /// The pool had no slot when it was last asked.
     starving: bool,
+    /// The congested lane that this input feeds. Until it clears, the input's datagrams stay in the socket buffer.
+    waits_for: Option<Lane>,
     /// What the state asks for, and what the kernel has agreed to.
     should_refuse: bool,
     refuses: bool,
@@ -133,6 +136,7 @@ impl UdpBackend {
             now: 0,
             was_empty: false,
             starving: false,
+            waits_for: None,
             should_refuse: false,
             refuses: false,
             drain: Drain::Open,
@@ -159,7 +163,12 @@ impl UdpBackend {
 
     /// Whether it has something to do that no datagram announces.
     fn needs_turns(&self) -> bool {
-        !self.pending.is_empty() || self.starving || (self.should_refuse && self.drain != Drain::Over)
+        // An unwatched socket announces nothing, until a turn on an idle runner watches it again.
+        !self.pending.is_empty()
+            || !self.readiness.watches
+            || self.starving
+            || self.waits_for.is_some()
+            || (self.should_refuse && self.drain != Drain::Over)
     }
 
     pub fn socket(&self) -> &UdpSocket {
@@ -169,7 +178,9 @@ impl UdpBackend {
     /// Reads one batch into `pending`. Returns how many messages came.
     #[inline]
     fn read(&mut self, intake: &mut Intake) -> usize {
-        while self.slots.len() < self.messages.capacity() {
+        // An input under backpressure keeps what it has read, so it leaves half of the free slots to the others.
+        while self.slots.len() < self.messages.capacity() && (!self.is_input || self.slots.len() <= intake.pool.free())
+        {
             let Some(slot) = intake.pool.acquire() else { break };
             self.slots.push(slot);
         }
@@ -284,12 +295,15 @@ impl Backend for UdpBackend {
     fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
         self.now = cycle.now;
         let mut done = 0;
-        if self.pending.is_empty() && self.is_due(state, cycle) {
+        self.waits_for = self.waits_for.filter(|lane| intake.is_congested(*lane));
+        if self.waits_for.is_none() && self.pending.is_empty() && self.is_due(state, cycle) {
             let read = self.read(intake);
             done = read - self.pending.len(); // truncated ones and copies
         }
         let mut events = 0;
-        while let Some(message) = self.pending.pop_front() {
+        while self.waits_for.is_none()
+            && let Some(message) = self.pending.pop_front()
+        {
             let Received { slot, bytes, segment_bytes, datagrams, peer } = message;
             intake.counters.add(Counter::DATAGRAMS_SOCKET_RECEIVED, datagrams as u64);
             events += if self.is_input {
@@ -299,6 +313,7 @@ impl Backend for UdpBackend {
                 intake.segments(slot, bytes, segment_bytes, cycle.now, peer)
             };
             done += datagrams;
+            self.waits_for = intake.take_congested_lane().filter(|_| self.is_input);
             if intake.is_blocked() || events >= BURST_EVENTS {
                 break;
             }
@@ -308,7 +323,7 @@ impl Backend for UdpBackend {
         }
         if !cycle.busy {
             // The runner may block after this cycle.
-            let waits = self.starving || (state == State::Paused && !self.refuses);
+            let waits = self.starving || self.waits_for.is_some() || (state == State::Paused && !self.refuses);
             self.readiness.watch(&self.socket, !waits);
         }
         done
@@ -336,10 +351,10 @@ impl Backend for UdpBackend {
     }
 
     fn blocking(&self) -> Blocking {
-        if !self.pending.is_empty() {
+        if !self.pending.is_empty() && self.waits_for.is_none() {
             return Blocking::Forbidden;
         }
-        if self.starving {
+        if self.starving || self.waits_for.is_some() {
             return Blocking::Until(self.now + SLOT_PAUSE_NS);
         }
         match self.drain {

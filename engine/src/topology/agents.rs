@@ -118,7 +118,7 @@ pub(super) fn links(config: &Config, agents: &[&AgentPlan]) -> Vec<LinkPlan> {
     }
     for dispatcher in &dispatchers {
         for worker in agents.iter().filter(|agent| matches!(agent.role, Role::Worker(_))) {
-            let overload = "copied out, then dead-lettered link_full; TCP is not read before that";
+            let overload = "copied out, then sources wait; dead-lettered link_full if they cannot";
             add(&dispatcher.name, &worker.name, "spsc", u64::from(config.queues.spsc_depth), overload);
         }
     }

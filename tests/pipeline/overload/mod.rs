@@ -1,5 +1,6 @@
 //! A class that falls behind, or stands still for good, costs the others nothing, and everything is accounted for.
 
+mod bursts;
 mod slow_class;
 mod stuck_handler;
 

@@ -104,6 +104,8 @@ named! {
         DispatcherLost = "dispatcher_lost",
         /// Events copied out of their slots, so that these can be used again.
         CopiedOut = "copied_out",
+        /// Times that a worker fell behind and backpressure was applied to a datagram source.
+        DatagramWaits = "datagram_waits",
         /// Events that realtime workers took.
         TakenRealtime = "taken_realtime",
         /// Events that transactional workers took.
@@ -272,6 +274,7 @@ scalars! {
     DISPATCHER_DEAD_LETTERED = DispatcherDeadLettered;
     DISPATCHER_LOST = DispatcherLost;
     COPIED_OUT = CopiedOut;
+    DATAGRAM_WAITS = DatagramWaits;
     DUPLICATE = Duplicate;
     HANDLER_RETRIES = HandlerRetries;
     HANDLER_PANICS = HandlerPanics;

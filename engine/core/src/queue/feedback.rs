@@ -35,7 +35,7 @@ impl Lane {
 
 /// Some of the classes, and whether replicated topics are among them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ClassSet(u8);
+pub struct ClassSet(pub(super) u8);
 
 impl ClassSet {
     pub const fn is_empty(self) -> bool {

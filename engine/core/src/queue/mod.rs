@@ -4,6 +4,7 @@
 //! [`Taken`](spsc::Taken)), moves out what it has dealt with, and publishes its progress once a batch. A full queue is an
 //! answer, never a wait.
 
+mod backpressure;
 mod cells;
 mod feedback;
 #[cfg(all(test, loom_model))]
@@ -14,4 +15,5 @@ mod oracle;
 pub mod picks;
 pub mod spsc;
 
+pub use backpressure::{Backlog, Backpressure};
 pub use feedback::{ClassSet, Feedback, Lane, Progress};

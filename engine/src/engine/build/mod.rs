@@ -1,5 +1,6 @@
 //! Building what the plan says: pools, queues, agents, and the threads they are placed on.
 
+mod backpressure;
 pub(super) mod cluster;
 mod dead_letters;
 pub(super) mod inputs;
@@ -15,6 +16,7 @@ mod udp_sockets;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use self::backpressure::DatagramSources;
 use self::cluster::{ClusterNode, ClusterParts, Clustering};
 use self::dead_letters::DeadLetterLinks;
 use self::inputs::InputPorts;
@@ -238,7 +240,8 @@ pub(crate) fn build<F: HandlerFactory>(
     let relayed = std::mem::take(&mut sources.relayed);
     let mut inputs = sources.input_ports(&context);
     inputs.open(context.config, interface_index).map_err(EngineError)?;
-    let ports = sources.start(&mut context, &mut producers, &mut agents);
+    let mut datagram_sources = DatagramSources::new(topics.clone());
+    let ports = sources.start(&mut context, &mut producers, &mut agents, &mut datagram_sources);
     if let Some(clustering) = &mut clustering {
         clustering.connect_acks(&mut acks);
     }
@@ -259,7 +262,7 @@ pub(crate) fn build<F: HandlerFactory>(
         let acks = acks.sender(&plan.name);
         let parts = DispatcherParts { queue, links, spill, accounts, acks, dead_letters, replicated };
         let agent = dispatcher(&mut context, &plan, parts, &frames, &topics);
-        agents.insert(plan.name, agent);
+        agents.insert(plan.name, Box::new(datagram_sources.attach(&mut context, agent)));
     }
     let windowing = !spill.windows.is_empty();
     let mut claimers = claimers(&mut context, claiming)?;
@@ -358,7 +361,7 @@ fn dispatcher(
     parts: DispatcherParts,
     frames: &Frames,
     topics: &Arc<TopicTableCell>,
-) -> Box<dyn Agent> {
+) -> Dispatcher {
     let config = context.config;
     let depth = u64::from(config.queues.spsc_depth);
     let reserved = if config.tcp.enabled { depth / 2 } else { 0 };
@@ -393,7 +396,7 @@ fn dispatcher(
     context.observers.blocks.push(agent.counters().block());
     context.observers.stalled_links.push(agent.stalled_links_gauge());
     context.observers.spans.extend(agent.spans());
-    Box::new(agent)
+    agent
 }
 
 struct WorkerParts<'a> {

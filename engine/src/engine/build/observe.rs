@@ -12,6 +12,7 @@ use crate::metrics::{
     Counter, CounterBlock, DeadLetterReason, DedupLevels, FrameLevels, IngestReport, Latencies, Ledger, LostReason,
     MemoryReport, PoolLevels, Processed, Spans, Totals, WorkerReport,
 };
+use crate::queue::{Backlog, Backpressure};
 use crate::runtime::DrainStatus;
 use crate::runtime::clock::Nanos;
 use crate::storage::{DeadLetterGauges, DiskTroubles};
@@ -106,6 +107,8 @@ pub(crate) struct Observers {
     pub dead_letters: Option<Arc<DeadLetterGauges>>,
     /// Per dispatcher: links whose workers stand still.
     pub stalled_links: Vec<Arc<AtomicU64>>,
+    /// Backpressure signals of each datagram source.
+    pub backpressure: Vec<Arc<Backpressure>>,
     pub disk: DiskTroubles,
     pub dedup: Option<Arc<DedupTable>>,
 }
@@ -194,6 +197,11 @@ impl Observers {
     /// Whether a worker waits for the event log.
     pub fn is_log_awaited(&self) -> bool {
         self.depths.iter().any(DepthProbe::waits)
+    }
+
+    /// Returns the most severe backlog of any datagram source.
+    pub fn backlog(&self) -> Backlog {
+        self.backpressure.iter().map(|source| source.backlog()).max().unwrap_or_default()
     }
 
     pub fn stalled_links(&self) -> u64 {

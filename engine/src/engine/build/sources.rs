@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::backpressure::DatagramSources;
 use super::inputs::InputPorts;
 use super::pools::map_pool;
 use super::{Context, udp_sockets};
@@ -320,6 +321,7 @@ impl Sources {
         context: &mut Context<'_>,
         queues: &mut [Vec<mpsc::Producer<Event>>],
         agents: &mut HashMap<String, Box<dyn Agent>>,
+        datagram_sources: &mut DatagramSources,
     ) -> Ports {
         let ports = Ports {
             udp: self.udp.first().map_or(0, |(backend, _)| backend.socket().local_port()),
@@ -342,6 +344,7 @@ impl Sources {
             // The operator has chosen the priority of inputs: no listener's cap holds for it.
             let parser = context.parser(transport, Priority::Critical);
             let intake = intake.with_inputs(InputReader::new(context.inputs.clone(), ports.udp, parser));
+            let intake = datagram_sources.connect(context, &plan, &dispatchers[dispatcher], intake);
             let agent = make(context, &plan, intake);
             agents.insert(plan.name, agent);
         };

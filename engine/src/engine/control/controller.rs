@@ -3,8 +3,12 @@
 //! A harsher state is entered as soon as any input reaches its `enter` threshold. A milder one follows after the dwell time, when all
 //! inputs are at or below their `leave` thresholds and the shed events would fit, too: while the engine sheds, queues are short
 //! whatever the load. A state that an operator has set stays until the operator ends it.
+//!
+//! A burst fills queues and pools and raises latency just as an overload does. So these three inputs lead to a harsher state at once only
+//! if datagrams can no longer wait, never while they are waiting, and otherwise after the burst time.
 
 use crate::config::{Control, Threshold, Thresholds};
+use crate::queue::Backlog;
 use crate::runtime::State;
 use crate::runtime::clock::Nanos;
 
@@ -45,6 +49,9 @@ pub struct Controller {
     state: State,
     since_ns: Nanos,
     by_operator: bool,
+    burst_ns: Nanos,
+    /// Since when an `enter` threshold of a harsher state has been reached while no datagrams were waiting.
+    exceeded_since: Option<Nanos>,
 }
 
 /// An input with its thresholds in one state.
@@ -80,6 +87,8 @@ impl Controller {
             state: State::Running,
             since_ns: 0,
             by_operator: false,
+            burst_ns: config.burst.as_nanos() as Nanos,
+            exceeded_since: None,
         }
     }
 
@@ -111,16 +120,35 @@ impl Controller {
 
     /// Compares the inputs with the thresholds. Returns a transition if they call for one.
     pub fn evaluate(&mut self, inputs: &Inputs, now: Nanos) -> Option<Transition> {
+        self.evaluate_backlog(inputs, Backlog::Overloaded, now)
+    }
+
+    /// Returns the inputs that may lead to a harsher state: during a burst, only the loss.
+    fn discount_burst(&mut self, inputs: &Inputs, backlog: Backlog, now: Nanos) -> Inputs {
+        let is_exceeded = entered(inputs, &self.emergency).is_some()
+            || (self.state == State::Running && entered(inputs, &self.dropping).is_some());
+        self.exceeded_since = (is_exceeded && backlog != Backlog::Waiting).then(|| self.exceeded_since.unwrap_or(now));
+        let is_sustained = self.exceeded_since.is_some_and(|since| now.saturating_sub(since) >= self.burst_ns);
+        if is_sustained || backlog == Backlog::Overloaded {
+            *inputs
+        } else {
+            Inputs { loss_per_million: inputs.loss_per_million, ..Inputs::default() }
+        }
+    }
+
+    /// Like [`evaluate`](Self::evaluate), but does not shed a backlog that can wait.
+    pub fn evaluate_backlog(&mut self, inputs: &Inputs, backlog: Backlog, now: Nanos) -> Option<Transition> {
+        let load = self.discount_burst(inputs, backlog, now);
         if self.by_operator {
             return None;
         }
-        let emergency = entered(inputs, &self.emergency);
+        let emergency = entered(&load, &self.emergency);
         match self.state {
             State::Running | State::Dropping if emergency.is_some() => {
                 self.change(State::Emergency, now, emergency.unwrap_or_default())
             }
             State::Running => {
-                let cause = entered(inputs, &self.dropping)?;
+                let cause = entered(&load, &self.dropping)?;
                 self.change(State::Dropping, now, cause)
             }
             State::Dropping if left(inputs, &self.dropping) => self.relent(State::Running, inputs, now),
@@ -216,6 +244,26 @@ mod tests {
         assert_eq!(controller.evaluate(&depth(95), 2 * SECOND).unwrap().to, State::Emergency);
         assert_eq!(controller.evaluate(&depth(0), 4 * SECOND).unwrap().to, State::Dropping);
         assert_eq!(controller.evaluate(&depth(0), 6 * SECOND).unwrap().to, State::Running);
+    }
+
+    #[test]
+    fn a_backlog_is_shed_only_when_it_overflows_or_lasts() {
+        let state_after = |steps: &[(Nanos, Backlog)], inputs: Inputs| {
+            let mut controller = controller();
+            for (second, backlog) in steps {
+                controller.evaluate_backlog(&inputs, *backlog, second * SECOND);
+            }
+            controller.state()
+        };
+        use Backlog::{Absorbed, Overloaded, Waiting};
+        assert_eq!(state_after(&[(1, Waiting), (100, Waiting)], depth(99)), State::Running);
+        assert_eq!(
+            state_after(&[(1, Absorbed), (4, Waiting), (5, Absorbed), (9, Absorbed)], depth(99)),
+            State::Running
+        );
+        assert_eq!(state_after(&[(1, Absorbed), (6, Absorbed)], depth(80)), State::Dropping);
+        assert_eq!(state_after(&[(1, Waiting), (1, Overloaded)], depth(99)), State::Emergency);
+        assert_eq!(state_after(&[(1, Waiting)], Inputs { loss_per_million: 100_000, ..depth(99) }), State::Dropping);
     }
 
     #[test]

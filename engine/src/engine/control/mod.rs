@@ -429,7 +429,7 @@ impl Shared {
         guarded.progress = progress;
         guarded.traffic.look(now);
         guarded.log_watch.look(self.observers.is_log_awaited(), self.observers.sum(Counter::LOG_RECORDS_APPENDED), now);
-        if let Some(transition) = guarded.controller.evaluate(&inputs, now) {
+        if let Some(transition) = guarded.controller.evaluate_backlog(&inputs, self.observers.backlog(), now) {
             self.apply(&mut guarded, &transition);
         }
         for runner in guarded.runners.iter().filter(|runner| runner.is_finished()) {

@@ -59,7 +59,7 @@ impl Shared {
         guarded.config.topics = config.topics;
         // What needs a restart stays as it was, and is named by each reload until then.
         let socket = guarded.config.control.socket.take();
-        guarded.config.control = config::Control { socket, ..config.control };
+        guarded.config.control = config::Control { socket, burst: guarded.config.control.burst, ..config.control };
         if guarded.config.log != config.log {
             self.log.apply(&config.log);
             guarded.config.log = config.log;

@@ -8,6 +8,7 @@
 
 use std::ops::Range;
 
+use super::throttle::Throttle;
 use super::{Arrival, Intake};
 use crate::config::InputFormat;
 use crate::frame::FLAG_DEDUP;
@@ -19,7 +20,10 @@ use crate::runtime::clock::Nanos;
 
 /// Payloads of one sender that lie in a slot and are not all events yet.
 pub(super) struct Split {
-    slot: Slot,
+    /// `None` once the payloads have moved to the intake's scratch buffer.
+    slot: Option<Slot>,
+    /// Position in the slot after the last payload.
+    end: usize,
     payloads: Payloads,
     /// Of the input.
     place: usize,
@@ -30,7 +34,7 @@ pub(super) struct Split {
 }
 
 impl Split {
-    pub(super) fn slot(self) -> Slot {
+    pub(super) fn slot(self) -> Option<Slot> {
         self.slot
     }
 }
@@ -67,8 +71,8 @@ impl Intake {
         if format == InputFormat::Datagram && !bytes.is_empty() {
             return self.in_place(place, slot, bytes, arrival, peer, prefetch_next);
         }
-        let payloads = Payloads::new(format, bytes, 0);
-        self.split_on(Split { slot, payloads, place, arrival, peer, is_parsed: false })
+        let (end, payloads) = (bytes.end, Payloads::new(format, bytes, 0));
+        self.split_on(Split { slot: Some(slot), end, payloads, place, arrival, peer, is_parsed: false })
     }
 
     /// Takes in a run of datagrams that came to an input's port; as [`segments`](Self::segments).
@@ -86,8 +90,8 @@ impl Intake {
         match self.inputs.as_mut().and_then(|inputs| inputs.find(port)) {
             Some((place, format)) if is_run => {
                 self.counters.add(Counter::BYTES_RECEIVED, bytes.len() as u64);
-                let payloads = Payloads::new(format, bytes, segment_bytes);
-                self.split_on(Split { slot, payloads, place, arrival, peer, is_parsed: false })
+                let (end, payloads) = (bytes.end, Payloads::new(format, bytes, segment_bytes));
+                self.split_on(Split { slot: Some(slot), end, payloads, place, arrival, peer, is_parsed: false })
             }
             _ => self.payload(port, slot, bytes, arrival, peer, |_| {}),
         }
@@ -127,6 +131,9 @@ impl Intake {
                 if inputs.has_ids(place) {
                     self.frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_DEDUP));
                 }
+                if let Some(throttle) = &mut self.throttle {
+                    throttle.note(&bytes[start..], self.frames.first());
+                }
                 let counts = inputs.count(place);
                 counts.parsed += 1;
                 counts.events += 1;
@@ -145,34 +152,43 @@ impl Intake {
     /// Goes on with payloads that had to wait for slots.
     #[cold]
     pub(super) fn resume_split(&mut self) -> usize {
-        self.split.take().map_or(0, |split| self.split_on(*split))
+        self.split.take().map_or(0, |split| self.split_on(split))
     }
 
     /// Copies payloads into slots and makes events of them, as far as there are slots and room in the queue. Returns their number.
     fn split_on(&mut self, mut split: Split) -> usize {
         let mut events = 0;
-        loop {
-            let Some(target) = self.pool.acquire() else { break };
+        while !self.throttle.as_ref().is_some_and(Throttle::is_far_ahead) {
+            let Some(target) = self.pool.acquire().or_else(|| self.vacate(&mut split)) else { break };
             let (used, is_over) = self.copy_payloads(&mut split, target);
             events += used;
             if is_over {
-                self.pool.give_back(split.slot);
+                split.slot.into_iter().for_each(|slot| self.pool.give_back(slot));
                 return events;
             }
             if !self.pending.is_empty() {
                 break;
             }
         }
-        self.split = Some(Box::new(split));
+        self.split = Some(split);
         events
+    }
+
+    /// Moves the payloads to the scratch buffer and returns their slot. Without this, a pool whose slots all hold unsplit datagrams
+    /// would deadlock.
+    #[cold]
+    fn vacate(&mut self, split: &mut Split) -> Option<Slot> {
+        let slot = split.slot.take()?;
+        self.scratch[..split.end].copy_from_slice(&self.pool.bytes(&slot)[..split.end]);
+        Some(slot)
     }
 
     /// Fills one slot. Returns the number of events, and whether no payload is left.
     fn copy_payloads(&mut self, split: &mut Split, mut target: Slot) -> (usize, bool) {
-        let Split { slot, payloads, place, arrival, peer, is_parsed } = split;
+        let Split { slot, payloads, place, arrival, peer, is_parsed, .. } = split;
         let Some(inputs) = &mut self.inputs else { return (0, true) };
         let head_bytes = inputs.head_bytes_max(*place, peer);
-        let source = self.pool.bytes(slot);
+        let source = slot.as_ref().map_or(&*self.scratch, |slot| self.pool.bytes(slot));
         let room = self.pool.bytes_mut(&mut target);
         let (mut used, mut is_over) = (0, false);
         // The same for all of them, but for ids: too short a payload has none, and a gap before its head.
@@ -221,6 +237,9 @@ impl Intake {
         debug_assert!(parsed.is_ok() && self.frames.len() == starts, "{parsed:?}");
         if inputs.has_ids(*place) {
             self.frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_DEDUP));
+        }
+        if let Some(throttle) = &mut self.throttle {
+            throttle.note(room, self.frames.first());
         }
         inputs.count(*place).events += self.frames.len() as u64;
         let (arrival, peer) = (*arrival, *peer);

@@ -244,12 +244,15 @@ impl Backend for UdpPorts {
         }
         // A system call each: one after the other, but all of them when it is about to be the last time.
         let all = !self.state.takes_in();
-        for _ in 0..if all { PLACES } else { 1 } {
+        for _ in 0..PLACES {
             self.counted = (self.counted + 1) % PLACES;
             if let Some(input) = &mut self.inputs[self.counted] {
                 input.backend.housekeeping(intake, now);
                 if let Some(senders) = &self.senders {
                     senders.show_refused(&mut input.backend.gate);
+                }
+                if !all {
+                    break;
                 }
             }
         }

@@ -1,0 +1,63 @@
+//! Signals between a dispatcher and a datagram source, which let a burst wait in the kernel's buffer.
+//!
+//! - **Threads**: the dispatcher's and the source's write one value each. The control thread reads the [`Backlog`].
+//! - **Invariant**: the signals are hints and publish no other memory, so all accesses are Relaxed. A stale value delays a decision
+//!   by one duty cycle.
+
+use crossbeam_utils::CachePadded;
+
+use super::feedback::ClassSet;
+use crate::sync::{AtomicU8, AtomicU64, Ordering};
+
+/// State of the datagrams that are queued for workers, from harmless to severe.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Backlog {
+    /// The workers' rings take everything that arrives.
+    #[default]
+    Absorbed,
+    /// Datagrams wait for a worker that is making progress.
+    Waiting,
+    /// Datagrams can no longer wait.
+    Overloaded,
+}
+
+/// The signals of one source.
+#[derive(Debug, Default)]
+pub struct Backpressure {
+    congested: CachePadded<AtomicU8>,
+    backlog: AtomicU8,
+    kernel_drops: AtomicU64,
+}
+
+impl Backpressure {
+    /// Returns the classes for which the source should stop reading.
+    #[inline]
+    pub fn congested(&self) -> ClassSet {
+        ClassSet(self.congested.load(Ordering::Relaxed))
+    }
+
+    pub fn set_congested(&self, classes: ClassSet) {
+        self.congested.store(classes.0, Ordering::Relaxed);
+    }
+
+    pub fn backlog(&self) -> Backlog {
+        match self.backlog.load(Ordering::Relaxed) {
+            0 => Backlog::Absorbed,
+            1 => Backlog::Waiting,
+            _ => Backlog::Overloaded,
+        }
+    }
+
+    pub fn set_backlog(&self, backlog: Backlog) {
+        self.backlog.store(backlog as u8, Ordering::Relaxed);
+    }
+
+    /// Returns the number of the source's datagrams that the kernel has dropped because a buffer was full.
+    pub fn kernel_drops(&self) -> u64 {
+        self.kernel_drops.load(Ordering::Relaxed)
+    }
+
+    pub fn set_kernel_drops(&self, count: u64) {
+        self.kernel_drops.store(count, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,59 @@
+//! Connects each datagram source to its dispatcher's backpressure.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::Context;
+use crate::dispatch::{BurstLimits, Dispatcher, TopicTableCell};
+use crate::ingest::Intake;
+use crate::queue::{Backpressure, Lane};
+use crate::runtime::agent::Agent;
+use crate::runtime::clock::Nanos;
+use crate::topology::{AgentPlan, Role};
+
+/// The sources that have been built, until their dispatchers are.
+pub(crate) struct DatagramSources {
+    topics: Arc<TopicTableCell>,
+    /// Frame pool and signals of each source, by the name of its dispatcher.
+    by_dispatcher: HashMap<String, Vec<(u8, Arc<Backpressure>)>>,
+}
+
+impl DatagramSources {
+    pub fn new(topics: Arc<TopicTableCell>) -> Self {
+        Self { topics, by_dispatcher: HashMap::new() }
+    }
+
+    /// Connects the source's side. TCP agents have credits instead.
+    pub fn connect(
+        &mut self,
+        context: &mut Context<'_>,
+        source: &AgentPlan,
+        dispatcher: &AgentPlan,
+        intake: Intake,
+    ) -> Intake {
+        if source.role == Role::Tcp || context.config.control.burst.is_zero() {
+            return intake;
+        }
+        let signals = Arc::<Backpressure>::default();
+        context.observers.backpressure.push(signals.clone());
+        self.by_dispatcher.entry(dispatcher.name.clone()).or_default().push((intake.pool.index(), signals.clone()));
+        let (topics, replicated) = (self.topics.clone(), context.replicated.clone());
+        let lane_of = move |hash, shape, topic: &[u8]| {
+            let class = topics.class_of(hash, shape, topic);
+            let is_replicated = replicated.as_ref().is_some_and(|replicated| replicated.have(topic));
+            if is_replicated { Lane::Replicated } else { Lane::Class(class) }
+        };
+        intake.with_backpressure(signals, Box::new(lane_of))
+    }
+
+    /// Connects the dispatcher's side.
+    pub fn attach(&mut self, context: &mut Context<'_>, dispatcher: Dispatcher) -> Dispatcher {
+        let limits = BurstLimits {
+            blocking_ns: context.config.control.burst.as_nanos() as Nanos,
+            drain_ns: (context.config.drain.timeout / 2).as_nanos() as Nanos,
+        };
+        context.observers.pending.push(dispatcher.parked_gauge());
+        let sources = self.by_dispatcher.remove(dispatcher.name()).unwrap_or_default();
+        dispatcher.with_backpressure(sources, limits)
+    }
+}

@@ -1,0 +1,75 @@
+//! The datagram source's side of backpressure: tells the backend which inputs to leave unread, and reports kernel drops.
+
+use std::sync::Arc;
+
+use super::Intake;
+use crate::frame::{FrameView, ParsedFrame, Shape};
+use crate::memory::Event;
+use crate::metrics::Counter;
+use crate::queue::{Backpressure, Lane, mpsc};
+
+/// Events that are queued for a congested dispatcher before splitting pauses. Split lines take more frames than their datagrams
+/// did, so reading further ahead would shrink the burst that an RX ring can hold.
+const READ_AHEAD_EVENTS: u64 = 1024;
+
+/// Returns an event's lane, given its topic hash, shape and topic.
+pub type LaneOf = Box<dyn Fn(u32, Shape, &[u8]) -> Lane + Send>;
+
+pub(super) struct Throttle {
+    signals: Arc<Backpressure>,
+    lane_of: LaneOf,
+    queue_depth: mpsc::Depth<Event>,
+    /// The lane of the last input datagram, if any lane was congested at that time.
+    last_lane: Option<Lane>,
+}
+
+impl Throttle {
+    /// Records the lane of an input's frame, whose offset is relative to `bytes`.
+    #[inline]
+    pub(super) fn note(&mut self, bytes: &[u8], frame: Option<&ParsedFrame>) {
+        if !self.signals.congested().is_empty()
+            && let Some(frame) = frame
+            && let Some(body) = bytes.get(frame.offset as usize..(frame.offset + frame.length) as usize)
+        {
+            let topic = FrameView::new(body, frame.shape).topic_bytes();
+            self.last_lane = Some((self.lane_of)(frame.topic_hash, frame.shape, topic));
+        }
+    }
+
+    pub(super) fn is_far_ahead(&self) -> bool {
+        !self.signals.congested().is_empty() && self.queue_depth.len() >= READ_AHEAD_EVENTS
+    }
+}
+
+impl Intake {
+    /// Connects a datagram source to its dispatcher's backpressure.
+    pub fn with_backpressure(mut self, signals: Arc<Backpressure>, lane_of: LaneOf) -> Self {
+        self.throttle = Some(Throttle { signals, lane_of, queue_depth: self.queue.depth(), last_lane: None });
+        self
+    }
+
+    /// Looks up a lane once on the agent's thread, because a thread's first lookup allocates.
+    pub(in crate::ingest) fn start(&self) {
+        if let Some(throttle) = &self.throttle {
+            (throttle.lane_of)(0, Shape::default(), b"");
+        }
+    }
+
+    /// Returns whether the inputs that feed `lane` should be left unread.
+    pub(in crate::ingest) fn is_congested(&self, lane: Lane) -> bool {
+        self.throttle.as_ref().is_some_and(|throttle| throttle.signals.congested().has_lane(lane))
+    }
+
+    /// Returns the lane of the input datagram that was just ingested, if that lane is congested.
+    #[inline]
+    pub(in crate::ingest) fn take_congested_lane(&mut self) -> Option<Lane> {
+        self.throttle.as_mut()?.last_lane.take().filter(|lane| self.is_congested(*lane))
+    }
+
+    pub(super) fn publish_kernel_drops(&self) {
+        let Some(throttle) = &self.throttle else { return };
+        let dropped = [Counter::KERNEL_RX_DROPPED, Counter::KERNEL_RX_RING_FULL, Counter::DATAGRAMS_SOCKET_DROPPED];
+        let dropped: u64 = dropped.into_iter().map(|counter| self.counters.get(counter)).sum();
+        throttle.signals.set_kernel_drops(dropped.saturating_sub(self.counters.get(Counter::DATAGRAMS_SOCKET_REFUSED)));
+    }
+}
