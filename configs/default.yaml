@@ -237,7 +237,12 @@ access:
 #   topic                  may contain {source} (the sender's address), {port} and {input}. At most 255 bytes in the end.
 #   priority               medium unless given: batch | low | medium | high | critical
 #   id                     drops copies within dedup.window_ms: {at: 4, bytes: 8} compares that field of the payload,
-#                          `payload` all of it. Inputs with the same `topic` share their ids.
+#                          `payload` all of it. Inputs with the same `topic` share their ids. The group may also have:
+#                            scope     topic (default) | sender: each sender address has its own ids
+#                            sequence  auto (default) | big_endian | little_endian | decimal | off: how to read the field as a
+#                                      sequence number, whose gaps are reported
+#                            reset     true: a number that is reused after a sequence reset is not a duplicate
+#                            payload   true: instead of `at` and `bytes`. docs/feeds.md explains all of these.
 #   address                where to listen, if not at the address of `listen`. The kernel socket alone serves such an input.
 #   multicast_groups       groups to join for it
 #   allow                  networks that may send to its UDP port, like udp.allow: [10.0.0.0/8, 'fd00::/8']

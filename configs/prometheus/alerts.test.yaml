@@ -67,6 +67,26 @@ tests:
         eval_time: 8m
         exp_samples: [{labels: '{alertname="EventStreamSenderGaps", instance="bad"}', value: 1}]
 
+  - name: messages missing in a feed
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_input_sequence_missing_total{input="a", instance="bad"}', values: '0x5 3x5'}
+      - {series: 'eventstream_input_sequence_missing_total{input="a", instance="good"}', values: '7x10'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{labels: '{alertname="EventStreamFeedGaps", instance="bad"}', value: 1}]
+
+  - name: a feed that stays untracked, and a single stray message
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_input_sequence_untracked_total{input="a", instance="bad"}', values: '0+1x15'}
+      - {series: 'eventstream_input_sequence_untracked_total{input="a", instance="good"}', values: '0 1x15'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="EventStreamFeedUntracked", instance="bad"}', value: 1}]
+
   - name: a sender of malformed datagrams, and a single stray one
     interval: 1m
     input_series:

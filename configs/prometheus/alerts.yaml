@@ -49,6 +49,21 @@ groups:
           summary: "{{ $value | humanize }} events are missing in the sequence numbers of their senders."
           description: They were lost before the engine could count them, in the network or in datagrams that the kernel dropped.
 
+      - alert: EventStreamFeedGaps
+        expr: increase(eventstream_input_sequence_missing_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanize }} messages in 5 minutes are missing in the sequence of input {{ $labels.input }}."
+          description: No input of the feed received them. The log names the sender, and docs/feeds.md explains the rules.
+
+      - alert: EventStreamFeedUntracked
+        expr: increase(eventstream_input_sequence_untracked_total[5m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Sequence gaps of input {{ $labels.input }} may go unnoticed.
+          description: Its ids are not numbers, or its feed has too many senders or gaps. docs/feeds.md lists the limits.
+
   - name: eventstream-events
     rules:
       - alert: EventStreamMalformedDatagrams

@@ -191,11 +191,16 @@ pub fn ledger_table(report: &Report) -> String {
     table.reasons("lost: ", &e.lost);
     table.row("in flight", e.in_flight);
     table.note("links to stalled workers", report.stalled_links);
-    for InputFlow { name, datagrams, events, lines_refused, .. } in &ledger.inputs {
+    for InputFlow { name, datagrams, events, sequence, lines_refused, .. } in &ledger.inputs {
         table.head(&format!("events from input {name}"), *events);
         if let Some(datagrams) = datagrams {
             table.note("datagrams", datagrams.received);
             table.note("of these malformed", datagrams.malformed);
+        }
+        if let Some(sequence) = sequence {
+            table.note("missing in its feed's sequence", sequence.missing);
+            table.note("sequence resets", sequence.resets);
+            table.note("untracked in the sequence", sequence.untracked);
         }
         table.note("lines above the limit", *lines_refused);
     }

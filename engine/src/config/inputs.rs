@@ -2,9 +2,10 @@
 
 use std::net::IpAddr;
 
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 use super::document::{Value, shown};
+use super::ids::{self, IdOptions, InputId};
 use super::ingest::read_multicast_groups;
 use super::limit::{Limit, range};
 use super::reader::{Section, integer, ip_address};
@@ -23,9 +24,6 @@ const NAME_BYTES_MAX: usize = 64;
 const PORT: Limit = range(1, 65_535, "port");
 /// An IPv6 address in full.
 const SOURCE_BYTES_MAX: usize = 39;
-/// A field in the payload of any datagram.
-const ID_AT: Limit = range(0, 65_000, "bytes before it");
-const ID_BYTES: Limit = range(1, 64, "bytes");
 
 /// One port, what comes there, and which events that makes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -50,6 +48,9 @@ pub struct Input {
     /// Part of the payload from which the deduplication id is derived. With `None`, events have no id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<InputId>,
+    /// Scope and sequence options of `id`. A serialized configuration has them inside `id`.
+    #[serde(skip)]
+    pub id_options: IdOptions,
     /// Multicast groups to join for this input.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub multicast_groups: Vec<IpAddr>,
@@ -67,34 +68,6 @@ impl Input {
     /// Returns a matcher for the topics that this input can produce.
     pub fn topics(&self) -> InputTopics {
         InputTopics(self.topic.around_source(self.port(), &self.name))
-    }
-}
-
-/// What tells two copies of one message from two messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum InputId {
-    /// A field of the payload.
-    Field {
-        /// Offset of the field from the start of the payload, in bytes.
-        at: u16,
-        /// Length of the field in bytes. A payload too short to contain the field gets no id.
-        bytes: u16,
-    },
-    /// The entire payload.
-    Payload,
-}
-
-impl Serialize for InputId {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        #[derive(Serialize)]
-        struct Field {
-            at: u16,
-            bytes: u16,
-        }
-        match *self {
-            Self::Field { at, bytes } => Field { at, bytes }.serialize(serializer),
-            Self::Payload => serializer.serialize_str("payload"),
-        }
     }
 }
 
@@ -121,6 +94,10 @@ impl TopicPattern {
     /// Returns the pattern with its placeholders unexpanded.
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+
+    pub(super) fn has_source(&self) -> bool {
+        self.0.contains(SOURCE)
     }
 
     /// The topic's parts, between which the sender's address stands.
@@ -216,7 +193,7 @@ fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16) -> Option<Input> {
         );
     }
     let priority = s.word("priority", Priority::Medium);
-    let id = read_id(s);
+    let (id, id_options) = ids::read(s);
     let multicast_groups = read_multicast_groups(s).unwrap_or_default();
     if tcp_port.is_some() && !multicast_groups.is_empty() {
         s.error("multicast_groups", "a TCP input has no multicast groups");
@@ -226,7 +203,19 @@ fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16) -> Option<Input> {
         s.error("allow", "only a UDP input can be limited to networks");
     }
     port?;
-    Some(Input { name, udp_port, tcp_port, address, format, topic: topic?, priority, id, multicast_groups, allow })
+    Some(Input {
+        name,
+        udp_port,
+        tcp_port,
+        address,
+        format,
+        topic: topic?,
+        priority,
+        id,
+        id_options,
+        multicast_groups,
+        allow,
+    })
 }
 
 fn check_name(name: &str) -> Result<Box<str>, String> {
@@ -236,24 +225,6 @@ fn check_name(name: &str) -> Result<Box<str>, String> {
     } else {
         Err(format!("name `{}` is not 1 to {NAME_BYTES_MAX} letters, digits, -, _ and .", shown(name)))
     }
-}
-
-fn read_id(s: &mut Section<'_, '_>) -> Option<InputId> {
-    const ALLOWED: &str = "null | payload | {at: bytes before it, bytes: its length}";
-    if s.is_group("id") {
-        let (at, bytes) = s.section("id", |s| (s.integer("at", ID_AT, 0), s.integer("bytes", ID_BYTES, 8)));
-        return Some(InputId::Field { at, bytes });
-    }
-    s.value(
-        "id",
-        None,
-        || ALLOWED.to_owned(),
-        |value| match value {
-            Value::Null => Ok(None),
-            Value::Text(text) if text == "payload" => Ok(Some(InputId::Payload)),
-            other => Err(format!("expected {ALLOWED}, found {other}")),
-        },
-    )
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ mod cluster;
 mod document;
 mod error;
 mod findings;
+mod ids;
 mod ingest;
 mod inputs;
 mod layout;
@@ -55,8 +56,9 @@ pub use batch::{Batch, Window, WindowMemory};
 pub use cluster::{Cluster, ClusterNode, ClusterTls};
 pub use error::{ConfigError, ConfigErrors, Position};
 pub use eventstream_protocol::FRAME_BYTES_MAX;
+pub use ids::{IdOptions, InputId};
 pub use ingest::{Limits, Listen, SOCKET_SLOT_BYTES, Tcp, Udp, Xdp, XdpQueues};
-pub use inputs::{INPUT_TOPIC_BYTES_MAX, INPUTS_MAX, Input, InputId, InputTopics, TopicPattern};
+pub use inputs::{INPUT_TOPIC_BYTES_MAX, INPUTS_MAX, Input, InputTopics, TopicPattern};
 pub use layout::{AgentPattern, Layout, Runner};
 pub use log::{Log, ModuleLevel};
 pub use operation::{Admin, Control, Drain, Threshold, Thresholds};
@@ -74,8 +76,8 @@ pub(crate) use users::AdminRight;
 pub use users::{TokenHash, User, check_name, hex_of, load_users, parse_users};
 pub(crate) use words::Word;
 pub use words::{
-    AdminAction, ChecksumPolicy, Class, FsyncPolicy, Gro, Idle, InputFormat, LayoutMode, LogFormat, LogLevel, Priority,
-    TlsVersion, TopicOrder, XdpMode, XdpRequire,
+    AdminAction, ChecksumPolicy, Class, FsyncPolicy, Gro, IdScope, Idle, InputFormat, LayoutMode, LogFormat, LogLevel,
+    Priority, SequenceFormat, TlsVersion, TopicOrder, XdpMode, XdpRequire,
 };
 
 /// Everything that can be configured. `configs/default.yaml` explains every key, its unit, range and default.
@@ -94,6 +96,7 @@ pub struct Config {
     /// Client authentication and permissions, for the TCP port and the admin port.
     pub access: Access,
     /// Ports for what is not in the engine's frames.
+    #[serde(serialize_with = "ids::serialize_inputs")]
     pub inputs: Vec<Input>,
     /// Maximum frame and topic sizes.
     pub limits: Limits,

@@ -10,6 +10,7 @@ impl Config {
     /// with its place: a mistake more often than a wish.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.in_vain();
+        warnings.extend(self.id_warnings());
         if self.access.allow_anonymous.is_none() {
             let open = |OpenPort { key, clients_may, .. }| {
                 format!(

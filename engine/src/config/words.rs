@@ -74,6 +74,32 @@ impl Word for Priority {
 }
 
 words! {
+    /// Which senders of an input share one id space.
+    IdScope {
+        /// All senders to all inputs with the same topic pattern.
+        Topic = "topic",
+        /// Each sender address has its own.
+        Sender = "sender",
+    }
+}
+
+words! {
+    /// Encoding of the sequence number in an input's id field.
+    SequenceFormat {
+        /// Big-endian, if the field has at most 8 bytes and its values turn out to be consecutive.
+        Auto = "auto",
+        /// An unsigned integer with the most significant byte first.
+        BigEndian = "big_endian",
+        /// An unsigned integer with the least significant byte first.
+        LittleEndian = "little_endian",
+        /// ASCII digits, padded with zeros or spaces.
+        Decimal = "decimal",
+        /// The field is not a sequence number.
+        Off = "off",
+    }
+}
+
+words! {
     /// Whether a topic's later events may overtake one that waits for a retry.
     TopicOrder {
         /// Later events overtake it.

@@ -6,6 +6,7 @@
 //! An event needs a frame's head before its payload: length, flags, topic, perhaps an id. A UMEM frame has room there, which the kernel
 //! reserves, and slots for sockets are read into behind such room. So a datagram stays where the kernel wrote it.
 
+mod feed;
 mod head;
 mod unknown;
 
@@ -14,6 +15,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 
+use self::feed::is_same_feed;
+pub(crate) use self::feed::{Feed, Review};
 pub use self::head::HEAD_BYTES_MAX;
 pub(super) use self::head::{Head, Sources};
 use self::unknown::Noted;
@@ -21,7 +24,7 @@ pub use self::unknown::{UnknownDatagram, UnknownDatagrams};
 use crate::config::{Input, InputFormat};
 use crate::frame::{FLAG_DEDUP, ParsedFrame, Parser};
 use crate::memory::{Peer, off_data_path};
-use crate::metrics::{InputDatagrams, InputFlow};
+use crate::metrics::{InputDatagrams, InputFlow, InputSequence};
 use crate::runtime::clock::Nanos;
 
 /// What has come in for one input, over all agents and reloads.
@@ -31,6 +34,8 @@ pub struct InputTotals {
     pub parsed: AtomicU64,
     pub malformed: AtomicU64,
     pub events: AtomicU64,
+    /// Counted by the control thread.
+    pub sequence: Mutex<InputSequence>,
     pub lines_refused: AtomicU64,
 }
 
@@ -68,8 +73,17 @@ pub struct InputEntry {
 }
 
 impl InputEntry {
-    fn new(input: &Input, totals: Arc<InputTotals>) -> Self {
-        Self { input: Arc::new(input.clone()), totals, head: Arc::new(Head::new(input)) }
+    fn new(input: &Input, totals: Arc<InputTotals>, feed: Option<Arc<Feed>>) -> Self {
+        Self { input: Arc::new(input.clone()), totals, head: Arc::new(Head::new(input, feed)) }
+    }
+
+    /// Returns the input's feed, if its ids are sequence numbers.
+    pub(crate) fn feed(&self) -> Option<&Arc<Feed>> {
+        self.head.feed.as_ref()
+    }
+
+    pub(crate) fn add_sequence_counts(&self, counts: InputSequence) {
+        *self.totals.sequence.lock().unwrap_or_else(PoisonError::into_inner) += counts;
     }
 
     /// Takes note of events that came over TCP, and has them deduplicated if the input wants that.
@@ -85,7 +99,7 @@ impl InputEntry {
     pub fn flow(&self) -> InputFlow {
         // Acquire: paired with the Release in `add`. What datagrams became is read before how many there were.
         let read = |total: &AtomicU64| total.load(Ordering::Acquire);
-        let InputTotals { datagrams, parsed, malformed, events, lines_refused } = &*self.totals;
+        let InputTotals { datagrams, parsed, malformed, events, sequence, lines_refused } = &*self.totals;
         let (events, parsed, malformed) = (read(events), read(parsed), read(malformed));
         let datagrams = InputDatagrams { parsed, malformed, received: read(datagrams) };
         InputFlow {
@@ -94,13 +108,14 @@ impl InputEntry {
             topic: self.input.topic.as_str().to_owned(),
             datagrams: self.input.udp_port.map(|_| datagrams),
             events,
+            sequence: self.feed().map(|_| *sequence.lock().unwrap_or_else(PoisonError::into_inner)),
             lines_refused: read(lines_refused),
         }
     }
 
     /// One that no report shows yet; a published one replaces it.
     pub(crate) fn unpublished(input: &Input) -> Self {
-        Self::new(input, Arc::default())
+        Self::new(input, Arc::default(), None)
     }
 
     fn is_for(&self, input: &Input) -> bool {
@@ -159,11 +174,14 @@ impl InputCell {
     /// Puts a new list into force. Control side only.
     pub fn publish(&self, inputs: &[Input]) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut entries = Vec::with_capacity(inputs.len());
+        let mut entries: Vec<InputEntry> = Vec::with_capacity(inputs.len());
+        let current = self.current.load();
         for input in inputs {
             let before = known.iter().position(|entry| entry.is_for(input));
             let totals = before.map(|place| known[place].totals.clone()).unwrap_or_default();
-            let entry = InputEntry::new(input, totals);
+            let peer = entries.iter().chain(current.entries()).find(|entry| is_same_feed(&entry.input, input));
+            let feed = peer.and_then(|entry| entry.feed().cloned()).or_else(|| Feed::new(input).map(Arc::new));
+            let entry = InputEntry::new(input, totals, feed);
             match before {
                 Some(place) => known[place] = entry.clone(),
                 None => known.push(entry.clone()),
@@ -171,8 +189,7 @@ impl InputCell {
             entries.push(entry);
         }
         let configured = entries.len();
-        let before = self.current.load();
-        let gone = before.configured().iter().filter(|old| !inputs.iter().any(|input| old.is_for(input)));
+        let gone = current.configured().iter().filter(|old| !inputs.iter().any(|input| old.is_for(input)));
         entries.extend(gone.cloned());
         let ports = entries.iter().map(|entry| (entry.input.udp_port, entry.input.format)).collect();
         self.current.store(Arc::new(InputTable { entries, configured, ports }));

@@ -238,8 +238,34 @@ pub struct InputFlow {
     pub datagrams: Option<InputDatagrams>,
     /// Events accepted from the input.
     pub events: u64,
+    /// Absent unless the input's id is tracked as a sequence number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<InputSequence>,
     /// Lines that were no events: above the limit.
     pub lines_refused: u64,
+}
+
+/// Sequence gaps and resets of an input's feed. All inputs of one feed report the same occurrences.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct InputSequence {
+    /// Runs of missing sequence numbers.
+    pub gaps: u64,
+    /// Sequence numbers that were skipped, and that no input of the feed delivered within one second.
+    pub missing: u64,
+    /// Times that a sender started its sequence over.
+    pub resets: u64,
+    /// Messages and gaps that could not be tracked. If this is not zero, `missing` is a lower bound.
+    pub untracked: u64,
+}
+
+impl std::ops::AddAssign for InputSequence {
+    fn add_assign(&mut self, more: Self) {
+        self.gaps += more.gaps;
+        self.missing += more.missing;
+        self.resets += more.resets;
+        self.untracked += more.untracked;
+    }
 }
 
 /// Datagrams of one input. They are part of those in [`Datagrams`].

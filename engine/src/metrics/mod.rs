@@ -12,8 +12,8 @@ pub use eventstream_core::counters::{DeadLetterReason, LatencySummary, LostReaso
 pub use eventstream_storage::DiskTrouble;
 pub use latency::{Latencies, Rx, Span, Spans};
 pub use ledger::{
-    Acks, ByReason, Datagrams, DeadLetters, Events, InputDatagrams, InputFlow, KernelDrops, Ledger, Processed,
-    Subscriptions, TcpFrames, Totals,
+    Acks, ByReason, Datagrams, DeadLetters, Events, InputDatagrams, InputFlow, InputSequence, KernelDrops, Ledger,
+    Processed, Subscriptions, TcpFrames, Totals,
 };
 pub use report::{
     ClusterMember, ClusterReport, DedupLevels, FrameLevels, IngestReport, MemoryReport, NapiReport, PoolLevels,

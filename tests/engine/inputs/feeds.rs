@@ -1,16 +1,25 @@
-//! Two copies of one feed, each with gaps: every message once, and none missing that either copy has.
+//! Inputs with ids: A/B feeds deliver every message once, senders can have their own ids, and gaps and resets are reported.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, UdpSocket};
+use std::io::Write as _;
+use std::net::{Ipv4Addr, TcpStream, UdpSocket};
+use std::time::Duration;
 
-use eventstream_tests::engine_process::Setup;
+use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::subscriber::Subscriber;
 use fastrand::Rng;
+use serde_json::{Value, json};
 
-use super::flow;
+use super::{flow, wait_for_events};
 
 const MESSAGES: u64 = 20_000;
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Returns the sequence counts of the input at `index`.
+fn sequence(report: &Value, index: usize) -> &Value {
+    &report["ledger"]["inputs"][index]["sequence"]
+}
 
 #[test]
 fn two_copies_of_a_feed_become_one() {
@@ -57,4 +66,88 @@ fn two_copies_of_a_feed_become_one() {
     ended.assert_balanced();
     assert_eq!(ended.processed(), union.len() as u64);
     assert_eq!(ended.count("/events/duplicate"), sent.iter().sum::<u64>() - union.len() as u64);
+}
+
+#[test]
+fn senders_share_their_ids_unless_the_scope_is_sender() {
+    let [shared, scoped, payloads] = free_ports();
+    let config = format!(
+        "inputs:
+  - {{udp_port: {shared}, format: datagram, topic: 'a/{{source}}', id: {{bytes: 4}}}}
+  - {{udp_port: {scoped}, format: datagram, topic: 'b/{{source}}', id: {{bytes: 4, scope: sender}}}}
+  - {{udp_port: {payloads}, format: datagram, topic: 'c/{{source}}', id: {{payload: true, scope: sender}}}}
+"
+    );
+    let engine = Setup::default().config(&config).start();
+    assert!(engine.heard("inputs[0].id has no scope", PATIENCE).is_some());
+    for host in 1..=3 {
+        // The second sender loses number 7, and each repeats its last message from another port.
+        for number in (1..=20_u32).filter(|number| (host, *number) != (2, 7)).chain([20]) {
+            let socket = UdpSocket::bind((Ipv4Addr::new(127, 0, 0, host), 0)).unwrap();
+            for port in [shared, scoped, payloads] {
+                socket.send_to(&number.to_be_bytes(), (Ipv4Addr::LOCALHOST, port)).unwrap();
+            }
+        }
+    }
+    engine.wait_until("all datagrams", |report| count(report, "/events/accepted") == 3 * 62);
+    // The shutdown reports a gap whose grace period is not over.
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!(ended.processed(), 20 + 59 + 59);
+    assert_eq!([0, 1].map(|index| &sequence(&ended.report, index)["missing"]), [0, 1]);
+    assert!(sequence(&ended.report, 2).is_null());
+    let lines = |text| ended.log.iter().filter(|line| line.contains(text)).count();
+    assert_eq!((lines("has no scope"), lines("sender=127.0.0.2 first_missing=7")), (1, 1), "{:#?}", ended.log);
+}
+
+#[test]
+fn gaps_and_resets_of_a_feed_over_udp_and_tcp_are_reported_across_a_reload() {
+    let [udp, tcp, plain] = free_ports();
+    let id = "id: {bytes: 4, sequence: decimal, reset: true}";
+    let config = format!(
+        "inputs:
+  - {{udp_port: {udp}, format: lines, topic: feed, name: a, {id}}}
+  - {{tcp_port: {tcp}, format: lines, topic: feed, name: b, {id}}}
+"
+    );
+    let engine = Setup::default().with_http().config(&config).start();
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, tcp)).unwrap();
+    let lines = |session: &str, lost: &[u32]| -> String {
+        (1..=20)
+            .filter(|number| !lost.contains(number))
+            .map(|number| format!("{number:04} {session}\n"))
+            .collect::<Vec<_>>()
+            .concat()
+    };
+    socket.send_to(lines("old", &[3, 11, 12]).as_bytes(), (Ipv4Addr::LOCALHOST, udp)).unwrap();
+    stream.write_all(lines("old", &[5, 11, 12]).as_bytes()).unwrap();
+    let report = engine.wait_until("the gap", |report| sequence(report, 0)["gaps"] != 0);
+    assert_eq!(*sequence(&report, 1), json!({"gaps": 1, "missing": 2, "resets": 0, "untracked": 0}));
+    assert!(engine.heard("first_missing=11", PATIENCE).is_some());
+
+    let without_reset = "format: lines, topic: plain, name: plain, id: {bytes: 4, sequence: decimal}";
+    engine.rewrite_config(&format!("{config}  - {{udp_port: {plain}, {without_reset}}}\n"));
+    engine.ask(&["reload"]);
+    stream.write_all(lines("new", &[]).as_bytes()).unwrap();
+    for (session, port) in [("new", udp), ("old", plain), ("new", plain)] {
+        socket.send_to(lines(session, &[]).as_bytes(), (Ipv4Addr::LOCALHOST, port)).unwrap();
+    }
+    for (name, events) in [("a", 37), ("b", 37), ("plain", 40)] {
+        wait_for_events(&engine, name, events);
+    }
+    assert!(engine.heard("a new session has started", PATIENCE).is_some());
+    assert!(engine.heard("are dropped as duplicates", PATIENCE).is_some());
+    let mut http = TcpStream::connect((Ipv4Addr::LOCALHOST, engine.http_port())).unwrap();
+    http.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
+    let metrics = std::io::read_to_string(http).unwrap();
+    for sample in ["missing_total{input=\"a\"} 2\n", "gaps_total{input=\"b\"} 1\n", "resets_total{input=\"plain\"} 1\n"]
+    {
+        assert!(metrics.contains(&format!("eventstream_input_sequence_{sample}")), "{sample}: {metrics}");
+    }
+    drop(stream);
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!(*sequence(&ended.report, 0), json!({"gaps": 1, "missing": 2, "resets": 1, "untracked": 0}));
+    assert_eq!((ended.processed(), ended.count("/events/duplicate")), (18 + 20 + 20, 16 + 20 + 20));
 }

@@ -7,7 +7,8 @@ use eventstream_steer::Verdict;
 
 use super::{Readings, Samples};
 use crate::metrics::{
-    ByReason, Counter, DeadLetterReason, InputDatagrams, InputFlow, LatencySummary, LostReason, MalformedReason,
+    ByReason, Counter, DeadLetterReason, InputDatagrams, InputFlow, InputSequence, LatencySummary, LostReason,
+    MalformedReason,
 };
 use crate::runtime::State;
 
@@ -199,6 +200,33 @@ const METRICS: &[Metric] = &[
     counter("input_datagrams_malformed", &["input"], "Datagrams of an input that were not valid.", |all, out| {
         of_datagrams(all, out, |datagrams| datagrams.malformed);
     }),
+    counter("input_sequence_gaps", &["input"], "Runs of missing sequence numbers in an input's feed.", |all, out| {
+        of_sequences(all, out, |sequence| sequence.gaps);
+    }),
+    counter(
+        "input_sequence_missing",
+        &["input"],
+        "Sequence numbers that no input of a feed has delivered.",
+        |all, out| {
+            of_sequences(all, out, |sequence| sequence.missing);
+        },
+    ),
+    counter(
+        "input_sequence_resets",
+        &["input"],
+        "Times that the sequence of an input's feed started over.",
+        |all, out| {
+            of_sequences(all, out, |sequence| sequence.resets);
+        },
+    ),
+    counter(
+        "input_sequence_untracked",
+        &["input"],
+        "Messages and gaps of a feed that could not be tracked.",
+        |all, out| {
+            of_sequences(all, out, |sequence| sequence.untracked);
+        },
+    ),
     gauge("events_in_flight", &[], "Events accepted and not ended yet.", |all, out| {
         out.add(&[], all.report.ledger.events.in_flight);
     }),
@@ -363,6 +391,12 @@ fn of_inputs(all: &Readings<'_>, out: &mut Samples<'_>, value: fn(&InputFlow) ->
 fn of_datagrams(all: &Readings<'_>, out: &mut Samples<'_>, value: fn(&InputDatagrams) -> u64) {
     for input in &all.report.ledger.inputs {
         input.datagrams.iter().for_each(|datagrams| out.add(&[&input.name], value(datagrams)));
+    }
+}
+
+fn of_sequences(all: &Readings<'_>, out: &mut Samples<'_>, value: fn(&InputSequence) -> u64) {
+    for input in &all.report.ledger.inputs {
+        input.sequence.iter().for_each(|sequence| out.add(&[&input.name], value(sequence)));
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::{sources, udp_sockets};
 use crate::config::{Config, Input};
 use crate::ingest::Changes;
-use crate::ingest::inputs::{InputCell, UnknownDatagrams};
+use crate::ingest::inputs::{InputCell, InputTable, UnknownDatagrams};
 use crate::ingest::senders::SenderRules;
 use crate::ingest::udp::UdpChange;
 use crate::metrics::InputFlow;
@@ -129,6 +129,11 @@ impl InputPorts {
     /// Some of the senders that UDP agents have refused since the last call.
     pub fn refused_sources(&self) -> Vec<(SourceRefusal, IpAddr)> {
         self.senders.refused_sources()
+    }
+
+    /// Returns the inputs that are in force.
+    pub fn table(&self) -> Arc<InputTable> {
+        self.cell.load()
     }
 
     /// What has come in for each input.

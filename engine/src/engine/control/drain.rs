@@ -64,6 +64,8 @@ impl Shared {
         self.read_steering(&mut guarded);
         detach(&mut guarded);
         self.stop_runners(&mut guarded);
+        let table = guarded.inputs.table();
+        guarded.feeds.review(&table, self.clock.now(), true);
         guarded.tls.iter_mut().for_each(|tls| tls.end(TLS_PATIENCE));
         if let Some(exporter) = guarded.exporter.take() {
             exporter.end(TRACE_PATIENCE);

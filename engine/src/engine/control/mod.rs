@@ -8,6 +8,7 @@ pub(super) mod control_loop;
 pub(crate) mod controller;
 mod drain;
 mod errands;
+mod feeds;
 mod interface;
 mod log;
 mod log_watch;
@@ -28,6 +29,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use self::controller::{Controller, Transition};
+use self::feeds::FeedWatch;
 use self::log_watch::LogWatch;
 use self::refused_senders::RefusedSenders;
 use self::traffic::TrafficMeter;
@@ -87,6 +89,7 @@ struct Guarded {
     tls: Option<TlsThreads>,
     unknown_senders: UnknownSenders,
     refused_senders: RefusedSenders,
+    feeds: FeedWatch,
     runners: Vec<RunnerHandle>,
     progress: Progress,
     log_watch: LogWatch,
@@ -299,6 +302,7 @@ impl Shared {
             memberships: built.memberships,
             unknown_senders: UnknownSenders::new(built.inputs.unknown()),
             refused_senders: RefusedSenders::default(),
+            feeds: FeedWatch::default(),
             inputs: built.inputs,
             tls,
             runners: built.runners,
@@ -423,6 +427,8 @@ impl Shared {
         let mut refused = guarded.inputs.refused_sources();
         refused.extend(program(&mut guarded).map(SteerProgram::refused_sources).unwrap_or_default());
         guarded.refused_senders.tell(refused);
+        let table = guarded.inputs.table();
+        guarded.feeds.review(&table, now, false);
         let busy_ns = self.runner_reports.iter().map(|(_, load)| load.get(now).1).collect();
         let progress = self.observers.progress(now, busy_ns);
         let inputs = self.observers.inputs(&guarded.progress, &progress);

@@ -2,10 +2,12 @@
 
 use std::io::Write;
 use std::net::Ipv6Addr;
+use std::sync::Arc;
 
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
 
-use crate::config::{INPUT_TOPIC_BYTES_MAX, Input, InputId};
+use super::Feed;
+use crate::config::{INPUT_TOPIC_BYTES_MAX, IdOptions, Input, InputId};
 use crate::frame::{FLAG_ID, HEADER_BYTES, LENGTH_BYTES};
 use crate::memory::Peer;
 
@@ -21,18 +23,26 @@ pub(in crate::ingest) struct Head {
     /// The topic, in parts between which the sender's address stands.
     topic: Box<[Box<[u8]>]>,
     id: Option<InputId>,
+    id_options: IdOptions,
     /// Inputs of one topic share their ids: a feed may come over two ports.
     seed: u64,
+    /// Tracks the ids, if they are sequence numbers.
+    pub feed: Option<Arc<Feed>>,
+    /// Identifies the input within its feed.
+    input_key: u64,
 }
 
 impl Head {
-    pub fn new(input: &Input) -> Self {
+    pub fn new(input: &Input, feed: Option<Arc<Feed>>) -> Self {
         let topic = input.topic.around_source(input.port(), &input.name);
         Self {
             priority: input.priority as u8,
             topic: topic.into_iter().map(|part| part.into_bytes().into()).collect(),
             id: input.id,
+            id_options: input.id_options,
             seed: xxh3_64(input.topic.as_str().as_bytes()),
+            feed,
+            input_key: xxh3_64(input.name.as_bytes()),
         }
     }
 
@@ -41,13 +51,23 @@ impl Head {
         self.id.is_some()
     }
 
-    /// The id of a payload; none if it is too short to have the field.
-    fn id(&self, payload: &[u8]) -> Option<[u8; ID_BYTES]> {
-        let unique = match self.id? {
-            InputId::Payload => payload,
-            InputId::Field { at, bytes } => payload.get(usize::from(at)..)?.get(..usize::from(bytes))?,
-        };
-        Some(xxh3_128_with_seed(unique, self.seed).to_be_bytes())
+    /// Returns the bytes that identify a payload, or `None` if it is too short to have the field.
+    fn id_field<'p>(&self, payload: &'p [u8]) -> Option<&'p [u8]> {
+        match self.id? {
+            InputId::Payload => Some(payload),
+            InputId::Field { at, bytes } => payload.get(usize::from(at)..)?.get(..usize::from(bytes)),
+        }
+    }
+
+    /// Returns the id of a payload, and records its sequence number.
+    fn id(&self, peer: &Peer, field: &[u8], payload: &[u8]) -> [u8; ID_BYTES] {
+        let mut seed = self.seed;
+        if self.id_options.is_per_sender() {
+            seed = xxh3_64_with_seed(&peer.address, seed);
+        }
+        let tracked = self.feed.as_ref().and_then(|feed| feed.observe(self.input_key, &peer.address, field, payload));
+        seed ^= tracked.filter(|_| self.id_options.reset).unwrap_or(0);
+        xxh3_128_with_seed(field, seed).to_be_bytes()
     }
 
     /// The sender's address as the topic names it; empty if it does not.
@@ -67,6 +87,8 @@ impl Head {
     }
 
     /// Writes the head before the payload at `at..at + length` of `bytes`, and returns where it begins. `None`: there is no room.
+    ///
+    /// A successful call records the payload's sequence number, so make only one per message.
     #[inline]
     pub fn write(
         &self,
@@ -77,10 +99,12 @@ impl Head {
         length: usize,
     ) -> Option<usize> {
         let source = self.source(sources, peer);
-        let id = self.id(bytes.get(at..at + length)?);
+        let payload = bytes.get(at..at + length)?;
+        let field = self.id_field(payload);
         let topic_bytes = self.topic_bytes(source.len());
-        let body_bytes = HEADER_BYTES + id.map_or(0, |id| id.len()) + topic_bytes + length;
+        let body_bytes = HEADER_BYTES + field.map_or(0, |_| ID_BYTES) + topic_bytes + length;
         let start = (at + length).checked_sub(LENGTH_BYTES + body_bytes)?;
+        let id = field.map(|field| self.id(peer, field, payload));
         let flags = self.priority | if id.is_some() { FLAG_ID } else { 0 };
         let mut head = &mut bytes[start..at];
         let mut put = |part: &[u8]| {
@@ -158,7 +182,8 @@ mod tests {
 
     fn head(input: &str) -> Head {
         let config = Config::parse(&format!("inputs: [{{udp_port: 514, format: datagram, {input}}}]"), "test");
-        Head::new(&config.unwrap_or_else(|errors| panic!("{errors}")).inputs[0])
+        let input = &config.unwrap_or_else(|errors| panic!("{errors}")).inputs[0];
+        Head::new(input, Feed::new(input).map(Arc::new))
     }
 
     fn peer(address: &str) -> Peer {

@@ -1,0 +1,95 @@
+//! Counts and logs the sequence gaps and resets of inputs.
+//!
+//! - **Thread**: control. **Overload**: each feed logs each kind of problem at most every ten seconds, with the sum since the last line.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use crate::ingest::inputs::{Feed, InputEntry, InputTable, Review};
+use crate::runtime::clock::Nanos;
+
+const LOG_TARGET: &str = "eventstream::engine::feeds";
+
+const LOG_INTERVAL_NS: Nanos = 10_000_000_000;
+
+/// The feeds of the configured inputs, by address.
+#[derive(Default)]
+pub(crate) struct FeedWatch(HashMap<usize, WatchedFeed>);
+
+struct WatchedFeed {
+    feed: Arc<Feed>,
+    inputs: Vec<InputEntry>,
+    unlogged: Review,
+    /// Earliest time of the next line about gaps, resets and untracked messages.
+    next_log: [Nanos; 3],
+}
+
+impl FeedWatch {
+    /// Reviews all feeds. With `is_final`, or for a feed that a reload has removed, everything that is still open is reported.
+    pub fn review(&mut self, table: &InputTable, now: Nanos, is_final: bool) {
+        let mut removed = std::mem::take(&mut self.0);
+        for entry in table.configured() {
+            let Some(feed) = entry.feed() else { continue };
+            let key = Arc::as_ptr(feed).addr();
+            let watched = self.0.entry(key).or_insert_with(|| {
+                let (unlogged, next_log) =
+                    removed.remove(&key).map(|old| (old.unlogged, old.next_log)).unwrap_or_default();
+                WatchedFeed { feed: feed.clone(), inputs: Vec::new(), unlogged, next_log }
+            });
+            watched.inputs.push(entry.clone());
+        }
+        removed.values_mut().for_each(|watched| watched.review(now, true));
+        self.0.values_mut().for_each(|watched| watched.review(now, is_final));
+    }
+}
+
+impl WatchedFeed {
+    fn review(&mut self, now: Nanos, is_final: bool) {
+        let review = self.feed.review(now, is_final);
+        self.inputs.iter().for_each(|entry| entry.add_sequence_counts(review.counts));
+        let Review { counts, first_gap, first_reset } = &mut self.unlogged;
+        *counts += review.counts;
+        (*first_gap, *first_reset) = (first_gap.or(review.first_gap), first_reset.or(review.first_reset));
+
+        let names = || self.inputs.iter().map(|entry| &*entry.input.name).collect::<Vec<_>>().join(", ");
+        let is_due = |next_log: &mut Nanos| {
+            let is_due = is_final || now >= *next_log;
+            if is_due {
+                *next_log = now + LOG_INTERVAL_NS;
+            }
+            is_due
+        };
+        let [next_gaps, next_resets, next_untracked] = &mut self.next_log;
+        if let Some(gap) = first_gap.take_if(|_| is_due(next_gaps)) {
+            let (gaps, missing) = (std::mem::take(&mut counts.gaps), std::mem::take(&mut counts.missing));
+            tracing::warn!(
+                target: LOG_TARGET, inputs = names(), sender = %gap.sender, first_missing = gap.number, gaps, missing,
+                "sequence gap: messages were lost in the network or dropped by the kernel. If the id does not count messages, set \
+                 `sequence: off` in it"
+            );
+        }
+        if let Some(reset) = first_reset.take_if(|_| is_due(next_resets)) {
+            let resets = std::mem::take(&mut counts.resets);
+            if self.inputs.iter().any(|entry| entry.input.id_options.reset) {
+                tracing::info!(
+                    target: LOG_TARGET, inputs = names(), sender = %reset.sender, restarted_at = reset.number, resets,
+                    "sequence reset: a new session has started"
+                );
+            } else {
+                tracing::warn!(
+                    target: LOG_TARGET, inputs = names(), sender = %reset.sender, restarted_at = reset.number, resets,
+                    "sequence reset: messages that reuse a number within dedup.window_ms are dropped as duplicates. To keep them, set \
+                     `reset: true` in the id, or `scope: sender` if each sender has its own sequence"
+                );
+            }
+        }
+        if counts.untracked > 0 && is_due(next_untracked) {
+            let untracked = std::mem::take(&mut counts.untracked);
+            tracing::warn!(
+                target: LOG_TARGET, inputs = names(), untracked,
+                "sequence tracking is incomplete: ids are not numbers, or the feed has too many senders or gaps. Check the id's \
+                 `sequence`, or spread the senders over several topics"
+            );
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! A hash table of fixed size that ingest agents fill without locks, and from which the control thread evicts idle entries.
+//!
+//! Values consist of atomics and are valid in their default state, so claiming an entry publishes nothing and Relaxed is enough.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+/// Entries that one key may use.
+const PROBES: usize = 16;
+const VACANT: u64 = 0;
+
+#[derive(Debug, Default)]
+struct Entry<T> {
+    key: AtomicU64,
+    /// Whether it was looked up since the last sweep.
+    is_used: AtomicBool,
+    value: T,
+}
+
+#[derive(Debug)]
+pub(super) struct Table<T>(Box<[Entry<T>]>);
+
+impl<T: Default> Table<T> {
+    /// `capacity` must be a power of two.
+    pub fn new(capacity: usize) -> Self {
+        Self(std::iter::repeat_with(Entry::default).take(capacity).collect())
+    }
+
+    /// Finds or claims the entry for a hash, and returns its index and value. Returns `None` if all its candidates are taken.
+    #[inline]
+    pub fn entry(&self, hash: u64) -> Option<(usize, &T)> {
+        let key = hash.max(VACANT + 1);
+        let mut candidates = (0..PROBES).map(|probe| (hash as usize).wrapping_add(probe) & (self.0.len() - 1));
+        let has_key = |index: &usize| self.0[*index].key.load(Relaxed) == key;
+        let claims = |index: &usize| {
+            let held = &self.0[*index].key;
+            (held.load(Relaxed) == VACANT && held.compare_exchange(VACANT, key, Relaxed, Relaxed).is_ok())
+                || has_key(index)
+        };
+        let index = candidates.clone().find(has_key).or_else(|| candidates.find(claims))?;
+        let entry = &self.0[index];
+        if !entry.is_used.load(Relaxed) {
+            entry.is_used.store(true, Relaxed);
+        }
+        Some((index, &entry.value))
+    }
+
+    pub fn is_half_full(&self) -> bool {
+        self.0.iter().filter(|entry| entry.key.load(Relaxed) != VACANT).count() > self.0.len() / 2
+    }
+
+    /// Starts a new period of use. If `evicts`, clears and frees the entries that were idle in the last one.
+    pub fn sweep(&self, evicts: bool, clear: impl Fn(&T)) {
+        for entry in &self.0 {
+            if !entry.is_used.swap(false, Relaxed) && evicts && entry.key.load(Relaxed) != VACANT {
+                clear(&entry.value);
+                entry.key.store(VACANT, Relaxed);
+            }
+        }
+    }
+}
