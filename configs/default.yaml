@@ -66,7 +66,7 @@ xdp:
   # auto | always | never
   verify_udp_checksum: auto
 
-  # Multicast groups to join on the interface. XDP steers their datagrams like those to the host's own addresses.
+  # Multicast groups to join on the interface, for listen.udp_port and for inputs without groups or an address of their own.
   # up to 256 multicast addresses
   multicast_groups: []
 
@@ -239,7 +239,9 @@ access:
 #   id                     drops copies within dedup.window_ms: {at: 4, bytes: 8} compares that field of the payload,
 #                          `payload` all of it. Inputs with the same `topic` share their ids.
 #   address                where to listen, if not at the address of `listen`. The kernel socket alone serves such an input.
-#   multicast_groups       groups to join for it
+#   multicast_groups       groups to join for it. Inputs with different groups may share a port: see docs/multicast.md.
+#   multicast_sources      receive the groups only from these senders (source-specific multicast)
+#   multicast_interface    where to join them; by default the interface of `address`, xdp.interface, or that of the group's route
 #   allow                  networks that may send to its UDP port, like udp.allow: [10.0.0.0/8, 'fd00::/8']
 #   name                   for {input}, reports and metrics; udp-514 unless given
 # up to 64 inputs

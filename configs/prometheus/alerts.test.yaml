@@ -129,6 +129,26 @@ tests:
         eval_time: 3m
         exp_samples: [{labels: '{alertname="EventStreamWorkerStalled", instance="bad"}', value: 1}]
 
+  - name: an interface without carrier
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_interface_up{interface="eth1", instance="bad"}', values: '1x3 0x7'}
+      - {series: 'eventstream_interface_up{interface="eth1", instance="good"}', values: '1x10'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{labels: '{alertname="EventStreamInterfaceDown", instance="bad"}', value: 1}]
+
+  - name: a multicast group that is not joined
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_multicast_groups_unjoined{instance="bad"}', values: '0x3 2x7'}
+      - {series: 'eventstream_multicast_groups_unjoined{instance="good"}', values: '0x10'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{labels: '{alertname="EventStreamMulticastNotJoined", instance="bad"}', value: 1}]
+
   - name: a queue without XDP, one with it, and an engine without an interface
     interval: 1m
     input_series:

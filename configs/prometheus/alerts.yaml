@@ -102,6 +102,22 @@ groups:
           summary: A worker has events and finishes none.
           description: Its handler does not return, or waits for something. Its new events become dead letters.
 
+      - alert: EventStreamInterfaceDown
+        expr: eventstream_interface_up == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Interface {{ $labels.interface }} is down, missing or without carrier, so the engine receives nothing on it.
+          description: "`eventstream top` shows which. Check the cable, the switch port and `ip link`."
+
+      - alert: EventStreamMulticastNotJoined
+        expr: eventstream_multicast_groups_unjoined > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} configured multicast groups are not joined, so their datagrams do not arrive."
+          description: The log and `eventstream top` show the cause. The engine retries every second.
+
       - alert: EventStreamQueueWithoutXdp
         expr: eventstream_queue_mode{mode="socket", interface!="any"} == 1
         for: 5m

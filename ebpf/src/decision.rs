@@ -9,7 +9,8 @@
 
 use crate::checksum::{self, VERIFIED_BYTES_MAX};
 use crate::maps::{
-    self, AddressKey, CHECKSUM_PASS, CHECKSUM_UNVERIFIED, LinkKey, MODE_STEER, SteerConfig, VlanTags, v4_mapped,
+    self, ANY_SOURCE, AddressKey, CHECKSUM_PASS, CHECKSUM_UNVERIFIED, ChannelKey, LinkKey, MODE_STEER, SteerConfig,
+    VlanTags, v4_mapped,
 };
 use crate::packet::Packet;
 pub use crate::verdict::Verdict;
@@ -36,6 +37,16 @@ pub trait Policy {
     fn config(&self) -> SteerConfig;
     fn has_port(&self, port: u16) -> bool;
     fn has_address(&self, address: &AddressKey) -> bool;
+
+    /// Whether a multicast channel is steered.
+    fn has_channel(&self, _: &ChannelKey) -> bool {
+        false
+    }
+
+    /// Whether an IPv4 address is one of the host's own, or the broadcast address of one of its subnets.
+    fn is_local_source(&self, _: [u8; 4]) -> bool {
+        false
+    }
 
     /// The interface's own address, as [`maps::mac`] has it. Zero: packets of any MAC address and VLAN are ours.
     fn own_mac(&self) -> u64 {
@@ -118,9 +129,10 @@ fn ours<P: Packet + ?Sized>(packet: &P, policy: &impl Policy) -> Result<Verdict,
     }
     let destination = headers.destination(packet)?;
     if !policy.has_address(&destination) {
-        return Err(Verdict::OtherAddress);
+        headers.check_channel(packet, policy, &destination)?;
     }
     headers.check_link(packet, policy, &destination)?;
+    headers.check_martians(packet, policy)?;
     // Before anything that could still leave the packet to the kernel: what is refused here costs no more than this.
     let config = policy.config();
     if config.check_networks != 0 || policy.has_rate() {
@@ -229,6 +241,48 @@ impl Headers {
         if self.is_v6 { packet.bytes(at) } else { packet.bytes(at).map(v4_mapped) }.ok_or(Verdict::Truncated)
     }
 
+    #[inline(always)]
+    fn is_group(&self, address: &AddressKey) -> bool {
+        if self.is_v6 { address[0] == 0xff } else { address[12] >> 4 == 0xe }
+    }
+
+    /// Checks that the packet is for a multicast group that is joined for its port, and for its sender or for any.
+    #[inline(always)]
+    fn check_channel<P: Packet + ?Sized>(
+        &self,
+        packet: &P,
+        policy: &impl Policy,
+        destination: &AddressKey,
+    ) -> Result<(), Verdict> {
+        if !self.is_group(destination) {
+            return Err(Verdict::OtherAddress);
+        }
+        let is_tagged = u16::from(self.tags != 0);
+        let mut key = ChannelKey { group: *destination, source: ANY_SOURCE, port: self.destination_port, is_tagged };
+        if policy.has_channel(&key) {
+            return Ok(());
+        }
+        key.source = self.source(packet)?;
+        if policy.has_channel(&key) { Ok(()) } else { Err(Verdict::OtherAddress) }
+    }
+
+    /// Leaves packets to the kernel whose addresses it may reject (RFC 1122 section 3.2.1.3, RFC 4291 section 2.5). The kernel then
+    /// applies the host's settings, such as `accept_local` and `route_localnet`, and the UDP socket receives what it accepts.
+    #[inline(always)]
+    fn check_martians<P: Packet + ?Sized>(&self, packet: &P, policy: &impl Policy) -> Result<(), Verdict> {
+        let is_martian = if self.is_v6 {
+            // ::/16 holds the unspecified, loopback and IPv4-mapped addresses; ff00::/8 is multicast.
+            let source = packet.u16_be(self.addresses_at).ok_or(Verdict::Truncated)?;
+            let destination = packet.u16_be(self.addresses_at + 16).ok_or(Verdict::Truncated)?;
+            source == 0 || source >= 0xff00 || destination == 0
+        } else {
+            let source: [u8; 4] = packet.bytes(self.addresses_at).ok_or(Verdict::Truncated)?;
+            // Some clouds and container networks assign addresses from 240.0.0.0/4, so only its last /8 is left out.
+            matches!(source[0], 0 | 127 | 224..=239 | 255) || policy.is_local_source(source)
+        };
+        if is_martian { Err(Verdict::IpHeader) } else { Ok(()) }
+    }
+
     /// Whether the packet is for this host on this interface, as the kernel would say by MAC address and VLAN.
     #[inline(always)]
     fn check_link<P: Packet + ?Sized>(
@@ -246,7 +300,7 @@ impl Headers {
         let is_for_group = a & 1 != 0;
         let is_ours = if is_for_group {
             // Steered groups are joined ones. An own address behind a group's MAC address is for the kernel to judge.
-            if self.is_v6 { destination[0] == 0xff } else { destination[12] >> 4 == 0xe }
+            self.is_group(destination)
         } else {
             policy.has_link(&maps::link_key(self.tags, Some(to)))
         };

@@ -9,6 +9,9 @@
 //! | [`CONFIG`]    | array        | 0                         | [`SteerConfig`]   | userspace  |
 //! | [`PORTS`]     | array        | port / 64                 | `u64`, bit port % 64 | userspace |
 //! | [`ADDRESSES`] | hash         | [`AddressKey`]            | `u32`, not read   | userspace  |
+//! | [`CHANNELS`]  | hash         | [`ChannelKey`]            | `u32`, not read   | userspace  |
+//! | [`LOCAL_SOURCES`] | hash     | IPv4 address              | `u32`, not read   | userspace  |
+//! | [`LOCAL_FILTER`] | array     | [`local_filter_bit`]      | `u64`             | userspace  |
 //! | [`OWN_MAC`]   | array        | 0                         | [`mac`]           | userspace  |
 //! | [`LINKS`]     | hash         | [`LinkKey`]               | `u32`, not read   | userspace  |
 //! | [`NETWORKS`]  | prefixes     | [`NetworkKey`](crate::senders::NetworkKey) | `u32`, 0: refused | userspace |
@@ -27,6 +30,12 @@ pub const STEER_PROGRAM: &str = "steer";
 pub const CONFIG: &str = "CONFIG";
 pub const PORTS: &str = "PORTS";
 pub const ADDRESSES: &str = "ADDRESSES";
+/// Multicast groups that are steered, by port and source.
+pub const CHANNELS: &str = "CHANNELS";
+/// The host's IPv4 addresses and their broadcast addresses. The kernel normally rejects them as the source of a received packet.
+pub const LOCAL_SOURCES: &str = "LOCAL_SOURCES";
+/// A bitmap over the low 16 bits of [`LOCAL_SOURCES`], which saves nearly every packet the hash lookup.
+pub const LOCAL_FILTER: &str = "LOCAL_FILTER";
 /// The interface's own MAC address. Zero, as the kernel creates it: no address and no VLAN is looked at.
 pub const OWN_MAC: &str = "OWN_MAC";
 /// The other links of the host that packets of the interface are for: its VLAN devices, its bridge.
@@ -63,6 +72,10 @@ pub const VERDICT_ENTRY_COUNT: usize = ROW_COUNT * Verdict::COUNT;
 pub const PORT_WORD_COUNT: usize = 65_536 / 64;
 /// Own addresses and multicast groups: far more than a host has, 24 KiB of kernel memory.
 pub const ADDRESS_COUNT: usize = 1_024;
+/// Entries of [`CHANNELS`]. Channels that do not fit are received through the kernel socket.
+pub const CHANNEL_COUNT: usize = 4_096;
+/// Entries of [`LOCAL_SOURCES`]: two for each address.
+pub const LOCAL_SOURCE_COUNT: usize = 2 * ADDRESS_COUNT;
 /// Entries of [`LINKS`]. A VLAN takes two, so that there is one for every address of [`ADDRESSES`].
 pub const LINK_COUNT: usize = 2 * ADDRESS_COUNT;
 
@@ -122,6 +135,39 @@ pub type AddressKey = [u8; 16];
 pub const fn v4_mapped(address: [u8; 4]) -> AddressKey {
     let [a, b, c, d] = address;
     [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, a, b, c, d]
+}
+
+/// The source of a channel that accepts every sender.
+pub const ANY_SOURCE: AddressKey = [0; 16];
+
+/// A key of [`CHANNELS`]. It has no padding, because the kernel compares every byte.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ChannelKey {
+    pub group: AddressKey,
+    /// The sender, or [`ANY_SOURCE`].
+    pub source: AddressKey,
+    pub port: u16,
+    /// 1 for packets with a VLAN tag, 0 for untagged ones.
+    pub is_tagged: u16,
+}
+
+impl ChannelKey {
+    /// Returns the key as the map stores it.
+    pub fn to_bytes(&self) -> [u8; size_of::<Self>()] {
+        let mut bytes = [0; size_of::<Self>()];
+        bytes[..16].copy_from_slice(&self.group);
+        bytes[16..32].copy_from_slice(&self.source);
+        bytes[32..34].copy_from_slice(&self.port.to_ne_bytes());
+        bytes[34..].copy_from_slice(&self.is_tagged.to_ne_bytes());
+        bytes
+    }
+}
+
+/// Returns the entry and the bit mask of an IPv4 address in [`LOCAL_FILTER`].
+#[inline(always)]
+pub const fn local_filter_bit(address: [u8; 4]) -> (u32, u64) {
+    port_bit(u16::from_be_bytes([address[2], address[3]]))
 }
 
 /// A MAC address as the maps have it: its bytes from the lowest one on, and a bit that tells the address of all zeroes, which
@@ -185,6 +231,7 @@ const _: () = {
     assert!(offset_of!(SteerConfig, frame_room) == 8);
     assert!(offset_of!(SteerConfig, check_networks) == 12);
     assert!(size_of::<AddressKey>() == 16);
+    assert!(size_of::<ChannelKey>() == 36);
     assert!(VERDICT_ENTRY_COUNT == 65 * 20);
     assert!(verdict_index(row(u32::MAX), Verdict::SourceOverRate) as usize == VERDICT_ENTRY_COUNT - 1);
 };

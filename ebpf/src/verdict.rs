@@ -16,7 +16,7 @@ pub enum Verdict {
     NotIp = 4,
     /// More than two VLAN tags.
     VlanDepth = 5,
-    /// IP version or header length contradict the Ethernet type or the standard.
+    /// IP version or header length contradict the Ethernet type or the standard, or an address is not valid on the wire (a martian).
     IpHeader = 6,
     /// A fragment, or an IPv6 packet with a fragment header.
     Fragment = 7,

@@ -97,6 +97,31 @@ fn packets_to_a_bridge_or_a_new_address_are_ours_and_a_virtual_machines_are_not(
 }
 
 #[test]
+fn packets_from_the_hosts_own_addresses_are_left_to_the_kernel() {
+    const TEST: &str = "packets_from_the_hosts_own_addresses_are_left_to_the_kernel";
+    on_link(TEST, |link| {
+        let Some(mut receiver) = receiver(TEST, &XdpOptions::new(ENGINE, PORT)) else { return };
+        let sender = link.at_sender(|| RawSender::new(SENDER)).unwrap();
+        let check = |receiver: &mut Receiver, source: u8, verdict: Verdict| {
+            follow(receiver);
+            let before = count(receiver, verdict);
+            sender.send(&UdpPacket { source, ..UdpPacket::new(OWN_V4, 64) }.build()).unwrap();
+            receiver.step_until(&format!("{verdict:?} from {source}"), |r| count(r, verdict) > before);
+        };
+        check(&mut receiver, 1, Verdict::IpHeader);
+        check(&mut receiver, 255, Verdict::IpHeader);
+        // An address that only shares the sender's bit in the filter.
+        ip("addr add 198.19.0.7/32 dev lo").unwrap();
+        check(&mut receiver, 7, Verdict::Steered);
+        ip("addr add 198.18.0.7/32 dev lo").unwrap();
+        check(&mut receiver, 7, Verdict::IpHeader);
+        ip("addr del 198.18.0.7/32 dev lo").unwrap();
+        check(&mut receiver, 7, Verdict::Steered);
+        receiver.check_balance();
+    });
+}
+
+#[test]
 fn a_vlan_is_ours_while_the_host_has_it() {
     const TEST: &str = "a_vlan_is_ours_while_the_host_has_it";
     on_link(TEST, |link| {

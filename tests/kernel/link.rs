@@ -54,6 +54,17 @@ pub fn with_link(queues: u32, body: impl FnOnce(Link) + Send) -> Result<(), Stri
     })
 }
 
+/// Runs `body` on a link whose engine end has loopback too, as an engine process needs. Reports a skip if there can be no link.
+pub fn with_host(test: &str, queues: u32, body: impl FnOnce(Link) + Send) {
+    let outcome = with_link(queues, |link| {
+        ip("link set lo up").unwrap();
+        body(link);
+    });
+    if let Err(reason) = outcome {
+        eventstream_tests::skipped(test, &reason);
+    }
+}
+
 fn enter_new_namespace() -> Result<(), String> {
     // SAFETY: a new network namespace leaves this thread's descriptors and memory as they are.
     unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNET) }

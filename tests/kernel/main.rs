@@ -3,7 +3,9 @@
 mod afxdp;
 mod drivers;
 mod host_traffic;
+mod interface;
 mod link;
+mod multicast;
 mod packets;
 mod receiver;
 mod senders;

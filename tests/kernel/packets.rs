@@ -261,6 +261,20 @@ fn passed_cases() -> Vec<Case> {
     add("v6 type over a v4 header", &v4, 12, &[0x86, 0xdd], Verdict::IpHeader);
     add("v4 type over a v6 header", &v6, 12, &[0x08, 0x00], Verdict::IpHeader);
     add("v4 header of 16 bytes", &v4, 14, &[0x44], Verdict::IpHeader);
+    for source in [[0; 4], [127, 0, 0, 1], [224, 0, 0, 1], [239, 255, 255, 255], [255; 4]] {
+        add(&format!("from {source:?}"), &v4, 26, &source, Verdict::IpHeader);
+    }
+    for source in [[1, 0, 0, 1], [126, 0, 0, 1], [128, 0, 0, 1], [223, 0, 0, 1], [240, 0, 0, 1]] {
+        add(&format!("from {source:?}"), &v4, 26, &source, Verdict::Steered);
+    }
+    let v6_source = |text: &str| text.parse::<std::net::Ipv6Addr>().unwrap().octets();
+    for source in ["::", "::1", "::ffff:198.18.0.2", "ff02::1"] {
+        add(&format!("from {source}"), &v6, 22, &v6_source(source), Verdict::IpHeader);
+    }
+    for source in ["64:ff9b::1", "fe80::1"] {
+        add(&format!("from {source}"), &v6, 22, &v6_source(source), Verdict::Steered);
+    }
+    add("v6 to the mapped form of our v4 address", &v6, 38, &OWN_V4, Verdict::IpHeader);
     add("TCP over v4", &v4, 23, &[6], Verdict::NotUdp);
     add("TCP over v6", &v6, 20, &[6], Verdict::NotUdp);
     add("no next header", &v6, 20, &[59], Verdict::NotUdp);

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use eventstream_steer::maps::LinkKey;
@@ -96,6 +96,19 @@ impl NetWatch {
     /// The host's addresses, without loopback, in order.
     pub fn addresses(&self) -> BTreeSet<IpAddr> {
         self.addresses.0.iter().map(|own| own.address).collect()
+    }
+
+    /// The host's IPv4 addresses, and the broadcast addresses of their subnets.
+    pub(super) fn local_sources(&self) -> BTreeSet<Ipv4Addr> {
+        let mut sources = BTreeSet::new();
+        for own in &self.addresses.0 {
+            if let (IpAddr::V4(address), IpAddr::V4(peer)) = (own.address, own.peer) {
+                sources.insert(address);
+                // Longer prefixes have no broadcast address (RFC 3021).
+                sources.extend((own.prefix_bits < 31).then(|| peer | Ipv4Addr::from(u32::MAX >> own.prefix_bits)));
+            }
+        }
+        sources
     }
 
     pub(super) fn reached(&self) -> &Reached {
@@ -188,6 +201,16 @@ impl Addresses {
             self.0.remove(&own);
         }
     }
+}
+
+/// Returns the index of the interface that has an address.
+pub(super) fn interface_with(address: IpAddr) -> io::Result<u32> {
+    let mut found = None;
+    netlink::ask(Request::new(libc::RTM_GETADDR, libc::NLM_F_DUMP).all_addresses(), |message| {
+        let own = read_address(&message).filter(|(own, _)| own.address == address);
+        found = found.or(own.map(|(own, _)| own.interface_index));
+    })?;
+    found.ok_or_else(|| Errno::ADDRNOTAVAIL.into())
 }
 
 /// Address and flags of an address message.

@@ -1,16 +1,17 @@
-//! The maps that tell the steering program which packets are the host's own: IP addresses, MAC addresses, VLANs.
+//! The maps that tell the steering program which packets are the host's own: IP addresses, multicast channels, MAC addresses, VLANs.
 //!
 //! - **Thread**: control. **In**: what the maps are to hold. **Out**: what that changed.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 
 use aya::maps::{Array, HashMap, Map, MapData, MapError};
 use aya::{Ebpf, Pod};
-use eventstream_steer::maps::{self, AddressKey, LinkKey};
+use eventstream_steer::maps::{self, ANY_SOURCE, AddressKey, ChannelKey, LinkKey};
 
 use super::addresses::Reached;
 use super::error::describe;
+use super::options::{Channel, SteeredChannel};
 
 /// What a new set of addresses changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,6 +28,37 @@ pub(super) struct HostMaps {
     /// None in objects of earlier versions, which steer packets to any MAC address and in any VLAN.
     links: Option<(Array<MapData, u64>, Set<LinkKey>)>,
     own_mac: u64,
+    /// None in objects of earlier versions, which leave all channels to the kernel.
+    channels: Option<Set<[u8; size_of::<ChannelKey>()]>>,
+    /// None in objects of earlier versions, which do not check source addresses.
+    local_sources: Option<(Bitmap, Set<[u8; 4]>)>,
+}
+
+/// An array map that is used as a bitmap.
+pub(super) struct Bitmap {
+    map: Array<MapData, u64>,
+    /// The words that are not zero.
+    words: BTreeMap<u32, u64>,
+}
+
+impl Bitmap {
+    pub fn new(map: Map) -> Result<Self, MapError> {
+        Ok(Self { map: Array::try_from(map)?, words: BTreeMap::new() })
+    }
+
+    /// Sets exactly these bits, each given as the index of its word and its mask.
+    pub fn replace(&mut self, bits: impl Iterator<Item = (u32, u64)>) -> Result<(), MapError> {
+        let mut wanted: BTreeMap<u32, u64> = self.words.keys().map(|word| (*word, 0)).collect();
+        bits.for_each(|(word, bit)| *wanted.entry(word).or_default() |= bit);
+        for (word, bits) in wanted {
+            if self.words.get(&word) != Some(&bits) {
+                self.map.set(word, bits, 0)?;
+                self.words.insert(word, bits);
+            }
+        }
+        self.words.retain(|_, bits| *bits != 0);
+        Ok(())
+    }
 }
 
 /// A hash map whose keys alone matter, and what is in it.
@@ -50,7 +82,37 @@ impl HostMaps {
             _ => None,
         };
         let addresses = Set::new(addresses, maps::ADDRESS_COUNT).map_err(text)?;
-        Ok(Self { addresses, groups: groups.iter().map(key).collect(), links, own_mac: 0 })
+        let channels = ebpf.take_map(maps::CHANNELS).map(|map| Set::new(map, maps::CHANNEL_COUNT));
+        let channels = channels.transpose().map_err(text)?;
+        let local_sources = match (ebpf.take_map(maps::LOCAL_FILTER), ebpf.take_map(maps::LOCAL_SOURCES)) {
+            (Some(filter), Some(sources)) => {
+                Some((Bitmap::new(filter).map_err(text)?, Set::new(sources, maps::LOCAL_SOURCE_COUNT).map_err(text)?))
+            }
+            _ => None,
+        };
+        Ok(Self { addresses, groups: groups.iter().map(key).collect(), links, own_mac: 0, channels, local_sources })
+    }
+
+    /// Replaces the multicast channels that are steered.
+    pub fn set_channels(&mut self, channels: &[SteeredChannel]) -> Result<AddressChange, String> {
+        let Some(map) = &mut self.channels else { return Ok(AddressChange::default()) };
+        let keys = |steered: &SteeredChannel| {
+            let Channel { port, group, source } = steered.channel;
+            let (group, source) = (key(&group), source.as_ref().map_or(ANY_SOURCE, key));
+            (0..=u16::from(steered.includes_vlans))
+                .map(move |is_tagged| ChannelKey { group, source, port, is_tagged }.to_bytes())
+        };
+        let wanted = channels.iter().flat_map(keys).collect();
+        map.replace(&wanted).map_err(|error| format!("channel map: {}", describe(&error)))
+    }
+
+    /// Replaces the source addresses whose packets are left to the kernel because they are the host's own.
+    pub fn set_local_sources(&mut self, addresses: &BTreeSet<Ipv4Addr>) -> Result<AddressChange, String> {
+        let failed = |error: MapError| format!("map of local addresses: {}", describe(&error));
+        let Some((filter, sources)) = &mut self.local_sources else { return Ok(AddressChange::default()) };
+        let wanted: BTreeSet<_> = addresses.iter().map(Ipv4Addr::octets).collect();
+        filter.replace(wanted.iter().copied().map(maps::local_filter_bit)).map_err(failed)?;
+        sources.replace(&wanted).map_err(failed)
     }
 
     pub fn set_groups(&mut self, groups: &[IpAddr]) {

@@ -1,4 +1,4 @@
-//! Multicast groups that the host has joined for the engine.
+//! Multicast memberships that belong to no receiving socket. A released path: the engine itself uses [`super::multicast`].
 //!
 //! - **Thread**: the one that opens the listeners, then a control thread. **Invariant**: the groups are joined as long as this lives.
 //!

@@ -5,10 +5,12 @@
 //! - **Invariant**: the interface's switch is what it was when this is dropped, which has to be before the program is
 //!   detached. It is also after a kill: a shell beside the engine waits for its end, and sets the switch back.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io;
 use std::os::fd::BorrowedFd;
+use std::os::unix::fs::FileExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -33,7 +35,8 @@ pub struct NapiThread {
 /// The NAPI threads of an interface.
 #[derive(Debug)]
 pub struct NapiThreads {
-    switch: PathBuf,
+    /// The interface's `threaded` file in sysfs. It is kept open, because its path changes when the interface is renamed.
+    switch: File,
     before: String,
     /// Lives as long as this process, and does what a killed one cannot.
     guard: Option<Child>,
@@ -60,9 +63,10 @@ impl NapiThreads {
         if index.trim().parse() != Ok(interface.index) {
             return Err(format!("sysfs shows another network namespace than that of {}", interface.name));
         }
-        let switch = folder.join("threaded");
-        let before = fs::read_to_string(&switch).map_err(|error| format!("{}: {error}", switch.display()))?;
-        let before = before.trim().to_owned();
+        let path = folder.join("threaded");
+        let failed = |error| format!("{}: {error}", path.display());
+        let switch = File::options().read(true).write(true).open(&path).map_err(failed)?;
+        let before = read_switch(&switch).map_err(failed)?;
         let guard = guard(&switch, &before, program)
             .inspect_err(|error| {
                 let interface = &interface.name;
@@ -75,7 +79,7 @@ impl NapiThreads {
         // From here on a failure puts the switch back.
         let mut threads =
             Self { switch, before, guard, pinned: Vec::new(), pids: Vec::new(), next_check: Instant::now() };
-        fs::write(&threads.switch, "1").map_err(|error| format!("{}: {error}", threads.switch.display()))?;
+        threads.switch.write_all_at(b"1", 0).map_err(failed)?;
         threads.pin_all(&interface.name, cpus)?;
         Ok(threads)
     }
@@ -91,6 +95,24 @@ impl NapiThreads {
         let is_in_place = self.pids.iter().zip(&self.pinned).all(|(pid, thread)| is_on(*pid, thread.cpu));
         if !is_in_place && let Err(error) = self.pin_all(&interface.name, cpus) {
             tracing::debug!(target: LOG_TARGET, %error, "cannot pin the NAPI threads again; this is tried each second");
+        }
+    }
+
+    /// Restores the interface's original setting. Some drivers, such as veth, refuse that while the interface is down.
+    pub fn restore(&self) -> io::Result<()> {
+        match read_switch(&self.switch) {
+            Ok(now) if now != self.before => self.switch.write_all_at(self.before.as_bytes(), 0),
+            // Reading fails once the interface has been deleted.
+            _ => Ok(()),
+        }
+    }
+
+    /// Stops the shell that restores the setting after a kill. While it runs, it keeps the XDP program attached.
+    pub fn stop_guard(&mut self) {
+        if let Some(mut guard) = self.guard.take() {
+            // Fails only for one that has ended.
+            let _ = guard.kill();
+            let _ = guard.wait();
         }
     }
 
@@ -113,24 +135,30 @@ impl NapiThreads {
 
 impl Drop for NapiThreads {
     fn drop(&mut self) {
-        // An interface that has gone needs no switch.
-        let _ = fs::write(&self.switch, &self.before);
-        if let Some(mut guard) = self.guard.take() {
-            // Fails only for one that has ended.
-            let _ = guard.kill();
-            let _ = guard.wait();
+        if let Err(error) = self.restore() {
+            tracing::warn!(
+                target: LOG_TARGET, %error,
+                "cannot restore the interface's NAPI setting; when it is up, write {} to /sys/class/net/NAME/threaded", self.before
+            );
         }
+        self.stop_guard();
     }
+}
+
+fn read_switch(switch: &File) -> io::Result<String> {
+    let mut text = [0; 16];
+    let length = switch.read_at(&mut text, 0)?;
+    Ok(String::from_utf8_lossy(&text[..length]).trim().to_owned())
 }
 
 /// Starts a shell that sets the switch back once this process has ended in any way: its end closes the shell's input. Until then the
 /// shell keeps `program` attached by having it open.
-fn guard(switch: &Path, before: &str, program: Option<BorrowedFd<'_>>) -> std::io::Result<Child> {
-    const SCRIPT: &str = r#"trap "" HUP INT TERM; read -r _; echo "$1" > "$2""#;
+fn guard(switch: &File, before: &str, program: Option<BorrowedFd<'_>>) -> io::Result<Child> {
+    const SCRIPT: &str = r#"trap "" HUP INT TERM; read -r _; echo "$1" >&2"#;
     let mut command = Command::new("sh");
-    command.args(["-c", SCRIPT, "eventstream-napi-guard", before]).arg(switch).process_group(0);
+    command.args(["-c", SCRIPT, "eventstream-napi-guard", before]).stderr(switch.try_clone()?).process_group(0);
     let kept_open = program.map(|program| program.try_clone_to_owned()).transpose()?;
-    command.stdin(Stdio::piped()).stdout(kept_open.map_or_else(Stdio::null, Stdio::from)).stderr(Stdio::null()).spawn()
+    command.stdin(Stdio::piped()).stdout(kept_open.map_or_else(Stdio::null, Stdio::from)).spawn()
 }
 
 /// Number, name and process of each, by number: the kernel numbers NAPI contexts in the order of the queues.

@@ -9,6 +9,7 @@
 //! Integers are in host order, lengths include their header, everything starts at a multiple of four.
 
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
@@ -123,6 +124,17 @@ impl Request {
     pub fn all_addresses(mut self) -> Self {
         self.0.extend_from_slice(&[0; 8]);
         self
+    }
+
+    /// `struct rtmsg` that asks for the route to an address.
+    pub fn route_to(mut self, address: IpAddr) -> Self {
+        let (family, octets) = match address {
+            IpAddr::V4(v4) => (libc::AF_INET, v4.octets().to_vec()),
+            IpAddr::V6(v6) => (libc::AF_INET6, v6.octets().to_vec()),
+        };
+        self.0.extend_from_slice(&[family as u8, octets.len() as u8 * 8]);
+        self.0.extend_from_slice(&[0; 10]);
+        self.attribute(libc::RTA_DST, &octets)
     }
 
     /// `struct inet_diag_req_v2` that matches the UDP sockets of a family on a port.

@@ -82,6 +82,30 @@ pub struct PortSenders {
     pub networks: Option<Vec<(IpAddr, u8)>>,
 }
 
+/// The datagrams to one multicast group and port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Channel {
+    pub port: u16,
+    pub group: IpAddr,
+    /// The only sender, for source-specific multicast.
+    pub source: Option<IpAddr>,
+}
+
+impl std::fmt::Display for Channel {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.group)?;
+        self.source.map_or(Ok(()), |source| write!(f, " from {source}"))
+    }
+}
+
+/// A multicast channel that the XDP program steers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SteeredChannel {
+    pub channel: Channel,
+    /// Whether it is also steered from the VLANs that the host has on the interface.
+    pub includes_vlans: bool,
+}
+
 /// All that [`open`](super::open::open) needs to know.
 #[derive(Clone, Debug)]
 pub struct XdpOptions {
@@ -103,7 +127,10 @@ pub struct XdpOptions {
     /// NUMA node of the UMEMs; none given: the interface's own.
     pub memory_node: Option<u32>,
     pub verify_udp_checksum: ChecksumPolicy,
+    /// Groups that are steered on every port, from every source.
     pub multicast_groups: Vec<IpAddr>,
+    /// Groups that are steered on one port each.
+    pub channels: Vec<SteeredChannel>,
     pub udp_ports: Vec<u16>,
     /// Address of the engine's own UDP socket. Datagrams to it are steered; with `::`, `0.0.0.0` or loopback those to all of the
     /// host's addresses, but for addresses where another socket has the port.
@@ -135,6 +162,7 @@ impl XdpOptions {
             memory_node: None,
             verify_udp_checksum: ChecksumPolicy::Auto,
             multicast_groups: Vec::new(),
+            channels: Vec::new(),
             udp_ports: vec![udp_port],
             udp_address: IpAddr::V6(Ipv6Addr::UNSPECIFIED),
             senders: Vec::new(),

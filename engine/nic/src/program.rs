@@ -7,7 +7,7 @@
 //! Where the kernel has XDP links nothing of ours outlives the process; what a killed run leaves behind on others is
 //! recognised at the next start and taken away ([`clear_way`]).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
@@ -22,11 +22,11 @@ use eventstream_steer::maps::{
 use super::addresses::NetWatch;
 use super::attach::{Attachment, detach_over_netlink};
 use super::error::describe;
-use super::host_maps::{AddressChange, HostMaps};
+use super::host_maps::{AddressChange, Bitmap, HostMaps};
 use super::interface::{Attached, Hook, Interface};
 use super::load::{Loaded, load, steer};
 use super::options::PortSenders;
-use super::options::{ChecksumPolicy, XdpOptions};
+use super::options::{ChecksumPolicy, SteeredChannel, XdpOptions};
 use super::other_sockets::OtherSockets;
 use super::rights;
 use super::senders::{RefusedSources, SenderMap, SourceRefusal};
@@ -106,9 +106,7 @@ pub struct SteerProgram {
     sockets: XskMap<MapData>,
     verdicts: PerCpuArray<MapData, u64>,
     runs: PerCpuArray<MapData, u64>,
-    ports: Array<MapData, u64>,
-    /// The words of `ports` that are not zero.
-    port_words: BTreeMap<u32, u64>,
+    ports: Bitmap,
 }
 
 impl SteerProgram {
@@ -118,7 +116,7 @@ impl SteerProgram {
             .map_err(|refusal| rights::explain(refusal, rights::PROGRAM))?;
         let mut take = |name: &'static str| ebpf.take_map(name).ok_or(format!("steering object has no map {name}"));
         let text = |error: aya::maps::MapError| format!("steering map: {}", describe(&error));
-        let ports = Array::try_from(take(maps::PORTS)?).map_err(text)?;
+        let ports = Bitmap::new(take(maps::PORTS)?).map_err(text)?;
         let config = Array::try_from(take(maps::CONFIG)?).map_err(text)?;
         let sockets = XskMap::try_from(take(maps::SOCKETS)?).map_err(text)?;
         let verdicts = PerCpuArray::try_from(take(maps::VERDICTS)?).map_err(text)?;
@@ -161,22 +159,18 @@ impl SteerProgram {
             verdicts,
             runs,
             ports,
-            port_words: BTreeMap::new(),
         };
         program.admit(&options.senders)?;
         program.set_ports(&options.udp_ports)?;
+        program.set_channels(&options.channels)?;
         program.set_switch(Switch::Steer)?;
         Ok(program)
     }
 
     /// Makes these the ports whose datagrams are steered.
     pub(super) fn set_ports(&mut self, ports: &[u16]) -> Result<(), String> {
-        let wanted = port_words(ports);
-        let gone = self.port_words.keys().filter(|word| !wanted.contains_key(word)).map(|word| (*word, 0));
-        for (word, bits) in gone.chain(wanted.iter().map(|(word, bits)| (*word, *bits))).collect::<Vec<_>>() {
-            self.ports.set(word, bits, 0).map_err(|error| format!("port map: {}", describe(&error)))?;
-        }
-        self.port_words = wanted;
+        let bits = ports.iter().copied().map(maps::port_bit);
+        self.ports.replace(bits).map_err(|error| format!("port map: {}", describe(&error)))?;
         self.others.set_ports(ports);
         Ok(())
     }
@@ -213,6 +207,17 @@ impl SteerProgram {
     /// Makes these the multicast groups that are steered, from the next look at the host's addresses on.
     pub(super) fn set_groups(&mut self, groups: &[IpAddr]) {
         self.host.set_groups(groups);
+    }
+
+    /// Replaces the multicast channels that are steered.
+    pub fn set_channels(&mut self, channels: &[SteeredChannel]) -> Result<(), String> {
+        if self.host.set_channels(channels)?.without_room > 0 {
+            tracing::warn!(
+                target: LOG_TARGET, channels = channels.len(),
+                "the XDP program cannot hold all multicast groups; the kernel socket receives the rest"
+            );
+        }
+        Ok(())
     }
 
     /// Steers a queue's packets into a socket, once the program is attached.
@@ -294,7 +299,8 @@ impl SteerProgram {
     pub fn follow(&mut self, watch: &NetWatch) -> Result<(), String> {
         let links = self.host.set_links(watch.reached())?;
         let addresses = self.host.set_addresses(&self.others.ours(&watch.addresses()))?;
-        let without_room = links.without_room + addresses.without_room;
+        let sources = self.host.set_local_sources(&watch.local_sources())?;
+        let without_room = links.without_room + addresses.without_room + sources.without_room;
         if without_room > self.without_room {
             tracing::warn!(
                 target: LOG_TARGET,
@@ -332,20 +338,25 @@ impl SteerProgram {
         Ok(found)
     }
 
+    /// Returns the sum over all queues that have ever received a packet, whether or not the interface has them now.
+    pub fn total_verdicts(&self) -> Result<QueueVerdicts, String> {
+        let mut total = QueueVerdicts::default();
+        for row in 0..maps::ROW_COUNT as u32 {
+            // Most rows are unused, and each counter costs a system call.
+            if self.runs.get(&row, 0).is_ok_and(|runs| runs.iter().all(|count| *count == 0)) {
+                continue;
+            }
+            let found = self.verdicts(row)?;
+            total.runs += found.runs;
+            total.verdicts.iter_mut().zip(found.verdicts).for_each(|(sum, count)| *sum += count);
+        }
+        Ok(total)
+    }
+
     /// The kernel's number of the program.
     pub fn id(&mut self) -> Option<u32> {
         steer(&mut self.ebpf).ok()?.info().ok().map(|info| info.id())
     }
-}
-
-/// The entries of the ports map with a bit in them.
-fn port_words(ports: &[u16]) -> BTreeMap<u32, u64> {
-    let mut words = BTreeMap::new();
-    for port in ports {
-        let (word, bit) = maps::port_bit(*port);
-        *words.entry(word).or_default() |= bit;
-    }
-    words
 }
 
 fn hook_name(hook: Hook) -> &'static str {
@@ -406,13 +417,6 @@ fn has_our_maps(info: &ProgramInfo) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn ports_share_words() {
-        let words = port_words(&[0, 63, 64, 8082, 65535]);
-        let expected = [(0, 1 | 1 << 63), (1, 1), (126, 1 << 18), (1023, 1 << 63)];
-        assert_eq!(words.into_iter().collect::<Vec<_>>(), expected);
-    }
 
     #[test]
     fn the_settings_are_written_in_the_programs_order() {

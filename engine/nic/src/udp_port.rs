@@ -2,9 +2,9 @@
 //!
 //! - **Thread**: as for [`UdpSocket`]. **Invariant**: the port is this engine's alone, and each datagram is handled once.
 //!
-//! The kernel gives a unicast datagram to one of the sockets, by the hash of its addresses, but a copy of every broadcast and multicast
-//! datagram to each. So only the first socket is made for those. The others leave multicast groups to it, which the kernel can do.
-//! Broadcasts it cannot leave out, and what a filter rejects it counts among the datagrams that found no room. So their filter cuts the
+//! The kernel gives a unicast datagram to one of the sockets, by the hash of its addresses, but a copy of every broadcast datagram to
+//! each. So only the first socket handles broadcasts; multicast groups have [sockets of their own](super::multicast). No socket option
+//! turns broadcasts off, and the kernel counts what a filter rejects as a buffer overflow. So the filter of the other sockets cuts the
 //! copy of a broadcast down to nothing: an empty message is a copy, counted and forgotten. An empty datagram that was sent to one of
 //! them is rejected.
 
@@ -55,7 +55,7 @@ const LEAVE_COPIES: [libc::sock_filter; 7] = [
 ];
 
 impl UdpSocket {
-    /// Binds so many sockets to one port that no other process has. The first one gets what is not unicast.
+    /// Binds so many sockets to one port that no other process has. The first one gets the broadcasts.
     pub fn bind_port(options: &UdpSocketOptions, count: usize) -> Result<Vec<Self>, String> {
         // Shared only once it is bound: with SO_REUSEPORT from the start it would share the port with another engine.
         let first = Self::bind(&UdpSocketOptions { reuse_port: false, ..options.clone() })?;
@@ -75,10 +75,7 @@ impl UdpSocket {
     }
 
     fn leave_copies(&mut self) -> io::Result<()> {
-        set_int(self.as_fd(), libc::SOL_IP, libc::IP_MULTICAST_ALL, 0)?;
-        if self.local_address().is_ipv6() {
-            set_int(self.as_fd(), libc::SOL_IPV6, libc::IPV6_MULTICAST_ALL, 0)?;
-        }
+        self.ignore_other_groups()?;
         self.leaves_copies = true;
         self.refuse(false)
     }

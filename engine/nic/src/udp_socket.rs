@@ -13,6 +13,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 
 use eventstream_core::memory::{FramePool, Peer, Slot};
 use rustix::io::Errno;
@@ -52,7 +53,8 @@ pub struct UdpSocketOptions {
 /// A bound socket that never blocks.
 #[derive(Debug)]
 pub struct UdpSocket {
-    fd: OwnedFd,
+    /// The only strong reference; see [`UdpSocket::handle`].
+    pub(super) fd: Arc<OwnedFd>,
     local: SocketAddr,
     gro: bool,
     receive_buffer_bytes: usize,
@@ -64,19 +66,29 @@ pub struct UdpSocket {
 impl UdpSocket {
     /// Binds. The reason on failure is for the operator and names address and port.
     pub fn bind(options: &UdpSocketOptions) -> Result<Self, String> {
-        match Self::bind_to(options.address, options) {
+        let prepare = |address: IpAddr| {
+            // Binding to a group's address asks for that group, whichever socket has joined it.
+            move |fd: BorrowedFd<'_>| {
+                if address.is_multicast() { Ok(()) } else { ignore_other_groups(fd, address.is_ipv6()) }
+            }
+        };
+        match Self::bind_to(options.address, options, prepare(options.address)) {
             Err((step, error)) if options.address == Ipv6Addr::UNSPECIFIED && lacks_ipv6(&error) => {
                 let any = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
-                let socket =
-                    Self::bind_to(any, options).map_err(|(step, error)| refusal(any, options, step, &error))?;
+                let socket = Self::bind_to(any, options, prepare(any))
+                    .map_err(|(step, error)| refusal(any, options, step, &error))?;
                 Ok(Self { without_ipv6: Some(format!("{step}: {}", describe(&error))), ..socket })
             }
             bound => bound.map_err(|(step, error)| refusal(options.address, options, step, &error)),
         }
     }
 
-    /// The step that failed is named beside its error.
-    fn bind_to(address: IpAddr, options: &UdpSocketOptions) -> Result<Self, (&'static str, io::Error)> {
+    /// The step that failed is named beside its error. `prepare` sets the multicast options before the socket is bound.
+    pub(super) fn bind_to(
+        address: IpAddr,
+        options: &UdpSocketOptions,
+        prepare: impl FnOnce(BorrowedFd<'_>) -> io::Result<()>,
+    ) -> Result<Self, (&'static str, io::Error)> {
         let at = |step| move |error: Errno| (step, io::Error::from(error));
         let family = if address.is_ipv6() { AddressFamily::INET6 } else { AddressFamily::INET };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -99,10 +111,11 @@ impl UdpSocket {
             Gro::On => turn_on().map(|()| true).map_err(|error| ("UDP_GRO", error))?,
             Gro::Auto | Gro::Off => false,
         };
+        prepare(fd.as_fd()).map_err(|error| ("multicast options", error))?;
         rustix::net::bind(&fd, &SocketAddr::new(address, options.port)).map_err(at("bind"))?;
         let local = rustix::net::getsockname(&fd).and_then(SocketAddr::try_from).map_err(at("getsockname"))?;
         let receive_buffer_bytes = sockopt::socket_recv_buffer_size(&fd).map_err(at("SO_RCVBUF"))?;
-        Ok(Self { fd, local, gro, receive_buffer_bytes, without_ipv6: None, leaves_copies: false })
+        Ok(Self { fd: Arc::new(fd), local, gro, receive_buffer_bytes, without_ipv6: None, leaves_copies: false })
     }
 
     pub fn local_address(&self) -> SocketAddr {
@@ -178,7 +191,18 @@ fn lacks_ipv6(error: &io::Error) -> bool {
     [Errno::AFNOSUPPORT, Errno::ADDRNOTAVAIL].map(Errno::raw_os_error).map(Some).contains(&error.raw_os_error())
 }
 
-fn refusal(address: IpAddr, options: &UdpSocketOptions, step: &str, error: &io::Error) -> String {
+/// Makes a socket receive only the multicast groups that it has joined itself. By default it gets all that the host has joined.
+pub(super) fn ignore_other_groups(fd: BorrowedFd<'_>, is_ipv6: bool) -> io::Result<()> {
+    let v4 = set_int(fd, libc::SOL_IP, libc::IP_MULTICAST_ALL, 0);
+    let v6 = if is_ipv6 { set_int(fd, libc::SOL_IPV6, libc::IPV6_MULTICAST_ALL, 0) } else { Ok(()) };
+    match v4.and(v6) {
+        // A kernel that lacks the options must still receive unicast.
+        Err(error) if error.raw_os_error() == Some(libc::ENOPROTOOPT) => Ok(()),
+        done => done,
+    }
+}
+
+pub(super) fn refusal(address: IpAddr, options: &UdpSocketOptions, step: &str, error: &io::Error) -> String {
     let address = SocketAddr::new(address, options.port);
     let is_taken = error.kind() == io::ErrorKind::AddrInUse;
     let holder = if is_taken { format!(": {}", port_holder(PortKind::Udp, address)) } else { String::new() };

@@ -220,7 +220,7 @@ impl Xdp {
     }
 }
 
-fn interface_name(name: &str) -> Result<String, String> {
+pub(super) fn interface_name(name: &str) -> Result<String, String> {
     // What the kernel's dev_valid_name refuses.
     let is_valid = (1..=INTERFACE_BYTES_MAX).contains(&name.len())
         && name != "."

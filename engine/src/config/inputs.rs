@@ -7,6 +7,7 @@ use serde::{Serialize, Serializer};
 use super::document::{Value, shown};
 use super::ingest::read_multicast_groups;
 use super::limit::{Limit, range};
+use super::multicast;
 use super::reader::{Section, integer, ip_address};
 use super::senders::Senders;
 use super::topics;
@@ -53,6 +54,12 @@ pub struct Input {
     /// Multicast groups to join for this input.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub multicast_groups: Vec<IpAddr>,
+    /// Senders from which the groups are received (source-specific multicast). If empty, any sender.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub multicast_sources: Vec<IpAddr>,
+    /// Interface on which the groups are joined. `None`: that of `address`, or `xdp.interface`, or that of the route to the group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub multicast_interface: Option<String>,
     /// Networks that may send to its UDP port.
     #[serde(skip_serializing_if = "Senders::is_all")]
     pub allow: Senders,
@@ -158,13 +165,11 @@ impl InputTopics {
 pub(super) fn read(s: &mut Section<'_, '_>, topic_bytes: u16) -> Vec<Input> {
     let mut inputs: Vec<Input> = Vec::new();
     s.list("inputs", INPUTS_MAX, "inputs", |item| {
-        let input = item.placed_section(|s| read_input(s, topic_bytes))??;
+        let input = item.placed_section(|s| read_input(s, topic_bytes, &inputs))??;
         if let Some(other) = inputs.iter().find(|other| other.name == input.name) {
             item.error(format!("input {} is listed twice", other.name));
-        } else if let Some(other) =
-            inputs.iter().find(|other| (other.udp_port, other.tcp_port) == (input.udp_port, input.tcp_port))
-        {
-            item.error(format!("port {} is already input {}'s", input.port(), other.name));
+        } else if let Some(conflict) = inputs.iter().find_map(|other| input.port_conflict(other)) {
+            item.error(conflict);
         }
         inputs.push(input);
         Some(())
@@ -172,7 +177,7 @@ pub(super) fn read(s: &mut Section<'_, '_>, topic_bytes: u16) -> Vec<Input> {
     inputs
 }
 
-fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16) -> Option<Input> {
+fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16, earlier: &[Input]) -> Option<Input> {
     let port = |s: &mut Section<'_, '_>, key| {
         s.value(key, None, || PORT.to_string(), |value| integer(value, PORT).map(|port| u16::try_from(port).ok()))
     };
@@ -186,7 +191,7 @@ fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16) -> Option<Input> {
     }
     let (kind, port) = if tcp_port.is_some() { ("tcp", tcp_port) } else { ("udp", udp_port) };
     let name =
-        s.optional_text("name", "text", check_name).unwrap_or_else(|| format!("{kind}-{}", port.unwrap_or(0)).into());
+        s.optional_text("name", "text", check_name).unwrap_or_else(|| multicast::default_name(kind, port, earlier));
     let address = s.optional_text("address", "an IPv4 or IPv6 address", ip_address);
     let format = s.word("format", InputFormat::Datagram);
     if !s.has("format") {
@@ -221,12 +226,27 @@ fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16) -> Option<Input> {
     if tcp_port.is_some() && !multicast_groups.is_empty() {
         s.error("multicast_groups", "a TCP input has no multicast groups");
     }
+    let multicast_sources = multicast::read_sources(s, &multicast_groups);
+    let multicast_interface = multicast::read_interface(s, &multicast_groups);
     let allow = Senders::read(s);
     if tcp_port.is_some() && !allow.is_all() {
         s.error("allow", "only a UDP input can be limited to networks");
     }
     port?;
-    Some(Input { name, udp_port, tcp_port, address, format, topic: topic?, priority, id, multicast_groups, allow })
+    Some(Input {
+        name,
+        udp_port,
+        tcp_port,
+        address,
+        format,
+        topic: topic?,
+        priority,
+        id,
+        multicast_groups,
+        multicast_sources,
+        multicast_interface,
+        allow,
+    })
 }
 
 fn check_name(name: &str) -> Result<Box<str>, String> {

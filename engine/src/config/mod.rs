@@ -16,6 +16,7 @@ mod inputs;
 mod layout;
 mod limit;
 mod log;
+mod multicast;
 mod number;
 mod operation;
 mod pipeline;
@@ -213,13 +214,13 @@ impl Config {
 
     /// UDP ports that XDP steers: that of the engine's frames, and those of inputs without an address of their own.
     pub fn steered_ports(&self) -> Vec<u16> {
-        let inputs = self.inputs.iter().filter(|input| input.address.is_none());
+        let inputs = self.inputs.iter().filter(|input| input.address.is_none() && input.takes_unicast(&self.inputs));
         std::iter::once(self.listen.udp_port).chain(inputs.filter_map(|input| input.udp_port)).collect()
     }
 
     /// The networks that may send to each port that XDP steers.
     pub fn senders_of_steered_ports(&self) -> Vec<(u16, &Senders)> {
-        let inputs = self.inputs.iter().filter(|input| input.address.is_none());
+        let inputs = self.inputs.iter().filter(|input| input.address.is_none() && input.takes_unicast(&self.inputs));
         let inputs = inputs.filter_map(|input| Some((input.udp_port?, &input.allow)));
         std::iter::once((self.listen.udp_port, &self.udp.allow)).chain(inputs).collect()
     }

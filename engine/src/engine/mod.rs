@@ -159,13 +159,12 @@ impl<F: HandlerFactory> EngineBuilder<F> {
         let mut nic = sources::open_nic(&config, memory_node)?;
         let napi = sources::pin_napi(&config, nic.as_ref())?;
         let ready = nic.as_mut().map(|nic| std::mem::take(&mut nic.queues)).unwrap_or_default();
-        let interface_index = nic.as_ref().map(|nic| nic.interface.index);
         let got = Nic { queues: ready.iter().map(|ready| ready.queue).collect(), ..wanted };
         let plan = Plan::derive(&config, &machine, &got).map_err(refused)?;
         let mut context = build::Context::new(&config, &plan, clock.clone(), run_id.clone())?;
         context.access = access.clone();
         let state = context.state.clone();
-        let mut built = build::build(context, ready, interface_index, &mut self.handlers)?;
+        let mut built = build::build(context, ready, &mut self.handlers)?;
         let relayed = std::mem::take(&mut built.relayed);
         let tls = certificates.map(|certificates| TlsThreads::start(relayed, certificates, &plan.control_cpus));
         let tls = tls.transpose().map_err(EngineError)?;

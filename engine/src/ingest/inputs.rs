@@ -6,6 +6,7 @@
 //! An event needs a frame's head before its payload: length, flags, topic, perhaps an id. A UMEM frame has room there, which the kernel
 //! reserves, and slots for sockets are read into behind such room. So a datagram stays where the kernel wrote it.
 
+mod channels;
 mod head;
 mod unknown;
 
@@ -14,6 +15,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 
+pub(super) use self::channels::ChannelTable;
+pub use self::channels::{Destination, InterfaceId, Multicast};
 pub use self::head::HEAD_BYTES_MAX;
 pub(super) use self::head::{Head, Sources};
 use self::unknown::Noted;
@@ -111,11 +114,13 @@ impl InputEntry {
 /// One state of the configuration.
 #[derive(Debug, Default)]
 pub struct InputTable {
-    /// Behind the configured ones stand those that the last reload took away: datagrams for them may still be on the way.
+    /// Behind the configured ones stand those that the last reload took away or gave other groups: datagrams for them may still be on the way.
     entries: Vec<InputEntry>,
     configured: usize,
-    /// UDP port and format of each entry, close together: they are searched for every datagram.
+    /// UDP port and format of each entry, close together: they are searched for every datagram. An entry that shares its port and does
+    /// not take its unicast has no port here.
     ports: Vec<(Option<u16>, InputFormat)>,
+    channels: ChannelTable<(usize, InputFormat)>,
 }
 
 impl InputTable {
@@ -161,7 +166,11 @@ impl InputCell {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let mut entries = Vec::with_capacity(inputs.len());
         for input in inputs {
-            let before = known.iter().position(|entry| entry.is_for(input));
+            // Inputs that share a port are told apart by name. A name that has disappeared from the port was changed.
+            let is_same = |entry: &InputEntry, input: &Input| entry.is_for(input) && entry.input.name == input.name;
+            let is_renamed = |entry: &InputEntry| entry.is_for(input) && !inputs.iter().any(|new| is_same(entry, new));
+            let before =
+                known.iter().position(|entry| is_same(entry, input)).or_else(|| known.iter().position(is_renamed));
             let totals = before.map(|place| known[place].totals.clone()).unwrap_or_default();
             let entry = InputEntry::new(input, totals);
             match before {
@@ -172,10 +181,18 @@ impl InputCell {
         }
         let configured = entries.len();
         let before = self.current.load();
-        let gone = before.configured().iter().filter(|old| !inputs.iter().any(|input| old.is_for(input)));
-        entries.extend(gone.cloned());
-        let ports = entries.iter().map(|entry| (entry.input.udp_port, entry.input.format)).collect();
-        self.current.store(Arc::new(InputTable { entries, configured, ports }));
+        let port = |input: &Input| (input.udp_port.filter(|_| input.takes_unicast(inputs)), input.format);
+        let mut ports: Vec<_> = inputs.iter().map(port).collect();
+        for (old, port) in before.configured().iter().zip(&before.ports) {
+            let channels = |input: &Input| (input.channels(), input.multicast_interface.clone());
+            if !inputs.iter().any(|input| old.is_for(input) && channels(input) == channels(&old.input)) {
+                entries.push(old.clone());
+                ports.push(*port);
+            }
+        }
+        let places = entries.iter().enumerate().map(|(place, entry)| (&*entry.input, (place, entry.input.format)));
+        let channels = ChannelTable::new(places);
+        self.current.store(Arc::new(InputTable { entries, configured, ports, channels }));
         // Release: paired with the Acquire in `newer_than`.
         self.version.fetch_add(1, Ordering::Release);
     }
@@ -225,9 +242,24 @@ impl InputReader {
 
     /// Place and format of a port's input. Looks for a newer table before it says that there is none.
     #[inline]
-    pub(super) fn find(&mut self, port: u16) -> Option<(usize, InputFormat)> {
+    pub(super) fn find(&mut self, to: Destination<'_>) -> Option<(usize, InputFormat)> {
+        let port = to.port;
+        if let Some(multicast) = to.multicast {
+            return self.find_multicast(port, multicast);
+        }
         let found = self.table.place_of(port);
         if found.is_some() { found } else { self.find_in_newer(port) }
+    }
+
+    fn find_multicast(&mut self, port: u16, multicast: &Multicast) -> Option<(usize, InputFormat)> {
+        // A reload publishes its table before it steers a new group. Acquire: paired with the Release in `publish`.
+        if self.cell.version.load(Ordering::Acquire) != self.version {
+            self.housekeeping();
+        }
+        let table = &self.table;
+        // An input without groups of its own receives those of `xdp.multicast_groups`.
+        let has_no_groups = |(place, _): &(usize, InputFormat)| table.entries[*place].input.multicast_groups.is_empty();
+        table.channels.find(port, multicast).copied().or_else(|| table.place_of(port).filter(has_no_groups))
     }
 
     #[cold]

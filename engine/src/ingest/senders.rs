@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use arc_swap::ArcSwap;
 use eventstream_steer::senders::SourceRate;
 
+use super::inputs::{ChannelTable, Destination, Multicast};
 use crate::config::{Config, Network, Senders};
 use crate::memory::{Peer, off_data_path};
 use crate::metrics::{Counter, Counters};
@@ -41,6 +42,9 @@ pub struct SenderRules {
 pub struct PortNetworks {
     frames: Option<Arc<Ranges>>,
     inputs: Vec<(u16, Option<Arc<Ranges>>)>,
+    channels: ChannelTable<Option<Arc<Ranges>>>,
+    /// `xdp.multicast_groups`, which have the networks of their port.
+    port_groups: Vec<[u8; 16]>,
 }
 
 impl SenderRules {
@@ -89,19 +93,22 @@ impl SenderRules {
     }
 
     /// For a socket of the port for frames, or of an input's.
-    pub(super) fn gate(&self, input_port: Option<u16>) -> Gate {
+    pub(super) fn gate(&self, input: Option<Destination<'_>>) -> Gate {
         let mut gate = Gate { networks: None, times: self.times.clone(), refused: None };
-        self.renew(&mut gate, input_port);
+        self.renew(&mut gate, input);
         gate
     }
 
     /// Gives a gate the present networks. Those of a port that is no input's any more stay.
-    pub(super) fn renew(&self, gate: &mut Gate, input_port: Option<u16>) {
+    pub(super) fn renew(&self, gate: &mut Gate, input: Option<Destination<'_>>) {
         let now = self.networks.load();
-        match input_port {
+        match input {
             None => gate.networks.clone_from(&now.frames),
-            Some(port) => {
-                if let Some((_, networks)) = now.inputs.iter().find(|(known, _)| *known == port) {
+            Some(Destination { port, multicast }) => {
+                let of_port = || now.inputs.iter().find(|(known, _)| *known == port).map(|(_, networks)| networks);
+                let of_channel = multicast.and_then(|channel| now.channels.find(port, channel));
+                let follows_port = multicast.is_none_or(|channel| now.port_groups.contains(&channel.group));
+                if let Some(networks) = of_channel.or_else(|| of_port().filter(|_| follows_port)) {
                     gate.networks.clone_from(networks);
                 }
             }
@@ -112,8 +119,16 @@ impl SenderRules {
 impl PortNetworks {
     fn new(config: &Config) -> Self {
         let ranges = |senders: &Senders| (!senders.is_all()).then(|| Arc::new(Ranges::new(senders.networks())));
-        let inputs = config.inputs.iter().filter_map(|input| Some((input.udp_port?, ranges(&input.allow))));
-        Self { frames: ranges(&config.udp.allow), inputs: inputs.collect() }
+        let inputs = config.inputs.iter().filter(|input| input.takes_unicast(&config.inputs));
+        let inputs = inputs.filter_map(|input| Some((input.udp_port?, ranges(&input.allow))));
+        let channels = ChannelTable::new(config.inputs.iter().map(|input| (input, ranges(&input.allow))));
+        let port_groups = config.xdp.multicast_groups.iter().map(|group| Multicast::new(*group, None, None).group);
+        Self {
+            frames: ranges(&config.udp.allow),
+            inputs: inputs.collect(),
+            channels,
+            port_groups: port_groups.collect(),
+        }
     }
 }
 

@@ -21,8 +21,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::event::epoll;
 
-pub use self::ports::{UdpChange, UdpPorts};
-use super::inputs::HEAD_BYTES_MAX;
+pub use self::ports::{GroupChange, UdpChange, UdpPorts};
+use super::inputs::{Destination, HEAD_BYTES_MAX, Multicast};
 use super::senders::Gate;
 use super::{Backend, Intake};
 use crate::memory::{Peer, Slot};
@@ -96,7 +96,7 @@ pub struct UdpBackend {
     socket: UdpSocket,
     options: UdpOptions,
     messages: Messages,
-    /// Acquired and not filled yet. Kept from call to call, but not for an input: there may be many, and all need some.
+    /// Acquired and not filled yet. Kept from call to call, but not for an input or a group: there may be many, and all need some.
     slots: Vec<Slot>,
     pending: VecDeque<Received>,
     /// Before this a busy runner's cycles do not ask the socket.
@@ -114,6 +114,8 @@ pub struct UdpBackend {
     readiness: Readiness,
     /// The port is an input's: datagrams to it are payloads.
     is_input: bool,
+    /// Set if the socket receives a multicast channel.
+    multicast: Option<Multicast>,
     gate: Gate,
 }
 
@@ -139,6 +141,7 @@ impl UdpBackend {
             drops: Drops::default(),
             readiness,
             is_input: false,
+            multicast: None,
             gate: Gate::default(),
         })
     }
@@ -146,6 +149,16 @@ impl UdpBackend {
     /// Takes what comes as payloads of an input.
     fn for_input(self) -> Self {
         Self { is_input: true, messages: self.messages.behind(HEADROOM), ..self }
+    }
+
+    /// Returns the key of the socket's input; `None` on the port for frames.
+    fn input(&self) -> Option<Destination<'_>> {
+        self.is_input.then(|| Destination { port: self.socket.local_port(), multicast: self.multicast.as_ref() })
+    }
+
+    #[inline]
+    fn keeps_slots(&self) -> bool {
+        !self.is_input && self.multicast.is_none()
     }
 
     /// Lets in only what the gate does.
@@ -184,7 +197,7 @@ impl UdpBackend {
             Ok(received) => received,
             Err(error) => {
                 self.found_empty(intake, &error);
-                if self.is_input {
+                if !self.keeps_slots() {
                     self.give_slots_back(intake);
                 }
                 return 0;
@@ -215,7 +228,7 @@ impl UdpBackend {
             }
             self.pending.push_back(Received { slot, bytes, segment_bytes, datagrams, peer: message.peer });
         }
-        if self.is_input {
+        if !self.keeps_slots() {
             self.give_slots_back(intake);
         }
         intake.counters.add(Counter::DATAGRAMS_TRUNCATED, truncated);
@@ -292,9 +305,9 @@ impl Backend for UdpBackend {
         while let Some(message) = self.pending.pop_front() {
             let Received { slot, bytes, segment_bytes, datagrams, peer } = message;
             intake.counters.add(Counter::DATAGRAMS_SOCKET_RECEIVED, datagrams as u64);
-            events += if self.is_input {
+            events += if let Some(to) = self.input() {
                 let payload = HEADROOM..HEADROOM + bytes;
-                intake.payloads(self.socket.local_port(), slot, payload, segment_bytes, cycle.now, peer)
+                intake.payloads(to, slot, payload, segment_bytes, cycle.now, peer)
             } else {
                 intake.segments(slot, bytes, segment_bytes, cycle.now, peer)
             };

@@ -14,9 +14,11 @@
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
+use eventstream_steer::maps::{AddressKey, v4_mapped};
 use eventstream_steer::stamp::STAMP_BYTES;
 use eventstream_steer::{Datagram, Packet};
 
+use super::inputs::{Destination, InterfaceId, Multicast};
 use super::{Arrival, Backend, Intake};
 use crate::memory::{CACHE_LINE_BYTES, FramePool, Peer, Slot};
 use crate::metrics::{Counter, Histogram, MalformedReason, Span, Spans};
@@ -59,6 +61,7 @@ pub struct XdpBackend<R: Rings = XskRings> {
     starving: bool,
     /// The queue has another socket since the runner asked for descriptors.
     is_renewed: bool,
+    interface: InterfaceId,
 }
 
 impl<R: Rings> XdpBackend<R> {
@@ -75,7 +78,13 @@ impl<R: Rings> XdpBackend<R> {
             now: 0,
             starving: false,
             is_renewed: false,
+            interface: InterfaceId::default(),
         }
+    }
+
+    /// Sets the queue's interface, which tells inputs apart that join the same group on different interfaces.
+    pub(crate) fn on_interface(self, name: Option<&str>) -> Self {
+        Self { interface: InterfaceId::of(name), ..self }
     }
 
     /// Refills, then receives. Refilling first gives the kernel frames as early as possible.
@@ -141,7 +150,7 @@ impl<R: Rings> XdpBackend<R> {
     /// its own cache line: a third of the whole pipeline's time. Half of the lines are requested before parsing and half after it: a core
     /// can have ten to sixteen requests outstanding, and stalls on further ones.
     #[inline]
-    fn ingest_packet(intake: &mut Intake, received: Received, ahead: Range<usize>, arrival: Arrival) {
+    fn ingest_packet(&self, intake: &mut Intake, received: Received, ahead: Range<usize>, arrival: Arrival) {
         let Received { slot, offset, length } = received;
         let middle = ahead.start + (ahead.len() / 2).next_multiple_of(CACHE_LINE_BYTES);
         intake.pool.prefetch_state_at(ahead.start);
@@ -151,13 +160,16 @@ impl<R: Rings> XdpBackend<R> {
             intake.pool.give_back(slot);
             return;
         };
-        let FoundDatagram { payload_at, payload_bytes, peer, port } = found;
+        let FoundDatagram { payload_at, payload_bytes, peer, port, source_at, is_v6 } = found;
         let at = offset + payload_at;
         let prefetch_next = |pool: &FramePool| pool.prefetch_positions(middle..ahead.end);
         if intake.is_for_frames(port) {
             intake.datagram_with_prefetch(slot, at, payload_bytes, arrival, peer, prefetch_next);
         } else {
-            intake.payload(port, slot, at..at + payload_bytes, arrival, peer, prefetch_next);
+            let group = group_in(intake.pool.bytes(&slot), offset + source_at, is_v6);
+            let multicast = group.map(|group| Multicast { group, source: peer.address, interface: self.interface });
+            let to = Destination { port, multicast: multicast.as_ref() };
+            intake.payload(to, slot, at..at + payload_bytes, arrival, peer, prefetch_next);
         }
     }
 }
@@ -169,21 +181,31 @@ struct FoundDatagram {
     peer: Peer,
     /// The one it was sent to.
     port: u16,
+    /// Position of the source address; the destination address follows it.
+    source_at: usize,
+    is_v6: bool,
+}
+
+/// Returns a packet's destination address if it is a multicast group.
+#[inline]
+fn group_in(bytes: &[u8], source_at: usize, is_v6: bool) -> Option<AddressKey> {
+    if is_v6 {
+        bytes.bytes(source_at + 16).filter(|address: &AddressKey| address[0] == 0xff)
+    } else {
+        bytes.bytes(source_at + 4).filter(|address: &[u8; 4]| address[0] >> 4 == 0xe).map(v4_mapped)
+    }
 }
 
 #[inline]
 fn datagram_in(pool: &FramePool, slot: &Slot, offset: usize, length: usize) -> Option<FoundDatagram> {
     let packet = pool.bytes(slot).get(offset..)?.get(..length)?;
     let found = Datagram::locate(packet).ok()?;
-    let address = if found.is_v6 {
-        packet.bytes(found.source_at)?
-    } else {
-        eventstream_steer::maps::v4_mapped(packet.bytes(found.source_at)?)
-    };
+    let address = if found.is_v6 { packet.bytes(found.source_at)? } else { v4_mapped(packet.bytes(found.source_at)?) };
     let [high, low, to_high, to_low] = packet.bytes(found.udp_at)?;
     let peer = Peer { address, port: u16::from_be_bytes([high, low]) };
     let port = u16::from_be_bytes([to_high, to_low]);
-    Some(FoundDatagram { payload_at: found.payload_at, payload_bytes: found.payload_bytes, peer, port })
+    let Datagram { payload_at, payload_bytes, source_at, is_v6, .. } = found;
+    Some(FoundDatagram { payload_at, payload_bytes, peer, port, source_at, is_v6 })
 }
 
 impl<R: Rings> Backend for XdpBackend<R> {
@@ -199,7 +221,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
             if self.stamps.is_due_within(PREFETCH_AHEAD) {
                 intake.pool.prefetch(ahead.start.saturating_sub(STAMP_BYTES));
             }
-            Self::ingest_packet(intake, received, ahead, arrival);
+            self.ingest_packet(intake, received, ahead, arrival);
             ingested += 1;
             if intake.is_blocked() {
                 break;

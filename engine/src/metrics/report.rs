@@ -19,6 +19,15 @@ pub struct QueueReport {
     pub reason: String,
 }
 
+/// The state of an interface that the engine is configured to receive on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InterfaceReport {
+    /// Name of the network interface.
+    pub name: String,
+    /// `up`, `no_carrier`, `down` or `missing`.
+    pub state: String,
+}
+
 /// Ingest rates, averaged over the time since startup.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -256,6 +265,10 @@ pub struct Report {
     pub state_transitions: u64,
     /// Mode of each receive queue.
     pub queues: Vec<QueueReport>,
+    /// State of `xdp.interface`, and of each interface on which multicast groups are joined.
+    pub interfaces: Vec<InterfaceReport>,
+    /// One message for each configured multicast group that is not joined at present.
+    pub multicast_failures: Vec<String>,
     /// Placement and load of each data thread.
     pub runners: Vec<RunnerReport>,
     /// NAPI threads that the engine pinned.

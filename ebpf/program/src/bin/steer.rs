@@ -13,7 +13,7 @@ use aya_ebpf::helpers::generated::{bpf_ktime_get_ns, bpf_xdp_adjust_meta};
 use aya_ebpf::macros::{btf_map, xdp};
 use aya_ebpf::programs::XdpContext;
 use aya_ebpf::Global;
-use eventstream_steer::maps::{self, AddressKey, LinkKey, SteerConfig};
+use eventstream_steer::maps::{self, AddressKey, ChannelKey, LinkKey, SteerConfig};
 use eventstream_steer::senders::{KEY_BITS, NetworkKey, SourceRate, SourceState, admission, network_key};
 use eventstream_steer::stamp::{STAMP_BYTES, is_due, stamp};
 use eventstream_steer::{Policy, Verdict, decide};
@@ -27,6 +27,15 @@ static PORTS: Array<u64, { maps::PORT_WORD_COUNT }> = Array::new();
 
 #[btf_map]
 static ADDRESSES: HashMap<AddressKey, u32, { maps::ADDRESS_COUNT }> = HashMap::new();
+
+#[btf_map]
+static CHANNELS: HashMap<ChannelKey, u32, { maps::CHANNEL_COUNT }> = HashMap::new();
+
+#[btf_map]
+static LOCAL_SOURCES: HashMap<[u8; 4], u32, { maps::LOCAL_SOURCE_COUNT }> = HashMap::new();
+
+#[btf_map]
+static LOCAL_FILTER: Array<u64, { maps::PORT_WORD_COUNT }> = Array::new();
 
 #[btf_map]
 static OWN_MAC: Array<u64, 1> = Array::new();
@@ -86,6 +95,17 @@ impl Policy for Maps {
     #[inline(always)]
     fn has_address(&self, address: &AddressKey) -> bool {
         ADDRESSES.get_ptr(address).is_some()
+    }
+
+    #[inline(always)]
+    fn has_channel(&self, channel: &ChannelKey) -> bool {
+        CHANNELS.get_ptr(channel).is_some()
+    }
+
+    #[inline(always)]
+    fn is_local_source(&self, address: [u8; 4]) -> bool {
+        let (word, bit) = maps::local_filter_bit(address);
+        LOCAL_FILTER.get(word).is_some_and(|filter| filter & bit != 0) && LOCAL_SOURCES.get_ptr(address).is_some()
     }
 
     #[inline(always)]

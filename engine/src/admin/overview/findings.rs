@@ -3,8 +3,9 @@
 use serde::Serialize;
 
 use super::stages::{NOT_ALLOWED, SOURCE_OVER_RATE, SOURCE_REFUSED};
-use super::{Consumer, Ingest, Loss, Overview, cluster};
+use super::{Consumer, Ingest, Loss, Overview, cluster, network};
 use crate::admin::display::short;
+use crate::metrics::Report;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -36,7 +37,7 @@ const SLIGHT_PER_S: f64 = 1_000.0;
 /// A consumer that does nothing for this long, with events in its hands, hangs.
 const HUNG_S: f64 = 5.0;
 
-pub(super) fn of(overview: &Overview) -> Vec<Finding> {
+pub(super) fn of(overview: &Overview, report: &Report) -> Vec<Finding> {
     let mut found = Vec::new();
     found.extend(state(&overview.state));
     found.extend(overview.disk_troubles.iter().map(|trouble| {
@@ -55,10 +56,7 @@ pub(super) fn of(overview: &Overview) -> Vec<Finding> {
     found.extend(flooding_sender(overview));
     found.extend(overview.consumers.iter().filter_map(hung_consumer));
     found.extend(rejected(overview));
-    found.extend(overview.ingest.iter().filter(|queue| queue.mode == "socket").map(|queue| {
-        let title = format!("Queue {} has no fast path", queue.name);
-        warning(title, queue.reason.clone(), "Run `eventstream doctor`: it names what is missing.")
-    }));
+    found.extend(network::findings(report));
     found.sort_by_key(|finding| finding.severity);
     found
 }

@@ -8,6 +8,7 @@
 
 mod cluster;
 mod findings;
+mod network;
 mod stages;
 
 use std::collections::HashMap;
@@ -129,7 +130,7 @@ impl Watcher {
             disk_troubles: now.disk_troubles.clone(),
             cluster: now.cluster.clone(),
         };
-        overview.findings = findings::of(&overview);
+        overview.findings = findings::of(&overview, now);
         self.before = Some(now.clone());
         overview
     }

@@ -109,6 +109,24 @@ const METRICS: &[Metric] = &[
             }
         },
     ),
+    gauge(
+        "interface_up",
+        &["interface"],
+        "1 if the interface is up and has a carrier. Covers `xdp.interface` and the interfaces of multicast groups.",
+        |all, out| {
+            for interface in &all.report.interfaces {
+                out.add(&[&interface.name], u8::from(interface.state == "up"));
+            }
+        },
+    ),
+    gauge(
+        "multicast_groups_unjoined",
+        &[],
+        "Configured multicast groups that are not joined at present.",
+        |all, out| {
+            out.add(&[], all.report.multicast_failures.len());
+        },
+    ),
     counter("datagrams_program_runs", &[], "Packets that the XDP program saw.", |all, out| {
         out.add(&[], all.report.ledger.datagrams.program_runs);
     }),

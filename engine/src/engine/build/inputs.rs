@@ -6,6 +6,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use super::multicast::{self, Groups};
 use super::{sources, udp_sockets};
 use crate::config::{Config, Input};
 use crate::ingest::Changes;
@@ -13,7 +14,7 @@ use crate::ingest::inputs::{InputCell, UnknownDatagrams};
 use crate::ingest::senders::SenderRules;
 use crate::ingest::udp::UdpChange;
 use crate::metrics::InputFlow;
-use crate::nic::{Memberships, NicSetup, SourceRefusal, UdpSocket};
+use crate::nic::{NicSetup, SourceRefusal, UdpSocket};
 use crate::server::{Admission, LineListener, TcpChange};
 
 /// Where inputs come in.
@@ -26,8 +27,8 @@ pub(crate) struct InputPorts {
     tcp: Vec<Changes<TcpChange>>,
     /// Of TCP clients.
     admission: Admission,
-    /// In the multicast groups of inputs.
-    memberships: Memberships,
+    /// The multicast groups of inputs, and of the port for frames.
+    pub groups: Groups,
 }
 
 impl InputPorts {
@@ -37,35 +38,36 @@ impl InputPorts {
         udp: Vec<Changes<UdpChange>>,
         tcp: Vec<Changes<TcpChange>>,
         admission: Admission,
+        groups: Groups,
     ) -> Self {
-        Self { cell, senders, udp, tcp, admission, memberships: Memberships::default() }
+        Self { cell, senders, udp, tcp, admission, groups }
     }
 
     /// Serves the first inputs, whose ports the interface steers already. The reason on failure is for the operator.
-    pub fn open(&mut self, config: &Config, interface_index: Option<u32>) -> Result<(), String> {
-        self.serve(&[], config, interface_index, |_, _| Ok(()))
+    pub fn open(&mut self, config: &Config) -> Result<(), String> {
+        self.serve(&[], config, || Ok(()))
     }
 
     /// Serves other inputs from now on, and other senders. On failure nothing has changed.
     pub fn change(&mut self, old: &[Input], new: &Config, nic: Option<&mut NicSetup>) -> Result<(), String> {
-        let interface_index = nic.as_ref().map(|nic| nic.interface.index);
         let senders = sources::port_senders(new);
-        self.serve(old, new, interface_index, |ports, groups| {
-            nic.map_or(Ok(()), |nic| nic.steer_from(&senders, ports, groups))
+        self.serve(old, new, || {
+            let Some(nic) = nic else { return Ok(()) };
+            nic.steer_from(&senders, &new.steered_ports(), &[])?;
+            nic.program.as_mut().map_or(Ok(()), |program| program.set_channels(&multicast::steered(new)))
         })
     }
 
-    fn serve(
-        &mut self,
-        old: &[Input],
-        new: &Config,
-        interface_index: Option<u32>,
-        steer: impl FnOnce(&[u16], &[IpAddr]) -> Result<(), String>,
-    ) -> Result<(), String> {
-        let before =
-            |input: &Input| old.iter().find(|old| (old.udp_port, old.tcp_port) == (input.udp_port, input.tcp_port));
+    fn serve(&mut self, old: &[Input], new: &Config, steer: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+        // Of the inputs that share a UDP port, the one that takes its unicast decides where the port is bound.
+        let binds = |input: &Input, all: &[Input]| input.udp_port.is_none() || input.takes_unicast(all);
+        let before = |input: &Input| {
+            old.iter()
+                .filter(|input| binds(input, old))
+                .find(|old| (old.udp_port, old.tcp_port) == (input.udp_port, input.tcp_port))
+        };
         let mut bound = Vec::new();
-        for input in &new.inputs {
+        for input in new.inputs.iter().filter(|input| binds(input, &new.inputs)) {
             let failed = |error| format!("input {}: {error}", input.name);
             match before(input) {
                 None => bound.push(self.bind(input, new).map_err(failed)?),
@@ -77,18 +79,21 @@ impl InputPorts {
                 Some(_) => {}
             }
         }
-        let groups: Vec<_> = new.inputs.iter().flat_map(|input| &input.multicast_groups).copied().collect();
-        // Zero: the interface that the routing table has for the group.
-        let memberships = Memberships::join(&groups, interface_index.unwrap_or(0))?;
+        for sockets in &bound {
+            if let Bound::Udp(sockets) = sockets {
+                self.groups.add_port(sockets);
+            }
+        }
+        let groups = self.groups.prepare(new)?;
         // Agents that meet a port they do not know look for a newer list of inputs: it has to be there first.
         self.cell.publish(&new.inputs);
         let senders_before = self.senders.publish(new);
-        if let Err(error) = steer(&new.steered_ports(), &new.multicast_groups()) {
+        if let Err(error) = steer() {
             self.cell.publish(old);
             self.senders.restore(senders_before);
             return Err(error);
         }
-        self.memberships = memberships;
+        self.groups.commit(groups);
         for sockets in bound {
             match sockets {
                 Bound::Udp(sockets) => give(&self.udp, sockets.into_iter().map(UdpChange::Add)),
@@ -114,11 +119,6 @@ impl InputPorts {
         }
         let address = input.address.unwrap_or(config.listen.tcp_address);
         LineListener::bind(input, address, self.tcp.len(), &self.admission).map(Bound::Tcp)
-    }
-
-    /// Joins the groups again on an interface that was gone.
-    pub fn join_again(&mut self, interface_index: u32) -> Result<(), String> {
-        self.memberships.join_again(interface_index)
     }
 
     /// What agents show of datagrams that are no frames.

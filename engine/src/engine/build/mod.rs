@@ -4,6 +4,7 @@ pub(super) mod cluster;
 mod dead_letters;
 pub(super) mod inputs;
 mod logging;
+mod multicast;
 pub(super) mod observe;
 mod pools;
 mod queues;
@@ -37,7 +38,7 @@ use crate::frame::{Class, Limits, Parser, Priority, Transport};
 use crate::ingest::inputs::InputCell;
 use crate::ingest::senders::SenderRules;
 use crate::memory::{Event, FramePool, Frames};
-use crate::nic::{Memberships, XskReady};
+use crate::nic::XskReady;
 use crate::queue::{mpsc, spsc};
 use crate::replication::{NodeLink, Topics};
 use crate::runtime::agent::Agent;
@@ -98,7 +99,6 @@ pub(crate) struct Built {
     pub relayed: Vec<RelayedPort>,
     /// Of TCP clients.
     pub admission: Admission,
-    pub memberships: Memberships,
     pub inputs: InputPorts,
     /// Classes whose workers can claim ids; a reload cannot add one.
     pub claiming: [bool; 3],
@@ -190,7 +190,6 @@ fn claimers(context: &mut Context<'_>, claiming: [bool; 3]) -> Result<HashMap<St
 pub(crate) fn build<F: HandlerFactory>(
     mut context: Context<'_>,
     xsk: Vec<XskReady>,
-    interface_index: Option<u32>,
     factory: &mut F,
 ) -> Result<Built, EngineError> {
     let unnamed_window = Some(context.config.batch.window).filter(Window::is_on).map(limits);
@@ -204,7 +203,7 @@ pub(crate) fn build<F: HandlerFactory>(
     let directory = Logging::lock(&mut context)?;
     let mut clustering = Clustering::open(&context)?;
     context.replicated = clustering.as_ref().map(Clustering::topics);
-    let mut sources = sources::open(&mut context, xsk, interface_index, &mut next_pool, &topics)?;
+    let mut sources = sources::open(&mut context, xsk, &mut next_pool, &topics)?;
     let spill = spill_pools(&mut context, &mut next_pool)?;
     let mut pools: Vec<&FramePool> = sources.pools();
     pools.extend(spill.dispatchers.iter().flatten());
@@ -234,10 +233,9 @@ pub(crate) fn build<F: HandlerFactory>(
     let mut agents: HashMap<String, Box<dyn Agent>> = HashMap::new();
     let accounts = sources.accounts();
     let mut acks = std::mem::take(&mut sources.acks);
-    let memberships = std::mem::take(&mut sources.memberships);
     let relayed = std::mem::take(&mut sources.relayed);
     let mut inputs = sources.input_ports(&context);
-    inputs.open(context.config, interface_index).map_err(EngineError)?;
+    inputs.open(context.config).map_err(EngineError)?;
     let ports = sources.start(&mut context, &mut producers, &mut agents);
     if let Some(clustering) = &mut clustering {
         clustering.connect_acks(&mut acks);
@@ -332,7 +330,6 @@ pub(crate) fn build<F: HandlerFactory>(
         ports,
         relayed,
         admission: context.admission,
-        memberships,
         inputs,
         claiming,
         windowing,

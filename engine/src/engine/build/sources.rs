@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::inputs::InputPorts;
+use super::multicast::{self, Groups};
 use super::pools::map_pool;
 use super::{Context, udp_sockets};
 use crate::acks::{Ack, AckLink, AckSender, AcksWanted};
@@ -17,8 +18,7 @@ use crate::ingest::xdp::XdpBackend;
 use crate::ingest::{Backend, IngestAgent, Intake, IntakeSpec};
 use crate::memory::{Event, FramePool};
 use crate::nic::{
-    self, Attach, ChecksumPolicy, Memberships, NapiThreads, NicSetup, PortSenders, Require, SteerProgram, XdpOptions,
-    XskReady,
+    self, Attach, ChecksumPolicy, Mode, NapiThreads, NicSetup, PortSenders, Require, SteerProgram, XdpOptions, XskReady,
 };
 use crate::queue::{Feedback, mpsc, spsc};
 use crate::replication::NAME;
@@ -92,7 +92,7 @@ pub(crate) fn open_nic(config: &Config, memory_node: Option<u32>) -> Result<Opti
         rx_ring: xdp.rx_ring,
         // Every frame nobody holds is the kernel's to fill.
         fill_ring: xdp.frames,
-        multicast_groups: config.multicast_groups(),
+        channels: multicast::steered(config),
         udp_address: config.listen.udp_address,
         udp_ports: config.steered_ports(),
         senders: port_senders(config),
@@ -105,6 +105,15 @@ pub(crate) fn open_nic(config: &Config, memory_node: Option<u32>) -> Result<Opti
         tracing::warn!(
             target: LOG_TARGET, %interface, programs = ?setup.stale_removed,
             "replaced XDP programs that a killed run had left attached"
+        );
+    }
+    let fallbacks: Vec<_> = setup.modes.iter().filter(|queue| queue.mode == Mode::Socket).collect();
+    for same in fallbacks.chunk_by(|one, other| one.reason == other.reason) {
+        let queues: Vec<u32> = same.iter().map(|queue| queue.queue).collect();
+        tracing::warn!(
+            target: LOG_TARGET, %interface, ?queues, reason = %same[0].reason,
+            "XDP is configured but not in use; falling back to the kernel's UDP socket, which is slower. Run `eventstream doctor`, or \
+             set xdp.require: native to make this an error"
         );
     }
     if let Some(reason) = setup.program.as_ref().and_then(SteerProgram::without_stamps) {
@@ -189,8 +198,6 @@ impl AckRings {
 /// Everything open, not yet on an agent.
 pub(crate) struct Sources {
     pub acks: AckRings,
-    /// Of the interface, in multicast groups.
-    pub memberships: Memberships,
     xsk: Vec<XskReady>,
     udp: Vec<(UdpPorts, FramePool)>,
     tcp: Vec<TcpSource>,
@@ -203,7 +210,6 @@ pub(crate) struct Sources {
 pub(crate) fn open(
     context: &mut Context<'_>,
     xsk: Vec<XskReady>,
-    interface_index: Option<u32>,
     next_pool: &mut u8,
     topics: &Arc<TopicTableCell>,
 ) -> Result<Sources, EngineError> {
@@ -215,7 +221,7 @@ pub(crate) fn open(
     }
     let mut udp = Vec::new();
     let plans = context.agents(|role| role == Role::Udp);
-    let (sockets, memberships) = udp_sockets::bind(config, plans.len(), interface_index)?;
+    let sockets = udp_sockets::bind(config, plans.len())?;
     for (plan, socket) in plans.into_iter().zip(sockets) {
         let poll_interval_ns = config.layout.poll_interval.as_nanos() as Nanos;
         let options = UdpOptions { batch: config.udp.batch as usize, poll_interval_ns };
@@ -248,7 +254,7 @@ pub(crate) fn open(
         context.observers.acks.push(backend.outstanding_acks_gauge());
         tcp.push(TcpSource { backend, pool, large: large_index, credits });
     }
-    Ok(Sources { acks, memberships, xsk, udp, tcp, relayed, dispatchers: config.dispatchers as usize })
+    Ok(Sources { acks, xsk, udp, tcp, relayed, dispatchers: config.dispatchers as usize })
 }
 
 fn tcp_options(context: &Context<'_>, agent: u32, port: u16) -> TcpOptions {
@@ -311,7 +317,9 @@ impl Sources {
     pub fn input_ports(&self, context: &Context<'_>) -> InputPorts {
         let udp = self.udp.iter().map(|(backend, _)| backend.changes()).collect();
         let tcp = self.tcp.iter().map(|source| source.backend.changes()).collect();
-        InputPorts::new(context.inputs.clone(), context.senders.clone(), udp, tcp, context.admission.clone())
+        let frames: Vec<_> = self.udp.iter().map(|(backend, _)| backend.socket()).collect();
+        let groups = Groups::new(self.udp.first().map(|(first, _)| first.group_changes()).unwrap_or_default(), &frames);
+        InputPorts::new(context.inputs.clone(), context.senders.clone(), udp, tcp, context.admission.clone(), groups)
     }
 
     /// Makes the ingest agents.
@@ -346,7 +354,8 @@ impl Sources {
             agents.insert(plan.name, agent);
         };
         for ready in self.xsk {
-            let backend = XdpBackend::new(ready.rings, context.clock.clone());
+            let backend =
+                XdpBackend::new(ready.rings, context.clock.clone()).on_interface(config.xdp.interface.as_deref());
             place(context, ready.pool, Transport::Udp, config.xdp.max_priority, boxed(backend));
         }
         for (backend, pool) in self.udp {

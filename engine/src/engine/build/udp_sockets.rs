@@ -2,7 +2,7 @@
 
 use crate::config::{self, Config, Input};
 use crate::engine::EngineError;
-use crate::nic::{self, Memberships, UdpSocket, UdpSocketOptions};
+use crate::nic::{self, UdpSocket, UdpSocketOptions};
 
 const LOG_TARGET: &str = "eventstream::engine::udp_sockets";
 
@@ -12,7 +12,7 @@ pub(crate) fn free_port(config: &Config) -> Result<u16, EngineError> {
     Ok(socket.local_port())
 }
 
-fn options(config: &Config) -> UdpSocketOptions {
+pub(super) fn options(config: &Config) -> UdpSocketOptions {
     UdpSocketOptions {
         address: config.listen.udp_address,
         port: config.listen.udp_port,
@@ -26,15 +26,11 @@ fn options(config: &Config) -> UdpSocketOptions {
     }
 }
 
-/// The sockets of the port, one for each agent, and what holds its multicast groups.
-pub(crate) fn bind(
-    config: &Config,
-    count: usize,
-    interface_index: Option<u32>,
-) -> Result<(Vec<UdpSocket>, Memberships), EngineError> {
+/// The sockets of the port, one for each agent.
+pub(crate) fn bind(config: &Config, count: usize) -> Result<Vec<UdpSocket>, EngineError> {
     let options = options(config);
     let sockets = UdpSocket::bind_port(&options, count).map_err(EngineError)?;
-    let Some(first) = sockets.first() else { return Ok((sockets, Memberships::default())) };
+    let Some(first) = sockets.first() else { return Ok(sockets) };
     if let Some(reason) = first.without_ipv6() {
         tracing::warn!(target: LOG_TARGET, %reason, "the host has no IPv6; receiving UDP events over IPv4 only");
     }
@@ -49,11 +45,10 @@ pub(crate) fn bind(
              net.core.rmem_max"
         );
     }
-    let memberships = match interface_index {
-        Some(index) if !config.xdp.multicast_groups.is_empty() => join_groups(config, first, index)?,
-        _ => Memberships::default(),
-    };
-    Ok((sockets, memberships))
+    if config.xdp.interface.is_some() && config.xdp.multicast_groups.contains(&options.address) {
+        leave_group_to_its_socket(first).map_err(EngineError)?;
+    }
+    Ok(sockets)
 }
 
 /// The sockets of an input's port, one for each agent.
@@ -61,18 +56,13 @@ pub(crate) fn bind_input(config: &Config, input: &Input, port: u16, count: usize
     let options = options(config);
     let address = input.address.unwrap_or(options.address);
     let sockets = UdpSocket::bind_port(&UdpSocketOptions { address, port, ..options }, count)?;
-    if let Some(first) = sockets.first().filter(|_| !input.multicast_groups.is_empty()) {
-        first.take_joined_groups().map_err(|error| format!("multicast groups: {}", nic::describe(&error)))?;
+    if let Some(first) = sockets.first().filter(|_| address.is_multicast()) {
+        leave_group_to_its_socket(first)?;
     }
     Ok(sockets)
 }
 
-fn join_groups(config: &Config, first: &UdpSocket, interface_index: u32) -> Result<Memberships, EngineError> {
-    let failed = |error: String| EngineError(format!("{}: {error}", config.places.of("xdp.multicast_groups")));
-    let groups = &config.xdp.multicast_groups;
-    if let Some(group) = groups.iter().find(|group| group.is_ipv6() && !first.local_address().is_ipv6()) {
-        return Err(failed(format!("{group} cannot be received: the UDP socket is bound to an IPv4 address")));
-    }
-    first.take_joined_groups().map_err(|error| failed(nic::describe(&error)))?;
-    Memberships::join(groups, interface_index).map_err(failed)
+/// Keeps a port's socket that is bound to a group's address from receiving what the group's own socket receives.
+fn leave_group_to_its_socket(socket: &UdpSocket) -> Result<(), String> {
+    socket.ignore_other_groups().map_err(|error| format!("multicast options: {}", nic::describe(&error)))
 }

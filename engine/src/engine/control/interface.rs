@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Guarded, Shared, program};
-use crate::nic::{NapiThreads, NetEvent, Switch};
+use crate::nic::{LinkStatus, NapiThreads, Switch};
 
 const LOG_TARGET: &str = "eventstream::engine::shared::interface";
 
@@ -30,23 +30,16 @@ impl Shared {
 
     /// Follows the host's addresses, and repairs what has happened to the interface.
     pub(super) fn follow_interface(&self, guarded: &mut Guarded) {
+        if guarded.inputs.groups.keep(&guarded.config) {
+            Self::wake_all(guarded);
+        }
+        let mut interfaces = guarded.inputs.groups.interfaces();
+        interfaces.extend(guarded.config.xdp.interface.as_deref());
+        guarded.links.check(&interfaces);
         let Some(nic) = &mut guarded.nic else { return };
-        let events = match nic.watch.poll() {
-            Ok(events) => events,
-            Err(error) => {
-                return tracing::error!(target: LOG_TARGET, %error, "cannot read netlink; changes of addresses and links go unnoticed");
-            }
-        };
-        for event in events {
-            let name = &nic.interface.name;
-            match event {
-                // `follow` below handles these.
-                NetEvent::AddressesChanged => {}
-                NetEvent::LinkDown => tracing::warn!(target: LOG_TARGET, interface = %name, "the interface is down"),
-                NetEvent::LinkUp => tracing::info!(target: LOG_TARGET, interface = %name, "the interface is up"),
-                // `keep` below handles this, and the interface's return.
-                NetEvent::LinkRemoved => {}
-            }
+        // `follow` and `keep` below compare states, so the events themselves are not needed.
+        if let Err(error) = nic.watch.poll() {
+            return tracing::error!(target: LOG_TARGET, %error, "cannot read netlink; changes of addresses and links go unnoticed");
         }
         if let Some(Err(error)) = nic.program.as_mut().map(|program| program.follow(&nic.watch)) {
             tracing::error!(
@@ -55,14 +48,17 @@ impl Shared {
             );
         }
         if nic.keep().is_back {
-            let index = nic.interface.index;
-            if let Err(error) = guarded.memberships.join_again(index).and_then(|()| guarded.inputs.join_again(index)) {
-                tracing::error!(
-                    target: LOG_TARGET, %error,
-                    "cannot join the multicast groups on the new interface; their events are not received until a restart"
-                );
+            guarded.has_other_napi = !guarded.config.layout.napi_cpus.is_empty();
+        }
+        if !nic.program.as_ref().is_some_and(|program| program.is_attached()) {
+            // The engine has released the interface, for example after a rename. The guard of the NAPI threads still holds the program.
+            match &mut guarded.napi {
+                Some(napi) if napi.restore().is_ok() => guarded.napi = None,
+                // The program cannot be attached again while the guard holds it. The setting is restored after that, below.
+                Some(napi) if LinkStatus::named(&nic.interface.name).is_ok() => napi.stop_guard(),
+                _ => {}
             }
-            guarded.has_other_napi = guarded.napi.is_some();
+            return;
         }
         // Some drivers, veth's among them, refuse the switch while the interface is down, which it mostly is when it returns.
         if guarded.has_other_napi && nic.interface.is_up {
@@ -86,29 +82,17 @@ impl Shared {
     }
 
     pub(super) fn read_steering(&self, guarded: &mut Guarded) -> Steering {
-        let read = guarded.nic.as_ref().and_then(|nic| {
-            let program = nic.program.as_ref()?;
-            let mut steering = Steering::default();
-            for queue in 0..=u64::from(nic.interface.queue_count) {
-                // The row after the last collects queues beyond what the maps have room for.
-                let verdicts = program.verdicts(queue as u32).ok()?;
-                steering.runs += verdicts.runs;
-                steering.steered += verdicts.steered();
-                steering.refused += verdicts.refused();
-                steering.filtered += verdicts.filtered();
-                steering.source_refused += verdicts.source_refused();
-                steering.source_over_rate += verdicts.source_over_rate();
-                for verdict in eventstream_steer::Verdict::PASSED {
-                    let count = verdicts.count(verdict);
-                    if count > 0 {
-                        *steering.passed.entry(verdict.name().to_owned()).or_default() += count;
-                    }
-                }
-            }
-            Some(steering)
-        });
-        if let Some(steering) = read {
-            guarded.steering = steering;
+        if let Some(Ok(total)) = program(guarded).map(|program| program.total_verdicts()) {
+            let passed = eventstream_steer::Verdict::PASSED.into_iter().filter(|verdict| total.count(*verdict) > 0);
+            guarded.steering = Steering {
+                runs: total.runs,
+                steered: total.steered(),
+                refused: total.refused(),
+                filtered: total.filtered(),
+                source_refused: total.source_refused(),
+                source_over_rate: total.source_over_rate(),
+                passed: passed.map(|verdict| (verdict.name().to_owned(), total.count(verdict))).collect(),
+            };
         }
         guarded.steering.clone()
     }

@@ -9,6 +9,7 @@ pub(crate) mod controller;
 mod drain;
 mod errands;
 mod interface;
+mod links;
 mod log;
 mod log_watch;
 mod readiness;
@@ -39,7 +40,7 @@ use super::build::observe::{Observers, Progress};
 use super::build::sources::Ports;
 use crate::config::{Config, refused_file};
 use crate::metrics::{Counter, Ledger, MemoryReport, NapiReport, QueueReport, Report, RunnerReport};
-use crate::nic::{Memberships, NapiThreads, NicSetup, SteerProgram, Switch};
+use crate::nic::{NapiThreads, NicSetup, SteerProgram, Switch};
 use crate::publish::{self, PublishError, Publisher};
 use crate::replication::NodeLink;
 use crate::runtime::clock::{Clock, Nanos};
@@ -80,8 +81,7 @@ struct Guarded {
     /// The interface has returned with other NAPI threads, which are yet to be pinned.
     has_other_napi: bool,
     nic: Option<NicSetup>,
-    /// Of the interface, in multicast groups.
-    memberships: Memberships,
+    links: links::Links,
     inputs: InputPorts,
     /// Of TCP clients with TLS.
     tls: Option<TlsThreads>,
@@ -296,7 +296,7 @@ impl Shared {
             nic,
             napi,
             has_other_napi: false,
-            memberships: built.memberships,
+            links: links::Links::default(),
             unknown_senders: UnknownSenders::new(built.inputs.unknown()),
             refused_senders: RefusedSenders::default(),
             inputs: built.inputs,

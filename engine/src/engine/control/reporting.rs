@@ -82,6 +82,8 @@ impl Shared {
             state: guarded.controller.state().name().into(),
             state_transitions: guarded.transitions,
             queues: self.queue_reports(guarded),
+            interfaces: guarded.links.reports(),
+            multicast_failures: guarded.inputs.groups.failures(),
             busy_ns_per_event: runners.iter().map(|runner| runner.busy_ns_per_event).sum(),
             runners,
             napi_threads: self.napi_reports.clone(),

@@ -12,7 +12,7 @@ use super::{Arrival, Intake};
 use crate::config::InputFormat;
 use crate::frame::FLAG_DEDUP;
 use crate::ingest::framing::datagram::{Next, Payloads};
-use crate::ingest::inputs::InputReader;
+use crate::ingest::inputs::{Destination, InputReader};
 use crate::memory::{FramePool, Peer, Slot};
 use crate::metrics::{Counter, MalformedReason};
 use crate::runtime::clock::Nanos;
@@ -49,9 +49,9 @@ impl Intake {
     }
 
     /// Takes in a datagram that came to an input's port; as [`datagram_with_prefetch`](Self::datagram_with_prefetch).
-    pub fn payload(
+    pub fn payload<'a>(
         &mut self,
-        port: u16,
+        to: impl Into<Destination<'a>>,
         slot: Slot,
         bytes: Range<usize>,
         arrival: Arrival,
@@ -59,7 +59,7 @@ impl Intake {
         prefetch_next: impl FnOnce(&FramePool),
     ) -> usize {
         debug_assert!(!self.is_blocked());
-        let found = self.inputs.as_mut().and_then(|inputs| inputs.find(port));
+        let found = self.inputs.as_mut().and_then(|inputs| inputs.find(to.into()));
         let Some((place, format)) = found else {
             return self.datagram_with_prefetch(slot, bytes.start, bytes.len(), arrival, peer, prefetch_next);
         };
@@ -72,9 +72,9 @@ impl Intake {
     }
 
     /// Takes in a run of datagrams that came to an input's port; as [`segments`](Self::segments).
-    pub fn payloads(
+    pub fn payloads<'a>(
         &mut self,
-        port: u16,
+        to: impl Into<Destination<'a>> + Copy,
         slot: Slot,
         bytes: Range<usize>,
         segment_bytes: usize,
@@ -83,13 +83,13 @@ impl Intake {
     ) -> usize {
         let arrival = Arrival { consumed_ns: arrival_ns, waited_ns: 0 };
         let is_run = segment_bytes > 0 && segment_bytes < bytes.len();
-        match self.inputs.as_mut().and_then(|inputs| inputs.find(port)) {
+        match self.inputs.as_mut().and_then(|inputs| inputs.find(to.into())) {
             Some((place, format)) if is_run => {
                 self.counters.add(Counter::BYTES_RECEIVED, bytes.len() as u64);
                 let payloads = Payloads::new(format, bytes, segment_bytes);
                 self.split_on(Split { slot, payloads, place, arrival, peer, is_parsed: false })
             }
-            _ => self.payload(port, slot, bytes, arrival, peer, |_| {}),
+            _ => self.payload(to, slot, bytes, arrival, peer, |_| {}),
         }
     }
 

@@ -1,11 +1,12 @@
-//! All sockets of one UDP agent: the one for the engine's own frames, and one for each input.
+//! All sockets of one UDP agent: the one for the engine's own frames, one for each input port, and one for each multicast channel.
 //!
-//! - **Thread**: the agent's; control hands over new sockets, and says which are to go ([`UdpChange`]).
+//! - **Thread**: the agent's; control hands over new sockets, and says which are to go ([`UdpChange`], [`GroupChange`]).
 //! - **Overload**: as for one socket. Inputs take turns.
 //! - **Invariant**: a socket that goes is read to its end first.
 //!
 //! One look at an epoll set tells which inputs have datagrams, so that idle ones cost nothing by themselves.
 
+use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use rustix::event::{Timespec, epoll};
 
 use super::{UdpBackend, UdpOptions};
-use crate::config::INPUTS_MAX;
+use crate::ingest::inputs::Multicast;
 use crate::ingest::senders::SenderRules;
 use crate::ingest::{Backend, Changes, Intake};
 use crate::memory::off_data_path;
@@ -22,11 +23,8 @@ use crate::runtime::State;
 use crate::runtime::agent::{Blocking, Cycle};
 use crate::runtime::clock::Nanos;
 
-/// Those that are configured, and as many that are on their way out.
-const PLACES: usize = 2 * INPUTS_MAX;
-/// A place is a bit.
-type Places = u128;
-const _: () = assert!(PLACES == Places::BITS as usize);
+/// Maximum number of readable sockets that one poll reports. With more, epoll reports them in turn.
+const EVENTS_MAX: usize = 64;
 
 /// What control wants of an agent's sockets.
 pub enum UdpChange {
@@ -36,25 +34,34 @@ pub enum UdpChange {
     Remove(u16),
 }
 
+/// A change of an agent's multicast sockets.
+pub enum GroupChange {
+    /// Reads the socket of this channel too.
+    Add(UdpSocket, Multicast),
+    /// Reads the socket of this port and channel until it is empty, and closes it.
+    Remove(u16, Multicast),
+}
+
+/// The socket of an input's port, or of a multicast channel on any port.
 struct InputSocket {
-    port: u16,
     backend: UdpBackend,
     is_leaving: bool,
+    /// Whether its place is in `UdpPorts::ready`.
+    is_ready: bool,
 }
 
 /// The agent's backend.
 pub struct UdpPorts {
     frames: UdpBackend,
     options: UdpOptions,
-    inputs: Box<[Option<InputSocket>]>,
+    inputs: Vec<Option<InputSocket>>,
     count: usize,
     watched: OwnedFd,
-    /// Places whose sockets may have something, or are not at their end.
-    ready: Places,
-    /// The place that is served first.
-    first: usize,
+    /// Places whose sockets may have something, or are not at their end, in the order of their turns. It has capacity for all places.
+    ready: VecDeque<usize>,
     next_look: Nanos,
     changes: Changes<UdpChange>,
+    group_changes: Changes<GroupChange>,
     state: State,
     /// The place whose drops are counted next.
     counted: usize,
@@ -70,13 +77,13 @@ impl UdpPorts {
         Ok(Self {
             frames: UdpBackend::new(socket, options.clone())?,
             options,
-            inputs: std::iter::repeat_with(|| None).take(PLACES).collect(),
+            inputs: Vec::new(),
             count: 0,
             watched: epoll::create(epoll::CreateFlags::CLOEXEC)?,
-            ready: 0,
-            first: 0,
+            ready: VecDeque::new(),
             next_look: 0,
             changes: Changes::default(),
+            group_changes: Changes::default(),
             state: State::Running,
             counted: 0,
             senders: None,
@@ -97,7 +104,9 @@ impl UdpPorts {
         self.senders_version = senders.version();
         senders.renew(&mut self.frames.gate, None);
         for input in self.inputs.iter_mut().flatten().filter(|input| !input.is_leaving) {
-            senders.renew(&mut input.backend.gate, Some(input.port));
+            let mut gate = std::mem::take(&mut input.backend.gate);
+            senders.renew(&mut gate, input.backend.input());
+            input.backend.gate = gate;
         }
     }
 
@@ -110,14 +119,27 @@ impl UdpPorts {
         self.changes.clone()
     }
 
+    pub fn group_changes(&self) -> Changes<GroupChange> {
+        self.group_changes.clone()
+    }
+
+    #[inline]
+    fn mark_ready(&mut self, place: usize) {
+        if let Some(Some(input)) = self.inputs.get_mut(place)
+            && !std::mem::replace(&mut input.is_ready, true)
+        {
+            self.ready.push_back(place);
+        }
+    }
+
     fn look(&mut self, now: Nanos) {
         self.next_look = now + self.options.poll_interval_ns;
         let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
         let none = epoll::Event { flags: epoll::EventFlags::empty(), data: epoll::EventData::new_u64(0) };
-        let mut events = [none; INPUTS_MAX];
+        let mut events = [none; EVENTS_MAX];
         let Ok(count) = epoll::wait(&self.watched, &mut events[..], Some(&at_once)) else { return };
         for event in &events[..count] {
-            self.ready |= 1 << event.data.u64();
+            self.mark_ready(event.data.u64() as usize);
         }
     }
 
@@ -126,22 +148,19 @@ impl UdpPorts {
             self.look(cycle.now);
         }
         let mut done = 0;
-        let mut turns = self.ready.rotate_right(self.first as u32);
-        let first = self.first;
-        while turns != 0 && !intake.is_blocked() {
-            let place = (first + turns.trailing_zeros() as usize) % PLACES;
-            turns &= turns - 1;
-            self.first = (place + 1) % PLACES;
+        for _ in 0..self.ready.len() {
+            if intake.is_blocked() {
+                break;
+            }
+            let Some(place) = self.ready.pop_front() else { break };
             let state = self.state;
-            let Some(input) = &mut self.inputs[place] else {
-                self.ready &= !(1 << place);
-                continue;
-            };
+            let Some(Some(input)) = self.inputs.get_mut(place) else { continue };
+            input.is_ready = false;
             done += input.backend.receive(intake, if input.is_leaving { State::Draining } else { state }, cycle);
             if input.is_leaving && input.backend.drained() {
                 off_data_path(|| self.close(place, intake));
-            } else if !input.backend.needs_turns() {
-                self.ready &= !(1 << place);
+            } else if input.backend.needs_turns() {
+                self.mark_ready(place);
             }
         }
         done
@@ -155,47 +174,62 @@ impl UdpPorts {
         }
     }
 
-    #[cold]
-    fn change(&mut self, changes: Vec<UdpChange>, intake: &mut Intake) {
-        for change in changes {
+    fn take_changes(&mut self, intake: &mut Intake) {
+        for change in self.changes.take() {
             match change {
-                UdpChange::Add(socket) => self.add(socket, intake),
-                UdpChange::Remove(port) => {
-                    let wanted = |input: &&mut InputSocket| input.port == port && !input.is_leaving;
-                    for input in self.inputs.iter_mut().flatten().filter(wanted) {
-                        input.is_leaving = true;
-                        input.backend.state_changed(intake, State::Draining);
-                    }
-                    self.ready = Places::MAX;
-                }
+                UdpChange::Add(socket) => self.add(socket, None, intake),
+                UdpChange::Remove(port) => self.remove(port, None, intake),
+            }
+        }
+        for change in self.group_changes.take() {
+            match change {
+                GroupChange::Add(socket, multicast) => self.add(socket, Some(multicast), intake),
+                GroupChange::Remove(port, multicast) => self.remove(port, Some(multicast), intake),
             }
         }
     }
 
-    fn add(&mut self, socket: UdpSocket, intake: &mut Intake) {
+    #[cold]
+    fn remove(&mut self, port: u16, multicast: Option<Multicast>, intake: &mut Intake) {
+        for place in 0..self.inputs.len() {
+            if let Some(InputSocket { backend, is_leaving, .. }) = &mut self.inputs[place]
+                && (backend.socket.local_port(), backend.multicast, *is_leaving) == (port, multicast, false)
+            {
+                *is_leaving = true;
+                backend.state_changed(intake, State::Draining);
+                self.mark_ready(place);
+            }
+        }
+    }
+
+    #[cold]
+    fn add(&mut self, socket: UdpSocket, multicast: Option<Multicast>, intake: &mut Intake) {
         let port = socket.local_port();
-        let Some(place) = self.inputs.iter().position(Option::is_none) else {
-            return tracing::error!(port, "no place for the socket of an input: the port is not served");
-        };
+        let place = self.inputs.iter().position(Option::is_none).unwrap_or_else(|| {
+            self.inputs.push(None);
+            self.ready.reserve(self.inputs.len());
+            self.inputs.len() - 1
+        });
         let watch = |socket| {
-            let gate = self.senders.as_ref().map(|senders| senders.gate(Some(port))).unwrap_or_default();
-            let backend = UdpBackend::new(socket, self.options.clone())?.for_input().behind(gate);
+            let backend = UdpBackend { multicast, ..UdpBackend::new(socket, self.options.clone())? };
+            let backend = if port == self.frames.socket.local_port() { backend } else { backend.for_input() };
+            let gate = self.senders.as_ref().map(|senders| senders.gate(backend.input())).unwrap_or_default();
             epoll::add(
                 &self.watched,
                 backend.readiness.set.as_fd(),
                 epoll::EventData::new_u64(place as u64),
                 epoll::EventFlags::IN,
             )?;
-            io::Result::Ok(backend)
+            io::Result::Ok(backend.behind(gate))
         };
         match watch(socket) {
             Ok(mut backend) => {
                 if !self.state.takes_in() {
                     backend.state_changed(intake, self.state);
                 }
-                self.inputs[place] = Some(InputSocket { port, backend, is_leaving: false });
+                self.inputs[place] = Some(InputSocket { backend, is_leaving: false, is_ready: false });
                 self.count += 1;
-                self.ready |= 1 << place;
+                self.mark_ready(place);
             }
             Err(error) => {
                 tracing::error!(port, %error, "the socket of an input cannot be watched: the port is not served")
@@ -206,7 +240,7 @@ impl UdpPorts {
 
 impl Backend for UdpPorts {
     fn start(&mut self, intake: &mut Intake) {
-        self.change(self.changes.take(), intake);
+        self.take_changes(intake);
     }
 
     fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
@@ -220,7 +254,7 @@ impl Backend for UdpPorts {
         for input in self.inputs.iter_mut().flatten().filter(|input| !input.is_leaving) {
             input.backend.state_changed(intake, state);
         }
-        self.ready = Places::MAX;
+        (0..self.inputs.len()).for_each(|place| self.mark_ready(place));
     }
 
     fn drained(&self) -> bool {
@@ -232,10 +266,7 @@ impl Backend for UdpPorts {
         if let Some(senders) = &self.senders {
             senders.show_refused(&mut self.frames.gate);
         }
-        let changes = off_data_path(|| self.changes.take());
-        if !changes.is_empty() {
-            off_data_path(|| self.change(changes, intake));
-        }
+        off_data_path(|| self.take_changes(intake));
         if self.senders.as_ref().is_some_and(|senders| senders.version() != self.senders_version) {
             off_data_path(|| self.renew_senders());
         }
@@ -244,8 +275,8 @@ impl Backend for UdpPorts {
         }
         // A system call each: one after the other, but all of them when it is about to be the last time.
         let all = !self.state.takes_in();
-        for _ in 0..if all { PLACES } else { 1 } {
-            self.counted = (self.counted + 1) % PLACES;
+        for _ in 0..if all { self.inputs.len() } else { 1 } {
+            self.counted = (self.counted + 1) % self.inputs.len();
             if let Some(input) = &mut self.inputs[self.counted] {
                 input.backend.housekeeping(intake, now);
                 if let Some(senders) = &self.senders {
@@ -261,16 +292,8 @@ impl Backend for UdpPorts {
     }
 
     fn blocking(&self) -> Blocking {
-        let mut strictest = self.frames.blocking();
-        let mut turns = self.ready;
-        while self.count > 0 && turns != 0 {
-            let place = turns.trailing_zeros() as usize;
-            turns &= turns - 1;
-            if let Some(input) = &self.inputs[place] {
-                strictest = strictest.min(input.backend.blocking());
-            }
-        }
-        strictest
+        let ready = self.ready.iter().filter_map(|place| self.inputs.get(*place)?.as_ref());
+        ready.fold(self.frames.blocking(), |strictest, input| strictest.min(input.backend.blocking()))
     }
 
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {

@@ -1,0 +1,242 @@
+//! Sockets that each receive exactly one multicast channel.
+//!
+//! - **Thread**: control opens them and later leaves their groups; an ingest agent reads them.
+//!
+//! A socket that is bound to a group's address receives no unicast. With `IP_MULTICAST_ALL` off it receives only what it has joined
+//! itself, so the kernel filters by group, port, source and interface, after it has reassembled fragments. One membership for each socket
+//! also stays below `net.ipv4.igmp_max_memberships` and `net.ipv4.igmp_max_msf`.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::{Arc, Weak};
+
+use rustix::net::sockopt;
+
+use super::addresses::interface_with;
+use super::error::describe;
+use super::link_status::LinkStatus;
+use super::netlink::{self, Request, attributes, u32_at};
+use super::options::Channel;
+use super::udp_socket::{UdpSocket, UdpSocketOptions, ignore_other_groups, refusal, set_int, set_option};
+
+/// Bytes of `struct rtmsg` before its attributes.
+const ROUTE_HEADER_BYTES: usize = 12;
+
+/// Selects the interface on which a group is joined.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum JoinOn {
+    Named(String),
+    /// The interface that has this address.
+    Address(IpAddr),
+    /// The interface of the route to this group.
+    Route(IpAddr),
+}
+
+impl JoinOn {
+    /// Finds the interface. The error is for the operator.
+    pub fn resolve(&self) -> Result<LinkStatus, String> {
+        let (found, what) = match self {
+            Self::Named(name) => (LinkStatus::named(name), format!("cannot find the interface {name}")),
+            Self::Address(address) => {
+                (interface_with(*address).and_then(LinkStatus::at), format!("no interface has the address {address}"))
+            }
+            Self::Route(group) => (
+                interface_of_route(*group).and_then(LinkStatus::at),
+                "no route leads to the group, and multicast_interface is not set".to_owned(),
+            ),
+        };
+        found.map_err(|error| format!("{what}: {}", describe(&error)))
+    }
+}
+
+fn interface_of_route(group: IpAddr) -> io::Result<u32> {
+    let mut found = None;
+    netlink::ask(Request::new(libc::RTM_GETROUTE, 0).route_to(group), |message| {
+        let mut all = attributes(message.body.get(ROUTE_HEADER_BYTES..).unwrap_or_default());
+        found = all.find(|(kind, _)| *kind == libc::RTA_OIF).and_then(|(_, index)| u32_at(index, 0));
+    })?;
+    found.ok_or_else(|| io::Error::from_raw_os_error(libc::ENETUNREACH))
+}
+
+/// Lets control change the options of a socket that an agent owns. It does not keep the socket open.
+#[derive(Clone, Debug)]
+pub struct SocketHandle(Weak<OwnedFd>);
+
+impl SocketHandle {
+    pub fn is_open(&self) -> bool {
+        self.0.strong_count() > 0
+    }
+
+    fn share_port(&self, is_shared: bool) {
+        if let Some(fd) = self.0.upgrade() {
+            // Cannot fail on a socket. If it did, the bind that follows would report the port as taken.
+            let _ = sockopt::set_socket_reuseaddr(&fd, is_shared);
+        }
+    }
+}
+
+/// The membership of a channel's socket. Dropping it leaves the group at once; datagrams in the socket's buffer can still be read.
+#[derive(Debug)]
+pub struct Membership {
+    socket: SocketHandle,
+    group: IpAddr,
+    interface_index: u32,
+}
+
+impl Membership {
+    pub const fn interface_index(&self) -> u32 {
+        self.interface_index
+    }
+
+    /// Returns false if the agent has closed the socket, as it does when it cannot poll it.
+    pub fn is_open(&self) -> bool {
+        self.socket.is_open()
+    }
+}
+
+impl Drop for Membership {
+    fn drop(&mut self) {
+        if let Some(fd) = self.socket.0.upgrade() {
+            let request = GroupRequest { interface_index: self.interface_index, addresses: [self.group.into()] };
+            // Closing the socket leaves the group too.
+            let _ = set_option(fd.as_fd(), level(self.group), libc::MCAST_LEAVE_GROUP, &request);
+        }
+    }
+}
+
+impl UdpSocket {
+    pub fn handle(&self) -> SocketHandle {
+        SocketHandle(Arc::downgrade(&self.fd))
+    }
+
+    /// Opens the socket of a channel, and joins its group. The error is for the operator.
+    ///
+    /// `unicast` are the engine's other sockets on the port. They share it only during this call, so that no other process can bind it.
+    pub fn join_channel(
+        channel: Channel,
+        interface_index: u32,
+        options: &UdpSocketOptions,
+        unicast: &[SocketHandle],
+    ) -> Result<(Self, Membership), String> {
+        let Channel { port, group, source } = channel;
+        let options = UdpSocketOptions { address: group, port, reuse_port: false, ..options.clone() };
+        let prepare = |fd: BorrowedFd<'_>| {
+            sockopt::set_socket_reuseaddr(fd, true)?;
+            ignore_other_groups(fd, group.is_ipv6())?;
+            if group.is_ipv6() {
+                // Unlike IPv4, IPv6 matches a membership by its group alone (inet6_mc_check in net/ipv6/mcast.c).
+                set_int(fd, libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX, interface_index as libc::c_int)?;
+            }
+            Ok(())
+        };
+        unicast.iter().for_each(|socket| socket.share_port(true));
+        let bound = Self::bind_to(group, &options, prepare);
+        unicast.iter().for_each(|socket| socket.share_port(false));
+        let socket = bound.map_err(|(step, error)| refusal(group, &options, step, &error))?;
+        let joined = match source {
+            None => {
+                let request = GroupRequest { interface_index, addresses: [group.into()] };
+                set_option(socket.as_fd(), level(group), libc::MCAST_JOIN_GROUP, &request)
+            }
+            Some(source) => {
+                let request = GroupRequest { interface_index, addresses: [group.into(), source.into()] };
+                set_option(socket.as_fd(), level(group), libc::MCAST_JOIN_SOURCE_GROUP, &request)
+            }
+        };
+        joined.map_err(|error| match error.raw_os_error() {
+            Some(libc::ENOBUFS) => format!("{}; check net.ipv4.igmp_max_memberships", describe(&error)),
+            _ => describe(&error),
+        })?;
+        let membership = Membership { socket: socket.handle(), group, interface_index };
+        Ok((socket, membership))
+    }
+
+    /// Stops a socket that is bound to a group's address from receiving the group on the strength of another socket's membership.
+    pub fn ignore_other_groups(&self) -> io::Result<()> {
+        ignore_other_groups(self.as_fd(), self.local_address().is_ipv6())
+    }
+}
+
+const fn level(group: IpAddr) -> libc::c_int {
+    if group.is_ipv6() { libc::SOL_IPV6 } else { libc::SOL_IP }
+}
+
+/// `struct group_req` with one address, or `struct group_source_req` with two (RFC 3678 section 5.1).
+#[repr(C)]
+struct GroupRequest<const N: usize> {
+    interface_index: u32,
+    addresses: [SocketAddress; N],
+}
+
+/// `struct sockaddr_storage`.
+#[repr(C)]
+struct SocketAddress {
+    alignment: [libc::sockaddr_storage; 0],
+    bytes: [u8; size_of::<libc::sockaddr_storage>()],
+}
+
+impl From<IpAddr> for SocketAddress {
+    fn from(address: IpAddr) -> Self {
+        let mut bytes = [0; _];
+        let family = match address {
+            IpAddr::V4(v4) => {
+                bytes[4..8].copy_from_slice(&v4.octets());
+                libc::AF_INET
+            }
+            IpAddr::V6(v6) => {
+                bytes[8..24].copy_from_slice(&v6.octets());
+                libc::AF_INET6
+            }
+        };
+        bytes[..2].copy_from_slice(&(family as libc::sa_family_t).to_ne_bytes());
+        Self { alignment: [], bytes }
+    }
+}
+
+/// The groups that the host's interfaces have joined.
+///
+/// An interface loses its groups when it is unregistered, for example by a move to another namespace. Sockets are not notified, and the
+/// interface may return with the same index, so these lists are the only sign.
+pub struct HostGroups {
+    v4: Option<BTreeSet<(u32, IpAddr)>>,
+    v6: Option<BTreeSet<(u32, IpAddr)>>,
+}
+
+impl HostGroups {
+    pub fn read() -> Self {
+        let table = |name| std::fs::read_to_string(format!("/proc/thread-self/net/{name}")).ok();
+        Self { v4: table("igmp").as_deref().map(parse_igmp), v6: table("igmp6").as_deref().map(parse_igmp6) }
+    }
+
+    /// Returns whether a membership is still in effect. Assumes that it is where `/proc` cannot be read.
+    pub fn has(&self, membership: &Membership) -> bool {
+        let groups = if membership.group.is_ipv6() { &self.v6 } else { &self.v4 };
+        groups.as_ref().is_none_or(|groups| groups.contains(&(membership.interface_index, membership.group)))
+    }
+}
+
+/// Each interface has a line that starts with its index, and then an indented line for each group, in hex and in memory order.
+fn parse_igmp(table: &str) -> BTreeSet<(u32, IpAddr)> {
+    let mut interface_index = None;
+    let group = |line: &str| {
+        let first = line.split_ascii_whitespace().next()?;
+        if !line.starts_with('\t') {
+            interface_index = first.parse().ok();
+            return None;
+        }
+        Some((interface_index?, Ipv4Addr::from(u32::from_str_radix(first, 16).ok()?.to_ne_bytes()).into()))
+    };
+    table.lines().filter_map(group).collect()
+}
+
+/// Each line has an interface's index, its name, and a group in hex.
+fn parse_igmp6(table: &str) -> BTreeSet<(u32, IpAddr)> {
+    let group = |line: &str| {
+        let mut columns = line.split_ascii_whitespace();
+        let interface_index = columns.next()?.parse().ok()?;
+        Some((interface_index, Ipv6Addr::from_bits(u128::from_str_radix(columns.nth(1)?, 16).ok()?).into()))
+    };
+    table.lines().filter_map(group).collect()
+}

@@ -1,0 +1,170 @@
+//! The multicast settings of inputs, and the rules for inputs that share a UDP port.
+
+use std::net::IpAddr;
+
+use super::Input;
+use super::ingest::interface_name;
+use super::reader::{Section, ip_address};
+
+const SOURCES_MAX: usize = 64;
+/// Maximum number of pairs of group and source in one input. Each pair takes a socket.
+const CHANNELS_MAX: usize = 256;
+
+impl Input {
+    /// Returns each group that the input joins, once for each of its sources. A multicast `address` stands in for missing groups.
+    pub(crate) fn channels(&self) -> Vec<(IpAddr, Option<IpAddr>)> {
+        match self.address {
+            Some(group) if group.is_multicast() && self.multicast_groups.is_empty() => vec![(group, None)],
+            _ => channels(&self.multicast_groups, &self.multicast_sources),
+        }
+    }
+
+    /// Returns whether this input receives the unicast datagrams of its UDP port. That is the port's input without multicast groups,
+    /// or else its first one.
+    pub(crate) fn takes_unicast(&self, inputs: &[Self]) -> bool {
+        let on_port = inputs.iter().filter(|input| input.udp_port.is_some() && input.udp_port == self.udp_port);
+        on_port.min_by_key(|input| !input.multicast_groups.is_empty()).is_some_and(|input| input.name == self.name)
+    }
+
+    /// Explains why the input cannot have the same port as `other`, if it cannot.
+    pub(super) fn port_conflict(&self, other: &Self) -> Option<String> {
+        if (self.udp_port, self.tcp_port) != (other.udp_port, other.tcp_port) {
+            return None;
+        }
+        let (port, name) = (self.port(), &other.name);
+        if self.multicast_groups.is_empty() && other.multicast_groups.is_empty() {
+            let hint =
+                if self.udp_port.is_some() { "; inputs on one port need different multicast_groups" } else { "" };
+            return Some(format!("port {port} is already input {name}'s{hint}"));
+        }
+        if matches!((&self.multicast_interface, &other.multicast_interface), (Some(own), Some(other)) if own != other) {
+            return None;
+        }
+        let theirs = other.channels();
+        let (group, _) = self.channels().into_iter().find(|(group, source)| {
+            let overlaps = |other: &Option<IpAddr>| source.is_none() || other.is_none() || source == other;
+            theirs.iter().any(|(other_group, other_source)| group == other_group && overlaps(other_source))
+        })?;
+        Some(format!(
+            "input {name} already receives {group} on port {port}; give both inputs different multicast_sources, or \
+             each its own multicast_interface"
+        ))
+    }
+}
+
+fn channels(groups: &[IpAddr], sources: &[IpAddr]) -> Vec<(IpAddr, Option<IpAddr>)> {
+    if sources.is_empty() {
+        return groups.iter().map(|group| (*group, None)).collect();
+    }
+    let pairs = groups.iter().flat_map(|group| sources.iter().map(move |source| (*group, *source)));
+    pairs
+        .filter(|(group, source)| group.is_ipv6() == source.is_ipv6())
+        .map(|(group, source)| (group, Some(source)))
+        .collect()
+}
+
+/// Reads `multicast_sources`.
+pub(super) fn read_sources(s: &mut Section<'_, '_>, groups: &[IpAddr]) -> Vec<IpAddr> {
+    const KEY: &str = "multicast_sources";
+    let has_family = |all: &[IpAddr], one: &IpAddr| all.iter().any(|other| other.is_ipv6() == one.is_ipv6());
+    let mut sources = Vec::new();
+    s.list(KEY, SOURCES_MAX, "addresses of senders", |item| {
+        match ip_address(item.text()?).map(|source| source.to_canonical()) {
+            Err(message) => item.error(message),
+            Ok(source) if source.is_multicast() || source.is_unspecified() => {
+                item.error(format!("value {source} is not the address of a sender"));
+            }
+            Ok(source) if sources.contains(&source) => item.error(format!("{source} is listed twice")),
+            Ok(source) if !has_family(groups, &source) => {
+                item.error(format!("multicast_groups has no group of the same IP version as {source}"));
+            }
+            Ok(source) => sources.push(source),
+        }
+        Some(())
+    });
+    let count = channels(groups, &sources).len();
+    if let Some(group) = groups.iter().find(|group| !sources.is_empty() && !has_family(&sources, group)) {
+        s.error(KEY, format!("has no source of the same IP version as the group {group}"));
+    } else if count > CHANNELS_MAX {
+        s.error(
+            KEY,
+            format!("{count} pairs of group and source are more than the {CHANNELS_MAX} allowed for one input"),
+        );
+    }
+    sources
+}
+
+/// Reads `multicast_interface`.
+pub(super) fn read_interface(s: &mut Section<'_, '_>, groups: &[IpAddr]) -> Option<String> {
+    const KEY: &str = "multicast_interface";
+    let interface = s.optional_text(KEY, "the name of an interface", interface_name);
+    if interface.is_some() && groups.is_empty() {
+        s.error(KEY, "has no effect without multicast_groups");
+    }
+    interface
+}
+
+/// Returns the name of an input that is not given one: `udp-514`, and `udp-514-2` for the second input on that port.
+pub(super) fn default_name(kind: &str, port: Option<u16>, earlier: &[Input]) -> Box<str> {
+    let sharing = earlier.iter().filter(|input| kind == "udp" && input.udp_port == port).count();
+    let suffix = if sharing == 0 { String::new() } else { format!("-{}", sharing + 1) };
+    format!("{kind}-{}{suffix}", port.unwrap_or(0)).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Config;
+
+    /// Parses inputs on one port, each given by its further keys.
+    fn parse(inputs: &[&str]) -> Result<Config, String> {
+        let inputs: Vec<_> =
+            inputs.iter().map(|keys| format!("{{udp_port: 7, format: lines, topic: t, {keys}}}")).collect();
+        Config::parse(&format!("inputs: [{}]", inputs.join(", ")), "c.yaml").map_err(|errors| errors.to_string())
+    }
+
+    #[test]
+    fn inputs_share_a_port_if_no_datagram_is_for_two_of_them() {
+        let config = parse(&[
+            "multicast_groups: [239.0.0.1], multicast_interface: a",
+            "multicast_groups: [239.0.0.1], multicast_interface: b",
+            "multicast_groups: [232.0.0.1, 'ff3e::1'], multicast_sources: [10.0.0.1, 'fd00::1']",
+            "multicast_groups: [232.0.0.1], multicast_sources: [10.0.0.2]",
+            "name: unicast",
+        ])
+        .unwrap();
+        let inputs = &config.inputs;
+        let names: Vec<&str> = inputs.iter().map(|input| &*input.name).collect();
+        assert_eq!(names, ["udp-7", "udp-7-2", "udp-7-3", "udp-7-4", "unicast"]);
+        assert_eq!(inputs[2].channels().len(), 2, "a group is paired only with sources of its IP version");
+        assert_eq!(inputs.iter().position(|input| input.takes_unicast(inputs)), Some(4));
+        assert!(inputs[0].takes_unicast(&inputs[..4]) && !inputs[1].takes_unicast(&inputs[..4]));
+        let printed = serde_saphyr::to_string(&config).unwrap();
+        assert_eq!(&Config::parse(&printed, "printed").unwrap_or_else(|errors| panic!("{errors}")).inputs, inputs);
+    }
+
+    #[test]
+    fn invalid_settings_are_rejected_with_their_position() {
+        let group = "multicast_groups: [232.0.0.1]";
+        let from = |sources: &str| format!("{group}, multicast_sources: [{sources}]");
+        let list = |prefix: &str| (1..=17).map(|last| format!("{prefix}.{last}")).collect::<Vec<_>>().join(", ");
+        let many = format!("multicast_groups: [{}], multicast_sources: [{}]", list("232.0.0"), list("10.0.0"));
+        let cases: [(&[&str], &str); 12] = [
+            (&[group, group], "already receives 232.0.0.1"),
+            (&[group, &from("10.0.0.1")], "already receives"),
+            (&[&from("10.0.0.1, 10.0.0.2"), &from("10.0.0.2")], "already receives"),
+            (&[group, &format!("{group}, multicast_interface: a")], "already receives"),
+            (&["name: a", "name: b"], "need different multicast_groups"),
+            (&["multicast_interface: a"], "without multicast_groups"),
+            (&["multicast_sources: [10.0.0.1]"], "multicast_groups has no group"),
+            (&[&format!("{group}, multicast_interface: a/b")], "not the name of an interface"),
+            (&[&from("239.0.0.1")], "not the address of a sender"),
+            (&[&from("10.0.0.1, 10.0.0.1")], "listed twice"),
+            (&["multicast_groups: [232.0.0.1, 'ff3e::1'], multicast_sources: [10.0.0.1]"], "the group ff3e::1"),
+            (&[&many], "289 pairs"),
+        ];
+        for (inputs, words) in cases {
+            let error = parse(inputs).unwrap_err();
+            assert!(error.starts_with("c.yaml:1:") && error.contains(words), "{inputs:?}: {error}");
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Joins the configured multicast groups, and keeps them joined while interfaces, routes and the configuration change.
+//!
+//! - **Thread**: the one that builds the engine, then control. **Out**: one socket for each channel, all for the first UDP agent.
+//! - **Invariant**: a channel that a reload does not change keeps its socket, and loses nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use super::udp_sockets;
+use crate::config::{Config, Input};
+use crate::ingest::Changes;
+use crate::ingest::inputs::Multicast;
+use crate::ingest::udp::GroupChange;
+use crate::nic::{Channel, HostGroups, JoinOn, LinkStatus, Membership, SocketHandle, SteeredChannel, UdpSocket};
+
+const LOG_TARGET: &str = "eventstream::engine::udp_sockets";
+
+/// Time between two checks of the memberships.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A channel on an interface.
+type Key = (Channel, JoinOn);
+
+/// A channel that the configuration asks for.
+struct Wanted {
+    key: Key,
+    /// The input or configuration key, for messages.
+    owner: String,
+    steered: Option<SteeredChannel>,
+}
+
+fn wanted(config: &Config, frame_port: u16) -> Vec<Wanted> {
+    let mut all = Vec::new();
+    let xdp_interface = config.xdp.interface.clone().map(JoinOn::Named);
+    let of_interface = |port, owner: &str, is_taken: &dyn Fn(&IpAddr) -> bool| {
+        let groups = config.xdp.multicast_groups.iter().filter(|group| !is_taken(group));
+        let wanted = |group: &IpAddr| {
+            let channel = Channel { port, group: *group, source: None };
+            let steered = Some(SteeredChannel { channel, includes_vlans: true });
+            Some(Wanted { key: (channel, xdp_interface.clone()?), owner: owner.to_owned(), steered })
+        };
+        groups.filter_map(wanted).collect::<Vec<_>>()
+    };
+    all.extend(of_interface(frame_port, &config.places.of("xdp.multicast_groups"), &|_| false));
+    for input in &config.inputs {
+        let Some(port) = input.udp_port else { continue };
+        let owner = format!("input {}", input.name);
+        let on_port = || config.inputs.iter().filter(|other| other.udp_port == Some(port));
+        if input.multicast_groups.is_empty() && input.address.is_none() {
+            all.extend(of_interface(port, &owner, &|group| {
+                on_port().any(|other| other.multicast_groups.contains(group))
+            }));
+        }
+        // The XDP program has one list of allowed networks for each port: that of the input that takes the port's unicast.
+        let is_steered = input.address.is_none()
+            && on_port().any(|other| other.takes_unicast(&config.inputs) && other.allow == input.allow);
+        for (group, source) in input.channels() {
+            let channel = Channel { port, group, source };
+            let on = chosen_interface(input).or_else(|| xdp_interface.clone()).unwrap_or(JoinOn::Route(group));
+            let steered = (is_steered && Some(&on) == xdp_interface.as_ref())
+                .then_some(SteeredChannel { channel, includes_vlans: input.multicast_interface.is_none() });
+            all.push(Wanted { key: (channel, on), owner: owner.clone(), steered });
+        }
+    }
+    all
+}
+
+fn chosen_interface(input: &Input) -> Option<JoinOn> {
+    let address = input.address.map(|address| address.to_canonical());
+    let own = address.filter(|address| !address.is_unspecified() && !address.is_multicast());
+    input.multicast_interface.clone().map(JoinOn::Named).or(own.map(JoinOn::Address))
+}
+
+/// Returns the channels that the XDP program steers.
+pub(super) fn steered(config: &Config) -> Vec<SteeredChannel> {
+    wanted(config, config.listen.udp_port).into_iter().filter_map(|wanted| wanted.steered).collect()
+}
+
+/// Returns the key by which agents know a channel's socket.
+fn agent_key((channel, on): &Key) -> Multicast {
+    let interface = if let JoinOn::Named(name) = on { Some(name.as_str()) } else { None };
+    Multicast::new(channel.group, channel.source, interface)
+}
+
+struct Member {
+    owner: String,
+    /// The error says why the group is not joined at present.
+    membership: Result<Membership, String>,
+    /// Name of the interface on which it was joined last.
+    interface: String,
+}
+
+/// The channels of a new configuration. The new ones are joined, but no agent reads them yet; dropping this leaves them again.
+pub(super) struct Prepared {
+    owners: BTreeMap<Key, String>,
+    added: Vec<(Key, UdpSocket, Member)>,
+}
+
+/// The engine's multicast memberships.
+pub(crate) struct Groups {
+    agent: Changes<GroupChange>,
+    frame_port: u16,
+    /// The unicast sockets of each port.
+    unicast: BTreeMap<u16, Vec<SocketHandle>>,
+    members: BTreeMap<Key, Member>,
+    next_check: Instant,
+}
+
+impl Groups {
+    /// `frames` are the sockets of `listen.udp_port`.
+    pub(super) fn new(agent: Changes<GroupChange>, frames: &[&UdpSocket]) -> Self {
+        let frame_port = frames.first().map_or(0, |socket| socket.local_port());
+        let unicast = BTreeMap::from([(frame_port, frames.iter().map(|socket| socket.handle()).collect())]);
+        Self { agent, frame_port, unicast, members: BTreeMap::new(), next_check: Instant::now() }
+    }
+
+    /// Registers the unicast sockets of a port that was just bound.
+    pub(super) fn add_port(&mut self, sockets: &[UdpSocket]) {
+        for socket in sockets {
+            let handles = self.unicast.entry(socket.local_port()).or_default();
+            handles.retain(SocketHandle::is_open);
+            handles.push(socket.handle());
+        }
+    }
+
+    /// Joins the channels that `config` adds. The error is for the operator.
+    pub(super) fn prepare(&self, config: &Config) -> Result<Prepared, String> {
+        let mut prepared = Prepared { owners: BTreeMap::new(), added: Vec::new() };
+        for Wanted { key, owner, .. } in wanted(config, self.frame_port) {
+            if !self.members.contains_key(&key) {
+                let joined = key.1.resolve().and_then(|link| Ok((self.join(key.0, &link, config)?, link.name)));
+                let ((socket, membership), interface) = joined.map_err(|error| failure(&owner, &key, &error))?;
+                let member = Member { owner: owner.clone(), membership: Ok(membership), interface };
+                prepared.added.push((key.clone(), socket, member));
+            }
+            prepared.owners.insert(key, owner);
+        }
+        Ok(prepared)
+    }
+
+    /// Leaves the channels that are no longer configured, and hands the new ones to the agent.
+    pub(super) fn commit(&mut self, Prepared { mut owners, added }: Prepared) {
+        self.members.retain(|key, member| {
+            let Some(owner) = owners.remove(key) else {
+                self.agent.push(GroupChange::Remove(key.0.port, agent_key(key)));
+                return false;
+            };
+            member.owner = owner;
+            true
+        });
+        for (key, socket, member) in added {
+            self.agent.push(GroupChange::Add(socket, agent_key(&key)));
+            self.members.insert(key, member);
+        }
+    }
+
+    fn join(&self, channel: Channel, link: &LinkStatus, config: &Config) -> Result<(UdpSocket, Membership), String> {
+        let unicast = self.unicast.get(&channel.port).map_or(&[][..], Vec::as_slice);
+        UdpSocket::join_channel(channel, link.index, &udp_sockets::options(config), unicast)
+    }
+
+    /// Rejoins groups whose interface has been replaced, or has lost them. Returns whether the agent has changes to apply.
+    pub fn keep(&mut self, config: &Config) -> bool {
+        let now = Instant::now();
+        if self.members.is_empty() || now < self.next_check {
+            return false;
+        }
+        self.next_check = now + CHECK_INTERVAL;
+        let (mut host, mut links, mut has_changed) = (HostGroups::read(), BTreeMap::new(), false);
+        let is_joined = |member: &Member, host: &HostGroups| {
+            member.membership.as_ref().is_ok_and(|membership| membership.is_open() && host.has(membership))
+        };
+        if !self.members.values().all(|member| is_joined(member, &host)) {
+            // The kernel writes the lists in pieces, and can skip a line when another process leaves a group meanwhile.
+            host = HostGroups::read();
+        }
+        let mut members = std::mem::take(&mut self.members);
+        let mut broken = Vec::new();
+        for (key, member) in &mut members {
+            let link: &Result<LinkStatus, String> = links.entry(key.1.clone()).or_insert_with(|| key.1.resolve());
+            let index = member.membership.as_ref().ok().map(Membership::interface_index);
+            // A membership outlives the name or route by which its interface was found.
+            if is_joined(member, &host) && link.as_ref().ok().is_none_or(|link| Some(link.index) == index) {
+                if let Ok(link) = link {
+                    member.interface.clone_from(&link.name);
+                }
+                continue;
+            }
+            // All stale memberships are left before any is renewed: leaving one would take the group from the interface again.
+            let earlier_error = std::mem::replace(&mut member.membership, Err(String::new())).err();
+            if earlier_error.is_none() {
+                self.agent.push(GroupChange::Remove(key.0.port, agent_key(key)));
+                has_changed = true;
+            }
+            broken.push((key, member, link.clone(), earlier_error));
+        }
+        for (key, member, link, earlier_error) in broken {
+            match link.and_then(|link| Ok((self.join(key.0, &link, config)?, link.name))) {
+                Ok(((socket, membership), interface)) => {
+                    tracing::info!(target: LOG_TARGET, %interface, "{}: rejoined the multicast group {}", member.owner, key.0);
+                    self.agent.push(GroupChange::Add(socket, agent_key(key)));
+                    (member.membership, member.interface, has_changed) = (Ok(membership), interface, true);
+                }
+                Err(error) => {
+                    if earlier_error.as_ref() != Some(&error) {
+                        tracing::warn!(target: LOG_TARGET, "{}; retrying every second", failure(&member.owner, key, &error));
+                    }
+                    member.membership = Err(error);
+                }
+            }
+        }
+        self.members = members;
+        has_changed
+    }
+
+    /// Returns the names of the interfaces on which groups are joined.
+    pub fn interfaces(&self) -> BTreeSet<&str> {
+        self.members.values().map(|member| member.interface.as_str()).collect()
+    }
+
+    /// Returns a message for each channel that is not joined at present.
+    pub fn failures(&self) -> Vec<String> {
+        let failed =
+            |(key, member): (&Key, &Member)| Some(failure(&member.owner, key, member.membership.as_ref().err()?));
+        self.members.iter().filter_map(failed).collect()
+    }
+}
+
+fn failure(owner: &str, (channel, _): &Key, error: &str) -> String {
+    format!("{owner}: cannot join the multicast group {channel}: {error}")
+}

@@ -1,0 +1,83 @@
+//! Watches the state of the interfaces that the engine is configured to receive on, and logs each change.
+//!
+//! - **Thread**: control.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use rustix::io::Errno;
+
+use crate::metrics::InterfaceReport;
+use crate::nic::LinkStatus;
+
+const LOG_TARGET: &str = "eventstream::engine::shared::interface";
+
+/// Time between two checks. Each costs one netlink request for each interface.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The last known status of each interface; `None` if it does not exist.
+#[derive(Default)]
+pub(super) struct Links {
+    known: BTreeMap<String, Option<LinkStatus>>,
+    next_check: Option<Instant>,
+}
+
+impl Links {
+    pub fn check(&mut self, names: &BTreeSet<&str>) {
+        let now = Instant::now();
+        if self.next_check.is_some_and(|next| now < next) {
+            return;
+        }
+        self.next_check = Some(now + CHECK_INTERVAL);
+        self.known.retain(|name, _| names.contains(name.as_str()));
+        for name in names {
+            let status = match LinkStatus::named(name) {
+                Ok(status) => Some(status),
+                Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => None,
+                // The query failed, which says nothing about the interface.
+                Err(_) => continue,
+            };
+            log_change(name, self.known.get(*name), status.as_ref());
+            self.known.insert((*name).to_owned(), status);
+        }
+    }
+
+    pub fn reports(&self) -> Vec<InterfaceReport> {
+        let report = |(name, status): (&String, &Option<LinkStatus>)| InterfaceReport {
+            name: name.clone(),
+            state: state(status.as_ref()).to_owned(),
+        };
+        self.known.iter().map(report).collect()
+    }
+}
+
+const fn state(status: Option<&LinkStatus>) -> &'static str {
+    match status {
+        None => "missing",
+        Some(LinkStatus { is_up: false, .. }) => "down",
+        Some(LinkStatus { has_carrier: false, .. }) => "no_carrier",
+        Some(_) => "up",
+    }
+}
+
+fn log_change(interface: &str, before: Option<&Option<LinkStatus>>, now: Option<&LinkStatus>) {
+    let was = before.map_or("up", |before| state(before.as_ref()));
+    match state(now) {
+        "up" if was == "up" => {
+            if let (Some(Some(before)), Some(now)) = (before, now)
+                && now.index == before.index
+                && now.carrier_losses > before.carrier_losses
+            {
+                tracing::warn!(target: LOG_TARGET, %interface, "the interface briefly lost its carrier; datagrams may have been lost");
+            }
+        }
+        unchanged if unchanged == was => {}
+        "up" => tracing::info!(target: LOG_TARGET, %interface, "the interface is up"),
+        "down" => tracing::warn!(target: LOG_TARGET, %interface, "the interface is down"),
+        "no_carrier" => tracing::warn!(
+            target: LOG_TARGET, %interface,
+            "the interface has no carrier and receives nothing; check the cable and the switch port"
+        ),
+        _ => tracing::warn!(target: LOG_TARGET, %interface, "the interface no longer exists under this name"),
+    }
+}
