@@ -18,6 +18,6 @@ pub use ledger::{
     Processed, Subscriptions, TcpFrames, Totals,
 };
 pub use report::{
-    ClusterMember, ClusterReport, DedupLevels, FrameLevels, IngestReport, MemoryReport, NapiReport, PoolLevels,
-    QueueReport, Rates, Report, RunnerReport, Traffic, TrafficShare, WorkerReport,
+    ClusterMember, ClusterReport, DedupLevels, FrameLevels, IngestReport, InterfaceReport, MemoryReport, NapiReport,
+    PoolLevels, QueueReport, Rates, Report, RunnerReport, Traffic, TrafficShare, WorkerReport,
 };
