@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 pub mod container;
+mod documents;
 mod product;
 mod tree;
 
@@ -88,15 +89,11 @@ fn fill(tree: &Tree, contents: &Contents) -> Result<()> {
     for (path, file) in product.files {
         tree.copy(path, &source(file))?;
     }
-    tree.copy(&format!("usr/share/doc/{name}/copyright"), &workspace_root().join("LICENSE"))?;
-    for example in product.examples {
-        let from = workspace_root().join("configs").join(example);
-        tree.copy(&format!("usr/share/doc/{name}/examples/{example}"), &from)?;
-    }
+    documents::add(tree, contents)?;
     let pages = tree.folder("usr/share/man/man1")?;
     capture(Command::new(documented_by).arg("man-pages").arg(&pages))?;
     for page in fs::read_dir(&pages).into_iter().flatten().flatten() {
-        capture(tool("gzip").args(["-9", "--no-name"]).arg(page.path()))?;
+        documents::compress(&page.path())?;
     }
     for (shell, path) in [
         ("bash", format!("usr/share/bash-completion/completions/{name}")),
@@ -147,5 +144,7 @@ fn git(arguments: &[&str]) -> Command {
 /// The package's maintainer, from the variables that Debian's tools read.
 fn maintainer() -> String {
     let name = env::var("DEBFULLNAME").unwrap_or_else(|_| "The EventStreamCore authors".into());
-    env::var("DEBEMAIL").map_or_else(|_| name.clone(), |address| format!("{name} <{address}>"))
+    // Debian policy requires an address. The default is in a reserved domain, so that mail to it reaches no third party.
+    let address = env::var("DEBEMAIL").unwrap_or_else(|_| "maintainers@eventstream.invalid".into());
+    if address.contains('<') { address } else { format!("{name} <{address}>") }
 }

@@ -21,8 +21,9 @@ pub struct Product {
 pub const ENGINE: Product = Product {
     name: "eventstream",
     description: "event streaming engine for hosts that are flooded with UDP\n \
-        It takes datagrams past the kernel's network stack with XDP, removes duplicates, keeps events on disk,\n \
-        and hands them to subscribers. Every datagram and every event ends in exactly one counter.",
+        It takes datagrams past the kernel's network stack with XDP, removes\n \
+        duplicates, keeps events on disk, and hands them to subscribers. Every\n \
+        datagram and every event ends in exactly one counter.",
     is_configured: true,
     examples: &["default.yaml", "dedicated.yaml", "prometheus/alerts.yaml"],
     files: &[("usr/share/eventstream/xdp.conf", "xdp.conf")],
@@ -30,10 +31,11 @@ pub const ENGINE: Product = Product {
 
 pub const GATEWAY: Product = Product {
     name: "eventstream-gateway",
-    description: "connects an eventstream engine to other systems, and to clients over HTTP and gRPC\n \
-        It writes what the engine has logged to PostgreSQL, Kafka, NATS JetStream, Elasticsearch, Loki, or any HTTP server,\n \
-        and tells the engine that an event is done once the target has confirmed it. Clients publish and subscribe with their\n \
-        own rights.",
+    description: "bridges and HTTP and gRPC front end for an eventstream engine\n \
+        It writes what the engine has logged to PostgreSQL, Kafka, NATS JetStream,\n \
+        Elasticsearch, Loki, or any HTTP server, and tells the engine that an event is\n \
+        done once the target has confirmed it. Clients publish and subscribe with\n \
+        their own rights.",
     is_configured: false,
     examples: &[
         "gateway/http.yaml",

@@ -1,5 +1,6 @@
 //! The Debian packages, in a fresh Debian system: installed, started by its unit's command line, upgraded, removed and purged.
 
+mod policy;
 mod root;
 mod service;
 
@@ -13,6 +14,7 @@ use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::supervisor::Supervisor;
 use eventstream_tests::{binaries, skipped};
 
+use policy::assert_follows_policy;
 use root::Root;
 use service::{DROP_INS, Service, UNIT, Unit};
 
@@ -79,7 +81,9 @@ fn the_package_installs_upgrades_and_goes_and_keeps_events() {
     old.stop();
 
     fs::write(root.path(CONFIGURATION), "storage: {directory: /var/lib/eventstream}\nlog: {level: warn}\n").unwrap();
-    root.install(&package(binaries::engine(), "0.1.0", &folder));
+    let current = package(binaries::engine(), "0.1.0", &folder);
+    assert_follows_policy(&current, &ENGINE);
+    root.install(&current);
     assert!(
         fs::read_to_string(root.path(CONFIGURATION)).unwrap().contains("level: warn"),
         "an edited configuration stays"
@@ -115,7 +119,9 @@ fn the_gateways_package_waits_for_a_configuration_and_runs_with_it() {
     };
     let (folder, program) = (DataFolder::new(), binaries::gateway().to_path_buf());
     let contents = Contents { product: &GATEWAY, documented_by: program.clone(), program, version: "0.1.0".into() };
-    root.install(&eventstream_packaging::build(&contents, folder.path().parent().unwrap()).unwrap());
+    let package = eventstream_packaging::build(&contents, folder.path().parent().unwrap()).unwrap();
+    assert_follows_policy(&package, &GATEWAY);
+    root.install(&package);
     assert_unit_is_sound(&root, &GATEWAY);
     let unit = Unit::of(&root, &GATEWAY);
     let config = unit.value("ConditionPathExists");

@@ -1,0 +1,52 @@
+//! A package's documentation: the copyright, the changelog, the manual and the examples.
+
+use std::fs;
+use std::path::Path;
+
+use eventstream_support::process::{capture, tool, workspace_root};
+use eventstream_support::{Error, Result};
+
+use crate::tree::Tree;
+use crate::{Contents, maintainer, time_of_commit};
+
+/// Fills `usr/share/doc/NAME`.
+pub fn add(tree: &Tree, contents: &Contents) -> Result<()> {
+    let (root, folder) = (workspace_root(), format!("usr/share/doc/{}", contents.product.name));
+    tree.copy(&format!("{folder}/copyright"), &root.join("LICENSE"))?;
+    compress(&tree.file(&format!("{folder}/changelog"), changelog(contents)?.as_bytes())?)?;
+    for example in contents.product.examples {
+        tree.copy(&format!("{folder}/examples/{example}"), &root.join("configs").join(example))?;
+    }
+    // The same layout as in the repository, and uncompressed, so that links between the pages work.
+    for page in ["README.md", "SECURITY.md"] {
+        tree.copy(&format!("{folder}/{page}"), &root.join(page))?;
+    }
+    copy_all(tree, &format!("{folder}/docs"), &root.join("docs"))
+}
+
+/// Replaces a file with its gzip, which is reproducible because it has no name and no time.
+pub fn compress(file: &Path) -> Result<()> {
+    capture(tool("gzip").args(["-9", "--no-name"]).arg(file)).map(drop)
+}
+
+fn copy_all(tree: &Tree, to: &str, from: &Path) -> Result<()> {
+    let failed = |error| Error::of_io(&from.display().to_string(), &error);
+    for entry in fs::read_dir(from).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
+        let (to, from) = (format!("{to}/{}", entry.file_name().display()), entry.path());
+        if from.is_dir() { copy_all(tree, &to, &from)? } else { drop(tree.copy(&to, &from)?) }
+    }
+    Ok(())
+}
+
+/// Debian policy requires a changelog. The history is in git, so it has one entry.
+fn changelog(Contents { product, version, .. }: &Contents) -> Result<String> {
+    let time = time_of_commit().map_or_else(|| "now".to_owned(), |seconds| format!("@{seconds}"));
+    let date = capture(tool("date").args(["--utc", "--rfc-email", "--date", &time]))?;
+    Ok(format!(
+        "{} ({version}) unstable; urgency=medium\n\n  * Built from the source repository, whose log lists the changes.\n\n -- {}  {}\n",
+        product.name,
+        maintainer(),
+        date.trim()
+    ))
+}
