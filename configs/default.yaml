@@ -2,6 +2,7 @@
 # The last line of each comment gives the allowed values. The engine refuses other keys and values, and names file, line and
 # column. Numbers may be written 1_000_000. `eventstream run --check-config --config FILE` prints the resulting agents,
 # queues, CPUs and memory, and starts nothing.
+# Sizes and durations may have a unit, such as 10GiB or 7d. ${NAME} in a value is an environment variable; $${ is a literal ${.
 
 # Addresses and ports for incoming events.
 listen:
@@ -597,7 +598,7 @@ control:
       # As above.
       # 0..=100 (percent)
       leave: 75
-    # From the arrival of an event to its handler, 99th percentile of the interval.
+    # Time from arrival to the handler for the events that a worker took last, at the slowest worker. An idle worker counts as 0.
     worker_latency_ms:
       # Far above what scheduling alone costs on a busy machine.
       # 0..=3600000 (ms)
@@ -605,7 +606,8 @@ control:
       # As above.
       # 0..=3600000 (ms)
       leave: 50
-    # Datagrams that the kernel dropped because there was no room, of a million that arrived in the interval.
+    # Events that were lost, or dead-lettered as `link_full`, per million accepted in the interval. Shed events do not count, and
+    # neither do datagrams that the kernel dropped.
     loss_per_million:
       # Some loss at the ceiling is ordinary, a tenth is overload.
       # 0..=1000000 (per million)
@@ -642,7 +644,7 @@ control:
       leave: 1000
     # As under dropping.
     loss_per_million:
-      # Half of what arrives is lost before the engine can tell what it is.
+      # Half of the accepted events find no room.
       # 0..=1000000 (per million)
       enter: 500000
       # As under dropping.

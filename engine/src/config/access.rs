@@ -52,8 +52,7 @@ impl Access {
                 || "null | true | false".to_owned(),
                 |value| match value {
                     Value::Null => Ok(None),
-                    Value::Boolean(value) => Ok(Some(*value)),
-                    other => Err(format!("expected null | true | false, found {other}")),
+                    other => other.boolean().map(Some).ok_or(format!("expected null | true | false, found {other}")),
                 },
             ),
             auth_timeout: s.millis("auth_timeout_ms", range(100, 600_000, "ms"), d.auth_timeout),

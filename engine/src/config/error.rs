@@ -2,18 +2,8 @@
 
 use std::fmt;
 
-/// A place in the text, both counted from 1 and the column in characters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Position {
-    /// Line number, starting at 1.
-    pub line: u32,
-    /// Column in characters, starting at 1.
-    pub column: u32,
-}
-
-impl Position {
-    pub(super) const START: Self = Self { line: 1, column: 1 };
-}
+pub use crate::text::yaml::Position;
+use crate::text::yaml::value_hint;
 
 /// A single error in a configuration file, with its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +25,16 @@ pub struct ConfigErrors {
     pub errors: Vec<ConfigError>,
     /// Number of further errors: a list of a million topics can have a million.
     pub omitted: usize,
+}
+
+impl ConfigErrors {
+    /// Adds the likely cause to each error whose line in `text` suggests one.
+    pub(super) fn with_hints(mut self, text: &str) -> Self {
+        for ConfigError { at, message, .. } in &mut self.errors {
+            *message += &at.map(|at| value_hint(text, at, message)).unwrap_or_default();
+        }
+        self
+    }
 }
 
 impl fmt::Display for ConfigErrors {

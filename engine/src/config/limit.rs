@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::text::units::Unit;
+
 /// Allowed values of a whole number.
 #[derive(Clone, Copy)]
 pub(super) struct Limit {
@@ -21,6 +23,11 @@ pub(super) const fn power_of_two(min: u64, max: u64, unit: &'static str) -> Limi
 }
 
 impl Limit {
+    /// Returns the unit of a size or a duration, which is the first word of the description, as in "ms, 0: never".
+    pub fn unit(self) -> Option<Unit> {
+        self.unit.split([' ', ',', '/']).next().and_then(Unit::named)
+    }
+
     /// Returns the value, or an error that names the allowed ones.
     pub fn check(self, value: u64) -> Result<u64, String> {
         if !(self.min..=self.max).contains(&value) {

@@ -18,6 +18,7 @@ mod limit;
 mod log;
 mod number;
 mod operation;
+mod partial;
 mod pipeline;
 mod places;
 mod process;
@@ -187,11 +188,16 @@ impl Config {
         with_text(path.as_ref(), Self::parse)
     }
 
-    /// Validates a text; `file_name` is what error messages call it.
+    /// Expands environment variables in a text's values, and validates it; `file_name` is what error messages call it.
     pub fn parse(text: &str, file_name: &str) -> Result<Self, ConfigErrors> {
+        Self::parse_with(text, file_name, &text::yaml::environment)
+    }
+
+    fn parse_with(text: &str, file_name: &str, lookup: text::yaml::Lookup<'_>) -> Result<Self, ConfigErrors> {
         let refuse = |error| ConfigErrors { file: file_name.to_owned(), errors: vec![error], omitted: 0 };
         let text = text.trim_start_matches('\u{feff}');
-        let document = document::parse(text).map_err(refuse)?;
+        let mut document = document::parse(text).map_err(refuse)?;
+        let warnings = text::yaml::expand(&mut document, lookup);
         let findings = Findings::default();
         let mut config = reader::read_root(&document, &findings, Self::read);
         // Rules over several keys run only on valid values; otherwise they could blame a default that replaced a wrong one.
@@ -199,9 +205,10 @@ impl Config {
             rules::check(&config, &findings);
         }
         if !findings.is_clean() {
-            return Err(findings.into_errors(file_name));
+            return Err(findings.into_errors(file_name).with_hints(text));
         }
         config.places = findings.into_places(file_name);
+        config.places.warnings = warnings.into_iter().map(|warning| warnings::located(file_name, &warning)).collect();
         Ok(config)
     }
 

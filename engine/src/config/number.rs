@@ -1,14 +1,29 @@
-//! Whole numbers, and what is wrong with values that are none.
+//! Whole numbers with or without a unit, and what is wrong with values that are none.
 
 use super::document::Value;
 use super::limit::Limit;
+use crate::text::units;
 
 pub(super) fn integer(value: &Value<'_>, limit: Limit) -> Result<u64, String> {
+    if let Value::Text(text) = value {
+        if let Some(number) = units::plain(text).filter(|_| text.has_variables()) {
+            return limit.check(number);
+        }
+        let has_unit = text.starts_with(|c: char| c.is_ascii_digit()) && text.contains(char::is_alphabetic);
+        if let Some(unit) = limit.unit().filter(|_| has_unit) {
+            let number = unit.parse(text).map_err(|rule| format!("value {value}: {rule}"))?;
+            return limit.check(number).map_err(|rule| format!("{value}: {rule}"));
+        }
+    }
     match value {
         Value::Integer(value) => limit.check(*value),
-        Value::Number(written) => Err(not_plain(&written.to_string(), limit)),
+        Value::Number(written) => Err(not_plain(written, limit)),
         // Without quotes it would be a number.
-        Value::Text(text) if text.contains(|c: char| c.is_ascii_digit()) && text.trim().parse::<f64>().is_ok() => {
+        Value::Text(text)
+            if !text.has_variables()
+                && text.contains(|c: char| c.is_ascii_digit())
+                && text.trim().parse::<f64>().is_ok() =>
+        {
             Err(format!("value `{text}` is text because of its quotes: write the number without them, {limit}"))
         }
         other => {

@@ -10,6 +10,8 @@ pub struct Places {
     file: Option<String>,
     positions: HashMap<String, Position>,
     overrides: HashMap<&'static str, &'static str>,
+    /// Warnings about how the file is written, which its values no longer show.
+    pub(super) warnings: Vec<String>,
 }
 
 /// Always equal: configurations with the same values are equal, wherever the values come from.
@@ -21,7 +23,7 @@ impl PartialEq for Places {
 
 impl Places {
     pub(super) fn of_file(file: &str, positions: HashMap<String, Position>) -> Self {
-        Self { file: Some(file.to_owned()), positions, overrides: HashMap::new() }
+        Self { file: Some(file.to_owned()), positions, ..Self::default() }
     }
 
     /// Notes that an option of the command line has set a key.

@@ -12,6 +12,7 @@ use super::findings::Findings;
 use super::limit::Limit;
 pub(super) use super::number::integer;
 use super::words::Word;
+use crate::text::yaml::unset_message;
 
 /// The path of a key, formatted only when needed.
 #[derive(Clone, Copy)]
@@ -42,7 +43,7 @@ pub(super) struct Item<'p, 'a> {
 
 impl Item<'_, '_> {
     pub fn error(&self, message: impl Into<String>) {
-        self.findings.error(self.at, self.path.to_string(), message);
+        self.findings.error(self.at, self.path.to_string(), self.value.masked(message.into()));
     }
 
     /// Takes the item as a group of keys.
@@ -106,8 +107,10 @@ pub(super) fn read_root<T>(node: &Node<'_>, findings: &Findings, read: impl FnOn
     let entries: &[Entry<'_>] = match &node.value {
         Value::Map(entries) => entries,
         Value::Null => &[],
+        // The value is not quoted: this may be the wrong file, such as one with a password.
         other => {
-            findings.error(node.at, "", format!("expected a group of keys, found {other}"));
+            let found = if matches!(other, Value::List(_)) { "a list" } else { "a single value" };
+            findings.error(node.at, "", format!("expected a group of keys, found {found}"));
             &[]
         }
     };
@@ -151,6 +154,10 @@ impl<'p, 'a> Section<'p, 'a> {
             let path = Path::Key(&self.path, key).to_string();
             self.findings.place(path, first.node.at);
         }
+        if let Value::Unset(name) = &first.node.value {
+            self.error_at(first.node.at, key, unset_message(name));
+            return None;
+        }
         Some(&first.node)
     }
 
@@ -174,8 +181,10 @@ impl<'p, 'a> Section<'p, 'a> {
 
     /// Reports a value of this section, or the section itself when it has no such key.
     pub fn error(&self, key: &str, message: impl Into<String>) {
-        let at = self.entries.iter().find(|entry| entry.key == key).map_or(self.at, |entry| entry.node.at);
-        self.error_at(at, key, message);
+        match self.entries.iter().find(|entry| entry.key == key) {
+            Some(Entry { node, .. }) => self.error_at(node.at, key, node.value.masked(message.into())),
+            None => self.error_at(self.at, key, message),
+        }
     }
 
     fn error_at(&self, at: Position, key: &str, message: impl Into<String>) {
@@ -187,16 +196,17 @@ impl<'p, 'a> Section<'p, 'a> {
         &mut self,
         key: &'static str,
         default: T,
-        allowed: impl FnOnce() -> String,
+        allowed: impl Fn() -> String,
         parse: impl FnOnce(&Value<'a>) -> Result<T, String>,
     ) -> T {
-        let Some(node) = self.take(key, allowed) else {
+        let Some(node) = self.take(key, &allowed) else {
             return default;
         };
         match parse(&node.value) {
             Ok(value) => value,
             Err(message) => {
-                self.error_at(node.at, key, message);
+                let hint = if allowed().contains("| [") { brackets(&node.value) } else { "" };
+                self.error_at(node.at, key, node.value.masked(message) + hint);
                 default
             }
         }
@@ -231,10 +241,7 @@ impl<'p, 'a> Section<'p, 'a> {
             key,
             None,
             || "true | false".to_owned(),
-            |value| match value {
-                Value::Boolean(value) => Ok(Some(*value)),
-                other => Err(format!("expected true | false, found {other}")),
-            },
+            |value| value.boolean().map(Some).ok_or_else(|| format!("expected true | false, found {value}")),
         )
     }
 
@@ -315,7 +322,7 @@ impl<'p, 'a> Section<'p, 'a> {
         let items = match &node.value {
             Value::List(items) => items.as_slice(),
             other => {
-                self.error_at(node.at, key, format!("expected a list of {what}, found {other}"));
+                self.error_at(node.at, key, format!("expected a list of {what}, found {other}{}", brackets(other)));
                 return None;
             }
         };
@@ -327,10 +334,20 @@ impl<'p, 'a> Section<'p, 'a> {
         let list = Path::Key(&self.path, key);
         let read_one = |(index, item): (usize, &Node<'a>)| {
             let path = Path::Index(&list, index);
-            read(&Item { at: item.at, value: &item.value, path, findings: self.findings })
+            let item = Item { at: item.at, value: &item.value, path, findings: self.findings };
+            if let Value::Unset(name) = item.value {
+                item.error(unset_message(name));
+                return None;
+            }
+            read(&item)
         };
         Some(items.iter().enumerate().filter_map(read_one).collect())
     }
+}
+
+/// Returns a hint for a scalar where a list is expected.
+const fn brackets(value: &Value<'_>) -> &'static str {
+    if matches!(value, Value::Text(_) | Value::Integer(_)) { "; a list needs brackets, even with one item" } else { "" }
 }
 
 pub(super) fn word<W: Word>(value: &Value<'_>) -> Result<W, String> {

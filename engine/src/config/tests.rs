@@ -1,6 +1,7 @@
 //! What the configuration promises: the documentation is the defaults, every rule names its place, no text panics.
 
 mod refusals;
+mod typing;
 
 use std::collections::BTreeSet;
 

@@ -84,13 +84,15 @@ fn read_topic(s: &mut Section<'_, '_>, topic_bytes: u16, batch: &Batch) -> Optio
 
 /// By word, or by its number on the wire.
 fn priority(value: &Value<'_>) -> Result<Priority, String> {
-    match value {
-        Value::Integer(number) => {
-            let wire = integer(&Value::Integer(*number), range(0, 4, "or the priority's name"))?;
-            Ok(Priority::from_wire(u8::try_from(wire).unwrap_or(u8::MAX)))
-        }
-        other => word(other),
+    let is_number = match value {
+        Value::Text(text) => text.has_variables() && text.starts_with(|c: char| c.is_ascii_digit()),
+        other => matches!(other, Value::Integer(_)),
+    };
+    if !is_number {
+        return word(value);
     }
+    let wire = integer(value, range(0, 4, "or the priority's name"))?;
+    Ok(Priority::from_wire(u8::try_from(wire).unwrap_or(u8::MAX)))
 }
 
 /// Refuses names that the parser would refuse in a published event.

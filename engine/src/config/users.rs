@@ -115,7 +115,7 @@ pub fn parse_users(text: &str, file_name: &str) -> Result<Vec<User>, ConfigError
         }
         read_list(s)
     });
-    if findings.is_clean() { Ok(users) } else { Err(findings.into_errors(file_name)) }
+    if findings.is_clean() { Ok(users) } else { Err(findings.into_errors(file_name).with_hints(text)) }
 }
 
 fn read_list(s: &mut Section<'_, '_>) -> Vec<User> {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value as Json;
 
-use super::document::{Entry, Node, Value, Written};
+use super::document::{Entry, Node, Value};
 use super::error::{ConfigError, ConfigErrors, Position};
 use super::findings::Findings;
 use super::{Config, reader, rules};
@@ -50,13 +50,13 @@ fn node(value: &Json) -> Node<'_> {
     let value = match value {
         Json::Null => Value::Null,
         Json::Bool(value) => Value::Boolean(*value),
-        Json::Number(number) => number.as_u64().map_or(Value::Number(Written::At(0, 0)), Value::Integer),
-        Json::String(text) => Value::Text(text.into()),
+        Json::Number(number) => number.as_u64().map_or(Value::Number("a number"), Value::Integer),
+        Json::String(text) => Value::Text(text.as_str().into()),
         Json::Array(items) => Value::List(items.iter().map(node).collect()),
         Json::Object(entries) => {
             let entries = entries.iter().map(|(key, value)| (key.as_str().into(), node(value)));
             Value::Map(entries.map(|(key, node)| Entry { key, at: Position::START, node }).collect())
         }
     };
-    Node { at: Position::START, value }
+    Node::new(Position::START, value)
 }

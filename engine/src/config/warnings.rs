@@ -3,13 +3,24 @@
 use std::net::IpAddr;
 
 use super::access::OpenPort;
-use super::{Config, Storage};
+use super::{Config, Position, Storage, Stream};
+use crate::text::topic::star_warning;
+use crate::text::yaml;
+
+/// Maximum number of warnings about `*`: a topic table can have a million.
+const STAR_WARNINGS_MAX: usize = 10;
+
+/// Formats a warning of the YAML reader.
+pub(super) fn located(file: &str, yaml::Error { at: Position { line, column }, message, .. }: &yaml::Error) -> String {
+    format!("{file}:{line}:{column}: {message}")
+}
 
 impl Config {
     /// Settings without effect, ports that are open to everybody, ports where tokens can be read on their way, and a cluster of two, each
     /// with its place: a mistake more often than a wish.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.in_vain();
+        warnings.extend(self.places.warnings.iter().cloned().chain(self.stars()));
         if self.access.allow_anonymous.is_none() {
             let open = |OpenPort { key, clients_may, .. }| {
                 format!(
@@ -24,6 +35,31 @@ impl Config {
         if self.cluster.is_on() && self.cluster.nodes.len() == 2 {
             let place = self.places.of("cluster.nodes");
             warnings.push(format!("{place} has two nodes: replicated topics stop when either is lost. Add a third"));
+        }
+        warnings
+    }
+
+    /// Warns of a `*` in topics and filters.
+    fn stars(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let mut check = |topic: &str, key: std::fmt::Arguments<'_>| {
+            if let Some(warning) = star_warning(topic).filter(|_| warnings.len() < STAR_WARNINGS_MAX) {
+                warnings.push(format!("{}: {warning}", self.places.of(&key.to_string())));
+            }
+        };
+        for (stream, Stream { topics, .. }) in self.storage.streams.iter().enumerate() {
+            for (index, filter) in topics.iter().enumerate() {
+                check(filter.as_str(), format_args!("storage.streams[{stream}].topics[{index}]"));
+            }
+        }
+        for (index, filter) in self.cluster.topics.iter().enumerate() {
+            check(filter.as_str(), format_args!("cluster.topics[{index}]"));
+        }
+        for (index, input) in self.inputs.iter().enumerate() {
+            check(input.topic.as_str(), format_args!("inputs[{index}].topic"));
+        }
+        for (index, topic) in self.topics.iter().enumerate() {
+            check(&topic.name, format_args!("topics[{index}].name"));
         }
         warnings
     }

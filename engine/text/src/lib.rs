@@ -5,9 +5,14 @@
 //! - **Lines** end with LF or CR LF.
 //! - **Code pages** are never guessed. A caller that has no text without one says where it stands; a user may name the encoding.
 //!
-//! The engine and the gateway also share the writer for the [`prometheus`] text format.
+//! The engine and the gateway also share the [`yaml`] reader, [`units`], the warning about a `*` in a [`topic`], [`escape`] for
+//! terminals, and the writer for the [`prometheus`] text format.
 
+pub mod escape;
 pub mod prometheus;
+pub mod topic;
+pub mod units;
+pub mod yaml;
 
 use std::borrow::Cow;
 use std::fmt;

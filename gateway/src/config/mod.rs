@@ -11,7 +11,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use eventstream_client::{Endpoint, Start, Subscription};
+use eventstream_text::topic::star_warning;
+use eventstream_text::yaml;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 pub use self::log::{Log, LogFormat};
 pub use self::serve::{Certificate, EngineAddress, Limits, ServeConfig};
@@ -182,13 +185,26 @@ fn load<T>(path: &Path, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, 
     parse(&text).map_err(in_file)
 }
 
+/// Deserializes YAML with units and environment variables. Warnings go to standard error, because the log is not set up yet.
+fn from_yaml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    let (value, warnings) = yaml::deserialize(text, &yaml::environment).map_err(|error| error.to_string())?;
+    warnings.iter().for_each(|warning| eprintln!("eventstream-gateway: warning: {warning}"));
+    Ok(value)
+}
+
 impl Config {
     pub fn load(path: &Path) -> Result<Self, String> {
-        load(path, Self::parse)
+        let config = load(path, Self::parse)?;
+        for Bridge { name, filter, .. } in &config.bridges {
+            if let Some(warning) = star_warning(filter) {
+                eprintln!("eventstream-gateway: warning: {}: bridge {name}: filter: {warning}", path.display());
+            }
+        }
+        Ok(config)
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        let config: Self = serde_saphyr::from_str(text).map_err(|error| error.to_string())?;
+        let config: Self = from_yaml(text)?;
         config.engine.tls.as_ref().map_or(Ok(()), TlsFiles::check).map_err(|error| format!("engine.{error}"))?;
         config.log.directives()?;
         if config.bridges.is_empty() {
@@ -251,11 +267,56 @@ mod tests {
     }
 
     #[test]
+    fn sizes_durations_and_variables_are_read() {
+        let text =
+            VALID.replace("lanes: 2", "lanes: ${LANES}\n  batch: {bytes: 2MiB, wait_ms: 1.5s}\n  ack_wait_ms: 2m");
+        let text = text.replace(":1'}", ":1', json: '${JSON}', headers: {A: 'Bearer ${LANES}', B: '$${LANES}'}}");
+        let lookup = |name: &str| Some(if name == "JSON" { "true" } else { "3" }.to_owned());
+        let (config, _) = yaml::deserialize::<Config>(&text, &lookup).unwrap();
+        let (bridge, batch) = (&config.bridges[0], config.bridges[0].batch());
+        assert_eq!(
+            (bridge.lanes, batch.bytes, batch.wait.as_millis(), bridge.ack_wait_ms),
+            (3, 2 << 20, 1500, 120_000)
+        );
+        let Target::Http(http) = &bridge.target else { panic!("{bridge:?}") };
+        assert!(http.json && http.headers.values().eq(["Bearer 3", "${LANES}"]), "{http:?}");
+        let unset = yaml::deserialize::<Config>(&text, &|_| None).unwrap_err().to_string();
+        assert!(unset.starts_with("line 5, column 10: bridges[0].lanes: the environment variable LANES"), "{unset}");
+    }
+
+    #[test]
+    fn anchors_merge_keys_tags_and_unquoted_scalars_keep_their_meaning() {
+        let text = "engine: {address: 'a:1'}\nlog:\nbridges:\n- &first\n  name: 007\n  filter: a\n  target: !http\n    url: http://a\n    \
+                    json: yes\n    headers: {A: &hex 0x1F, B: 1.10, C: True, D: 12e45678, E: *hex}\n- {<<: *first, name: b}";
+        let config = Config::parse(text).unwrap();
+        assert!(config.bridges.iter().map(|bridge| &bridge.name).eq(["007", "b"]));
+        for bridge in &config.bridges {
+            let Target::Http(http) = &bridge.target else { panic!("{bridge:?}") };
+            assert!(http.json && http.headers.values().eq(["0x1F", "1.10", "True", "12e45678", "0x1F"]), "{http:?}");
+        }
+    }
+
+    #[test]
     fn a_password_is_in_no_message() {
-        let text = VALID
-            .replace("http: {url: 'http://127.0.0.1:1'}", "postgres: {url: 'postgresql://u:geheim@h:x/d', table: a}");
-        let error = Config::parse(&text).unwrap_err();
-        assert!(error.contains("no address of a database"), "{error}");
-        assert!(!error.lines().next().unwrap_or_default().contains("geheim"), "{error}");
+        for (target, named) in [
+            ("postgres: {url: 'postgresql://u:geheim@h:x/d', table: a}", "no address of a database"),
+            ("postgres:\n      url: postgresql://u:geheim@h/d\n      tabel: t", "postgres.tabel: unknown key"),
+            ("postgres: {url: postgresql://u:a,geheim,b@h/d, table: a}", "line 7"),
+            ("postgres: {url: 'postgresql://u:geheim@h/d', table: }", "postgres.table: expected text"),
+            ("postgres: postgresql://u:geheim@h/d", "expected a group of keys"),
+            ("postgres: {url: 'postgresql://u:geheim@h/d, table: a}", "invalid YAML"),
+            ("http: {url: 'u:geheim@h'}", "neither http://"),
+            ("http: {url: 'http://h', timeout_ms: geheim}", "write a duration"),
+            ("http: {url: 'http://h', format: geheim}", "expected one of lines"),
+            ("http: {url: 'http://h', headers: Bearer geheim}", "expected a group of keys"),
+            ("http: {url: 'http://h', headers: {A:geheim}}", "expected text"),
+            ("http: {url: 'http://h', headers: {geheim: a, geheim: b}}", "repeated"),
+            ("http: {url: 'http://h', headers: {A: *geheim}}", "quotes"),
+            ("http: {url: http://u:geheim@h, index: logs-{topic}}", "quotes around a value with braces"),
+            ("http:\n      url:\u{a0}http://u:geheim@h\n      json: true", "no-break space"),
+        ] {
+            let error = Config::parse(&VALID.replace("http: {url: 'http://127.0.0.1:1'}", target)).unwrap_err();
+            assert!(error.contains(named) && !error.contains("geheim"), "{target}: {error}");
+        }
     }
 }

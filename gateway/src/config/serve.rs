@@ -9,7 +9,7 @@ use serde::Deserialize;
 use tokio_rustls::rustls::ClientConfig;
 
 use super::tls::TlsFiles;
-use super::{Log, Status, load, within};
+use super::{Log, Status, from_yaml, load, within};
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -140,7 +140,7 @@ impl ServeConfig {
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        let config: Self = serde_saphyr::from_str(text).map_err(|error| error.to_string())?;
+        let config: Self = from_yaml(text)?;
         config.log.directives()?;
         if config.engine.tls.as_ref().is_some_and(|tls| tls.certificate_file.is_some() || tls.key_file.is_some()) {
             return Err("engine.tls.certificate_file: the gateway has no rights of its own; callers show their tokens"
@@ -149,6 +149,7 @@ impl ServeConfig {
         for origin in &config.origins {
             let host = origin.strip_prefix("https://").or_else(|| origin.strip_prefix("http://"));
             if origin != "*" && host.is_none_or(|host| host.is_empty() || host.contains('/')) {
+                let origin = eventstream_text::yaml::shown(origin);
                 return Err(format!("origins: `{origin}` is no origin, such as https://dashboard.example"));
             }
         }

@@ -34,7 +34,7 @@ impl Target {
             Self::Http(http) => {
                 within("target.http.timeout_ms", http.timeout_ms, (1, 3_600_000))?;
                 let is_url = http.url.starts_with("http://") || http.url.starts_with("https://");
-                let refused = || format!("target.http.url: `{}` begins with neither http:// nor https://", http.url);
+                let refused = || "target.http.url: it begins with neither http:// nor https://".to_owned();
                 is_url.then_some(()).ok_or_else(refused)
             }
             Self::Kafka(kafka) => {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use eventstream::admin::{self, Request};
 use eventstream::config::Config;
 
-use crate::options::load;
+use crate::options::load_for_control;
 
 /// Where the control socket may be. The last resort of a user without a session is looked for, or made, only when no place
 /// before it would do.
@@ -26,7 +26,7 @@ pub fn ask_for_letters(
     config: Option<&Path>,
     each: &mut dyn FnMut(serde_json::Value) -> Result<(), String>,
 ) -> Result<serde_json::Value, String> {
-    let config = load(config)?;
+    let config = load_for_control(config)?;
     let own: Vec<PathBuf> = socket_paths(&config, admin::existing_private_folder).collect();
     let may_be_of_a_service = config.control.socket.is_none() && rustix::process::geteuid().is_root();
     if may_be_of_a_service && !own.iter().any(is_served) {

@@ -1,6 +1,7 @@
 //! Loads the configuration, and applies the command line's overrides.
 
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 
 use eventstream::config::{Config, LayoutMode};
 use eventstream::topology::{Machine, Nic, Plan};
@@ -19,8 +20,23 @@ pub struct LayoutOptions {
     pub cpus: Option<Vec<u32>>,
 }
 
-pub fn load(path: Option<&Path>) -> Result<Config, String> {
+fn load(path: Option<&Path>) -> Result<Config, String> {
     path.map_or_else(|| Ok(Config::default()), |path| Config::load(path).map_err(|errors| errors.to_string()))
+}
+
+/// Loads the keys that locate the control socket. Errors in other keys are only a warning: the running engine does not have them.
+pub fn load_for_control(path: Option<&Path>) -> Result<Config, String> {
+    // A command may send many requests, and `top` owns the screen after its first.
+    static FIRST: Once = Once::new();
+    let Some(path) = path else { return Ok(Config::default()) };
+    let keys = [("control", "socket"), ("process", "user")];
+    let (config, ignored) = Config::load_keys(path, &keys).map_err(|errors| errors.to_string())?;
+    FIRST.call_once(|| {
+        if let Some(errors) = ignored {
+            eprintln!("eventstream: warning: the engine would not start with this file:\n{errors}");
+        }
+    });
+    Ok(config)
 }
 
 /// The configuration, with the overrides of the command line.
