@@ -36,3 +36,4 @@ mod subscriptions;
 mod supervised;
 mod tls;
 mod tracing;
+mod typing;

@@ -1,8 +1,17 @@
 //! The report, laid out for reading: a line a second, and tables for `status` and at the end of a run.
 
 use std::fmt::Write;
+use std::io::IsTerminal as _;
+use std::sync::LazyLock;
 
 use crate::metrics::{ByReason, DiskTrouble, InputFlow, QueueReport, Report, RunnerReport, Rx};
+use crate::text::escape::escaped_json;
+
+/// Returns JSON for standard output. For a terminal, also escapes the control characters that JSON allows in strings.
+pub fn json_for_stdout(json: String) -> String {
+    static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| std::io::stdout().is_terminal());
+    if *IS_TERMINAL { escaped_json(json) } else { json }
+}
 
 /// Prints what happened between two reports.
 #[derive(Debug, Default)]

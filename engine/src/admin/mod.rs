@@ -22,7 +22,7 @@ pub(crate) mod time;
 
 pub use cluster::ClusterRequest;
 pub use control_socket::{ControlSocket, Listing, Replay, Request, Which, ask};
-pub use display::{StatusLine, ledger_table, short, status_page, time_table};
+pub use display::{StatusLine, json_for_stdout, ledger_table, short, status_page, time_table};
 pub use event_line::EventLine;
 pub use http::serve as serve_http;
 pub use overview::{Consumer, Finding, Ingest, LinkLevel, Loss, Overview, Severity, Stage, ThreadLoad, Watcher};
@@ -32,3 +32,4 @@ pub use released::*;
 pub use reload_request::ReloadRequest;
 pub use signals::{Signal, Signals};
 pub use socket_places::{existing_private_folder, private_folder, sockets_of_users};
+pub use time::parse as parse_time;

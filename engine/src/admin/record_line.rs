@@ -12,11 +12,15 @@ use crate::metrics::{DeadLetterReason, NO_QUORUM};
 use crate::storage::format::{
     self, Kind, LetterQueue, REJECTION_BYTES_MAX, Record, RecordView, Reference, reason_of_letter,
 };
+use crate::text::escape::escaped;
 
 /// One record. `head` is the frame's byte of flags and priority.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Line {
+    /// Set only by `export --all-streams`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stream: Option<String>,
     #[serde(default)]
     pub epoch: u32,
     #[serde(default)]
@@ -84,7 +88,8 @@ impl Row {
 impl std::fmt::Display for Row {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { queue, offset, time_ns, reason, class, payload_bytes, topic, rejection } = self;
-        let (time, topic) = (time::shown(*time_ns), topic.escape_debug());
+        let (time, topic) = (time::shown(*time_ns), escaped(topic.as_bytes()));
+        let reason = escaped(reason.as_bytes());
         write!(f, "{queue:<6} {offset:>10}  {time}  {reason:<18} {class:<13} {payload_bytes:>8} bytes  {topic}")?;
         rejection.as_ref().map_or(Ok(()), |rejection| write!(f, "  {rejection:?}"))
     }
@@ -114,6 +119,7 @@ impl Line {
         let view = record.event();
         let head = record.frame.get(crate::frame::LENGTH_BYTES).copied();
         Self {
+            stream: None,
             epoch: record.epoch,
             offset: record.offset,
             time_ns: record.time_ns,
@@ -212,6 +218,7 @@ impl TryFrom<Line> for EventLine {
     fn try_from(line: Line) -> Result<Self, String> {
         let payload = line.payload()?;
         let mut event = Self {
+            stream: line.stream,
             topic: line.topic,
             class: Some(line.class),
             priority: line.priority,
@@ -238,6 +245,7 @@ impl TryFrom<EventLine> for Line {
         let named = event.priority.as_deref().unwrap_or(Priority::Medium.as_str());
         let priority = Priority::ALL.into_iter().find(|priority| priority.as_str() == named);
         Ok(Self {
+            stream: event.stream,
             epoch: 0,
             offset: 0,
             time_ns: event.received_time_ns.unwrap_or_default(),

@@ -1,21 +1,60 @@
-//! Parses and prints times in RFC 3339. Internally, times are nanoseconds since the UNIX epoch.
+//! Parses the times of all commands, and prints times in RFC 3339. Internally, times are nanoseconds since the UNIX epoch.
 
-use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use time::macros::format_description;
+use time::{Date, OffsetDateTime};
 
-/// Parses an RFC 3339 time with any UTC offset, or whole seconds since the UNIX epoch.
-pub(crate) fn parse(text: &str) -> Result<u64, String> {
-    // The crate accepts any character between the date and the time.
-    let has_separator = matches!(text.as_bytes().get(10), Some(b'T' | b't' | b' '));
-    let time = OffsetDateTime::parse(text, &Rfc3339).ok().filter(|_| has_separator);
-    let time_ns = time
-        .map(OffsetDateTime::unix_timestamp_nanos)
-        .or_else(|| Some(i128::from(text.parse::<u64>().ok()?) * 1_000_000_000));
+use crate::runtime::clock::unix_now;
+use crate::text::units;
+
+const SECOND_NS: i128 = 1_000_000_000;
+
+/// Parses a duration ago, a date in UTC, an RFC 3339 time, `@` with a UNIX time, or plain seconds since the UNIX epoch.
+pub fn parse(text: &str) -> Result<u64, String> {
+    let time_ns = match text.strip_prefix('@') {
+        Some(number) => unix_time(number),
+        None => {
+            let seconds = text.parse::<u64>().ok().map(|seconds| i128::from(seconds) * SECOND_NS);
+            seconds.or_else(|| calendar_time(text)).or_else(|| ago(text))
+        }
+    };
     let time_ns = time_ns.ok_or_else(|| {
-        format!("`{text}` is not a time; write it as 2026-11-24T10:30:00Z, with an offset such as +01:00 in place of the Z, or as seconds since 1970")
+        format!(
+            "`{text}` is not a time; write 1h for an hour ago, 2026-11-24 for midnight UTC, 2026-11-24T10:30:00Z, the same with an offset \
+             such as +01:00 in place of the Z, or @ with seconds or nanoseconds since 1970"
+        )
     })?;
     time_ns.try_into().map_err(|_| format!("`{text}` is out of range: times must be between the years 1970 and 2554"))
+}
+
+/// Tells the unit by magnitude. Each unit's range starts in 1973, and the next coarser unit would put that number after the year 5000.
+fn unix_time(text: &str) -> Option<i128> {
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
+    let whole = i128::from(whole.parse::<u64>().ok()?);
+    let unit_ns = match whole {
+        ..100_000_000_000 => SECOND_NS,
+        100_000_000_000..100_000_000_000_000 => 1_000_000,
+        100_000_000_000_000..100_000_000_000_000_000 => 1_000,
+        _ => 1,
+    };
+    let is_fraction = (1..=9).contains(&fraction.len()) && fraction.bytes().all(|byte| byte.is_ascii_digit());
+    let billionths: i128 = format!("{fraction:0<9}").parse().ok().filter(|_| is_fraction)?;
+    Some(whole * unit_ns + billionths * unit_ns / SECOND_NS)
+}
+
+fn calendar_time(text: &str) -> Option<i128> {
+    let time = match text.as_bytes().get(10) {
+        None => Date::parse(text, format_description!("[year]-[month]-[day]")).ok()?.midnight().assume_utc(),
+        // The crate accepts any character between the date and the time.
+        Some(b'T' | b't' | b' ') => OffsetDateTime::parse(text, &Rfc3339).ok()?,
+        Some(_) => return None,
+    };
+    Some(time.unix_timestamp_nanos())
+}
+
+fn ago(text: &str) -> Option<i128> {
+    let duration_ns = i128::try_from(units::duration(text).ok()?.as_nanos()).ok()?;
+    Some((i128::from(unix_now()) - duration_ns).max(0))
 }
 
 /// Formats a time in UTC, to the millisecond. Returns `-` for 0, which means no time.
@@ -42,8 +81,22 @@ mod tests {
         }
         assert_eq!(parse("1970-01-01T00:00:00.25Z"), Ok(250_000_000));
         assert_eq!(parse("7"), Ok(7_000_000_000));
-        for refused in ["", "now", "2026-02-29T00:00:00Z", "2026-11-24", "2026-11-24T24:00:00Z", "2026-11-24T1:00:00Z"]
+        for refused in ["", "now", "2026-02-29T00:00:00Z", "2026-11-31", "2026-11-24T24:00:00Z", "2026-11-24T1:00:00Z"]
         {
+            assert!(parse(refused).is_err(), "{refused}");
+        }
+    }
+
+    #[test]
+    fn unix_times_dates_and_durations_are_times() {
+        let time_ns = 1_795_478_400_000_000_000;
+        for text in ["2026-11-24", "@1795478400", "@1795478400000", "@1795478400000000", "@1795478400000000000"] {
+            assert_eq!(parse(text), Ok(time_ns), "{text}");
+        }
+        assert_eq!((parse("@1795478400.25"), parse("@0")), (Ok(time_ns + 250_000_000), Ok(0)));
+        let (before, parsed, after) = (unix_now(), parse("1h30m").unwrap(), unix_now());
+        assert!((before..=after).contains(&(parsed + 5_400_000_000_000)));
+        for refused in ["@", "@-1", "@1.", "@1.-5", "@1h", "@99999999999", "5M", "24.11.2026"] {
             assert!(parse(refused).is_err(), "{refused}");
         }
     }

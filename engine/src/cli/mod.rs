@@ -21,6 +21,8 @@ pub use user::UserCommand;
 use std::path::Path;
 
 use crate::storage::directory::{DataDirectory, Owner};
+use crate::storage::topics::TopicFilter;
+use crate::text::topic::star_warning;
 
 /// The result of a command that could run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +52,14 @@ fn note_replicated(directory: &DataDirectory) {
             "eventstream: the replicated stream is left out. While the engine runs, `eventstream tail` reads it and `eventstream cluster verify` checks it"
         );
     }
+}
+
+/// Parses a topic filter of the command line, and warns if it has a `*`.
+fn parse_filter(text: &str) -> Result<TopicFilter, String> {
+    if let Some(warning) = star_warning(text) {
+        eprintln!("eventstream: warning: {warning}");
+    }
+    TopicFilter::parse(text).map_err(|why| why.to_string())
 }
 
 /// A reader that closes early, such as `head`, is no error.

@@ -7,7 +7,7 @@ use clap::{Subcommand, ValueEnum};
 use serde_json::Value;
 
 use super::columns::columns;
-use crate::admin::Request;
+use crate::admin::{Request, json_for_stdout};
 use crate::subscribe::{Listed, NameKind};
 
 #[derive(Subcommand)]
@@ -58,7 +58,7 @@ impl SubscriptionsCommand {
                 if let Some(notice) = left_out(&ask(&Request::Status, config.as_deref())?["cluster"]) {
                     eprintln!("eventstream: {notice}");
                 }
-                let text = if *json { format!("{answer:#}\n") } else { table(answer)? };
+                let text = if *json { json_for_stdout(format!("{answer:#}\n")) } else { table(answer)? };
                 match std::io::stdout().write_all(text.as_bytes()) {
                     // A reader that closes early, such as `head`, is no error.
                     Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {

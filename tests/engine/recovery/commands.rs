@@ -17,6 +17,32 @@ fn stream(directory: &Path) -> std::path::PathBuf {
 }
 
 #[test]
+fn an_export_names_the_streams_that_it_leaves_out_or_has_them_all() {
+    let scratch = TempDir::new().unwrap();
+    let [first, second, third, merged] = ["1", "2", "3", "4"].map(|name| scratch.path().join(name));
+    assert_eq!(feed("log import", &first, lines(3).as_bytes()).code, 0);
+    assert_eq!(feed("log import --stream orders", &first, lines(2).as_bytes()).code, 0);
+    let default = run("log export", &first);
+    assert!(default.out.lines().count() == 3 && default.err.contains("leaving out: orders"), "{}", default.err);
+    assert_eq!(run("log export --stream default", &first).err, "");
+    assert_eq!(run("log export --all-streams --limit 4", &first).out.lines().count(), 4);
+    assert!(run("log export --stream orders --topic a/*", &first).err.contains("not a wildcard"));
+    for (form, copy) in [("", &second), ("--text", &third)] {
+        let all = run(&format!("log export --all-streams {form}"), &first);
+        assert_eq!((all.code, all.out.lines().count(), all.err.as_str()), (0, 5, ""));
+        // An import that fails after both streams have records stores none of them twice when it is repeated.
+        assert_eq!(feed(&format!("log import {form}"), copy, format!("{}?", all.out).as_bytes()).code, 2);
+        assert_eq!(feed(&format!("log import {form}"), copy, all.out.as_bytes()).code, 0);
+        assert_eq!(run(&format!("log export --all-streams {form}"), copy).out, all.out);
+        assert_eq!(run("log export --stream orders", copy).out.lines().count(), 2);
+    }
+    let all = run("log export --all-streams", &first).out;
+    assert!(feed("log import --stream one", &merged, all.as_bytes()).out.starts_with("5 records imported,"));
+    let outside = feed("log import", &merged, all.replace("orders", "../x").as_bytes());
+    assert!(outside.err.contains("line 4: `../x` is not a stream name"), "{}", outside.err);
+}
+
+#[test]
 fn exported_records_import_unchanged() {
     let scratch = TempDir::new().unwrap();
     let (first, second) = (scratch.path().join("1"), scratch.path().join("2"));

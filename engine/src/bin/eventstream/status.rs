@@ -4,7 +4,7 @@ use std::io::IsTerminal as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use eventstream::admin::{Request, status_page};
+use eventstream::admin::{Request, json_for_stdout, status_page};
 use eventstream::metrics::Report;
 
 use crate::control_socket::ask;
@@ -13,7 +13,7 @@ use crate::print;
 pub fn run(json: bool, config: Option<&Path>) -> Result<ExitCode, String> {
     let report = ask(&Request::Status, config)?;
     if json {
-        print(&report)?;
+        print(json_for_stdout(report.to_string()))?;
     } else if std::io::stdout().is_terminal() {
         let report: Report = serde_json::from_value(report).map_err(|error| format!("the engine's report: {error}"))?;
         print(status_page(&report))?;

@@ -3,14 +3,16 @@
 //! Each subscription has a thread that hands over what is at hand, all at once. The thread that prints writes when its buffer is full or
 //! nothing more is at hand, and only then says that the events are done.
 
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, IsTerminal as _, Write};
 use std::process::ExitCode;
-use std::sync::mpsc;
+use std::sync::{LazyLock, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use eventstream::admin::EventLine;
+use eventstream::admin::{EventLine, json_for_stdout, parse_time};
+use eventstream::text::escape::escaped;
+use eventstream::text::topic::star_warning;
 use eventstream_client::{Class, Delivery, Error, Event, Gap, Handle, Position, Start, Subscriber, Subscription};
 use serde_json::json;
 
@@ -30,7 +32,8 @@ pub struct TailOptions {
     /// The engine's TCP port. Of a cluster, those of all nodes, with commas.
     #[arg(long, value_name = "HOST:PORT", default_value = ADDRESS)]
     address: String,
-    /// Where to start: live, earliest, latest, EPOCH:OFFSET, STREAM:EPOCH:OFFSET, or @N for a time in nanoseconds since the UNIX epoch.
+    /// Where to start: live, earliest, latest, EPOCH:OFFSET, STREAM:EPOCH:OFFSET, or a time such as 1h (ago), 2026-11-24,
+    /// 2026-11-24T10:30:00+01:00, or @ with seconds or nanoseconds since 1970.
     #[arg(long, default_value = "live", value_parser = parse_start)]
     start: Start,
     /// Print only events of this class: realtime, transactional or batch. May be given several times.
@@ -55,7 +58,7 @@ pub struct TailOptions {
     /// Stop after this time, connecting included.
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     timeout: Option<Duration>,
-    /// Print only payloads, each followed by a line break.
+    /// Print only payloads, each followed by a line break. Control characters are escaped only on a terminal.
     #[arg(long, short, conflicts_with = "json")]
     payload: bool,
     /// Print each event as a JSON object. Also prints notices about events that were lost or dropped.
@@ -79,16 +82,25 @@ fn parse_start(text: &str) -> Result<Start, String> {
         "latest" => return Ok(Start::Latest),
         _ => {}
     }
-    let expected = || "live, earliest, latest, EPOCH:OFFSET, STREAM:EPOCH:OFFSET or @NANOSECONDS".to_owned();
-    if let Some(time) = text.strip_prefix('@') {
-        return time.parse().map(Start::Time).map_err(|_| expected());
+    // A small number is more likely an offset than a time in 1970, from which the whole log would be printed.
+    if text.parse::<u64>().is_ok_and(|number| number < 1_000_000_000) {
+        return Err(format!("write EPOCH:{text} for an offset, or @{text} for seconds since 1970"));
     }
-    let (rest, offset) = text.rsplit_once(':').ok_or_else(expected)?;
+    // Without this check, a time that lacks its UTC offset would pass for STREAM:EPOCH:OFFSET.
+    let has_date = text.get(..10).is_some_and(|date| date.contains('-') && parse_time(date).is_ok())
+        && text[10..].starts_with(['T', 't', ' ']);
+    match parse_position(text).filter(|_| !has_date) {
+        Some(position) => Ok(Start::At(position)),
+        None => parse_time(text)
+            .map(Start::Time)
+            .map_err(|error| format!("{error}. Or write live, earliest, latest, EPOCH:OFFSET or STREAM:EPOCH:OFFSET")),
+    }
+}
+
+fn parse_position(text: &str) -> Option<Position> {
+    let (rest, offset) = text.rsplit_once(':')?;
     let (stream, epoch) = rest.rsplit_once(':').unwrap_or(("default", rest));
-    match (epoch.parse(), offset.parse()) {
-        (Ok(epoch), Ok(offset)) => Ok(Start::At(Position { stream: stream.to_owned(), epoch, offset })),
-        _ => Err(expected()),
-    }
+    Some(Position { stream: stream.to_owned(), epoch: epoch.parse().ok()?, offset: offset.parse().ok()? })
 }
 
 /// How often the connections are looked at while no event comes.
@@ -115,6 +127,9 @@ fn at_hand(subscriber: &mut Subscriber) -> Vec<Result<Delivery, Error>> {
 
 impl TailOptions {
     pub fn run(&self) -> Result<ExitCode, String> {
+        for warning in self.filters.iter().filter_map(|filter| star_warning(filter)) {
+            eprintln!("eventstream: warning: {warning}");
+        }
         let (send, received) = mpsc::sync_channel::<Received>(0);
         let mut handles = Vec::new();
         let deadline = self.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
@@ -227,14 +242,18 @@ impl TailOptions {
     }
 
     fn write(&self, out: &mut impl Write, event: &Event) -> io::Result<()> {
+        static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
         if self.json {
-            return writeln!(out, "{}", event_json(event));
+            return writeln!(out, "{}", json_for_stdout(event_json(event).to_string()));
         }
+        let mut write = |text: &[u8]| {
+            if *IS_TERMINAL { out.write_all(escaped(text).as_bytes()) } else { out.write_all(text) }
+        };
         if !self.payload {
-            out.write_all(event.topic.as_bytes())?;
-            out.write_all(b" ")?;
+            write(event.topic.as_bytes())?;
+            write(b" ")?;
         }
-        out.write_all(&event.payload)?;
+        write(&event.payload)?;
         out.write_all(b"\n")
     }
 
@@ -328,11 +347,14 @@ mod tests {
             ("earliest", Start::Earliest),
             ("1:7", at("default", 1, 7)),
             ("orders:2:9", at("orders", 2, 9)),
-            ("@5", Start::Time(5)),
+            ("2026-11-24:2:9", at("2026-11-24", 2, 9)),
+            ("@5", Start::Time(5_000_000_000)),
+            ("1795516200", Start::Time(1_795_516_200_000_000_000)),
+            ("2026-11-24T11:30:00+01:00", Start::Time(1_795_516_200_000_000_000)),
         ] {
             assert_eq!(parse_start(text), Ok(start), "{text}");
         }
-        for text in ["", "first", "1", "1:x", "@", "a:b:c"] {
+        for text in ["", "first", "1", "1:x", "@", "a:b:c", "2026-11-24T10:30:00"] {
             assert!(parse_start(text).is_err(), "{text}");
         }
     }

@@ -10,9 +10,9 @@ use clap::{Subcommand, ValueEnum};
 use serde_json::Value;
 
 use crate::admin::record_line::{NamedReason, Row, letter_as_text, parse_reason, whole};
-use crate::admin::{Request, time};
+use crate::admin::{Request, json_for_stdout, time};
 use crate::cli::progress::Progress;
-use crate::cli::{Verdict, locked, printed};
+use crate::cli::{Verdict, locked, parse_filter, printed};
 use crate::config::FRAME_BYTES_MAX;
 use crate::runtime::clock::{kernel_now, unix_now};
 use crate::storage::disk;
@@ -132,9 +132,10 @@ pub struct Which {
     #[arg(long, value_parser = parse_reason)]
     pub(super) reason: Option<NamedReason>,
     /// Only topics that match, such as orders/+/new or orders/#.
-    #[arg(long, value_parser = TopicFilter::parse)]
+    #[arg(long, value_parser = parse_filter)]
     pub(super) topic: Option<TopicFilter>,
-    /// Only events dead-lettered at this time or later: 2026-11-24T10:30:00Z, or seconds since 1970.
+    /// Only events dead-lettered at this time or later: 1h (ago), 2026-11-24, 2026-11-24T10:30:00+01:00, or @ with seconds or
+    /// nanoseconds since 1970.
     #[arg(long, value_parser = time::parse)]
     pub(super) since: Option<u64>,
     /// Only events dead-lettered before this time.
@@ -218,8 +219,9 @@ impl Form {
     }
 
     /// A whole letter as a line.
-    pub fn line(self, letter: Value) -> Result<Value, String> {
-        if self == Self::Text { letter_as_text(letter) } else { Ok(letter) }
+    pub fn line(self, letter: Value) -> Result<String, String> {
+        let letter = if self == Self::Text { letter_as_text(letter)? } else { letter };
+        Ok(json_for_stdout(letter.to_string()))
     }
 }
 

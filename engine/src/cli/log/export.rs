@@ -7,12 +7,14 @@ use std::sync::Arc;
 use clap::ValueEnum;
 
 use crate::admin::record_line::Line;
-use crate::admin::{EventLine, time};
+use crate::admin::{EventLine, json_for_stdout, time};
 use crate::cli::progress::Progress;
-use crate::cli::{Verdict, locked, printed};
+use crate::cli::{Verdict, locked, parse_filter, printed};
+use crate::storage::directory::DataDirectory;
 use crate::storage::log::{Gap, Item, Position, Start, Survey, Trust};
 use crate::storage::topics::TopicFilter;
 use crate::storage::{DEFAULT_STREAM, disk};
+use crate::text::escape::escaped;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Format {
@@ -27,9 +29,12 @@ pub struct Export {
     /// The data directory.
     #[arg(long)]
     directory: PathBuf,
-    /// The stream to read.
-    #[arg(long, default_value = DEFAULT_STREAM)]
-    stream: String,
+    /// The stream to read. Default: the stream `default`.
+    #[arg(long)]
+    stream: Option<String>,
+    /// Read all streams, one after the other. Each JSON line then has the key `stream`, by which `import` restores it.
+    #[arg(long, conflicts_with_all = ["stream", "from"])]
+    all_streams: bool,
     /// Form of the records.
     #[arg(long, value_enum, default_value = "json")]
     format: Format,
@@ -42,11 +47,12 @@ pub struct Export {
     /// Epoch of the offset. Default: the current one.
     #[arg(long, requires = "from")]
     epoch: Option<u32>,
-    /// Start with the first record of this time or later: 2026-11-24T10:30:00Z, or seconds since 1970.
+    /// Start with the first record of this time or later: 1h (ago), 2026-11-24, 2026-11-24T10:30:00+01:00, or @ with seconds
+    /// or nanoseconds since 1970.
     #[arg(long, value_parser = time::parse, conflicts_with = "from")]
     since: Option<u64>,
     /// Only topics that match, such as orders/+/new or orders/#.
-    #[arg(long, value_parser = TopicFilter::parse)]
+    #[arg(long, value_parser = parse_filter)]
     topic: Option<TopicFilter>,
     /// Stop after this many records.
     #[arg(long)]
@@ -60,13 +66,50 @@ impl Export {
         }
         let directory = locked(&self.directory, "log export")?;
         crate::cli::note_replicated(&directory);
-        let folder = directory.stream(&self.stream);
-        if !folder.is_dir() {
-            return Err(format!("{}: there is no stream {}", self.directory.display(), self.stream));
+        let mut out = BufWriter::new(std::io::stdout().lock());
+        // Beside records on the same terminal it would be in the way.
+        let progress = Progress::shown_unless(std::io::stdout().is_terminal(), "records written");
+        let (mut written, mut gaps) = (0, 0);
+        for stream in self.streams(&directory)? {
+            gaps += self.write_stream(&directory, &stream, &mut written, &progress, &mut out)?;
         }
-        let disk = disk::for_process()?;
-        let survey = Survey::of(&*disk, &folder, &self.stream, Trust::Indexes).map_err(|error| error.to_string())?;
-        let (view, _) = survey.into_view(disk, folder, &self.stream);
+        printed(out.flush())?;
+        Ok(Verdict::of(gaps > 0))
+    }
+
+    /// Returns the streams to export, and reports those that are left out unless the user has chosen.
+    fn streams(&self, directory: &DataDirectory) -> Result<Vec<String>, String> {
+        let mut streams = directory.streams().map_err(|error| error.to_string())?;
+        if self.all_streams {
+            return Ok(streams);
+        }
+        let wanted = self.stream.as_deref().unwrap_or(DEFAULT_STREAM);
+        streams.retain(|stream| stream != wanted);
+        let others = streams.join(", ");
+        if !directory.stream(wanted).is_dir() {
+            let hint = if streams.is_empty() { String::new() } else { format!("; there are: {others}") };
+            return Err(format!("{}: there is no stream {wanted}{hint}", self.directory.display()));
+        }
+        if self.stream.is_none() && !streams.is_empty() {
+            eprintln!(
+                "eventstream: exporting only the stream {wanted}, and leaving out: {others}. Use --all-streams or --stream NAME"
+            );
+        }
+        Ok(vec![wanted.to_owned()])
+    }
+
+    /// Writes the records of one stream, and adds their number to `written`. Returns the number of gaps.
+    fn write_stream(
+        &self,
+        directory: &DataDirectory,
+        stream: &str,
+        written: &mut u64,
+        progress: &Progress,
+        out: &mut impl Write,
+    ) -> Result<u64, String> {
+        let (disk, folder) = (disk::for_process()?, directory.stream(stream));
+        let survey = Survey::of(&*disk, &folder, stream, Trust::Indexes).map_err(|error| error.to_string())?;
+        let (view, _) = survey.into_view(disk, folder, stream);
         let view = Arc::new(view);
         let start = match (self.from, self.since) {
             (Some(offset), _) => Start::At(Position { epoch: self.epoch.unwrap_or(view.epoch), offset }),
@@ -77,39 +120,38 @@ impl Export {
             let Position { epoch, offset } = truncated.first_valid;
             format!("the log no longer has that record; the first valid offset is {offset} in epoch {epoch}")
         })?;
-        let mut out = BufWriter::new(std::io::stdout().lock());
-        let (mut written, mut gaps) = (0, 0);
-        // Beside records on the same terminal it would be in the way.
-        let progress = Progress::shown_unless(std::io::stdout().is_terminal(), "records written");
-        while self.limit.is_none_or(|limit| written < limit) {
+        let is_terminal = std::io::stdout().is_terminal();
+        let mut gaps = 0;
+        while self.limit.is_none_or(|limit| *written < limit) {
             match reader.read().map_err(|error| error.to_string())? {
                 None => break,
                 Some(Item::Gap(gap)) => {
                     gaps += 1;
-                    self.tell_gap(gap, &mut out)?;
+                    self.tell_gap(stream, gap, out)?;
                 }
                 Some(Item::Record(record)) => {
-                    written += 1;
+                    *written += 1;
                     printed(match self.format {
+                        Format::Frames if is_terminal => writeln!(out, "{}", escaped(record.frame)),
                         Format::Frames => out.write_all(record.frame),
-                        Format::Json => writeln!(out, "{}", self.line(Line::of(&record))?),
+                        Format::Json => writeln!(out, "{}", self.line(stream, Line::of(&record))?),
                     })?;
-                    progress.set(written);
+                    progress.set(*written);
                 }
             }
         }
-        printed(out.flush())?;
-        Ok(Verdict::of(gaps > 0))
+        Ok(gaps)
     }
 
-    fn line(&self, line: Line) -> Result<String, String> {
+    fn line(&self, stream: &str, mut line: Line) -> Result<String, String> {
+        line.stream = self.all_streams.then(|| stream.to_owned());
         let line =
             if self.text { serde_json::to_string(&EventLine::try_from(line)?) } else { serde_json::to_string(&line) };
-        line.map_err(|error| error.to_string())
+        line.map(json_for_stdout).map_err(|error| error.to_string())
     }
 
-    fn tell_gap(&self, Gap { from, until }: Gap, out: &mut impl Write) -> Result<(), String> {
-        eprintln!("eventstream: offsets {from} up to, not including, {until} cannot be read");
+    fn tell_gap(&self, stream: &str, Gap { from, until }: Gap, out: &mut impl Write) -> Result<(), String> {
+        eprintln!("eventstream: stream {stream}: offsets {from} up to, not including, {until} cannot be read");
         match self.format {
             Format::Frames => Ok(()),
             Format::Json => printed(writeln!(out, "{}", serde_json::json!({"gap": {"from": from, "until": until}}))),

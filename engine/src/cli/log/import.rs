@@ -1,5 +1,6 @@
 //! `eventstream log import`: records from standard input or a file into a data directory.
 
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::io::{BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
@@ -24,9 +25,9 @@ pub struct Import {
     /// The data directory; created if missing.
     #[arg(long)]
     directory: PathBuf,
-    /// The stream to append to.
-    #[arg(long, default_value = DEFAULT_STREAM)]
-    stream: String,
+    /// The stream to append all records to. Default: the one in each line's key `stream`, or else `default`.
+    #[arg(long)]
+    stream: Option<String>,
     /// Form of the records.
     #[arg(long, value_enum, default_value = "json")]
     format: Format,
@@ -51,77 +52,29 @@ const BATCH_BYTES: usize = 4 << 20;
 const READ_BYTES: usize = 1 << 20;
 
 impl Import {
-    /// Records in a folder of the replicated stream's name would be on one node, and no subscriber would get them. The directory does not
-    /// say what the configuration calls that stream, so other new names get a notice.
-    fn check_not_replicated(&self, directory: &DataDirectory) -> Result<(), String> {
-        if !crate::cli::is_of_cluster(directory) || directory.stream(&self.stream).is_dir() {
-            return Ok(());
-        }
-        if *self.stream == *Cluster::default().stream {
-            return Err(format!(
-                "{}: only the cluster appends to stream {}; publish the events to a running node with `eventstream send`",
-                directory.path().display(),
-                self.stream
-            ));
-        }
-        eprintln!("eventstream: stream {} is made on this node alone, and is not replicated", self.stream);
-        Ok(())
-    }
-
     pub(super) fn run(&self) -> Result<Verdict, String> {
         if self.format == Format::Frames && (self.text || self.encoding.is_some()) {
             return Err("--text and --encoding are for lines; leave out --format frames".to_owned());
         }
         let owner = Owner::this("eventstream log import", "");
         let directory = DataDirectory::lock_or_make(&self.directory, owner).map_err(|error| error.to_string())?;
-        let named = self.stream.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-        if !named || self.stream.is_empty() {
-            return Err(format!("`{}` is not a stream name: use letters, digits, - and _", self.stream));
-        }
-        self.check_not_replicated(&directory)?;
         let input: Box<dyn Read> = match self.file.as_deref().filter(|file| *file != Path::new("-")) {
             None => Box::new(std::io::stdin()),
             Some(file) => Box::new(std::fs::File::open(file).map_err(|error| format!("{}: {error}", file.display()))?),
         };
-        let options = LogOptions { fsync: Fsync::Always, ..LogOptions::new(&*self.stream) };
-        let folder = directory.stream(&self.stream);
-        let before = Unfinished::of(&folder)?;
-        let (log, recovery) =
-            EventLog::open(disk::for_process()?, &folder, options).map_err(|error| error.to_string())?;
-        if recovery.findings.is_damage() {
-            eprintln!("eventstream: the stream is damaged; `eventstream log verify` shows where");
-        }
-        let first = log.next_offset();
-        let (before, there) = before.begin(Position { epoch: log.epoch(), offset: first })?;
         let progress = Progress::shown_unless(false, "records imported");
-        let mut sink = Sink { log, sync_each: self.sync_each, there, skipped: 0, taken: 0, progress };
-        let read = match self.format {
-            Format::Json => self.read_lines(input, &mut sink),
-            Format::Frames => read_frames(input, self.class, &mut sink),
-        };
-        // Records before an error are kept, and counted in the output.
-        let closed = sink.log.close(kernel_now()).map_err(|error| error.to_string());
-        let count = sink.log.durable_offset() - first;
-        let skipped = match sink.skipped {
-            0 => String::new(),
-            skipped => format!("; {skipped} are there from an import that ended early"),
-        };
-        drop(sink.progress);
-        println!("{count} records imported, offsets {first} up to, not including, {}{skipped}", first + count);
-        if let Err(error) = read.and(closed) {
-            if let Err(unnoted) = before.ended(first + count) {
-                eprintln!("eventstream: cannot note how far the import came: {unnoted}");
-            }
-            return Err(match count + sink.skipped {
-                0 => error,
-                stored => format!("{error}; {stored} records are stored, and left out when you repeat the command"),
-            });
+        let mut sinks = Sinks { import: self, directory: &directory, open: BTreeMap::new(), taken: 0, progress };
+        if self.stream.is_some() {
+            sinks.of(None)?;
         }
-        before.finished()?;
-        Ok(Verdict::Whole)
+        let read = match self.format {
+            Format::Json => self.read_lines(input, &mut sinks),
+            Format::Frames => read_frames(input, self.class, &mut sinks),
+        };
+        sinks.close(read).map(|()| Verdict::Whole)
     }
 
-    fn read_lines(&self, input: Box<dyn Read>, sink: &mut Sink) -> Result<(), String> {
+    fn read_lines(&self, input: Box<dyn Read>, sinks: &mut Sinks<'_>) -> Result<(), String> {
         let mut lines = Lines::new(BufReader::new(input), self.encoding).map_err(|error| error.to_string())?;
         let (mut next, mut is_told) = (1, false);
         while let Some(line) = lines.next_line().map_err(|error| format!("line {next}: {error}"))? {
@@ -134,7 +87,8 @@ impl Import {
                 eprintln!("eventstream: {}", at(note.to_owned()));
             }
             let frame = record.frame().map_err(at)?;
-            sink.take(&record.record(&frame, unix_now()).map_err(at)?, record.time_ns != 0)?;
+            let parsed = record.record(&frame, unix_now()).map_err(at)?;
+            sinks.take(record.stream.as_deref(), &parsed, record.time_ns != 0).map_err(at)?;
         }
         Ok(())
     }
@@ -160,24 +114,120 @@ impl Import {
     }
 }
 
-struct Sink {
-    log: EventLog,
-    sync_each: bool,
-    /// What an earlier import has stored of the same input.
-    there: Stored,
-    skipped: u64,
+/// The streams that an import appends to. Each is opened when its first record arrives.
+struct Sinks<'i> {
+    import: &'i Import,
+    directory: &'i DataDirectory,
+    open: BTreeMap<String, Sink>,
     taken: u64,
     progress: Progress,
 }
 
+impl Sinks<'_> {
+    /// Returns the sink for a record whose line has this key `stream`.
+    fn of(&mut self, stream: Option<&str>) -> Result<&mut Sink, String> {
+        let stream = self.import.stream.as_deref().or(stream).unwrap_or(DEFAULT_STREAM);
+        Ok(match self.open.entry(stream.to_owned()) {
+            Entry::Occupied(sink) => sink.into_mut(),
+            Entry::Vacant(place) => place.insert(Sink::open(self.directory, stream, self.import.sync_each)?),
+        })
+    }
+
+    fn take(&mut self, stream: Option<&str>, record: &Record<'_>, has_time: bool) -> Result<(), String> {
+        self.taken += 1;
+        self.progress.set(self.taken);
+        self.of(stream)?.take(record, has_time)
+    }
+
+    /// Closes all streams and prints their counts. Records before an error are kept, and counted in the output.
+    fn close(mut self, mut result: Result<(), String>) -> Result<(), String> {
+        if self.open.is_empty() {
+            result = result.and(self.of(None).map(drop));
+        }
+        drop(self.progress);
+        let mut stored = 0;
+        for (stream, Sink { log, first, skipped, .. }) in &mut self.open {
+            result = result.and(log.close(kernel_now()).map_err(|error| error.to_string()));
+            let (count, end) = (log.durable_offset() - *first, log.durable_offset());
+            stored += count + *skipped;
+            let skipped = match skipped {
+                0 => String::new(),
+                skipped => format!("; {skipped} are there from an import that ended early"),
+            };
+            let place = if stream == DEFAULT_STREAM || self.import.stream.is_some() {
+                String::new()
+            } else {
+                format!(" into stream {stream}")
+            };
+            println!("{count} records imported{place}, offsets {first} up to, not including, {end}{skipped}");
+        }
+        for Sink { log, attempts, .. } in self.open.into_values() {
+            if result.is_ok() {
+                attempts.finished()?;
+            } else if let Err(unnoted) = attempts.ended(log.durable_offset()) {
+                eprintln!("eventstream: cannot note how far the import came: {unnoted}");
+            }
+        }
+        result.map_err(|error| match stored {
+            0 => error,
+            stored => format!("{error}; {stored} records are stored, and left out when you repeat the command"),
+        })
+    }
+}
+
+/// One stream that is open for appending.
+struct Sink {
+    log: EventLog,
+    sync_each: bool,
+    /// Offset of the first record of this import.
+    first: u64,
+    attempts: Unfinished,
+    /// What an earlier import has stored of the same input.
+    there: Stored,
+    skipped: u64,
+}
+
 impl Sink {
+    fn open(directory: &DataDirectory, stream: &str, sync_each: bool) -> Result<Self, String> {
+        let named = stream.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+        if !named || stream.is_empty() {
+            return Err(format!("`{}` is not a stream name: use letters, digits, - and _", stream.escape_debug()));
+        }
+        Self::check_not_replicated(directory, stream)?;
+        let options = LogOptions { fsync: Fsync::Always, ..LogOptions::new(stream) };
+        let folder = directory.stream(stream);
+        let before = Unfinished::of(&folder)?;
+        let (log, recovery) =
+            EventLog::open(disk::for_process()?, &folder, options).map_err(|error| error.to_string())?;
+        if recovery.findings.is_damage() {
+            eprintln!("eventstream: the stream is damaged; `eventstream log verify` shows where");
+        }
+        let first = log.next_offset();
+        let (attempts, there) = before.begin(Position { epoch: log.epoch(), offset: first })?;
+        Ok(Self { log, sync_each, first, attempts, there, skipped: 0 })
+    }
+
+    /// Records in a folder of the replicated stream's name would be on one node, and no subscriber would get them. The directory does not
+    /// say what the configuration calls that stream, so other new names get a notice.
+    fn check_not_replicated(directory: &DataDirectory, stream: &str) -> Result<(), String> {
+        if !crate::cli::is_of_cluster(directory) || directory.stream(stream).is_dir() {
+            return Ok(());
+        }
+        if *stream == *Cluster::default().stream {
+            return Err(format!(
+                "{}: only the cluster appends to stream {stream}; publish the events to a running node with `eventstream send`",
+                directory.path().display()
+            ));
+        }
+        eprintln!("eventstream: stream {stream} is made on this node alone, and is not replicated");
+        Ok(())
+    }
+
     fn take(&mut self, record: &Record<'_>, has_time: bool) -> Result<(), String> {
         if self.there.take(record, has_time) {
             self.skipped += 1;
             return Ok(());
         }
-        self.taken += 1;
-        self.progress.set(self.taken);
         let offset = match self.log.append(record) {
             Err(Refused::Full) => {
                 self.flush()?;
@@ -201,7 +251,7 @@ impl Sink {
     }
 }
 
-fn read_frames(mut input: Box<dyn Read>, class: Option<Class>, sink: &mut Sink) -> Result<(), String> {
+fn read_frames(mut input: Box<dyn Read>, class: Option<Class>, sinks: &mut Sinks<'_>) -> Result<(), String> {
     let limits = Limits { frame_bytes: FRAME_BYTES_MAX, topic_bytes: u16::MAX };
     let parser = Parser::new(limits, Transport::Tcp, Priority::Critical, 0);
     let (mut bytes, mut passed) = (Vec::new(), 0u64);
@@ -224,7 +274,7 @@ fn read_frames(mut input: Box<dyn Read>, class: Option<Class>, sink: &mut Sink) 
                 Ok(StreamStep::Frame(frame)) => {
                     let (whole, after) = rest.split_at(LENGTH_BYTES + frame.length as usize);
                     let class = class.unwrap_or_else(|| frame.shape.priority().class());
-                    sink.take(&Record::event(unix_now(), class, whole), false)?;
+                    sinks.take(None, &Record::event(unix_now(), class, whole), false)?;
                     rest = after;
                 }
             }

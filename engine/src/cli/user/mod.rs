@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
+use super::parse_filter;
 use crate::config::{AdminRight, Config, Priority, User, Word, check_name};
 use crate::server::access::Token;
 use crate::storage::TopicFilter;
@@ -97,10 +98,6 @@ fn parse_name(name: &str) -> Result<String, String> {
     check_name(name).map(|()| name.to_owned())
 }
 
-fn parse_filter(text: &str) -> Result<TopicFilter, String> {
-    TopicFilter::parse(text).map_err(|why| why.to_string())
-}
-
 fn parse_word<W: Word>(text: &str) -> Result<W, String> {
     W::from_word(text).ok_or_else(|| format!("one of {}", W::allowed()))
 }
@@ -111,7 +108,8 @@ impl FileOptions {
             (Some(path), _) => Ok(path.clone()),
             (None, None) => Err("name the file of users with --file, or the configuration with --config".to_owned()),
             (None, Some(path)) => {
-                let config = Config::load(path).map_err(|errors| errors.to_string())?;
+                let (config, _) =
+                    Config::load_keys(path, &[("access", "users_file")]).map_err(|errors| errors.to_string())?;
                 let missing = || format!("{}: access.users_file is not set: the engine has no users", path.display());
                 config.access.users_file.ok_or_else(missing)
             }

@@ -22,10 +22,11 @@ const ASK_EVERY: Duration = Duration::from_secs(5);
 /// How long an engine may take to answer a greeting, and a host to connect.
 const PATIENCE: Duration = Duration::from_millis(700);
 
-/// `0.5`, or whole seconds.
+/// Parses seconds such as `0.5`, or a duration such as `2m`.
 pub fn parse_seconds(text: &str) -> Result<Duration, String> {
     let seconds = text.parse::<f64>().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    seconds.ok_or_else(|| "a number of seconds, such as 5 or 0.5".to_owned())
+    let duration = seconds.or_else(|| eventstream::text::units::duration(text).ok());
+    duration.ok_or_else(|| "a number of seconds, such as 5 or 0.5, or a duration, such as 500ms or 2m".to_owned())
 }
 
 pub struct Waiting(Arc<Shared>);
@@ -206,7 +207,8 @@ mod tests {
     #[test]
     fn times_are_seconds() {
         assert_eq!(parse_seconds("0.5"), Ok(Duration::from_millis(500)));
-        for wrong in ["", "-1", "1,5", "inf", "nan", "1e300", "5s"] {
+        assert_eq!(parse_seconds("2m"), Ok(Duration::from_secs(120)));
+        for wrong in ["", "-1", "1,5", "inf", "nan", "1e300", "5x"] {
             assert!(parse_seconds(wrong).is_err(), "{wrong}");
         }
     }

@@ -2,6 +2,7 @@
 
 use eventstream::admin::{Overview, short};
 use eventstream::metrics::TrafficShare;
+use eventstream::text::escape::escaped;
 
 /// The tables, in the order of the Tab key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -24,7 +25,7 @@ pub struct Cell {
 
 impl From<&str> for Cell {
     fn from(text: &str) -> Self {
-        Self { text: text.to_owned(), number: None }
+        Self { text: escaped(text.as_bytes()).into_owned(), number: None }
     }
 }
 
@@ -151,6 +152,13 @@ mod tests {
             PanelKind::Topics.rows(&overview, column).iter().map(|row| row[0].text.clone()).collect::<String>()
         };
         assert_eq!((order(None), order(Some(0)), order(Some(1))), ("bac".into(), "abc".into(), "abc".into()));
+    }
+
+    #[test]
+    fn a_topic_cannot_control_the_terminal() {
+        let mut overview = Overview::default();
+        overview.traffic.topics = vec![TrafficShare { name: "a\x1b[2J\n".to_owned(), events_per_s: 1.0 }];
+        assert_eq!(PanelKind::Topics.rows(&overview, None)[0][0].text, r"a\u{1b}[2J\n");
     }
 
     #[test]

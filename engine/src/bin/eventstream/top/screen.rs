@@ -1,6 +1,7 @@
 //! Draws the screen: a headline, what is wrong, the way of events, and the tables.
 
 use eventstream::admin::{Finding, Overview, Severity, Stage, short};
+use eventstream::text::escape::escaped;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style, Stylize as _};
@@ -60,16 +61,18 @@ fn headline(overview: &Overview) -> Line<'static> {
 }
 
 fn findings(findings: &[Finding]) -> Text<'static> {
+    // Findings may contain names that clients have chosen.
+    let safe = |text: &str| escaped(text.as_bytes()).into_owned();
     let mut lines = Vec::new();
     for finding in findings.iter().take(FINDINGS) {
         let (mark, colour) = match finding.severity {
             Severity::Problem => ("✗", Color::Red),
             Severity::Warning => ("!", Color::Yellow),
         };
-        let title = Span::from(format!("{mark} {}. ", finding.title)).bold().fg(colour);
-        lines.push(Line::from(vec![title, Span::from(finding.detail.clone())]));
+        let title = Span::from(format!("{mark} {}. ", safe(&finding.title))).bold().fg(colour);
+        lines.push(Line::from(vec![title, Span::from(safe(&finding.detail))]));
         if !finding.remedy.is_empty() {
-            lines.push(Line::from(format!("  {}", finding.remedy)).dim());
+            lines.push(Line::from(format!("  {}", safe(&finding.remedy))).dim());
         }
     }
     if findings.is_empty() {
