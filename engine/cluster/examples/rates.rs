@@ -100,7 +100,7 @@ fn log(handle: &Handle, next_id: &AtomicU64, events: usize) {
     for (record, id) in records.chunks_exact_mut(RECORD_BYTES).zip(&ids) {
         record[16..32].copy_from_slice(id);
     }
-    let claims = ask(handle, |answer| Request::Claim { ids, answer });
+    let claims = ask(handle, |answer| Request::Claim { ids, arrival: None, answer });
     let Some(Claim::New { term }) = claims.first().copied() else { panic!("{:?}", claims.first()) };
     let events = events as u32;
     match ask(handle, |answer| Request::Propose { term, records, events, answer }) {

@@ -4,7 +4,7 @@ pub struct Operation {
     #[prost(message, optional, tag = "1")]
     pub hello: ::core::option::Option<Hello>,
     /// Without it, only the state is wanted.
-    #[prost(oneof = "operation::What", tags = "2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "operation::What", tags = "2, 3, 4, 5, 6, 7, 20")]
     pub what: ::core::option::Option<operation::What>,
 }
 /// Nested message and enum types in `Operation`.
@@ -30,7 +30,37 @@ pub mod operation {
         /// Asks for the checksum of the log up to this entry.
         #[prost(uint64, tag = "7")]
         Compare(u64),
+        /// Reads committed entries from the disk. An older node ignores this and returns only its state.
+        #[prost(message, tag = "20")]
+        Read(super::ReadRange),
     }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadRange {
+    #[prost(uint64, tag = "1")]
+    pub first: u64,
+    #[prost(uint64, tag = "2")]
+    pub last: u64,
+    /// Whether to return the entries, for a repair. Otherwise only their checksum is returned.
+    #[prost(bool, tag = "3")]
+    pub wants_entries: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RangeRead {
+    /// The entries that were covered: those of the range that the node has, up to a size limit. None if `last` is less than `first`.
+    #[prost(uint64, tag = "1")]
+    pub first: u64,
+    #[prost(uint64, tag = "2")]
+    pub last: u64,
+    /// Of the terms, kinds and payloads of these entries. It has no meaning if there is corruption.
+    #[prost(fixed32, tag = "3")]
+    pub checksum: u32,
+    /// Descriptions of the corrupt parts.
+    #[prost(string, repeated, tag = "4")]
+    pub corruption: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The entries as eraftpb.Entry, from `first` up to the first corrupt one.
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    pub entries: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Newcomer {
@@ -64,6 +94,12 @@ pub struct NodeState {
     /// As asked for by `compare`. Missing if the node does not have it, or not any more.
     #[prost(fixed32, optional, tag = "8")]
     pub checksum: ::core::option::Option<u32>,
+    /// The response to `read`, which sets no other field.
+    #[prost(message, optional, tag = "20")]
+    pub read: ::core::option::Option<RangeRead>,
+    /// The first entry that retention has kept. 0 from older nodes.
+    #[prost(uint64, tag = "21")]
+    pub first: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Founding {
@@ -137,6 +173,22 @@ pub struct Batch {
     /// As the program that runs the nodes encodes them.
     #[prost(bytes = "bytes", tag = "2")]
     pub events: ::prost::bytes::Bytes,
+    /// Missing from older nodes, whose events count as new.
+    #[prost(message, optional, tag = "3")]
+    pub waited: ::core::option::Option<Waited>,
+}
+/// How long a batch's events have waited at the calling node.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Waited {
+    /// From the arrival of the oldest event until the batch was sent.
+    #[prost(uint64, tag = "1")]
+    pub waited_ns: u64,
+    /// From the start of the call until the batch was sent. The leader derives the time in transit from it.
+    #[prost(uint64, tag = "2")]
+    pub sent_ns: u64,
+    /// The log's time, as the calling node knew it at the arrival.
+    #[prost(uint64, tag = "3")]
+    pub log_time_ns: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ForwardAnswer {

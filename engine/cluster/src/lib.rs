@@ -11,6 +11,7 @@
 //! log         the log of one node: planning writes, reading back, recovery
 //! ids         ids of committed events
 //! node        raft, claims, answers, members
+//! admission   the events of a forwarded batch at the leader
 //! driver      runs one node: its threads, requests and status
 //! founding    how the first members agree on each other
 //! recovery    makes a new cluster of one node when the majority is lost for good
@@ -30,6 +31,7 @@
 //! ```
 #![forbid(unsafe_code)]
 
+pub mod admission;
 pub mod disk;
 pub mod driver;
 pub mod format;
@@ -43,6 +45,6 @@ pub mod recovery;
 mod simulator;
 pub mod transport;
 
-pub use ids::EventId;
+pub use ids::{Age, EventId};
 pub use log::{Extent, Job, Log, LogOptions, OpenError, create, read_identity};
 pub use node::{Change, Claim, Node, NodeOptions, Output, Place, Records, Refused, Role, Stopped};

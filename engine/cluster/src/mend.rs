@@ -27,6 +27,10 @@ pub enum Mend {
     ClaimsApart,
     /// A node that loses the lead drops its claims.
     ClaimsEndWithTerm,
+    /// A forwarded batch has a term even if none of its claims is new.
+    BatchesHaveTerms,
+    /// An event is checked for duplicates as of its arrival, however long it has waited since.
+    WaitingCounts,
     /// Ids expire by the time in the log.
     LogTime,
     /// The leader looks at the clock for each entry. Its last tick may be long ago: it may have been paused.

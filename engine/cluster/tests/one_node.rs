@@ -13,7 +13,7 @@ use eventstream_cluster::disk::FileDisk;
 use eventstream_cluster::driver::{Driver, DriverOptions, Proposed, Request, StartError};
 use eventstream_cluster::format::{IDENTITY_FILE, Identity, Member, State, Tip, epoch_of};
 use eventstream_cluster::recovery::Survivor;
-use eventstream_cluster::{Claim, Job, Node, Place, Role, create, transport};
+use eventstream_cluster::{Age, Claim, Job, Node, Place, Role, create, transport};
 use tempfile::TempDir;
 
 use common::{Follower, Plain, options, record};
@@ -86,12 +86,12 @@ fn an_event_is_logged_answered_and_known_after_a_restart() {
     let term = lead(&mut node, &disk);
     for number in 0..200u8 {
         let id = [number; 16];
-        assert_eq!(node.claim(&id), Claim::New { term });
-        assert_eq!(node.claim(&id), Claim::UnderWay);
+        assert_eq!(node.claim(&id, Age::default()), Claim::New { term });
+        assert_eq!(node.claim(&id, Age::default()), Claim::UnderWay);
         let place = node.propose(200 * TICK_NS, term, record(&id), 1).unwrap();
         assert_eq!(place.first_offset, u64::from(number));
         assert_eq!(disk.work(&mut node), [place]);
-        assert_eq!(node.claim(&id), Claim::Duplicate);
+        assert_eq!(node.claim(&id, Age::default()), Claim::Duplicate);
     }
     let tip = node.state().tip;
     drop((node, disk));
@@ -100,7 +100,7 @@ fn an_event_is_logged_answered_and_known_after_a_restart() {
     // The last entry is known to be committed once the node leads again.
     assert!(node.state().tip.index >= tip.index - 1);
     lead(&mut node, &disk);
-    assert!((0..200).all(|number| node.claim(&[number; 16]) == Claim::Duplicate));
+    assert!((0..200).all(|number| node.claim(&[number; 16], Age::default()) == Claim::Duplicate));
     assert_eq!(node.state().tip.next_offset, 200);
 }
 

@@ -11,15 +11,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Receiver;
 
+use eventstream_cluster::admission::{BatchProgress, Stage, Verdict};
 use eventstream_cluster::driver::Request;
 use eventstream_cluster::transport::{Forwarded, ForwardedEvents};
 use eventstream_cluster::{Claim, EventId, Role};
 
-use super::batch::Statuses;
+use super::batch::{EXPIRED, Statuses};
 use super::link::{Lane, NodeLink};
 use super::promise::Answers;
 use crate::acks::{Ack, AckStatus, Ended, FORWARDED};
-use crate::frame::{FLAG_ACK, FrameView, LENGTH_BYTES, ParsedFrame, Parser, Shape, UNNAMED_TOPICS};
+use crate::frame::{FLAG_ACK, FLAG_ID, FrameView, LENGTH_BYTES, ParsedFrame, Parser, Shape, UNNAMED_TOPICS};
 use crate::memory::{Event, FramePool, Peer, Route, off_data_path};
 use crate::metrics::{Counter, Counters};
 use crate::queue::spsc;
@@ -52,28 +53,15 @@ pub struct AdmissionSpec {
     pub waker: Waker,
 }
 
-/// How far an event is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    /// It waits for the answer to its claim, or to claim again.
-    Unclaimed,
-    /// To be handed to the worker.
-    Admitted,
-    AtWorker,
-    Ended,
-}
-
 /// A batch that is not answered yet.
 struct Open {
     /// Gone once it was given up.
     forwarded: Option<Forwarded>,
     frames: Vec<ParsedFrame>,
-    stages: Vec<Stage>,
+    progress: BatchProgress,
     statuses: Statuses,
     /// Events that have not ended.
     left: usize,
-    /// Of its claims. Without any, that in which this node led when it came.
-    term: u64,
     is_claiming: bool,
     /// When to claim again for events whose first copies are under way.
     claim_at: Nanos,
@@ -86,12 +74,8 @@ impl Open {
         FrameView::new(body, frame.shape).id()
     }
 
-    fn at(&self, stage: Stage) -> impl Iterator<Item = usize> {
-        self.stages.iter().enumerate().filter(move |(_, at)| **at == stage).map(|(event, _)| event)
-    }
-
     fn end(&mut self, event: usize, status: AckStatus) {
-        self.stages[event] = Stage::Ended;
+        self.progress.set(event, Stage::Ended);
         self.statuses.set(event, status);
         self.left -= 1;
     }
@@ -175,17 +159,20 @@ impl Admission {
             self.counters.add(Counter::EVENTS_FROM_NODES, events as u64);
             count += events;
             self.waiting_events += events as u64;
+            let status = self.spec.node.get().map(|handle| handle.status());
+            let term = status.filter(|status| status.role == Role::Leader).map(|status| status.term);
+            let have_ids = frames.iter().map(|frame| frame.shape.has(FLAG_ID));
+            let progress = BatchProgress::new(have_ids, term.unwrap_or_default());
             self.open.push_back(Open {
                 forwarded: Some(forwarded),
                 frames,
-                stages: vec![Stage::Unclaimed; events],
+                progress,
                 statuses: Statuses::new(events),
                 left: events,
-                term: 0,
                 is_claiming: false,
                 claim_at: 0,
             });
-            self.claim(self.open.len() - 1);
+            if term.is_some() { self.claim(self.open.len() - 1) } else { self.give_up(self.open.len() - 1) }
         }
         count
     }
@@ -194,29 +181,19 @@ impl Admission {
     fn claim(&mut self, at: usize) {
         let (Some(batch), Some(handle)) = (self.open.get_mut(at), self.spec.node.get()) else { return };
         let mut claiming = Claiming { batch: self.first + at as u64, events: Vec::new(), ids: Vec::new() };
-        for event in batch.at(Stage::Unclaimed).collect::<Vec<_>>() {
-            match batch.id(event) {
-                Some(id) => {
-                    claiming.events.push(event as u32);
-                    claiming.ids.push(id);
-                }
-                None => batch.stages[event] = Stage::Admitted,
-            }
+        for (event, id) in batch.progress.at(Stage::Unclaimed).filter_map(|event| Some((event, batch.id(event)?))) {
+            claiming.events.push(event as u32);
+            claiming.ids.push(id);
         }
         if claiming.ids.is_empty() {
-            // Otherwise the claims tell the term.
-            let status = handle.status();
-            batch.term = status.term;
-            if status.role != Role::Leader {
-                self.give_up(at);
-            }
             return;
         }
+        let arrival = batch.forwarded.as_ref().and_then(|forwarded| forwarded.arrival);
         batch.is_claiming = true;
         let ids = claiming.ids.clone();
         let promise = self.claims.promise(claiming);
         // If the node has no room for it, the promise says so.
-        let _ = handle.ask(Request::Claim { ids, answer: Box::new(move |claims| promise.keep(claims)) });
+        let _ = handle.ask(Request::Claim { ids, arrival, answer: Box::new(move |claims| promise.keep(claims)) });
     }
 
     /// Takes answers to claims.
@@ -236,25 +213,29 @@ impl Admission {
             };
             batch.is_claiming = false;
             batch.claim_at = self.now + RETRY_NS;
-            let (mut duplicates, mut is_leading) = (0, true);
-            for (event, claim) in events.into_iter().zip(claims.into_iter().flatten()) {
-                match claim {
-                    Claim::New { term } => {
-                        batch.term = term;
-                        batch.stages[event as usize] = Stage::Admitted;
-                    }
-                    Claim::Duplicate => {
+            let (mut duplicates, mut expired, mut is_leading) = (0, 0, true);
+            for ((event, id), claim) in events.into_iter().zip(ids).zip(claims.into_iter().flatten()) {
+                match batch.progress.claimed(event as usize, claim) {
+                    Verdict::Continue => {}
+                    Verdict::Duplicate => {
                         batch.end(event as usize, AckStatus::REPLICATED.of_duplicate());
                         duplicates += 1;
                     }
-                    Claim::UnderWay => {}
-                    Claim::NotLeading => is_leading = false,
+                    Verdict::Expired => {
+                        batch.end(event as usize, EXPIRED);
+                        expired += 1;
+                    }
+                    Verdict::Return { release } => {
+                        self.releases.extend(release.map(|term| (term, vec![id])));
+                        is_leading = false;
+                    }
                 }
                 count += 1;
             }
-            self.waiting_events -= duplicates;
+            self.waiting_events -= duplicates + expired;
             self.counters.add(Counter::DUPLICATE, duplicates);
-            self.counters.add(Counter::NODE_EVENTS_ENDED, duplicates);
+            self.counters.add(Counter::EVENTS_RETURNED, expired);
+            self.counters.add(Counter::NODE_EVENTS_ENDED, duplicates + expired);
             if !is_leading {
                 self.give_up(at);
             }
@@ -265,9 +246,10 @@ impl Admission {
     /// Lets a batch go back to its node. What is at the worker ends there.
     fn give_up(&mut self, at: usize) {
         let Some(batch) = self.open.get_mut(at) else { return };
-        let claimed = batch.at(Stage::Admitted).filter_map(|event| batch.id(event)).collect();
-        self.releases.push((batch.term, claimed));
-        let waiting: Vec<usize> = batch.at(Stage::Unclaimed).chain(batch.at(Stage::Admitted)).collect();
+        let claimed = batch.progress.at(Stage::Admitted).filter_map(|event| batch.id(event)).collect();
+        self.releases.push((batch.progress.term(), claimed));
+        let waiting: Vec<usize> =
+            batch.progress.at(Stage::Unclaimed).chain(batch.progress.at(Stage::Admitted)).collect();
         waiting.iter().for_each(|event| batch.end(*event, AckStatus::RETURNED));
         batch.forwarded = None;
         self.waiting_events -= waiting.len() as u64;
@@ -285,7 +267,7 @@ impl Admission {
                 self.give_up(at);
                 continue;
             }
-            let admitted: Vec<usize> = batch.at(Stage::Admitted).collect();
+            let admitted: Vec<usize> = batch.progress.at(Stage::Admitted).collect();
             // Later batches of the same node must not overtake one that waits for its first claims.
             if batch.is_claiming {
                 break;
@@ -304,12 +286,12 @@ impl Admission {
     fn push_events(&mut self, at: usize, admitted: &[usize]) -> bool {
         let Self { spec, open, places, free, first, .. } = self;
         let (batch, count) = (&mut open[at], admitted.len());
-        let is_other_term = spec.lane.term() != batch.term && free.len() < places.len();
+        let is_other_term = spec.lane.term() != batch.progress.term() && free.len() < places.len();
         if is_other_term || free.len() < count || spec.ring.room(count) < count {
             return false;
         }
         let (Some(forwarded), Some(mut slot)) = (&batch.forwarded, spec.pool.acquire()) else { return false };
-        spec.lane.set_term(batch.term);
+        spec.lane.set_term(batch.progress.term());
         let bytes = spec.pool.bytes_mut(&mut slot);
         bytes[..forwarded.events.len()].copy_from_slice(&forwarded.events);
         let ordinals = free.split_off(free.len() - count);
@@ -317,7 +299,7 @@ impl Admission {
             places[*ordinal as usize] = (*first + at as u64, *event as u32);
             let length_at = batch.frames[*event].offset as usize - LENGTH_BYTES;
             bytes[length_at..length_at + LENGTH_BYTES].copy_from_slice(&ordinal.to_be_bytes());
-            batch.stages[*event] = Stage::AtWorker;
+            batch.progress.set(*event, Stage::AtWorker);
         }
         let mut maker = spec.pool.seal(slot, count as u32, self.now, Peer::NONE);
         for event in admitted {
@@ -348,7 +330,7 @@ impl Admission {
                 batch.end(event as usize, told);
                 if told.ended() != Ended::Well || told == AckStatus::RETURNED {
                     // A copy of it is taken as new.
-                    self.releases.push((batch.term, vec![id]));
+                    self.releases.push((batch.progress.term(), vec![id]));
                 }
                 if told == AckStatus::RETURNED {
                     self.give_up(at);
@@ -386,7 +368,7 @@ impl Admission {
         for at in 0..self.open.len() {
             let batch = &self.open[at];
             let is_due = batch.forwarded.is_some() && !batch.is_claiming && batch.claim_at <= self.now;
-            if is_due && batch.at(Stage::Unclaimed).next().is_some() {
+            if is_due && batch.progress.at(Stage::Unclaimed).next().is_some() {
                 self.claim(at);
             }
         }

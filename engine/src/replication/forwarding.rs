@@ -2,16 +2,20 @@
 //!
 //! - **Thread**: the cluster's. **In**: a ring from each dispatcher; answers. **Out**: batches for the leader; acknowledgements.
 //! - **Overload**: above `cluster.buffer_bytes` of unanswered events it takes no more from the rings.
-//! - **Invariant**: an event taken is answered by a leader, or becomes a dead letter here: when the engine ends and no leader answers.
+//! - **Invariant**: an event taken is answered by a leader, or becomes a dead letter here: when the engine ends and no leader answers, or
+//!   when it has waited too long for the leader to check its id.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use eventstream_cluster::driver::Request;
+use eventstream_cluster::transport::Arrival;
 
-use super::batch::{BATCH_BYTES, Statuses, frame_bytes, push_frame};
+use super::batch::{BATCH_BYTES, EXPIRED, Statuses, frame_bytes, frames_of, push_frame};
+use super::input_clock::{Date, InputClock};
 use super::link::{Lane, NodeLink};
 use super::promise::Answers;
 use crate::acks::{AckRequest, AckSender, AckStatus};
@@ -31,6 +35,10 @@ const BURST: usize = 1024;
 const SMALL_BATCHES: usize = 8;
 /// How soon to offer a batch again for which there was no room, or no node.
 const RETRY_NS: Nanos = 1_000_000;
+/// All events of a batch count as being as old as its first, so it takes none that are more than this younger.
+const BATCH_SPAN_NS: Nanos = 100_000_000;
+/// The text of the dead letter of an expired event.
+const EXPIRED_TEXT: &str = "waited too long for the cluster's leader to check its id; it may be in the stream already";
 
 /// What the agent is made of.
 pub struct ForwardingSpec {
@@ -60,12 +68,23 @@ struct Batch {
     frames: Vec<u8>,
     /// One for each event.
     requests: Vec<Option<AckRequest>>,
+    /// Of its first event.
+    date: Date,
+}
+
+impl Batch {
+    fn close(self) -> Sending {
+        Sending { frames: self.frames.into(), requests: self.requests, date: self.date, is_expired: false }
+    }
 }
 
 /// A batch that was handed to the node.
 struct Sending {
     frames: Bytes,
     requests: Vec<Option<AckRequest>>,
+    date: Date,
+    /// The leader has refused these events as too old.
+    is_expired: bool,
 }
 
 /// The agent.
@@ -73,8 +92,10 @@ pub struct Forwarding {
     spec: ForwardingSpec,
     releaser: Releaser,
     filling: Batch,
-    /// The node has not taken it yet.
-    refused: Option<Sending>,
+    /// Batches that the node has not taken yet, oldest first.
+    queued: VecDeque<Sending>,
+    input_clock: InputClock,
+    log_time_ns: u64,
     /// By number, from `first` on. `None`: answered.
     sent: VecDeque<Option<Sending>>,
     first: u64,
@@ -99,7 +120,9 @@ impl Forwarding {
             answers: Answers::new(spec.waker.clone()),
             spec,
             filling: Batch::default(),
-            refused: None,
+            queued: VecDeque::new(),
+            input_clock: InputClock::default(),
+            log_time_ns: 0,
             sent: VecDeque::new(),
             first: 0,
             unanswered: 0,
@@ -123,17 +146,22 @@ impl Forwarding {
     }
 
     /// Takes events off the rings as far as there is memory, and their frames return to their pools at once.
-    fn take_in(&mut self) -> usize {
+    fn take_in(&mut self, date: Date) -> usize {
         let mut count = 0;
         for ring in 0..self.spec.rings.len() {
             for _ in 0..self.spec.rings[ring].available(BURST) {
-                if self.held_bytes >= self.spec.buffer_bytes || self.refused.is_some() {
+                if self.held_bytes >= self.spec.buffer_bytes {
                     break;
                 }
                 let Some(event) = self.spec.rings[ring].take() else { break };
                 let bytes = frame_bytes(event.length() as usize);
-                if !self.filling.requests.is_empty() && self.filling.frames.len() + bytes > BATCH_BYTES {
-                    self.send();
+                let is_over = self.filling.frames.len() + bytes > BATCH_BYTES
+                    || date.clock_ns > self.filling.date.clock_ns + BATCH_SPAN_NS;
+                if is_over {
+                    self.close_batch();
+                }
+                if self.filling.requests.is_empty() {
+                    self.filling.date = date;
                 }
                 self.filling.requests.push(self.spec.acks.request(&event, &self.spec.frames));
                 push_frame(&mut self.filling.frames, self.spec.frames.bytes(&event));
@@ -144,27 +172,29 @@ impl Forwarding {
             self.spec.rings[ring].release();
         }
         self.counters.add(Counter::taken(Class::Transactional), count as u64);
-        self.spec.waits.store(self.held_bytes >= self.spec.buffer_bytes || self.refused.is_some(), Ordering::Relaxed);
+        self.spec.waits.store(self.held_bytes >= self.spec.buffer_bytes, Ordering::Relaxed);
         count
     }
 
-    /// Hands a batch to the node.
-    fn send(&mut self) {
-        let Batch { frames, requests } = std::mem::take(&mut self.filling);
-        self.offer(Sending { frames: frames.into(), requests });
+    fn close_batch(&mut self) {
+        if !self.filling.requests.is_empty() {
+            self.queued.push_back(std::mem::take(&mut self.filling).close());
+        }
     }
 
-    fn offer(&mut self, batch: Sending) {
-        let promise = self.answers.promise(self.first + self.sent.len() as u64);
-        let taken = self.spec.node.get().is_some_and(|handle| {
-            let answer = Box::new(move |answer| promise.keep(answer));
-            handle.forward(batch.frames.clone(), answer).is_ok()
-        });
-        if taken {
+    /// Hands batches to the node for as long as it takes them.
+    fn offer(&mut self) {
+        while let Some(handle) = self.spec.node.get()
+            && let Some(batch) = self.queued.pop_front()
+        {
+            let promise = self.answers.promise(self.first + self.sent.len() as u64);
+            let (now, waited) = (Instant::now(), Duration::from_nanos(self.now.saturating_sub(batch.date.clock_ns)));
+            let arrival = Arrival { at: now.checked_sub(waited).unwrap_or(now), log_time_ns: batch.date.log_time_ns };
+            if handle.forward(batch.frames.clone(), arrival, Box::new(move |answer| promise.keep(answer))).is_err() {
+                return self.queued.push_front(batch);
+            }
             self.sent.push_back(Some(batch));
             self.unanswered += 1;
-        } else {
-            self.refused = Some(batch);
         }
     }
 
@@ -189,13 +219,22 @@ impl Forwarding {
 
     fn end(&mut self, batch: Sending, answer: &[u8]) -> usize {
         let events = batch.requests.len();
-        for (event, request) in batch.requests.into_iter().enumerate() {
-            if let Some(request) = request {
-                self.spec.acks.acknowledge(request, Statuses::of(answer, event));
+        let mut expired = Batch::default();
+        for (event, (request, frame)) in batch.requests.into_iter().zip(frames_of(&batch.frames)).enumerate() {
+            let status = Statuses::of(answer, event);
+            if status == EXPIRED {
+                expired.frames.extend_from_slice(frame);
+                expired.requests.push(request);
+            } else if let Some(request) = request {
+                self.spec.acks.acknowledge(request, status);
             }
         }
-        self.counters.add(Counter::EVENTS_FORWARDED, events as u64);
-        self.forget(batch.frames.len(), events);
+        let forwarded = events - expired.requests.len();
+        self.counters.add(Counter::EVENTS_FORWARDED, forwarded as u64);
+        self.forget(batch.frames.len() - expired.frames.len(), forwarded);
+        if forwarded < events {
+            self.given_up.push_back((Sending { is_expired: true, ..expired.close() }, 0));
+        }
         events
     }
 
@@ -221,10 +260,9 @@ impl Forwarding {
             }
         };
         if self.now >= give_up_at {
-            let Batch { frames, requests } = std::mem::take(&mut self.filling);
-            let filling = Some(Sending { frames: frames.into(), requests }).filter(|batch| !batch.requests.is_empty());
+            self.close_batch();
             let sent = self.sent.iter_mut().filter_map(Option::take);
-            self.given_up.extend(sent.chain(self.refused.take()).chain(filling).map(|batch| (batch, 0)));
+            self.given_up.extend(sent.chain(self.queued.drain(..)).map(|batch| (batch, 0)));
             self.unanswered = 0;
         }
     }
@@ -274,12 +312,18 @@ impl Forwarding {
         drop(maker);
         for (event, request) in events.into_iter().zip(requests) {
             let Self { spec, counters, releaser, .. } = self;
-            spec.dead_letters.explain_no_quorum();
-            let letter = (Class::Transactional, DeadLetterReason::LinkFull, None);
+            let reason = if batch.is_expired {
+                spec.dead_letters.explain(EXPIRED_TEXT);
+                DeadLetterReason::Rejected
+            } else {
+                spec.dead_letters.explain_no_quorum();
+                DeadLetterReason::LinkFull
+            };
+            let letter = (Class::Transactional, reason, None);
             let status = match spec.dead_letters.send(event, letter, self.now, counters, releaser) {
                 // The agent that writes it acknowledges it.
                 Sent::Later => continue,
-                Sent::Kept(_) => AckStatus::dead_lettered(DeadLetterReason::LinkFull),
+                Sent::Kept(_) => AckStatus::dead_lettered(reason),
                 Sent::Lost(reason, _) => AckStatus::lost(reason),
             };
             if let Some(request) = request.take() {
@@ -301,13 +345,13 @@ impl Agent for Forwarding {
         self.now = cycle.now;
         off_data_path(|| {
             let mut work = self.hear();
-            if let Some(batch) = self.refused.take() {
-                self.offer(batch);
+            let now = Date { clock_ns: self.now, log_time_ns: self.log_time_ns };
+            let date = self.input_clock.cycle(now, self.spec.waits.load(Ordering::Relaxed), work > 0);
+            work += self.take_in(date);
+            if self.unanswered + self.queued.len() < SMALL_BATCHES {
+                self.close_batch();
             }
-            work += self.take_in();
-            if !self.filling.requests.is_empty() && self.refused.is_none() && self.unanswered < SMALL_BATCHES {
-                self.send();
-            }
+            self.offer();
             self.drain();
             work += self.bury();
             self.spec.acks.publish();
@@ -317,6 +361,7 @@ impl Agent for Forwarding {
 
     fn housekeeping(&mut self, _now: Nanos) {
         self.spec.node.look();
+        self.log_time_ns = self.spec.node.get().map_or(0, |handle| handle.status().applied.time_ns);
         self.spec.pool.reclaim();
         self.spec.pool.publish_gauges();
         self.held.store(self.held_events, Ordering::Release);
@@ -324,7 +369,7 @@ impl Agent for Forwarding {
     }
 
     fn blocking(&self) -> Blocking {
-        let waits = self.refused.is_some() || !self.given_up.is_empty();
+        let waits = !self.queued.is_empty() || !self.given_up.is_empty();
         let retry = waits.then_some(self.now + RETRY_NS);
         let give_up = self.give_up_at.filter(|at| self.held_events > 0 && *at > self.now);
         retry.into_iter().chain(give_up).min().map_or(Blocking::Allowed, Blocking::Until)

@@ -18,6 +18,7 @@
 mod admission;
 mod batch;
 mod forwarding;
+mod input_clock;
 mod link;
 mod names;
 mod operator;

@@ -43,7 +43,7 @@ use crate::node::{Change, Claim, Node, NodeOptions, Place, Records, Refused, Rol
 use crate::transport::wire::operation::What;
 use crate::transport::wire::{Hello, Membership};
 use crate::transport::{
-    ForwardedEvents, Forwarder, Notify, Operated, Operator, PeerTls, Started, Transport, TransportOptions,
+    Arrival, ForwardedEvents, Forwarder, Notify, Operated, Operator, PeerTls, Started, Transport, TransportOptions,
 };
 use disk_thread::DiskThread;
 use raft_thread::{Clock, RaftThread};
@@ -79,8 +79,8 @@ pub type Applied = Box<dyn FnMut(&Log, &Tip) + Send>;
 pub type Answer<T> = Box<dyn FnOnce(T) + Send>;
 
 pub enum Request {
-    /// See [`Node::claim`].
-    Claim { ids: Vec<EventId>, answer: Answer<Vec<Claim>> },
+    /// See [`Node::claim`]. Events without an arrival count as new.
+    Claim { ids: Vec<EventId>, arrival: Option<Arrival>, answer: Answer<Vec<Claim>> },
     /// See [`Node::release`].
     Release { term: u64, ids: Vec<EventId> },
     /// See [`Node::propose`]. The answer comes once it is decided what became of the entry.
@@ -154,8 +154,8 @@ pub struct Handle {
 
 impl Handle {
     /// Brings events to the leader. See [`Forwarder::forward`].
-    pub fn forward(&self, events: Bytes, answer: Answer<Bytes>) -> Result<(), Bytes> {
-        self.forwarder.forward(events, answer)
+    pub fn forward(&self, events: Bytes, arrival: Arrival, answer: Answer<Bytes>) -> Result<(), Bytes> {
+        self.forwarder.forward(events, arrival, answer)
     }
 
     /// Never waits. The request comes back if too many wait already, or the node has ended.

@@ -14,7 +14,7 @@ impl<R: Records> RaftThread<R> {
     pub(super) fn operate(&mut self, what: Option<What>, answer: oneshot::Sender<Operated>) -> Result<(), Stopped> {
         let mut state = self.state();
         let change = match what {
-            None => return done(answer, Ok(state)),
+            None | Some(What::Read(_)) => return done(answer, Ok(state)),
             Some(What::Compare(index)) => {
                 state.checksum = self.node.log().tip_at(index).map(|tip| tip.running);
                 return done(answer, Ok(state));
@@ -63,6 +63,8 @@ impl<R: Records> RaftThread<R> {
             next_offset: applied.next_offset,
             write_p99_us: self.disk.times.p99_us(),
             checksum: None,
+            read: None,
+            first: node.log().first(),
         }
     }
 }

@@ -152,7 +152,10 @@ impl<R: Records> RaftThread<R> {
 
     fn serve(&mut self, request: Request) -> Result<(), Stopped> {
         match request {
-            Request::Claim { ids, answer } => answer(ids.iter().map(|id| self.node.claim(id)).collect()),
+            Request::Claim { ids, arrival, answer } => {
+                let age = arrival.map(|arrival| arrival.age()).unwrap_or_default();
+                answer(ids.iter().map(|id| self.node.claim(id, age)).collect());
+            }
             Request::Release { term, ids } => ids.iter().for_each(|id| self.node.release(term, id)),
             Request::Propose { term, records, events, answer } => {
                 let proposed = self.node.propose(self.clock.now_ns(), term, records, events);

@@ -327,11 +327,12 @@ impl Log {
         }
     }
 
-    /// The latest state from which the entries up to now have all ids of the window. What follows it has to be applied again.
+    /// The latest state from which the entries up to now have all ids that are remembered, which is for two windows. What follows it has to be applied again.
     pub fn state_before_window(&self, commit: u64) -> State {
         let now_ns = self.tip_at(commit).map_or(0, |tip| tip.time_ns);
         let indexes = self.segments.iter().take(self.indexed).filter_map(|segment| segment.index.as_ref());
-        let is_old = |index: &&Index| index.state.tip.time_ns.saturating_add(self.options.window_ns) < now_ns;
+        let kept_ns = self.options.window_ns.saturating_mul(2);
+        let is_old = |index: &&Index| index.state.tip.time_ns.saturating_add(kept_ns) < now_ns;
         indexes.take_while(is_old).last().map_or_else(|| self.base.clone(), |index| index.state.clone())
     }
 

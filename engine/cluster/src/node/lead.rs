@@ -7,7 +7,7 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 
 use super::{Node, Records, Stopped};
 use crate::format::{Kind, POSITIONS_BYTES_MAX, Stamp, State, Tip};
-use crate::ids::EventId;
+use crate::ids::{Age, EventId, Lookup};
 use crate::mend::{Mend, in_place};
 
 /// Where a proposed entry stands. Another leader's entry may come to stand at the same index and offsets, but never with the same term.
@@ -28,6 +28,8 @@ pub enum Claim {
     UnderWay,
     /// A copy is committed: the event can be answered as replicated.
     Duplicate,
+    /// The event has waited too long to be checked for duplicates, and must not be logged.
+    Expired,
     /// This node does not lead, or does not know all committed ids yet.
     NotLeading,
 }
@@ -155,14 +157,13 @@ impl<R: Records> Node<R> {
     }
 
     /// Asks for the right to log an event with this id. An old time does no harm here: ids are then known for longer.
-    pub fn claim(&mut self, id: &EventId) -> Claim {
+    pub fn claim(&mut self, id: &EventId, age: Age) -> Claim {
         let Some(term) = self.lead.term.filter(|_| self.lead.admits) else { return Claim::NotLeading };
-        if self.ids.contains(id, self.lead.log_time_ns(self.now_ns)) {
-            Claim::Duplicate
-        } else if self.lead.claims.insert(*id) {
-            Claim::New { term }
-        } else {
-            Claim::UnderWay
+        match self.ids.look_up(id, self.lead.log_time_ns(self.now_ns), age) {
+            Lookup::Committed => Claim::Duplicate,
+            Lookup::Unknown => Claim::Expired,
+            Lookup::Absent if self.lead.claims.insert(*id) => Claim::New { term },
+            Lookup::Absent => Claim::UnderWay,
         }
     }
 

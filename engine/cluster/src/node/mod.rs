@@ -146,7 +146,7 @@ impl<R: Records> Node<R> {
     ) -> Result<Self, OpenError> {
         let (mut log, commit) = Log::open(disk, reader, options.log.clone(), options.seed)?;
         let mut state = log.state_before_window(commit);
-        let mut ids = CommittedIds::new(options.log.window_ns, options.ids_max);
+        let mut ids = CommittedIds::new(options.log.window_ns, options.ids_max, &state.tip);
         let first = state.tip.index + 1;
         let mut states = Vec::new();
         let replayed = log.walk(first, commit, |head, payload, _| {

@@ -86,7 +86,7 @@ impl<R: Records> Node<R> {
                 self.raft.on_persist_ready(persisted.ready);
                 self.raft.advance_apply_to(state.tip.index);
                 // The entries that follow bring the ids of the window.
-                self.ids = CommittedIds::new(self.options.log.window_ns, self.options.ids_max);
+                self.ids = CommittedIds::new(self.options.log.window_ns, self.options.ids_max, &state.tip);
                 self.state = state;
             }
         }

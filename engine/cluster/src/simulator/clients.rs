@@ -3,7 +3,7 @@
 use super::machine::Machine;
 use super::records;
 use super::world::World;
-use crate::ids::EventId;
+use crate::ids::{Age, EventId};
 use crate::node::{Claim, Refused};
 
 #[derive(Debug, Default)]
@@ -73,12 +73,13 @@ impl World<'_> {
         let Some(node) = &mut self.machines[machine].node else { return };
         let (mut claimed, mut known, mut claimed_in) = (Vec::new(), Vec::new(), 0);
         for id in ids {
-            match node.claim(id) {
+            match node.claim(id, Age::default()) {
                 Claim::New { term } => {
                     claimed_in = term;
                     claimed.push(*id);
                 }
                 Claim::Duplicate => known.push(*id),
+                Claim::Expired => panic!("an event that has not waited is expired"),
                 Claim::UnderWay | Claim::NotLeading => {}
             }
         }

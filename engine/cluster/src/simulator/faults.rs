@@ -17,6 +17,8 @@ pub enum Fault {
     Pause,
     /// All links of a node, both ways.
     Isolate,
+    /// The same for one to three deduplication windows.
+    IsolateLong,
     /// One link, one way.
     CutLink,
     /// One link, one way, again and again.
@@ -72,6 +74,7 @@ impl Profile {
             (Fault::PowerCutEverywhere, 2),
             (Fault::Pause, 4),
             (Fault::Isolate, 4),
+            (Fault::IsolateLong, 1),
             (Fault::CutLink, 3),
             (Fault::LinkFlaps, 2),
             (Fault::DiskHangs, 2),
@@ -146,7 +149,10 @@ impl World<'_> {
             Fault::PowerCut => self.stop(at, true),
             Fault::PowerCutEverywhere => (0..self.machines.len()).for_each(|at| self.stop(at, true)),
             Fault::Pause => self.machines[at].paused_until = until,
-            Fault::Isolate => {
+            Fault::Isolate | Fault::IsolateLong => {
+                let window = self.profile.window * TICK;
+                let until =
+                    if fault == Fault::Isolate { until } else { self.time + self.random.u64(window..3 * window) };
                 let id = at as u64 + 1;
                 for other in 1..=self.machines.len() as u64 {
                     let cut = Cut { until, period: u64::MAX };

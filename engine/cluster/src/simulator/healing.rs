@@ -70,6 +70,7 @@ impl World<'_> {
                 || machine.node.as_ref().is_some_and(|node| node.state().tip == tip && node.log().tip() == tip)
         };
         self.clients.iter().all(|client| client.is_answered())
+            && self.are_feeds_acknowledged()
             && self.truth.state.members.values().all(|member| member.votes)
             && self.member_machines().all(|machine| !machine.is_lost && is_equal(machine))
     }

@@ -9,6 +9,7 @@
 //! truth     what is committed, and what must hold of it
 //! machine   a node with its disk and its clock
 //! clients   senders that repeat what is not answered
+//! feeds     events that wait at any node, and their admission at the leader
 //! world     time, network, and the machines in it
 //! faults    what goes wrong, and when
 //! operator  replaces lost members, and changes others
@@ -18,6 +19,7 @@
 mod clients;
 mod disk;
 mod faults;
+mod feeds;
 mod healing;
 mod machine;
 mod operator;
@@ -49,6 +51,7 @@ pub struct Summary {
     pub entries: u64,
     pub events_answered: u64,
     pub duplicates: u64,
+    pub expired: u64,
     pub terms: u64,
     pub starts: u64,
     pub snapshots: u64,
@@ -58,11 +61,21 @@ pub struct Summary {
 
 impl std::ops::AddAssign for Summary {
     fn add_assign(&mut self, other: Self) {
-        let Self { entries, events_answered, duplicates, terms, starts, snapshots, members_changed, disks_lost } =
-            other;
+        let Self {
+            entries,
+            events_answered,
+            duplicates,
+            expired,
+            terms,
+            starts,
+            snapshots,
+            members_changed,
+            disks_lost,
+        } = other;
         self.entries += entries;
         self.events_answered += events_answered;
         self.duplicates += duplicates;
+        self.expired += expired;
         self.terms += terms;
         self.starts += starts;
         self.snapshots += snapshots;

@@ -9,6 +9,9 @@ const HEAD_BYTES: usize = 4 + 8 + 8 + 16;
 #[derive(Clone, Copy, Debug)]
 pub struct TestRecords;
 
+/// Stands in the record of an event without an id.
+pub const NO_ID: EventId = [0xff; 16];
+
 /// An id made of the client's number and of how many events it had sent.
 pub fn id(client: u64, number: u64) -> EventId {
     let mut id = [0; 16];
@@ -52,6 +55,6 @@ impl Records for TestRecords {
     }
 
     fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(&EventId)) {
-        decode(records).iter().for_each(|(_, _, id)| each(id));
+        decode(records).iter().filter(|(_, _, id)| *id != NO_ID).for_each(|(_, _, id)| each(id));
     }
 }

@@ -34,6 +34,8 @@ const HANDLING: Profile = Profile {
 /// Leaders that are paused for so short a time that they stay leaders.
 const PAUSING: Profile =
     Profile { nodes: &[3], faults: &[(Fault::Pause, 1)], fault_interval: 20, send_interval: 3, window: 100, ..GENERAL };
+/// Nodes that are cut off for longer than the window, while feeds keep arriving.
+const WAITING: Profile = Profile { faults: &[(Fault::IsolateLong, 1)], fault_interval: 300, window: 150, ..GENERAL };
 /// New nodes over a bad network.
 const JOINING: Profile =
     Profile { faults: &[(Fault::Resize, 2), (Fault::DiskIsWiped, 1)], fault_interval: 100, losses: 100, ..GENERAL };
@@ -75,6 +77,12 @@ fn seeds() {
         })
     });
     println!("{count} clusters in {:.1} s: {total:?}", started.elapsed().as_secs_f64());
+}
+
+#[test]
+fn outages_longer_than_the_window_expire_events_and_double_none() {
+    let expired = |seed| run(seed, &WAITING, false).unwrap_or_else(|error| panic!("seed {seed}: {error}")).expired;
+    assert!((0..20).map(expired).sum::<u64>() > 0);
 }
 
 /// A failure that does not replay is hard to mend: raft itself draws numbers that no seed decides.
@@ -128,6 +136,8 @@ needed! {
     a_claim_of_an_old_term_is_not_proposed: ClaimsHaveTerms, TWICE, HANDLING;
     releasing_a_claim_forgets_no_committed_id: ClaimsApart, TWICE, HANDLING;
     claims_end_with_their_term: ClaimsEndWithTerm, STUCK, HANDLING;
+    a_batch_of_duplicates_and_events_without_ids_has_a_term: BatchesHaveTerms, STUCK, GENERAL;
+    a_backlog_is_not_logged_again: WaitingCounts, "after a wait", WAITING;
     ids_expire_by_the_time_in_the_log: LogTime, TWICE, GENERAL;
     entries_are_dated_by_the_clock_and_not_by_the_last_tick: EntriesAreDated, TWICE, PAUSING;
     nothing_younger_than_the_window_is_deleted: WindowIsKept, TWICE, Profile { retention_bytes: 25_000, window: 2000, ..GENERAL };

@@ -21,6 +21,8 @@ pub struct Truth {
     committed: BTreeMap<EventId, (u64, u64)>,
     /// Of each proposed entry: how far back the leader promised to find duplicates, and when that was.
     windows: BTreeMap<(u64, u64), (u64, u64)>,
+    /// Of each entry with forwarded events: the true time at which they arrived at their node.
+    arrivals: BTreeMap<(u64, u64), u64>,
     votes: BTreeMap<(u64, u64), u64>,
     leaders: BTreeMap<u64, u64>,
     /// Index of the last change of members.
@@ -65,7 +67,11 @@ impl Truth {
         self.windows.insert((place.index, place.term), (window, time));
     }
 
-    /// Takes in the next entry that a node has applied. Invariant 2: no id is logged twice within the window.
+    pub fn note_arrival(&mut self, place: &Place, time: u64) {
+        self.arrivals.insert((place.index, place.term), time);
+    }
+
+    /// Takes in the next entry that a node has applied. Invariant 2: no id is logged twice within the window, or while a copy waits at a node.
     pub fn add(&mut self, entry: &Entry) -> Result<(), Violation> {
         let stamp = Stamp::of(entry);
         let before = self.state.tip;
@@ -79,11 +85,18 @@ impl Truth {
                         entry.index
                     ));
                 }
+                if id == records::NO_ID {
+                    continue;
+                }
                 let last = self.committed.insert(id, (tip.time_ns, time));
                 // Clocks may run a hundredth faster than the true time.
                 let is_within = |(log_time, true_time): (u64, u64)| {
                     tip.time_ns - log_time <= window || (time - true_time) * 102 / 100 <= window
                 };
+                let arrived = self.arrivals.get(&(entry.index, entry.term));
+                if last.zip(arrived).is_some_and(|((_, logged), arrived)| logged >= *arrived) {
+                    return Err(format!("id {id:?} is logged again after a wait, by entry {}", entry.index));
+                }
                 if last.is_some_and(is_within) {
                     return Err(format!("id {id:?} is logged again by entry {} of term {}", entry.index, entry.term));
                 }

@@ -7,6 +7,7 @@ use fastrand::Rng;
 use raft::eraftpb::{Message, MessageType};
 
 use super::clients::{Client, Handled};
+use super::feeds::Feeds;
 use super::machine::Machine;
 use super::records::TestRecords;
 use super::truth::{Truth, Violation};
@@ -29,7 +30,7 @@ pub struct Cut {
 }
 
 impl Cut {
-    fn loses(&self, time: u64) -> bool {
+    pub fn loses(&self, time: u64) -> bool {
         time < self.until && (time / self.period).is_multiple_of(2)
     }
 }
@@ -57,6 +58,8 @@ enum Event {
     Start {
         machine: usize,
     },
+    Feed,
+    Forward,
     Fault,
     Operate,
 }
@@ -91,6 +94,7 @@ pub struct World<'p> {
     pub time: u64,
     pub machines: Vec<Machine>,
     pub clients: Vec<Client>,
+    pub feeds: Feeds,
     pub truth: Truth,
     pub summary: Summary,
     /// Broken links by sender and receiver.
@@ -121,6 +125,7 @@ impl<'p> World<'p> {
             time: 0,
             machines: Vec::new(),
             clients: (0..3).map(|_| Client::default()).collect(),
+            feeds: Feeds::default(),
             truth: Truth::default(),
             summary: Summary::default(),
             cut: BTreeMap::new(),
@@ -146,6 +151,8 @@ impl<'p> World<'p> {
         }
         (0..this.clients.len()).for_each(|client| this.after(TICK, Event::Send { client }));
         this.after(TICK * profile.fault_interval, Event::Fault);
+        this.after(TICK, Event::Feed);
+        this.after(TICK, Event::Forward);
         this.after(TICK, Event::Operate);
         this
     }
@@ -232,6 +239,19 @@ impl<'p> World<'p> {
                 Some(machine)
             }
             Event::Start { machine } => self.start(machine),
+            Event::Feed => {
+                if !self.is_healed {
+                    self.feed();
+                    let delay = 1 + self.random.u64(..8 * self.profile.send_interval * TICK);
+                    self.after(delay, Event::Feed);
+                }
+                None
+            }
+            Event::Forward => {
+                self.forward();
+                self.after(2 * TICK, Event::Forward);
+                None
+            }
             Event::Fault => {
                 if !self.is_healed {
                     self.go_wrong();
@@ -414,7 +434,7 @@ impl<'p> World<'p> {
     }
 
     /// Takes what a node has done, and checks it.
-    fn collect(&mut self, at: usize) {
+    pub fn collect(&mut self, at: usize) {
         let Some(node) = &mut self.machines[at].node else { return };
         let output = node.take_output();
         if let Err(violation) = self.check_applied(at) {

@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use fastrand::Rng;
@@ -17,7 +18,6 @@ use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::Status;
 
-use super::Shared;
 use super::call::{open, pause};
 use super::connection::HANDSHAKE_TIME;
 use super::take::{FORWARDED_AHEAD, take};
@@ -25,6 +25,7 @@ use super::wire::forward_answer::Content as Answered;
 use super::wire::forward_frame::Content as Frame;
 use super::wire::peer_client::PeerClient;
 use super::wire::{Answer, Batch, ForwardAnswer, ForwardFrame};
+use super::{Arrival, Shared};
 
 /// Batches that are sent and not answered. The leader's program decides how many it handles at a time.
 const UNANSWERED_MAX: usize = 256;
@@ -35,6 +36,7 @@ type Answers = Pin<Box<dyn Stream<Item = Result<ForwardAnswer, Status>> + Send>>
 
 struct Waiting {
     events: Bytes,
+    arrival: Arrival,
     answer: Box<dyn FnOnce(Bytes) + Send>,
 }
 
@@ -55,11 +57,11 @@ impl Forwarder {
 
     /// Keeps events until the leader's program has answered them, with the bytes that it chose. Never waits: the events come back if too many wait
     /// already, or if they are more than a message can carry. `answer` must not wait either, and is dropped without a call when the node ends.
-    pub fn forward(&self, events: Bytes, answer: Box<dyn FnOnce(Bytes) + Send>) -> Result<(), Bytes> {
+    pub fn forward(&self, events: Bytes, arrival: Arrival, answer: Box<dyn FnOnce(Bytes) + Send>) -> Result<(), Bytes> {
         if events.len() > self.bytes_max {
             return Err(events);
         }
-        self.batches.try_send(Waiting { events, answer }).map_err(|refused| refused.into_inner().events)
+        self.batches.try_send(Waiting { events, arrival, answer }).map_err(|refused| refused.into_inner().events)
     }
 }
 
@@ -85,10 +87,12 @@ impl Unanswered {
         self.batches.len() < UNANSWERED_MAX
     }
 
-    fn next(&mut self) -> Option<Batch> {
-        let events = self.batches.get(self.sent)?.as_ref()?.events.clone();
+    /// Returns the next batch for the call that began at `begun`.
+    fn next(&mut self, begun: Instant) -> Option<Batch> {
+        let waiting = self.batches.get(self.sent)?.as_ref()?;
+        let (events, waited) = (waiting.events.clone(), Some(waiting.arrival.to_wire(begun)));
         self.sent += 1;
-        Some(Batch { number: self.first + self.sent as u64 - 1, events })
+        Some(Batch { number: self.first + self.sent as u64 - 1, events, waited })
     }
 
     /// Takes the batch out that an answer is for. The leader may answer each once.
@@ -150,7 +154,7 @@ async fn serve(
     frames: mpsc::Sender<ForwardFrame>,
     mut answers: Answers,
 ) -> bool {
-    let mut has_answered = false;
+    let (mut has_answered, begun) = (false, Instant::now());
     loop {
         let has_more = unanswered.sent < unanswered.batches.len();
         tokio::select! {
@@ -164,7 +168,7 @@ async fn serve(
                 }
                 _ => return has_answered,
             },
-            place = frames.reserve(), if has_more => match (place, unanswered.next()) {
+            place = frames.reserve(), if has_more => match (place, unanswered.next(begun)) {
                 (Ok(place), Some(batch)) => place.send(ForwardFrame { content: Some(Frame::Batch(batch)) }),
                 _ => return has_answered,
             },
@@ -178,11 +182,12 @@ mod tests {
     use super::*;
 
     fn waiting(name: &'static str) -> Option<Waiting> {
-        Some(Waiting { events: Bytes::from_static(name.as_bytes()), answer: Box::new(|_| {}) })
+        let arrival = Arrival { at: Instant::now(), log_time_ns: 0 };
+        Some(Waiting { events: Bytes::from_static(name.as_bytes()), arrival, answer: Box::new(|_| {}) })
     }
 
     fn send_all(unanswered: &mut Unanswered) -> Vec<(u64, Bytes)> {
-        std::iter::from_fn(|| unanswered.next()).map(|batch| (batch.number, batch.events)).collect()
+        std::iter::from_fn(|| unanswered.next(Instant::now())).map(|batch| (batch.number, batch.events)).collect()
     }
 
     #[test]

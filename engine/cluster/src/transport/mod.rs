@@ -8,6 +8,7 @@
 //!   if it names the right cluster, and can change the log at will: then only the nodes may reach the port. What a node sends is read as
 //!   raft's messages only after its Hello was accepted. A message is refused above the size that the largest entry needs.
 
+mod arrival;
 pub(crate) mod call;
 pub(crate) mod connection;
 mod forward;
@@ -21,6 +22,7 @@ mod take;
 mod tests;
 pub mod wire;
 
+pub use arrival::Arrival;
 pub use connection::PeerTls;
 pub use forward::Forwarder;
 pub use hello::PROTOCOL;

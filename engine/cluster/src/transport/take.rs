@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -13,6 +14,7 @@ use tokio_stream::{Stream, StreamExt as _};
 use tonic::Status;
 
 use super::Notify;
+use super::arrival::{Arrival, Transit};
 use super::wire::forward_answer::Content as Answered;
 use super::wire::forward_frame::Content as Frame;
 use super::wire::{Answer, ForwardAnswer, ForwardFrame};
@@ -42,6 +44,8 @@ impl Call {
 /// up: the node that brought them brings them again, to whichever node leads then.
 pub struct Forwarded {
     pub events: Bytes,
+    /// `None` if the node is of a version that does not report it.
+    pub arrival: Option<Arrival>,
     number: u64,
     call: Arc<Call>,
     is_answered: bool,
@@ -102,15 +106,16 @@ pub async fn take(
     answers: Answers,
 ) {
     let call = Arc::new(Call { answers, is_over: AtomicBool::new(false) });
-    let mut expected = 0;
+    let (mut expected, mut transit) = (0, Transit::new(Instant::now()));
     while let Some(Ok(frame)) = frames.next().await {
         let Some(Frame::Batch(batch)) = frame.content.filter(|_| !call.is_over.load(Ordering::Relaxed)) else { break };
         if batch.number != expected {
             return call.end(Status::invalid_argument(format!("batch {} came instead of {expected}", batch.number)));
         }
         expected += 1;
+        let arrival = batch.waited.map(|waited| transit.arrival(&waited, Instant::now()));
         let forwarded =
-            Forwarded { events: batch.events, number: batch.number, call: call.clone(), is_answered: false };
+            Forwarded { events: batch.events, arrival, number: batch.number, call: call.clone(), is_answered: false };
         // One that the program does not take any more gives itself up.
         let _ = program.send(forwarded).await;
         notify();
@@ -135,7 +140,7 @@ mod tests {
         let program = (program, Arc::new(|| {}) as Notify);
         runtime.spawn(take(program, ReceiverStream::new(incoming).map(Ok), answers));
         for number in numbers {
-            let batch = Batch { number: *number, events: Bytes::new() };
+            let batch = Batch { number: *number, events: Bytes::new(), waited: None };
             frames.blocking_send(ForwardFrame { content: Some(Frame::Batch(batch)) }).unwrap();
         }
         let mut events = ForwardedEvents(events);

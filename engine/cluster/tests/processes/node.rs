@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use eventstream_cluster::driver::{Answer, Applied, Driver, DriverOptions, Handle, Proposed, Request};
 use eventstream_cluster::founding::{self, FoundingOptions};
-use eventstream_cluster::transport::ForwardedEvents;
+use eventstream_cluster::transport::{Arrival, ForwardedEvents};
 use eventstream_cluster::{Change, Claim, EventId};
 
 use crate::cluster::{NODES, PEER_PORT, TEST_PORT};
@@ -123,7 +123,8 @@ fn serve(stream: &TcpStream, handle: &Handle, delivered: &AtomicU64, stop: &Sync
             ("forward", ids) => {
                 let ids = ids.split(' ').flat_map(|id| u128::from(id.parse::<u64>().unwrap()).to_be_bytes());
                 let (answer, answered) = channel();
-                let taken = handle.forward(ids.collect(), Box::new(move |value| drop(answer.send(value))));
+                let arrival = Arrival { at: std::time::Instant::now(), log_time_ns: 0 };
+                let taken = handle.forward(ids.collect(), arrival, Box::new(move |value| drop(answer.send(value))));
                 let answer = taken.ok().and_then(|()| answered.recv().ok()).unwrap_or_default();
                 // The sender may stay with this node.
                 format!("{} {}", String::from_utf8_lossy(&answer), status.node)
@@ -207,7 +208,7 @@ fn change(handle: &Handle, change: Change) -> String {
 /// Logs what is not logged yet, and tells for each id whether it is now.
 fn send(handle: &Handle, ids: Vec<EventId>) -> String {
     let asked = ids.clone();
-    let claims = ask(handle, |answer| Request::Claim { ids: asked, answer }).unwrap_or_default();
+    let claims = ask(handle, |answer| Request::Claim { ids: asked, arrival: None, answer }).unwrap_or_default();
     let claimed: BTreeMap<EventId, u64> = ids
         .iter()
         .zip(&claims)

@@ -1,0 +1,160 @@
+//! Feeds: batches of events with and without ids arrive at several nodes, wait there, and are forwarded to the leader, which admits them.
+
+use super::machine::Machine;
+use super::records;
+use super::world::World;
+use crate::admission::{BatchProgress, Stage, Verdict};
+use crate::ids::{Age, EventId};
+use crate::node::Refused;
+
+/// Batches that a node buffers. It drops later ones, as it does with datagrams.
+const BUFFERED_MAX: usize = 6;
+/// The client number in the ids of feed events.
+const FEED: u64 = 1000;
+
+#[derive(Default)]
+pub struct Feeds {
+    sent: u64,
+    waiting: Vec<Waiting>,
+}
+
+/// A batch that no leader has acknowledged yet.
+struct Waiting {
+    /// The machine that buffers it, and that machine's start.
+    sender: (usize, u64),
+    events: Vec<EventId>,
+    arrived: u64,
+    log_time_ns: u64,
+    at_leader: Option<AtLeader>,
+}
+
+struct AtLeader {
+    leader: (usize, u64),
+    progress: BatchProgress,
+    /// The index of the last entry that was proposed for the batch, and its term.
+    proposed: (u64, u64),
+}
+
+impl World<'_> {
+    /// Delivers the same batch to most nodes. It may repeat a recent event.
+    pub fn feed(&mut self) {
+        let mut events = Vec::new();
+        for _ in 0..=self.random.u64(..3) {
+            self.feeds.sent += 1;
+            events.push(match self.random.u64(..4) {
+                0 => records::NO_ID,
+                1 => records::id(FEED, self.feeds.sent.saturating_sub(self.random.u64(..8))),
+                _ => records::id(FEED, self.feeds.sent),
+            });
+        }
+        for (at, machine) in self.machines.iter().enumerate() {
+            let Some(node) = machine.node.as_ref().filter(|_| machine.paused_until <= self.time) else { continue };
+            let (sender, log_time_ns) = ((at, machine.start), node.state().tip.time_ns);
+            let buffered = self.feeds.waiting.iter().filter(|batch| batch.sender == sender).count();
+            if buffered < BUFFERED_MAX && self.random.u64(..4) > 0 {
+                let (events, arrived) = (events.clone(), self.time);
+                self.feeds.waiting.push(Waiting { sender, events, arrived, log_time_ns, at_leader: None });
+            }
+        }
+    }
+
+    /// Moves each waiting batch one step forward.
+    pub fn forward(&mut self) {
+        for mut batch in std::mem::take(&mut self.feeds.waiting) {
+            if !self.step_batch(&mut batch) {
+                self.feeds.waiting.push(batch);
+            }
+        }
+    }
+
+    /// Whether only nodes that may never reach a leader still buffer batches.
+    pub fn are_feeds_acknowledged(&self) -> bool {
+        self.feeds.waiting.iter().all(|batch| {
+            let machine = &self.machines[batch.sender.0];
+            machine.may_stay_behind || !self.truth.state.members.contains_key(&machine.id)
+        })
+    }
+
+    /// Returns true when the batch is acknowledged, or lost with its node.
+    fn step_batch(&mut self, batch: &mut Waiting) -> bool {
+        let sender = &self.machines[batch.sender.0];
+        let is_gone = sender.start != batch.sender.1;
+        let is_cut = |from: u64, to: u64| self.cut.get(&(from, to)).is_some_and(|cut| cut.loses(self.time));
+        let named = sender.node.as_ref().and_then(|node| node.leader());
+        let reached = named.filter(|id| !is_gone && !is_cut(sender.id, *id) && !is_cut(*id, sender.id));
+        let reached = reached.map(|id| (id as usize - 1, self.machines[id as usize - 1].start));
+        if batch.at_leader.as_ref().is_some_and(|open| Some(open.leader) != reached) {
+            self.return_batch(batch);
+        }
+        let is_paused = |at: usize| self.machines[at].paused_until > self.time;
+        let Some(leader) = reached.filter(|(at, _)| !is_paused(*at) && !is_paused(batch.sender.0)) else {
+            return is_gone;
+        };
+        let is_accepted = self.admit(batch, leader);
+        self.collect(leader.0);
+        if !is_accepted {
+            self.return_batch(batch);
+        }
+        batch.at_leader.as_ref().is_some_and(|open| open.progress.at(Stage::Ended).count() == batch.events.len())
+    }
+
+    /// Does one of three things at the leader: proposes admitted events, waits for their commit, or claims ids. False: it returns the batch.
+    fn admit(&mut self, batch: &mut Waiting, leader: (usize, u64)) -> bool {
+        let machine = &mut self.machines[leader.0];
+        let Some(node) = machine.node.as_mut() else { return false };
+        let is_new = batch.at_leader.is_none();
+        let open = batch.at_leader.get_or_insert_with(|| {
+            let progress = BatchProgress::new(batch.events.iter().map(|id| *id != records::NO_ID), node.term());
+            AtLeader { leader, progress, proposed: (0, 0) }
+        });
+        let [admitted, at_worker, unclaimed] = [Stage::Admitted, Stage::AtWorker, Stage::Unclaimed]
+            .map(|stage| open.progress.at(stage).collect::<Vec<_>>());
+        if !is_new && !admitted.is_empty() {
+            let ids: Vec<_> = admitted.iter().map(|event| batch.events[*event]).collect();
+            let (window, now_ns) = (node.window_ns(), Machine::time_of(machine.clock, self.time));
+            match node.propose(now_ns, open.progress.term(), records::encode(&ids, 0), ids.len() as u32) {
+                Ok(place) => {
+                    open.proposed = (place.index, place.term);
+                    admitted.iter().for_each(|event| open.progress.set(*event, Stage::AtWorker));
+                    self.truth.note_window(&place, window, self.time);
+                    if window == self.profile.window * super::world::TICK {
+                        self.truth.note_arrival(&place, batch.arrived);
+                    }
+                }
+                Err(Refused::Stopped(stopped)) => panic!("{stopped}"),
+                Err(_) => return false,
+            }
+        } else if !at_worker.is_empty() {
+            if !node.is_leader() || node.term() != open.proposed.1 {
+                return false;
+            }
+            if node.state().tip.index >= open.proposed.0 {
+                at_worker.iter().for_each(|event| open.progress.set(*event, Stage::Ended));
+            }
+        } else {
+            let age = Age { waited_ns: self.time - batch.arrived, log_time_ns: batch.log_time_ns };
+            for event in unclaimed {
+                let id = &batch.events[event];
+                match open.progress.claimed(event, node.claim(id, age)) {
+                    Verdict::Continue => continue,
+                    Verdict::Duplicate => assert!(self.truth.has(id), "{id:?} is no duplicate"),
+                    Verdict::Expired => self.summary.expired += 1,
+                    Verdict::Return { release } => {
+                        release.iter().for_each(|term| node.release(*term, id));
+                        return false;
+                    }
+                }
+                open.progress.set(event, Stage::Ended);
+            }
+        }
+        true
+    }
+
+    /// Releases the claims of events that were not proposed. The sender forwards the whole batch again.
+    fn return_batch(&mut self, batch: &mut Waiting) {
+        let Some(AtLeader { leader: (at, start), progress, .. }) = batch.at_leader.take() else { return };
+        let machine = &mut self.machines[at];
+        let Some(node) = machine.node.as_mut().filter(|_| machine.start == start) else { return };
+        progress.at(Stage::Admitted).for_each(|event| node.release(progress.term(), &batch.events[event]));
+    }
+}

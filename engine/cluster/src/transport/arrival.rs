@@ -1,0 +1,75 @@
+//! Carries the arrival time of forwarded events to the leader. The clocks of two nodes have no common origin, so only durations travel.
+
+use std::time::{Duration, Instant};
+
+use super::wire::Waited;
+use crate::ids::Age;
+
+/// The clocks of two nodes may run apart by one part in this many. NTP slews a clock by half as much at most.
+const DRIFT_DIVISOR: u64 = 1000;
+
+/// When events arrived in the cluster, by this node's clock.
+#[derive(Clone, Copy, Debug)]
+pub struct Arrival {
+    pub at: Instant,
+    /// See [`Age::log_time_ns`].
+    pub log_time_ns: u64,
+}
+
+impl Arrival {
+    pub fn age(&self) -> Age {
+        Age { waited_ns: nanos(self.at.elapsed()), log_time_ns: self.log_time_ns }
+    }
+
+    /// Describes the arrival for a call that began at `begun`.
+    pub(super) fn to_wire(self, begun: Instant) -> Waited {
+        let Age { waited_ns, log_time_ns } = self.age();
+        Waited { waited_ns, sent_ns: nanos(begun.elapsed()), log_time_ns }
+    }
+}
+
+fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// Estimates how long the batches of one call spent in socket buffers and on the network.
+pub(super) struct Transit {
+    begun: Instant,
+    /// The smallest difference between the times of receiving and sending, which is taken as no delay.
+    offset_ns: i128,
+    last_ns: u64,
+}
+
+impl Transit {
+    pub fn new(begun: Instant) -> Self {
+        Self { begun, offset_ns: 0, last_ns: 0 }
+    }
+
+    /// Returns the arrival of a batch that is received at `now`.
+    pub fn arrival(&mut self, waited: &Waited, now: Instant) -> Arrival {
+        let received_ns = nanos(now - self.begun);
+        let difference_ns = i128::from(received_ns) - i128::from(waited.sent_ns);
+        let drift_ns = received_ns.saturating_sub(self.last_ns) / DRIFT_DIVISOR;
+        (self.offset_ns, self.last_ns) = (difference_ns.min(self.offset_ns + i128::from(drift_ns)), received_ns);
+        let transit_ns = u64::try_from(difference_ns - self.offset_ns).unwrap_or(u64::MAX);
+        let age = Duration::from_nanos(waited.waited_ns.saturating_add(transit_ns));
+        Arrival { at: now.checked_sub(age).unwrap_or(self.begun), log_time_ns: waited.log_time_ns }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_in_transit_counts_and_clock_drift_does_not() {
+        let begun = Instant::now();
+        let mut transit = Transit::new(begun);
+        let mut age_s = |sent_s: u64, received_s| {
+            let waited = Waited { waited_ns: 2_000_000_000, sent_ns: sent_s * 1_000_000_000, log_time_ns: 0 };
+            let now = begun + Duration::from_secs(received_s);
+            (now - transit.arrival(&waited, now).at).as_secs_f64().round()
+        };
+        assert_eq!([age_s(1, 1), age_s(2, 9), age_s(10, 10), age_s(86_400, 86_430)], [2.0, 9.0, 2.0, 2.0]);
+    }
+}

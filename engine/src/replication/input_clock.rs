@@ -1,0 +1,77 @@
+//! Dates the events that the forwarding agent takes, so that the leader can tell how long they have waited.
+//!
+//! While the process is frozen or the buffer is full, events wait in rings and socket buffers for a time that nothing records. They get the
+//! date of the start of the stall. A date that is too early is safe: the leader then looks further back for duplicates, or refuses the event.
+
+use crate::runtime::clock::Nanos;
+
+/// A runner blocks for 100 ms at most, so a longer pause between two cycles means that the process did not run.
+const FROZEN_NS: Nanos = 500_000_000;
+/// Time allowed for reading what has queued up during a stall.
+const DRAIN_NS: Nanos = 250_000_000;
+/// The same while the buffer stays full although a leader acknowledges batches. Lasting backpressure must not make events ever older.
+const BUSY_DRAIN_NS: Nanos = 1_000_000_000;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Date {
+    pub clock_ns: Nanos,
+    /// The time of the last entry that this node had applied.
+    pub log_time_ns: u64,
+}
+
+struct Stall {
+    since: Date,
+    last_blocked_ns: Nanos,
+    first_ack_ns: Option<Nanos>,
+}
+
+#[derive(Default)]
+pub struct InputClock {
+    last: Option<Date>,
+    stall: Option<Stall>,
+}
+
+impl InputClock {
+    /// Returns the date of the events that are taken in this cycle. `was_full`: the previous cycle left the buffer full.
+    pub fn cycle(&mut self, now: Date, was_full: bool, has_acks: bool) -> Date {
+        let last = self.last.replace(now).unwrap_or(now);
+        let passed = |since: Nanos| now.clock_ns.saturating_sub(since);
+        let was_frozen = passed(last.clock_ns) > FROZEN_NS;
+        if was_full || was_frozen {
+            let stall = self.stall.get_or_insert(Stall { since: last, last_blocked_ns: 0, first_ack_ns: None });
+            stall.last_blocked_ns = now.clock_ns;
+            stall.first_ack_ns = stall.first_ack_ns.filter(|_| !was_frozen).or(has_acks.then_some(now.clock_ns));
+        }
+        self.stall.take_if(|stall| {
+            passed(stall.last_blocked_ns) > DRAIN_NS || stall.first_ack_ns.is_some_and(|at| passed(at) > BUSY_DRAIN_NS)
+        });
+        self.stall.as_ref().map_or(now, |stall| stall.since)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs a cycle every 100 ms in a range of milliseconds, and returns the last date.
+    fn run(clock: &mut InputClock, ms: std::ops::RangeInclusive<u64>, was_full: bool, has_acks: bool) -> u64 {
+        let cycle = |ms| clock.cycle(Date { clock_ns: ms * 1_000_000, log_time_ns: ms }, was_full, has_acks);
+        ms.step_by(100).map(cycle).fold(0, |_, date| date.log_time_ns)
+    }
+
+    #[test]
+    fn what_queued_up_during_a_freeze_is_as_old_as_the_freeze() {
+        let mut clock = InputClock::default();
+        assert_eq!(run(&mut clock, 0..=1000, false, true), 1000);
+        assert_eq!(run(&mut clock, 9000..=9200, false, true), 1000);
+        assert_eq!(run(&mut clock, 9300..=9300, false, true), 9300);
+    }
+
+    #[test]
+    fn a_full_buffer_ages_events_only_while_no_leader_acknowledges() {
+        let mut clock = InputClock::default();
+        assert_eq!(run(&mut clock, 0..=60_000, true, false), 0);
+        assert_eq!(run(&mut clock, 60_100..=61_000, true, true), 0);
+        assert!(run(&mut clock, 61_100..=90_000, true, true) > 88_000);
+    }
+}
