@@ -440,7 +440,7 @@ storage:
   retention_bytes: 10737418240
 
   # The engine deletes a segment when its last record is older than this, by a clock that does not follow steps of the system
-  # clock. At least dedup.window_ms.
+  # clock. At least dedup.window_ms. It applies to the replicated stream only if your file sets it.
   # 0..=315360000000 (ms, 0: never)
   retention_age_ms: 604800000
 

@@ -27,6 +27,7 @@ const SAMPLES: usize = 500;
 const TIME: Duration = Duration::from_secs(5);
 
 /// An offset, a time, an id, and zeros.
+#[derive(Clone)]
 struct Plain;
 
 impl Records for Plain {
@@ -79,6 +80,7 @@ fn start(folder: &Path) -> Vec<Driver> {
                 settings: [].into(),
                 protocol: PROTOCOL,
                 applied: Box::new(|_, _| {}),
+                maintenance: Arc::default(),
                 forwarded: Arc::new(|| {}),
             }
         });

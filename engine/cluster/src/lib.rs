@@ -46,5 +46,5 @@ mod simulator;
 pub mod transport;
 
 pub use ids::{Age, EventId};
-pub use log::{Extent, Job, Log, LogOptions, OpenError, create, read_identity};
+pub use log::{Extent, Job, Log, LogOptions, OpenError, Retention, create, read_identity};
 pub use node::{Change, Claim, Node, NodeOptions, Output, Place, Records, Refused, Role, Stopped};

@@ -17,6 +17,10 @@ pub enum Mend {
     StartKnowsCommitted,
     /// A start writes again what may be in the page cache only.
     StartWritesAgain,
+    /// A start notices that the log has lost entries that were durable.
+    LostTailIsNoticed,
+    /// A node that has lost entries does not vote until it has caught up.
+    LostTailForbidsVoting,
     /// Entries that replace others begin a new segment.
     CutBeginsSegment,
     /// Both copies of the vote are written each time.

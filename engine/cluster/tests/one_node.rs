@@ -133,7 +133,7 @@ fn an_interrupted_recovery_mixes_no_epochs_and_can_be_repeated() {
     let node = log_one(2);
     let mut extents = node.log().extents(&node.state().tip);
     extents.retain(|extent| extent.next_offset > extent.first_offset);
-    let epochs: Vec<_> = extents.iter().map(|extent| (extent.first_offset, node.log().epoch_of(extent))).collect();
+    let epochs: Vec<_> = extents.iter().map(|extent| (extent.first_offset, extent.epoch)).collect();
     assert_eq!(epochs, [(0, 1), (1, 2), (2, 3)]);
 }
 
@@ -168,6 +168,7 @@ fn start(directory: &Path) -> Result<(Driver, Receiver<u64>), StartError> {
                 offsets.send(offset).unwrap();
             });
         }),
+        maintenance: Arc::default(),
         forwarded: Arc::new(|| {}),
     };
     Ok((Driver::start(options, Plain)?.0, readable))

@@ -11,6 +11,7 @@ use crate::replication::{ClusterOverview, NodeLink};
 pub enum ClusterRequest {
     Overview,
     Compare,
+    Verify { nodes: Vec<u64>, from: u64, until: u64 },
     Probe,
     Add { node: u64, address: String },
     Promote { node: u64 },
@@ -25,6 +26,7 @@ impl ClusterRequest {
         match self {
             Self::Overview => cluster.overview().and_then(value),
             Self::Compare => cluster.compare().and_then(value),
+            Self::Verify { nodes, from, until } => cluster.verify(&nodes, from, until).map(|step| json!(step)),
             Self::Probe => cluster.probe().map(|time| json!(time.as_secs_f64())),
             Self::Add { node, address } => cluster.add(node, address).map(|()| Value::Null),
             Self::Promote { node } => cluster.promote(node).map(Value::from),

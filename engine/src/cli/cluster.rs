@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::columns::columns;
 use super::recover::recover;
+use super::verify::verify;
 use crate::admin::{ClusterRequest, Request};
 use crate::replication::{ClusterNodeReport, ClusterOverview};
 
@@ -35,7 +36,7 @@ enum ClusterCommand {
     },
     /// Logs an entry without events, and tells how long that took.
     Health,
-    /// Compares the checksums of what all nodes have applied.
+    /// Reads the log on every node, and compares the copies. Nodes repair the corruption that it finds.
     Verify,
     /// Adds a node, whose engine runs and waits for it. The node votes once it has the log.
     Add(NewNode),
@@ -104,7 +105,7 @@ impl ClusterOptions {
                 }
             },
             ClusterCommand::Verify => {
-                let (text, is_equal) = verdict(&overview(ask(ClusterRequest::Compare)?)?);
+                let (text, is_equal) = verify(&overview(ask(ClusterRequest::Compare)?)?, ask)?;
                 print(&text)?;
                 Ok(is_equal)
             }
@@ -203,62 +204,23 @@ fn lag(node: &ClusterNodeReport, overview: &ClusterOverview) -> String {
     node.role.as_ref().map_or_else(String::new, |_| (longest - node.last_entry).to_string())
 }
 
-/// Returns the checksum comparison as text, and whether all nodes are equal.
-fn verdict(overview: &ClusterOverview) -> (String, bool) {
-    let entry = overview.compared_entry.unwrap_or_default();
-    let mut by_checksum: Vec<(u32, Vec<String>)> = Vec::new();
-    let mut text = String::new();
-    for node in &overview.nodes {
-        let id = node.member.node;
-        match (node.checksum, &node.member.trouble) {
-            (Some(checksum), _) => match by_checksum.iter_mut().find(|(known, _)| *known == checksum) {
-                Some((_, nodes)) => nodes.push(id.to_string()),
-                None => by_checksum.push((checksum, vec![id.to_string()])),
-            },
-            (None, Some(trouble)) if node.role.is_none() => text += &format!("node {id} was not compared: {trouble}\n"),
-            (None, _) => text += &format!("node {id} was not compared: another node is too far behind it\n"),
-        }
-    }
-    let is_equal = text.is_empty() && by_checksum.len() == 1;
-    for (checksum, nodes) in &by_checksum {
-        text += &format!("up to entry {entry} the checksum is {checksum:08x} on node {}\n", nodes.join(", "));
-    }
-    if by_checksum.len() > 1 {
-        text += "the logs differ: replace the nodes of the smaller group\n";
-    }
-    (text, is_equal)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::metrics::ClusterMember;
 
-    fn node(id: u64, checksum: Option<u32>) -> ClusterNodeReport {
+    fn node(id: u64) -> ClusterNodeReport {
         let member = ClusterMember { node: id, ..ClusterMember::default() };
-        ClusterNodeReport { member, role: Some("follower".into()), checksum, ..ClusterNodeReport::default() }
+        ClusterNodeReport { member, role: Some("follower".into()), ..ClusterNodeReport::default() }
     }
 
     #[test]
     fn the_status_warns_of_two_voters() {
         let warns = |voters: u64| {
-            let mut nodes: Vec<_> = (1..=3).map(|id| node(id, None)).collect();
+            let mut nodes: Vec<_> = (1..=3).map(|id| node(id)).collect();
             nodes.iter_mut().for_each(|node| node.member.votes = node.member.node <= voters);
             table(&ClusterOverview { nodes, ..ClusterOverview::default() }).contains("two nodes vote")
         };
         assert_eq!([1, 2, 3].map(warns), [false, true, false]);
-    }
-
-    #[test]
-    fn nodes_are_equal_only_if_all_were_compared() {
-        let verdict = |checksums: [Option<u32>; 3]| {
-            let nodes = (1..).zip(checksums).map(|(id, checksum)| node(id, checksum)).collect();
-            verdict(&ClusterOverview { compared_entry: Some(7), nodes, ..ClusterOverview::default() })
-        };
-        let (text, is_equal) = verdict([Some(5); 3]);
-        assert_eq!((text.as_str(), is_equal), ("up to entry 7 the checksum is 00000005 on node 1, 2, 3\n", true));
-        assert!(!verdict([Some(5), None, Some(5)]).1);
-        let (text, is_equal) = verdict([Some(5), Some(6), Some(5)]);
-        assert!(!is_equal && text.contains("on node 1, 3\n") && text.contains("differ"), "{text}");
     }
 }

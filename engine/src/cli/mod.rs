@@ -11,6 +11,7 @@ mod progress;
 mod recover;
 mod subscriptions;
 mod user;
+mod verify;
 
 pub use cluster::ClusterOptions;
 pub use dlq::DlqCommand;
@@ -41,15 +42,6 @@ fn locked(directory: &Path, command: &str) -> Result<DataDirectory, String> {
 
 fn is_of_cluster(directory: &DataDirectory) -> bool {
     directory.path().join(crate::replication::NAME).is_dir()
-}
-
-/// Keeps the output of a `log` command from being taken for all that a cluster's node has.
-fn note_replicated(directory: &DataDirectory) {
-    if is_of_cluster(directory) {
-        eprintln!(
-            "eventstream: the replicated stream is left out. While the engine runs, `eventstream tail` reads it and `eventstream cluster verify` checks it"
-        );
-    }
 }
 
 /// A reader that closes early, such as `head`, is no error.

@@ -8,13 +8,14 @@ use super::words::TopicOrder;
 use super::{Class, Config, Topic};
 
 /// Keys, and groups of keys, whose changes need no restart: they are read from snapshots that can be swapped.
-const LIVE: [&str; 12] = [
+const LIVE: [&str; 13] = [
     "topics",
     "inputs",
     "udp.allow",
     "tls",
     "admin.tls",
     "access",
+    "cluster.retention_bytes",
     "control.evaluate_ms",
     "control.dwell_ms",
     "control.readmit_percent",

@@ -214,6 +214,9 @@ pub struct ClusterReport {
     /// Nodes that this one refused, and why.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub refusals: Vec<String>,
+    /// Corruption in this node's log that it has found and could not repair so far.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub corruption: Vec<String>,
     /// Why this node takes no part any more.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,

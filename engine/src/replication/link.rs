@@ -3,9 +3,11 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use eventstream_cluster::driver::Handle;
+use eventstream_cluster::Retention;
+use eventstream_cluster::driver::{Handle, Maintenance};
 use eventstream_cluster::format::Member;
 
+use crate::config::{Config, Storage};
 use crate::metrics::{ClusterMember, ClusterReport};
 use crate::storage::TopicFilter;
 
@@ -30,6 +32,7 @@ pub struct NodeLink(Arc<Shared>);
 #[derive(Default)]
 struct Shared {
     handle: OnceLock<Handle>,
+    maintenance: Arc<Maintenance>,
     /// As the forwarding agent saw it last.
     has_leader: AtomicBool,
 }
@@ -41,6 +44,15 @@ impl NodeLink {
 
     pub fn get(&self) -> Option<&Handle> {
         self.0.handle.get()
+    }
+
+    pub fn maintenance(&self) -> Arc<Maintenance> {
+        self.0.maintenance.clone()
+    }
+
+    /// Applies the retention of a configuration to the replicated stream.
+    pub fn set_retention(&self, config: &Config) {
+        self.0.maintenance.set_retention(retention(config));
     }
 
     /// Whether events can be logged, as far as this node knows.
@@ -78,6 +90,7 @@ impl NodeLink {
             members: status.members.iter().map(member).collect(),
             refusals: status.refusals.clone(),
             failure: status.failure.clone(),
+            corruption: self.0.maintenance.unrepaired(),
         }
     }
 
@@ -87,6 +100,14 @@ impl NodeLink {
         let has_leader = status.is_some_and(|status| status.leader.is_some() && status.failure.is_none());
         self.0.has_leader.store(has_leader, Ordering::Relaxed);
     }
+}
+
+/// The default age does not apply: earlier releases kept the replicated stream by size alone, and an upgrade must delete nothing.
+fn retention(config: &Config) -> Retention {
+    let age = config.storage.policy.retention_age;
+    let is_set = config.places.has("storage.retention_age_ms") || age != Storage::default().policy.retention_age;
+    let age_ns = age.filter(|_| is_set).map(|age| u64::try_from(age.as_nanos()).unwrap_or(u64::MAX));
+    Retention { bytes: config.cluster.retention_bytes, age_ns }
 }
 
 /// What the agents of the cluster's thread know of each other.
@@ -114,5 +135,20 @@ impl Lane {
 
     pub fn set_closed(&self, is_closed: bool) {
         self.is_closed.store(is_closed, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_age_that_is_set_applies_to_the_replicated_stream() {
+        let age_ms = |keys: &str| {
+            let config = Config::parse(&format!("storage: {{directory: /a, {keys}}}"), "test").unwrap();
+            retention(&config).age_ns.map(|ns| ns / 1_000_000)
+        };
+        let keys = ["fsync: always", "retention_age_ms: 0", "retention_age_ms: 604800000", "retention_age_ms: 90000"];
+        assert_eq!(keys.map(age_ms), [None, None, Some(604_800_000), Some(90_000)]);
     }
 }

@@ -24,6 +24,7 @@ mod names;
 mod operator;
 mod promise;
 mod proposer;
+mod verify;
 
 pub use admission::{Admission, AdmissionSpec};
 pub use batch::BATCH_BYTES;
@@ -31,6 +32,7 @@ pub use forwarding::{Forwarding, ForwardingSpec};
 pub use link::{Lane, NodeLink, Topics};
 pub use operator::{ClusterNodeReport, ClusterOverview};
 pub use proposer::{ENTRY_BYTES_MIN, Proposer};
+pub use verify::{NodeRead, VerifyStep};
 
 /// The name of the lane of replicated topics: that of its thread, its data folder and its ends of links.
 pub const NAME: &str = "cluster";

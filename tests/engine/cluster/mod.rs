@@ -1,5 +1,6 @@
 //! Events of replicated topics are on all nodes, once and in the same order, whatever happens to some of them.
 
+mod disks;
 mod failovers;
 mod hosts;
 mod members;
@@ -53,14 +54,13 @@ fn the_same_events_from_all_nodes_are_logged_once_and_read_alike_everywhere() {
 }
 
 #[test]
-fn log_commands_refuse_the_replicated_stream_or_say_that_they_leave_it_out() {
+fn log_commands_do_not_import_into_the_replicated_stream() {
     let mut cluster = Cluster::of(1);
     cluster.drain_one(0).assert_balanced();
     for (arguments, code, words) in [
         (&["import", "--stream", "replicated"][..], 2, "only the cluster appends to stream replicated"),
         (&["import", "--stream", "other"], 0, "is not replicated"),
         (&["export"], 0, "the replicated stream is left out"),
-        (&["verify"], 0, "the replicated stream is left out"),
     ] {
         let (ended, text) = outcome(cluster.log_command(0, arguments));
         assert!(ended == Some(code) && text.contains(words), "{arguments:?}: {ended:?}, {text}");

@@ -148,6 +148,11 @@ impl Cluster {
         command
     }
 
+    /// The data directory of a node. Its configuration has the same path, with the extension `yaml`.
+    pub fn directory(&self, node: usize) -> std::path::PathBuf {
+        self.folders[node].path()
+    }
+
     /// Where the node's peers reach it.
     pub fn address(&self, node: usize) -> String {
         self.addresses[node].to_string()

@@ -18,12 +18,13 @@ use eventstream_support::testbed::network::Network;
 use eventstream_tests::acks::{Reader, asking};
 use eventstream_tests::client::connect;
 use eventstream_tests::engine_process::Engine;
-use eventstream_tests::publisher::{DURABLE, PROCESSED};
+use eventstream_tests::publisher::{DEAD_LETTERED, DUPLICATE, DURABLE, PROCESSED, payload_of};
 use eventstream_tests::subscriber::Subscriber;
 use eventstream_tests::{chosen, skipped};
 
 use super::datagram;
 use super::nodes::{Cluster, MANY_IDS};
+use super::recovery::publish;
 use super::senders::Senders;
 
 /// Events that a local publisher sends before it waits for their acks.
@@ -93,4 +94,48 @@ fn a_host_that_is_cut_off_serves_its_own_topics_and_loses_no_replicated_event() 
     };
     in_namespace(network.namespace(host), on_host).unwrap();
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
+
+#[test]
+fn a_duplicate_beside_an_event_without_an_id_is_acknowledged() {
+    let cluster = Cluster::with(1, MANY_IDS);
+    publish(cluster.engine(0), 0..1);
+    let mut sender = connect(cluster.engine(0).tcp_port());
+    let frames = [Some(0), None].map(|id| asking(Priority::Medium, id, "orders/a", &payload_of(0)));
+    sender.write_all(&frames.concat()).unwrap();
+    let mut acks = Reader::new(&sender).read(2).acks;
+    acks.sort_unstable();
+    assert_eq!([acks[0].status, acks[1].status], [DURABLE | DUPLICATE, DURABLE]);
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
+
+#[test]
+fn a_backlog_that_is_too_old_to_check_becomes_dead_letters_unless_it_has_no_ids() {
+    const TEST: &str = "a_backlog_that_is_too_old_to_check_becomes_dead_letters_unless_it_has_no_ids";
+    let network = match Network::create(3) {
+        Err(Error::NotPermitted(why)) => return skipped(TEST, &why),
+        network => network.unwrap_or_else(|error| panic!("{error}")),
+    };
+    let cluster = Cluster::on_hosts(&network, 3, "dedup: {window_ms: 1000}\n");
+    let leader = cluster.leader();
+    let away = (leader + 1) % 3;
+    let publish_at_leader =
+        |ids| in_namespace(network.namespace(leader), || publish(cluster.engine(leader), ids)).unwrap();
+    network.connect(away, false).unwrap();
+    cluster.engine(away).wait_until("no leader", |status| status["cluster"]["leader"].is_null());
+    let mut sender = in_namespace(network.namespace(away), || connect(cluster.engine(away).tcp_port())).unwrap();
+    let frames = [Some(0), None, Some(1)].map(|id| asking(Priority::Medium, id, "orders/a", &payload_of(0)));
+    sender.write_all(&frames.concat()).unwrap();
+    publish_at_leader(0..2);
+    // The leader forgets ids after two windows, when it logs another.
+    sleep(Duration::from_millis(2200));
+    publish_at_leader(2..3);
+    network.connect(away, true).unwrap();
+    let mut acks = Reader::new(&sender).read(3).acks;
+    acks.sort_unstable();
+    assert_eq!(acks.iter().map(|ack| ack.status).collect::<Vec<_>>(), [DEAD_LETTERED, DURABLE, DEAD_LETTERED]);
+    cluster.engine(away).wait_until("four events", |status| status["cluster"]["next_offset"] == 4);
+    let ended = cluster.drain();
+    ended.iter().for_each(|ended| ended.assert_balanced());
+    assert_eq!(ended[away].count("/events/dead_lettered/rejected"), 2);
 }

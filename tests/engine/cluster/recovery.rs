@@ -15,7 +15,7 @@ use super::nodes::{Cluster, MANY_IDS, outcome};
 const RECOVER: [&str; 3] = ["cluster", "recover", "--accept-loss"];
 
 /// Publishes events in order. Returns the number of duplicates among them.
-fn publish(engine: &Engine, ids: Range<u64>) -> usize {
+pub fn publish(engine: &Engine, ids: Range<u64>) -> usize {
     let frames: Vec<_> = ids.map(|id| asking(Priority::Medium, Some(id), "orders/a", &payload_of(id))).collect();
     let mut sender = connect(engine.tcp_port());
     sender.write_all(&frames.concat()).unwrap();

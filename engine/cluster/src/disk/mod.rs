@@ -1,7 +1,7 @@
 //! The few things that the log asks of a file system, behind a trait: the simulator's disk loses, tears, delays, fails and flips.
 //!
 //! - **Errors**: a write or a sync that failed says nothing about what is on disk. The kernel marks the pages clean, and a later sync that
-//!   succeeds does not cover them. A node that gets an error here ends; a start writes again what it cannot prove to be durable.
+//!   succeeds does not cover them. A node that gets an error here is opened again, which writes again what it cannot prove to be durable.
 //! - **Invariant**: what a successful [`sync`](Disk::sync) covers is on disk. The file's name is there only after
 //!   [`sync_names`](Disk::sync_names).
 

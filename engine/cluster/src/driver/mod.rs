@@ -11,11 +11,15 @@
 //! - **Overload**: a request that finds the queue full comes back to its sender.
 
 mod disk_thread;
+mod maintenance;
 mod operate;
+mod outage;
 mod raft_thread;
+mod repair;
 mod status;
 mod write_times;
 
+pub use maintenance::{Maintenance, RepairTicket};
 pub use status::{Peer, Status};
 
 use std::collections::{BTreeMap, VecDeque};
@@ -38,19 +42,24 @@ use tokio::sync::oneshot;
 use crate::disk::FileDisk;
 use crate::format::{FIRST_EPOCH, Tip};
 use crate::ids::EventId;
-use crate::log::{Log, OpenError};
-use crate::node::{Change, Claim, Node, NodeOptions, Place, Records, Refused, Role, Stopped};
+use crate::log::{Archive, Log, OpenError, read_identity};
+#[cfg(doc)]
+use crate::node::Node;
+use crate::node::{Change, Claim, NodeOptions, Place, Records, Refused, Role, Stopped};
 use crate::transport::wire::operation::What;
 use crate::transport::wire::{Hello, Membership};
 use crate::transport::{
     Arrival, ForwardedEvents, Forwarder, Notify, Operated, Operator, PeerTls, Started, Transport, TransportOptions,
 };
 use disk_thread::DiskThread;
+use outage::{Opener, Outage};
 use raft_thread::{Clock, RaftThread};
+use repair::{RepairThreads, Repairer};
 
 /// Messages of other nodes that wait for the raft thread. A leader has fewer under way to a follower, so only a thread that is stuck drops any.
 const INBOX_MESSAGES: usize = 4096;
 const REQUESTS: usize = 1024;
+const READS: usize = 16;
 
 pub struct DriverOptions {
     /// Made by [`create`](crate::create).
@@ -68,6 +77,7 @@ pub struct DriverOptions {
     /// [`PROTOCOL`](crate::transport::PROTOCOL), but for tests of what nodes of another version are told.
     pub protocol: u32,
     pub applied: Applied,
+    pub maintenance: Arc<Maintenance>,
     /// Called when there are [`ForwardedEvents`] to be taken.
     pub forwarded: Notify,
 }
@@ -91,6 +101,8 @@ pub enum Request {
     Keep { term: u64, name: String, position: Vec<u8>, answer: Answer<Proposed> },
     /// See [`Node::positions`].
     Kept { answer: Answer<Option<Kept>> },
+    /// Describes the files with applied entries, and tells whether [`Applied`] has been told of the same ones.
+    Archive { answer: Answer<(Archive, bool)> },
     /// See [`Node::hand_over`].
     HandOver,
     /// What any node asks of this one for an operator. Without `what`, only the state.
@@ -181,19 +193,20 @@ pub struct Driver {
 
 impl Driver {
     /// Opens the directory and takes part in the cluster. The program logs the forwarded events while this node leads.
-    pub fn start<R: Records + Send + 'static>(
+    ///
+    /// A full disk or a corrupt log is no error: the status reports it, and the node keeps trying.
+    pub fn start<R: Records + Clone + Send + 'static>(
         options: DriverOptions,
         records: R,
     ) -> Result<(Self, ForwardedEvents), StartError> {
         let ((stop, stopping), (requests, asked)) = (bounded(0), bounded(REQUESTS));
         let (opened, result) = sync_channel(1);
         let channel = (requests.clone(), asked);
-        let work = move || match open(options, records, channel, stopping) {
-            Ok(Opened { thread, forwarder, operator, forwarded, lock }) => {
-                let _ = opened.send(Ok((thread.status.clone(), forwarder, operator, forwarded)));
-                run(thread, lock);
+        let work = move || {
+            let on_start = |started| drop(opened.send(Ok(started)));
+            if let Err(error) = open_and_run(options, records, channel, stopping, on_start) {
+                drop(opened.send(Err(error)));
             }
-            Err(error) => drop(opened.send(Err(error))),
         };
         let thread = std::thread::Builder::new().name("cluster-raft".into()).spawn(work)?;
         let (status, forwarder, operator, forwarded) =
@@ -236,33 +249,35 @@ fn lock(directory: &Path) -> Result<File, StartError> {
     }
 }
 
-/// A node that is ready to run.
-struct Opened<R> {
-    thread: RaftThread<R>,
-    forwarder: Forwarder,
-    operator: Operator,
-    forwarded: ForwardedEvents,
-    lock: File,
-}
-
-/// To be called on the raft thread, which the node never leaves.
-fn open<R: Records>(
+/// To be called on the raft thread, which the node never leaves. `on_start` is called once the node can be reached.
+fn open_and_run<R: Records + Clone>(
     options: DriverOptions,
     records: R,
     (to_node, requests): (Sender<Request>, Receiver<Request>),
     stop: Receiver<()>,
-) -> Result<Opened<R>, StartError> {
+    on_start: impl FnOnce((Arc<ArcSwap<Status>>, Forwarder, Operator, ForwardedEvents)),
+) -> Result<(), StartError> {
     let DriverOptions { directory, node: node_options, tick, listener, address, tls, settings, protocol, .. } = options;
-    let (mut applied, notify) = (options.applied, options.forwarded);
-    let mut disk = FileDisk::new(&directory)?;
-    let lock = lock(&directory)?;
-    let reader = Box::new(FileDisk::new(&directory)?);
+    let (mut applied, notify, maintenance) = (options.applied, options.forwarded, options.maintenance);
+    let disk = FileDisk::new(&directory)?;
+    // Declared before the threads, which write until they are dropped.
+    let _lock = lock(&directory)?;
     let seed = node_options.seed;
     let entry_bytes_max = node_options.entry_bytes_max.max(node_options.message_bytes as usize);
     let hand_over_time = tick * 2 * node_options.election_ticks as u32;
     let mut settings = with_settings_of_node(settings, &node_options);
-    let node = Node::open(&mut disk, reader, records, node_options).map_err(StartError::Open)?;
-    let identity = node.identity();
+    let identity = read_identity(&disk).map_err(StartError::Open)?;
+    let mut opener = Opener::new(records, node_options);
+    let (node, members) = match opener.open(&directory) {
+        Ok(node) => {
+            let members = node.state().members.clone();
+            (Ok(node), members)
+        }
+        Err(error @ (OpenError::Io(_) | OpenError::Damaged(_))) => {
+            (Err(Stopped::from(error)), Archive::survey(&disk).map(|archive| archive.members).unwrap_or_default())
+        }
+        Err(error) => return Err(StartError::Open(error)),
+    };
     if identity.epoch != FIRST_EPOCH {
         // Keeps out versions that would give all records the first epoch.
         settings.insert("support for recovered clusters".into(), "needed".into());
@@ -277,32 +292,60 @@ fn open<R: Records>(
         settings,
     };
     let (inbox, incoming) = bounded(INBOX_MESSAGES);
-    let members = node.state().members.clone();
     let founded = Membership::read(&disk)?.filter(|founded| founded.cluster != 0);
+    let ((to_reader, reads), shared, to_raft) = (bounded(READS), maintenance.clone(), to_node.clone());
     // What finds no room has no answer, and its sender is told so.
-    let operate = Box::new(move |what, answer| drop(to_node.try_send(Request::Operate { what, answer })));
+    let operate = Box::new(move |what, answer: oneshot::Sender<Operated>| {
+        let outage = shared.lock().outage.as_ref().map(|(cause, _)| cause.clone());
+        match (what, outage) {
+            (Some(What::Read(range)), _) => drop(to_reader.try_send((range, answer))),
+            (_, Some(cause)) => drop(answer.send(Err(tonic::Status::unavailable(cause)))),
+            (what, None) => drop(to_raft.try_send(Request::Operate { what, answer })),
+        }
+    });
+    let known = members.clone();
     let transport = TransportOptions { listener, tls, hello, members, founded, entry_bytes_max, seed, notify, operate };
     let Started { transport, mut peers, forwarder, operator, forwarded } = Transport::start(transport, inbox)?;
-    peers.follow(&node.state().members, None);
-    let told = node.state().tip;
-    applied(node.log(), &told);
-    let status = Arc::new(ArcSwap::from_pointee(Status::of(&node, &peers, &transport)));
+    peers.follow(&known, None);
+    let status = Arc::new(ArcSwap::from_pointee(match &node {
+        Ok(node) => Status { failure: None, ..Status::of(node, &peers, &transport) },
+        Err(cause) => Status::unopened(&identity, known, cause.to_string()),
+    }));
+    let (disk, operator_of_handle) = (DiskThread::start(&directory)?, operator.clone());
+    let repairer =
+        Repairer { directory, node: identity.node, maintenance, operator, requests: to_node, stop: stop.clone() };
+    let _repair_threads = RepairThreads::start(&repairer, reads)?;
+    // The raft thread tells it again in its first cycle, which covers a log that is opened later.
+    node.iter().for_each(|node| applied(node.log(), &node.state().tip));
+    on_start((status.clone(), forwarder, operator_of_handle, forwarded));
+    let outage = Outage {
+        opener: &mut opener,
+        repairer: &repairer,
+        peers: &mut peers,
+        inbox: &incoming,
+        requests: &requests,
+        status: &status,
+    };
+    let Some(node) = node.map_or_else(|cause| outage.run(cause), Some) else { return Ok(()) };
     let thread = RaftThread {
         node,
-        disk: DiskThread::start(&directory)?,
+        opener,
+        repairer,
+        disk,
         peers,
         transport,
         inbox: incoming,
         requests,
         stop,
         applied,
-        told,
+        told: (Tip::default(), 0),
         status,
         clock: Clock::new(tick),
         hand_over_time,
         open: VecDeque::new(),
     };
-    Ok(Opened { thread, forwarder, operator, forwarded, lock })
+    run(thread);
+    Ok(())
 }
 
 /// Adds what nodes have to agree on so that they have the same ids in mind, and take each other's entries.
@@ -317,10 +360,10 @@ fn with_settings_of_node(mut settings: BTreeMap<String, String>, options: &NodeO
     settings
 }
 
-fn run<R: Records>(mut thread: RaftThread<R>, lock: File) {
+fn run<R: Records + Clone>(mut thread: RaftThread<R>) {
     // Raft panics where a log is not what it must be. The program has more to do than this, and an operator has to learn of it.
     let failure = match catch_unwind(AssertUnwindSafe(|| thread.run())) {
-        Ok(ended) => ended.err().map(|stopped: Stopped| stopped.to_string()),
+        Ok(ended) => ended.err().map(|error| format!("cannot start the thread that writes the log: {error}")),
         Err(_) => Some("the raft thread has panicked".into()),
     };
     if let Some(why) = &failure {
@@ -328,7 +371,4 @@ fn run<R: Records>(mut thread: RaftThread<R>, lock: File) {
     }
     let status = &thread.status;
     status.store(Arc::new(Status { role: Role::Follower, failure, ..Status::clone(&status.load()) }));
-    // Its threads write until they have ended.
-    drop(thread);
-    drop(lock);
 }

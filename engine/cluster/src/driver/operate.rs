@@ -14,6 +14,7 @@ impl<R: Records> RaftThread<R> {
     pub(super) fn operate(&mut self, what: Option<What>, answer: oneshot::Sender<Operated>) -> Result<(), Stopped> {
         let mut state = self.state();
         let change = match what {
+            // Reads are served by another thread, and never come here.
             None | Some(What::Read(_)) => return done(answer, Ok(state)),
             Some(What::Compare(index)) => {
                 state.checksum = self.node.log().tip_at(index).map(|tip| tip.running);

@@ -13,7 +13,9 @@ use arc_swap::ArcSwap;
 use crossbeam_channel::{Receiver, Select, TryRecvError};
 
 use super::disk_thread::DiskThread;
-use super::status::Status;
+use super::outage::{Opener, Outage};
+use super::repair::Repairer;
+use super::status::{CATCHING_UP, Status};
 use super::{Answer, Applied, Kept, Proposed, Request};
 use crate::format::Tip;
 use crate::node::{Node, Place, Records, Refused, Role, Stopped};
@@ -24,6 +26,8 @@ const BURST: usize = 64;
 
 pub struct RaftThread<R> {
     pub node: Node<R>,
+    pub opener: Opener<R>,
+    pub repairer: Repairer,
     pub disk: DiskThread,
     pub peers: Peers,
     pub transport: Transport,
@@ -32,8 +36,8 @@ pub struct RaftThread<R> {
     /// Nothing comes here. Its other end is dropped when the node is to stop.
     pub stop: Receiver<()>,
     pub applied: Applied,
-    /// How far that knows.
-    pub told: Tip,
+    /// How far that knows, and [`Log::changes`](crate::Log::changes) at that time.
+    pub told: (Tip, u64),
     pub status: Arc<ArcSwap<Status>>,
     pub clock: Clock,
     /// How long a leader that is to stop looks for a successor.
@@ -71,9 +75,25 @@ impl Clock {
     }
 }
 
+impl<R: Records + Clone> RaftThread<R> {
+    /// Runs until the node is told to stop. After a disk fault it opens the log again.
+    pub fn run(&mut self) -> io::Result<()> {
+        while let Err(cause) = self.take_part() {
+            self.open.drain(..).for_each(|(_, answer)| answer(Proposed::TermLost));
+            // Dropping the former thread waits for its job.
+            self.disk = DiskThread::start(&self.repairer.directory)?;
+            let Self { opener, repairer, peers, inbox, requests, status, .. } = self;
+            let outage = Outage { opener, repairer, peers, inbox, requests, status };
+            let Some(node) = outage.run(cause) else { break };
+            self.node = node;
+        }
+        Ok(())
+    }
+}
+
 impl<R: Records> RaftThread<R> {
     /// Runs until the node is told to stop, or cannot go on.
-    pub fn run(&mut self) -> Result<(), Stopped> {
+    fn take_part(&mut self) -> Result<(), Stopped> {
         let mut ends_at = None;
         loop {
             self.wait(ends_at.is_some());
@@ -118,14 +138,18 @@ impl<R: Records> RaftThread<R> {
     }
 
     fn tell_applied(&mut self) {
-        let tip = self.node.state().tip;
-        if tip != self.told {
-            (self.applied)(self.node.log(), &tip);
-            self.told = tip;
+        let now = (self.node.state().tip, self.node.log().changes());
+        // A log that was opened again knows of fewer committed entries at first. Readers never go back.
+        if now != self.told && now.0.index >= self.told.0.index {
+            (self.applied)(self.node.log(), &now.0);
+            self.told = now;
         }
     }
 
     fn tick(&mut self) -> Result<(), Stopped> {
+        if let Some(retention) = self.repairer.maintenance.lock().retention {
+            self.node.set_retention(retention);
+        }
         self.node.tick(self.clock.now_ns())?;
         self.collect();
         for node in self.peers.take_unreachable() {
@@ -175,6 +199,11 @@ impl<R: Records> RaftThread<R> {
                 let kept = self.node.positions().map(|(term, positions)| Kept { term, positions: positions.clone() });
                 answer(kept);
             }
+            Request::Archive { answer } => {
+                self.tell_applied();
+                let state = self.node.state();
+                answer((self.node.log().archive(state.tip.index, state.members.clone()), state.tip == self.told.0));
+            }
             Request::HandOver => self.node.hand_over()?,
             Request::Operate { what, answer } => return self.operate(what, answer),
         }
@@ -215,6 +244,12 @@ impl<R: Records> RaftThread<R> {
 
     /// Makes the state known to other threads.
     fn publish(&self) {
+        let was_catching_up = self.status.load().failure.as_deref() == Some(CATCHING_UP);
+        match (was_catching_up, self.node.log().is_catching_up()) {
+            (false, true) => tracing::error!("{CATCHING_UP}"),
+            (true, false) => tracing::info!("this node has caught up, and votes again"),
+            _ => {}
+        }
         self.status.store(Arc::new(Status::of(&self.node, &self.peers, &self.transport)));
     }
 }

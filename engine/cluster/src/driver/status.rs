@@ -2,9 +2,12 @@
 
 use std::time::Instant;
 
-use crate::format::{Members, Tip};
+use crate::format::{Identity, Members, Tip};
 use crate::node::{Node, Records, Role};
 use crate::transport::{PeerStatus, Peers, Transport};
+
+pub(super) const CATCHING_UP: &str = "the replicated log has lost entries that were synced; this node does not vote until it has caught up \
+    with a leader that the other nodes elect";
 
 /// The state of a node at its last tick. It is there without a leader or a quorum, and after the end of the node.
 #[derive(Clone, Debug)]
@@ -32,7 +35,7 @@ pub struct Status {
     pub inbox_full: u64,
     /// Nodes that this one refused, and why.
     pub refusals: Vec<String>,
-    /// Why the node has ended, if that was not asked of it.
+    /// Why the node takes no part in the cluster, or does not vote. A disk fault clears once the node has recovered from it.
     pub failure: Option<String>,
 }
 
@@ -66,7 +69,28 @@ impl Status {
             peers: peers.collect(),
             inbox_full: transport.inbox_full(),
             refusals: transport.refusals(),
-            failure: None,
+            failure: node.log().is_catching_up().then(|| CATCHING_UP.to_owned()),
+        }
+    }
+
+    /// The status of a node whose log could not be opened.
+    pub(super) fn unopened(identity: &Identity, members: Members, failure: String) -> Self {
+        Self {
+            at: Instant::now(),
+            cluster: identity.cluster,
+            node: identity.node,
+            role: Role::Follower,
+            term: 0,
+            leader: None,
+            first: 0,
+            last: 0,
+            committed: 0,
+            applied: Tip::default(),
+            members,
+            peers: Vec::new(),
+            inbox_full: 0,
+            refusals: Vec::new(),
+            failure: Some(failure),
         }
     }
 }

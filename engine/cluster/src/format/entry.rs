@@ -112,13 +112,10 @@ impl Head {
         entry.index = self.tip.index;
         entry.term = self.tip.term;
         entry.data = payload.to_vec().into();
-        match self.kind {
-            Kind::Empty => {}
-            Kind::Members => {
-                entry.set_entry_type(EntryType::EntryConfChangeV2);
-                entry.context = stamp.encode().into();
-            }
-            Kind::Events | Kind::Position => entry.context = stamp.encode().into(),
+        // Also without events: the time is part of the running checksum.
+        entry.context = stamp.encode().into();
+        if self.kind == Kind::Members {
+            entry.set_entry_type(EntryType::EntryConfChangeV2);
         }
         entry
     }
@@ -170,6 +167,15 @@ mod tests {
             assert_eq!(Head::decode(&bytes, 77), None, "bit {bit}");
             bytes[bit / 8] ^= 1 << (bit % 8);
         }
+    }
+
+    #[test]
+    fn an_entry_without_events_keeps_its_time_when_it_is_read_back() {
+        let probe = Entry { context: Stamp { time_ns: 70, ..Stamp::default() }.encode().into(), ..Entry::new() };
+        let mut bytes = Vec::new();
+        let tip = encode_entry(&mut bytes, &probe, &Tip::default(), (0, 0), 1);
+        let read = Head::decode(&bytes, 1).unwrap().to_entry(&[]);
+        assert_eq!(encode_entry(&mut Vec::new(), &read, &Tip::default(), (0, 0), 2), tip);
     }
 
     #[test]

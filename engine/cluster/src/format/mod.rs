@@ -26,6 +26,7 @@ mod fields;
 mod header;
 mod identity;
 mod state;
+mod synced;
 mod tip;
 mod vote;
 
@@ -35,6 +36,7 @@ pub(crate) use fields::{seal, unseal};
 pub use header::{HEADER_BYTES, SegmentHeader, SegmentName};
 pub use identity::{IDENTITY_FILE, Identity};
 pub use state::{Index, Mark, Member, Members, POSITIONS_BYTES_MAX, State, decode_change};
+pub use synced::{CATCHING_UP_FILE, SYNCED_FILE, Synced};
 pub use tip::Tip;
 pub use vote::{VOTE_COPY_POSITIONS, VOTE_FILE, Vote};
 

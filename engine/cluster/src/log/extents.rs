@@ -14,6 +14,8 @@ pub struct Extent<'l> {
     pub number: u64,
     /// Of the heads' checksums.
     pub salt: u32,
+    /// Of all its events.
+    pub epoch: u32,
     /// Of its first event.
     pub first_offset: u64,
     /// Behind the last event.
@@ -23,8 +25,25 @@ pub struct Extent<'l> {
     pub marks: &'l [Mark],
 }
 
+impl Segment {
+    pub fn extent(&self) -> Extent<'_> {
+        let Self { file, name, epoch, before, last, end, marks, .. } = self;
+        let (first_offset, next_offset) = (before.next_offset, last.next_offset);
+        Extent {
+            file,
+            number: name.number,
+            salt: name.salt,
+            epoch: *epoch,
+            first_offset,
+            next_offset,
+            end: *end,
+            marks,
+        }
+    }
+}
+
 impl Log {
-    /// Changes whenever a segment is begun, cut or deleted.
+    /// Changes whenever a segment is begun, cut or deleted, and when the log is opened again.
     pub fn changes(&self) -> u64 {
         self.changes
     }
@@ -41,12 +60,6 @@ impl Log {
         last.map(|segment| self.extent(segment, applied))
     }
 
-    /// The epoch of the events of one of this log's extents.
-    pub fn epoch_of(&self, extent: &Extent<'_>) -> u32 {
-        let found = self.segments.binary_search_by_key(&extent.number, |segment| segment.name.number);
-        found.map_or(self.identity.epoch, |at| self.segments[at].epoch)
-    }
-
     fn extent<'l>(&'l self, segment: &'l Segment, applied: &Tip) -> Extent<'l> {
         let is_whole = segment.last.index <= applied.index;
         let (next_offset, end) = if is_whole {
@@ -54,8 +67,7 @@ impl Log {
         } else {
             (applied.next_offset, self.end_of(applied.index))
         };
-        let Segment { file, name, first_offset, marks, .. } = segment;
-        Extent { file, number: name.number, salt: name.salt, first_offset: *first_offset, next_offset, end, marks }
+        Extent { next_offset, end, ..segment.extent() }
     }
 
     /// Where an entry ends in its segment, if a later one is in memory.

@@ -2,17 +2,20 @@
 //!
 //! - **Thread**: that of the node. It plans what is to be written; another thread performs the [`Job`]s. Only a follower that is far behind
 //!   makes this thread read from disk.
-//! - **Invariants**: nothing is written over. Entries that a new leader replaces are superseded by a segment that begins at the first of them.
+//! - **Invariants**: no intact entry is written over. Entries that a new leader replaces are superseded by a segment that begins at the first of them.
 //!   An entry is readable from the moment it is appended, and durable once the job that was planned with it is done.
 
+mod archive;
 mod extents;
 mod open;
 mod plan;
 mod segment;
 mod storage;
+mod survey;
 #[cfg(test)]
 mod tests;
 
+pub use archive::{Archive, Corruption, Fetch, Repairs, Unavailable};
 pub use extents::Extent;
 pub use open::{OpenError, create, read_identity};
 pub use plan::Job;
@@ -26,7 +29,8 @@ use raft::eraftpb::Entry;
 
 use crate::disk::Disk;
 use crate::format::{
-    HEADER_BYTES, Identity, Index, SegmentHeader, SegmentName, State, Tip, Vote, encode_entry, entry_bytes, epoch_of,
+    CATCHING_UP_FILE, HEADER_BYTES, Identity, Index, SYNCED_FILE, SegmentHeader, SegmentName, State, Synced, Tip, Vote,
+    encode_entry, entry_bytes, epoch_of,
 };
 use crate::mend::{Mend, in_place};
 use plan::Plan;
@@ -42,6 +46,14 @@ pub struct LogOptions {
     pub window_ns: u64,
     /// Applied entries that stay in memory, for followers that are a little behind.
     pub tail_bytes: usize,
+}
+
+/// Limits above which the oldest segments are deleted. Those with entries within the window are kept, and so is the last one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Retention {
+    pub bytes: u64,
+    /// The age of a segment's last entry.
+    pub age_ns: Option<u64>,
 }
 
 /// An entry in memory.
@@ -62,6 +74,7 @@ impl Item {
 
 pub struct Log {
     options: LogOptions,
+    retention: Retention,
     identity: Identity,
     random: Rng,
     /// For entries that are not in memory any more.
@@ -69,6 +82,8 @@ pub struct Log {
     /// Why an entry could not be read back.
     unreadable: RefCell<Option<OpenError>>,
     vote: Vote,
+    /// While the node catches up after losing entries: the last term in which it may have confirmed any of them.
+    lost_in_term: Option<u64>,
     /// The state that raft starts with.
     start: State,
     /// The state before the first entry that is kept, and the number of the file with it.
@@ -142,7 +157,29 @@ impl Log {
         let number = self.next_job;
         self.next_job += 1;
         self.synced = self.tip().index;
+        self.plan.overwrite_afterwards(SYNCED_FILE.into(), self.synced_record());
         Some(std::mem::take(&mut self.plan).into_job(number))
+    }
+
+    fn synced_record(&self) -> Vec<u8> {
+        let segment = self.segments.back().map_or(self.base_number, |last| last.name.number);
+        Synced { segment, index: self.tip().index, next_offset: self.tip().next_offset }.encode()
+    }
+
+    /// Records that entries are gone which this node may have confirmed in `term` or before.
+    pub fn note_loss(&mut self, term: u64) {
+        self.lost_in_term = Some(term);
+        self.plan.write_file(CATCHING_UP_FILE.into(), Vec::new());
+        self.plan.sync_names();
+    }
+
+    /// Whether the log has lost entries, and has no entry of a later term yet. Such an entry comes after all that were committed before.
+    pub fn is_catching_up(&self) -> bool {
+        self.lost_in_term.is_some()
+    }
+
+    pub fn set_retention(&mut self, retention: Retention) {
+        self.retention = retention;
     }
 
     /// Plans a new term or vote. Entries that are appended later are written later.
@@ -161,6 +198,11 @@ impl Log {
             self.cut(entries[0].index);
         }
         entries.into_iter().for_each(|entry| self.append_one(entry, commit));
+        let term = self.tip().term;
+        if self.lost_in_term.take_if(|lost| *lost < term).is_some() {
+            self.plan.remove_afterwards(CATCHING_UP_FILE.into());
+            self.plan.sync_names_afterwards();
+        }
     }
 
     fn append_one(&mut self, entry: Entry, commit: u64) {
@@ -278,14 +320,15 @@ impl Log {
         self.indexed += 1;
     }
 
-    /// Deletes the oldest segments while there are more bytes than wanted.
+    /// Deletes the oldest segments while they exceed the retention. `now_ns` is in the log's time.
     ///
     /// A node that is behind them receives the snapshot, and learns the ids of the window from the entries that are kept.
-    fn delete_old(&mut self, now_ns: u64) {
+    pub fn delete_old(&mut self, now_ns: u64) {
         let mut bytes: u64 = self.segments.iter().map(|segment| segment.end).sum();
-        while bytes > self.options.retention_bytes && self.segments.len() > 1 {
-            let is_old = self.segments[0].last.time_ns.saturating_add(self.options.window_ns) < now_ns;
-            if !is_old && in_place(Mend::WindowIsKept) {
+        while self.segments.len() > 1 {
+            let is_older = |age_ns: u64| self.segments[0].last.time_ns.saturating_add(age_ns) < now_ns;
+            let is_due = bytes > self.retention.bytes || self.retention.age_ns.is_some_and(is_older);
+            if !is_due || !is_older(self.options.window_ns) && in_place(Mend::WindowIsKept) {
                 return;
             }
             let Some(oldest) = self.segments.pop_front_if(|oldest| oldest.index.is_some()) else { return };

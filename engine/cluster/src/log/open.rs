@@ -5,19 +5,19 @@
 //! written once more, to a new segment, before the node says that it has it.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 
 use fastrand::Rng;
 
 use super::plan::Plan;
-use super::segment::{Scan, Segment};
-use super::{Item, Log, LogOptions};
+use super::survey::{Strictness, Survey};
+use super::{Item, Log, LogOptions, Retention};
 use crate::disk::{Disk, read_all};
 use crate::format::{
-    HEADER_BYTES, IDENTITY_FILE, Identity, Index, SegmentHeader, SegmentName, Stamp, State, VOTE_COPY_POSITIONS,
-    VOTE_FILE, Vote, first_term,
+    CATCHING_UP_FILE, IDENTITY_FILE, Identity, Index, SYNCED_FILE, State, VOTE_COPY_POSITIONS, VOTE_FILE, Vote,
+    first_term,
 };
 use crate::mend::{Mend, in_place};
 
@@ -28,7 +28,7 @@ pub enum OpenError {
     Io(io::Error),
     /// There is no identity: the directory has never been a member's, or has been emptied.
     NoIdentity,
-    /// The directory has lost something that was durable. The node may have voted or answered by it, so it must not go on as the same member.
+    /// The directory has lost something that was durable. The node may have voted or answered by it, so it must not take part before a repair.
     Damaged(String),
     /// A later version wrote it.
     LaterVersion(u32),
@@ -42,7 +42,7 @@ impl fmt::Display for OpenError {
                 f.write_str("the directory has no node identity; the node has to join the cluster as a new member")
             }
             Self::Damaged(what) => {
-                write!(f, "the replicated log is damaged ({what}); the node has to join the cluster as a new member")
+                write!(f, "the replicated log is damaged ({what})")
             }
             Self::LaterVersion(version) => {
                 write!(f, "the replicated log is of format {version}, which this version does not know")
@@ -59,7 +59,7 @@ impl From<io::Error> for OpenError {
     }
 }
 
-fn damaged<T>(what: impl Into<String>) -> Result<T, OpenError> {
+pub(super) fn damaged<T>(what: impl Into<String>) -> Result<T, OpenError> {
     Err(OpenError::Damaged(what.into()))
 }
 
@@ -97,153 +97,6 @@ fn read_vote(disk: &dyn Disk) -> Result<Vote, OpenError> {
     newest.map_or_else(|| damaged("both copies of the vote"), Ok)
 }
 
-/// What the directory holds.
-#[derive(Default)]
-struct Survey {
-    base: Index,
-    base_number: u64,
-    /// Oldest first.
-    segments: VecDeque<Segment>,
-    terms: VecDeque<(u64, u64)>,
-    last_number: u64,
-    /// The highest index that some entry says is committed.
-    commit: u64,
-    /// The highest index that some entry says is durable.
-    synced: u64,
-    /// Segments that were begun and came to nothing.
-    unfinished: Vec<String>,
-    /// Files that others have replaced.
-    needless: Vec<String>,
-}
-
-impl Survey {
-    fn of(disk: &dyn Disk) -> Result<Self, OpenError> {
-        let mut this = Self::default();
-        let (mut indexes, mut names) = (BTreeMap::new(), Vec::new());
-        for file in disk.list()? {
-            if let Some(number) = Index::number_of_file(&file) {
-                this.last_number = this.last_number.max(number);
-                // One that is not whole is needless, unless it is the base.
-                match Index::decode(&read_all(disk, &file)?) {
-                    Some(index) => drop(indexes.insert(number, index)),
-                    None => this.needless.push(file),
-                }
-            } else if let Some(name) = SegmentName::of_file(&file) {
-                names.push(name);
-            }
-        }
-        names.sort_unstable_by_key(|name| name.number);
-        this.last_number = this.last_number.max(names.last().map_or(0, |name| name.number));
-        if let Some(floor) = indexes.iter().rev().find(|(_, index)| index.resets).map(|(number, _)| *number) {
-            let replaced = indexes.range(..floor).map(|(number, _)| Index::file(*number));
-            this.needless
-                .extend(replaced.chain(names.extract_if(.., |name| name.number < floor).map(|name| name.to_string())));
-            indexes = indexes.split_off(&floor);
-        }
-        let headers = this.headers(disk, names)?;
-        let first = headers.first().map_or(u64::MAX, |header| header.name.number);
-        let Some((number, base)) = indexes.range(..first).next_back() else {
-            return damaged("the state before the first segment");
-        };
-        (this.base_number, this.base) = (*number, base.clone());
-        this.needless.extend(indexes.range(..number).map(|(number, _)| Index::file(*number)));
-        (this.commit, this.synced) = (this.base.state.tip.index, this.base.state.tip.index);
-        for (at, header) in headers.iter().enumerate() {
-            let until = headers.get(at + 1).map(|next| next.name.base_index - 1);
-            let index = indexes.get(&header.name.number);
-            this.add_segment(disk, header, until, index)?;
-        }
-        Ok(this)
-    }
-
-    /// Headers of the segments that count, oldest first. Each supersedes what earlier ones have from its first index on.
-    fn headers(&mut self, disk: &dyn Disk, names: Vec<SegmentName>) -> Result<Vec<SegmentHeader>, OpenError> {
-        let mut headers: Vec<SegmentHeader> = Vec::new();
-        for name in names.into_iter().rev() {
-            let file = name.to_string();
-            if headers.last().is_some_and(|next| next.name.base_index <= name.base_index) {
-                self.needless.push(file);
-                continue;
-            }
-            let mut bytes = [0; HEADER_BYTES];
-            disk.read(&file, 0, &mut bytes)?;
-            if let Some(version) = SegmentHeader::other_version(&bytes) {
-                return Err(OpenError::LaterVersion(version));
-            }
-            if let Some(header) = SegmentHeader::decode(&bytes).filter(|header| header.name == name) {
-                headers.push(header);
-                continue;
-            }
-            // A header is durable before the segment gets a second job, or a successor.
-            let mut scan = Scan::new(disk, &file, name.salt, HEADER_BYTES as u64);
-            if !headers.is_empty() || scan.proves_damage(name.base_index)? {
-                return damaged(format!("header of {file}"));
-            }
-            self.unfinished.push(file);
-        }
-        headers.reverse();
-        Ok(headers)
-    }
-
-    /// Takes in a segment up to the entry `until`, where the next segment takes over.
-    fn add_segment(
-        &mut self,
-        disk: &dyn Disk,
-        header: &SegmentHeader,
-        until: Option<u64>,
-        index: Option<&Index>,
-    ) -> Result<(), OpenError> {
-        let mut segment = Segment::new(header);
-        let before = self.segments.back().map_or(self.base.state.tip, |last| last.last);
-        if before != header.before {
-            return damaged(format!("{} does not follow on entry {}", segment.file, before.index));
-        }
-        if let Some(index) = index {
-            (segment.last, segment.end, segment.marks) = (index.state.tip, index.end, index.marks.clone());
-            segment.index = Some(index.clone());
-            index.terms.iter().for_each(|(first, term)| self.add_term(*first, *term));
-            self.commit = self.commit.max(index.state.tip.index);
-            self.synced = self.synced.max(index.state.tip.index);
-        } else {
-            self.go_through(disk, &mut segment, until)?;
-        }
-        // The next segment was begun once everything before it was durable.
-        self.synced = self.synced.max(until.unwrap_or(0));
-        self.segments.push_back(segment);
-        Ok(())
-    }
-
-    fn go_through(&mut self, disk: &dyn Disk, segment: &mut Segment, until: Option<u64>) -> Result<(), OpenError> {
-        let file = segment.file.clone();
-        let mut scan = Scan::new(disk, &file, segment.name.salt, segment.end);
-        while until.is_none_or(|until| segment.last.index < until) {
-            let Some((head, _)) = scan.next()? else { break };
-            let stamp = Stamp { kind: head.kind, events: head.events, time_ns: head.tip.time_ns };
-            let follows = segment.last.after(segment.last.index + 1, head.tip.term, &stamp, head.payload_checksum);
-            if follows != head.tip {
-                break;
-            }
-            segment.add(head.tip, head.entry_bytes());
-            self.add_term(head.tip.index, head.tip.term);
-            self.commit = self.commit.max(head.commit);
-            self.synced = self.synced.max(head.synced);
-        }
-        let next = segment.last.index + 1;
-        scan.position = segment.end;
-        let is_damaged = match until {
-            Some(until) => segment.last.index < until,
-            None => scan.proves_damage(next)?,
-        };
-        if is_damaged { damaged(format!("entry {next} in {file}")) } else { Ok(()) }
-    }
-
-    fn add_term(&mut self, first: u64, term: u64) {
-        if self.terms.back().is_none_or(|(_, last)| *last != term) {
-            self.terms.push_back((first, term));
-        }
-    }
-}
-
 impl Log {
     /// Opens a node's directory. `reader` reads the same files later, while jobs are performed on `disk`.
     pub fn open(
@@ -252,53 +105,92 @@ impl Log {
         options: LogOptions,
         seed: u64,
     ) -> Result<(Self, u64), OpenError> {
-        let (identity, mut vote) = (read_identity(disk)?, read_vote(disk)?);
-        // A node never leads in a term of an earlier epoch than its cluster's.
-        if vote.term < first_term(identity.epoch) {
-            vote = Vote { number: vote.number + 1, term: first_term(identity.epoch), candidate: 0 };
-        }
-        let survey = Survey::of(disk)?;
-        let last = survey.segments.back().map_or(survey.base.state.tip, |last| last.last);
+        // An emptied directory is reported as such, and not as a damaged one.
+        read_identity(disk)?;
+        let survey = Survey::of(disk, Strictness::Strict)?;
+        let mut log = Self::load(&survey, reader, options, seed)?;
+        let last = survey.last();
         let commit = if in_place(Mend::StartKnowsCommitted) { survey.commit.min(last.index) } else { last.index };
-        let mut log = Self {
-            options,
-            identity,
-            random: Rng::with_seed(seed),
-            reader,
-            unreadable: RefCell::new(None),
-            vote,
-            start: State::default(),
-            before_tail: survey.base.state.tip,
-            before_tail_end: 0,
-            base: survey.base.state.clone(),
-            base_number: survey.base_number,
-            indexed: survey.segments.iter().take_while(|segment| segment.index.is_some()).count(),
-            segments: survey.segments,
-            is_open: false,
-            next_number: survey.last_number + 1,
-            terms: survey.terms,
-            tail: VecDeque::new(),
-            tail_bytes: 0,
-            plan: Plan::default(),
-            next_job: 1,
-            synced: survey.synced,
-            changes: 0,
-        };
+        let has_lost = survey.has_lost_tail && in_place(Mend::LostTailIsNoticed);
+        if has_lost || disk.list()?.iter().any(|file| file == CATCHING_UP_FILE) {
+            log.note_loss(log.vote.term);
+            // See `Node::step` for why the term changes.
+            log.vote = Vote { number: log.vote.number + 1, term: log.vote.term + 1, candidate: 0 };
+        }
         log.load_tail(commit.min(survey.synced), last.index)?;
         // Behind a later segment they would look like damage.
         survey.unfinished.into_iter().for_each(|file| log.plan.remove(file.into()));
         log.plan.sync_names();
-        log.plan.write_vote(&vote);
+        log.plan.write_vote(&log.vote);
         // The only state that this node can begin with may be in the page cache only.
         log.plan.write_file(Index::file(log.base_number).into(), survey.base.encode());
         log.plan.sync_names();
         log.write_again(survey.synced + 1, commit);
         survey.needless.into_iter().for_each(|file| log.plan.remove_afterwards(file.into()));
         log.plan.sync_names_afterwards();
+        // Synced this once: after a loss, the former content must not come back.
+        log.plan.write_file_afterwards(SYNCED_FILE.into(), log.synced_record());
+        log.plan.sync_names_afterwards();
         if let Some(job) = log.take_job() {
             job.perform(disk)?;
         }
         Ok((log, commit))
+    }
+
+    /// Applies retention to a log that is not open. It needs no free space, which opening does. At least `idle_ns` have passed since the
+    /// last entry was written.
+    pub fn trim(
+        disk: &mut dyn Disk,
+        reader: Box<dyn Disk>,
+        options: LogOptions,
+        (retention, idle_ns): (Retention, u64),
+    ) -> Result<(), OpenError> {
+        let survey = Survey::of(disk, Strictness::Strict)?;
+        let mut log = Self::load(&survey, reader, options, 0)?;
+        log.retention = retention;
+        log.delete_old(survey.last().time_ns.saturating_add(idle_ns));
+        if log.base_number != survey.base_number {
+            // They would count again without the deleted files that supersede them. File names sort by number.
+            let older = survey.needless.into_iter().filter(|file| *file < Index::file(log.base_number));
+            older.for_each(|file| log.plan.remove(file.into()));
+            log.plan.sync_names();
+        }
+        Ok(log.plan.into_job(0).perform(disk)?)
+    }
+
+    /// Returns the surveyed log, with no entries in memory and no writes planned.
+    fn load(survey: &Survey, reader: Box<dyn Disk>, options: LogOptions, seed: u64) -> Result<Self, OpenError> {
+        let (identity, mut vote) = (read_identity(&*reader)?, read_vote(&*reader)?);
+        // A node never leads in a term of an earlier epoch than its cluster's.
+        if vote.term < first_term(identity.epoch) {
+            vote = Vote { number: vote.number + 1, term: first_term(identity.epoch), candidate: 0 };
+        }
+        Ok(Self {
+            retention: Retention { bytes: options.retention_bytes, age_ns: None },
+            options,
+            identity,
+            random: Rng::with_seed(seed),
+            reader,
+            unreadable: RefCell::new(None),
+            vote,
+            lost_in_term: None,
+            start: State::default(),
+            before_tail: survey.base.state.tip,
+            before_tail_end: 0,
+            base: survey.base.state.clone(),
+            base_number: survey.base_number,
+            indexed: survey.segments.iter().take_while(|segment| segment.index.is_some()).count(),
+            segments: survey.segments.clone(),
+            is_open: false,
+            next_number: survey.last_number + 1,
+            terms: survey.terms.clone(),
+            tail: VecDeque::new(),
+            tail_bytes: 0,
+            plan: Plan::default(),
+            next_job: 1,
+            synced: survey.synced,
+            changes: Rng::with_seed(seed).u64(..u64::MAX / 2),
+        })
     }
 
     /// Takes the entries behind `before` into memory.

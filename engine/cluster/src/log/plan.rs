@@ -20,7 +20,7 @@ enum Operation {
     Remove { file: Arc<str> },
 }
 
-/// Operations that succeed or fail together. After a failure the node ends.
+/// Operations that succeed or fail together. After a failure the node has to be opened again.
 #[derive(Debug)]
 pub struct Job {
     pub number: u64,
@@ -119,6 +119,11 @@ impl Plan {
 
     pub fn remove(&mut self, file: Arc<str>) {
         self.operations.push(Operation::Remove { file });
+    }
+
+    /// Overwrites the start of a file without a sync, once everything else is durable.
+    pub fn overwrite_afterwards(&mut self, file: Arc<str>, bytes: Vec<u8>) {
+        self.afterwards.push(Operation::Write { file, position: 0, bytes });
     }
 
     pub fn truncate_afterwards(&mut self, file: Arc<str>, length: u64) {

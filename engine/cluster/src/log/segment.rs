@@ -17,8 +17,8 @@ pub(super) struct Segment {
     pub file: Arc<str>,
     /// Of all its entries.
     pub epoch: u32,
-    /// Of its first event.
-    pub first_offset: u64,
+    /// Where the log stands before its first entry.
+    pub before: Tip,
     /// Where the log stands after the last entry of the segment.
     pub last: Tip,
     /// Where the last entry ends.
@@ -31,12 +31,12 @@ pub(super) struct Segment {
 impl Segment {
     pub fn new(header: &SegmentHeader) -> Self {
         let file = header.name.to_string().into();
-        let (name, last, first_offset) = (header.name, header.before, header.before.next_offset);
+        let (name, last) = (header.name, header.before);
         Self {
             name,
             file,
             epoch: header.epoch,
-            first_offset,
+            before: header.before,
             last,
             end: HEADER_BYTES as u64,
             marks: Vec::new(),
@@ -58,10 +58,15 @@ impl Segment {
     }
 
     /// Where to begin to read in order to meet the entry at `index`.
-    pub fn position_before(&self, index: u64) -> u64 {
+    pub fn mark_before(&self, index: u64) -> Mark {
         let after = self.marks.partition_point(|mark| mark.index <= index);
-        let before = after.checked_sub(1).and_then(|before| self.marks.get(before));
-        before.map_or(HEADER_BYTES as u64, |mark| mark.position)
+        let first =
+            Mark { index: self.name.base_index, offset: self.before.next_offset, position: HEADER_BYTES as u64 };
+        after.checked_sub(1).and_then(|before| self.marks.get(before)).copied().unwrap_or(first)
+    }
+
+    pub fn header(&self) -> SegmentHeader {
+        SegmentHeader { name: self.name, epoch: self.epoch, before: self.before }
     }
 }
 
@@ -116,16 +121,35 @@ impl<'d> Scan<'d> {
     ///
     /// A power cut may keep a later write and lose an earlier one as long as no sync covers either. Such entries prove nothing.
     pub fn proves_damage(&mut self, index: u64) -> io::Result<bool> {
-        loop {
+        Ok(self.find(u64::MAX, |head| head.tip.index > index && head.synced >= index)?.is_some())
+    }
+
+    /// Moves to the next intact head before `end` that is wanted.
+    pub fn find(&mut self, end: u64, wanted: impl Fn(&Head) -> bool) -> io::Result<Option<Head>> {
+        while self.position < end {
             let salt = self.salt;
-            let bytes = self.peek(HEAD_BYTES)?;
-            if bytes.len() < HEAD_BYTES {
-                return Ok(false);
-            }
-            if Head::decode(bytes, salt).is_some_and(|head| head.tip.index > index && head.synced >= index) {
-                return Ok(true);
+            let Some(bytes) = self.peek(HEAD_BYTES)?.first_chunk::<HEAD_BYTES>() else { break };
+            // Preallocated space reads as zeros, which are not worth a checksum.
+            if *bytes != [0; HEAD_BYTES]
+                && let Some(head) = Head::decode(bytes, salt).filter(&wanted)
+            {
+                return Ok(Some(head));
             }
             self.position += ALIGN as u64;
         }
+        Ok(None)
+    }
+
+    /// Moves to the next intact entry before `end` whose index is above `index`.
+    pub fn skip_corruption(&mut self, index: u64, end: u64) -> io::Result<Option<Head>> {
+        while let Some(head) = self.find(end, |head| head.tip.index > index)? {
+            let position = self.position;
+            if self.next()?.is_some() {
+                self.position = position;
+                return Ok(Some(head));
+            }
+            self.position += ALIGN as u64;
+        }
+        Ok(None)
     }
 }

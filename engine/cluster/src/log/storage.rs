@@ -114,7 +114,8 @@ impl Log {
         let mut next = first;
         let skipped = self.segments.partition_point(|segment| segment.last.index < first);
         for segment in self.segments.iter().skip(skipped) {
-            let mut scan = Scan::new(&*self.reader, &segment.file, segment.name.salt, segment.position_before(next));
+            let mut scan =
+                Scan::new(&*self.reader, &segment.file, segment.name.salt, segment.mark_before(next).position);
             while next <= last.min(segment.last.index) {
                 let position = scan.position;
                 let found = scan.next()?;

@@ -3,9 +3,9 @@
 use raft::eraftpb::Entry;
 use raft::{GetEntriesContext, Storage as _};
 
-use super::{Log, LogOptions, OpenError, create};
+use super::{Archive, Log, LogOptions, OpenError, Retention, create};
 use crate::disk::{Disk, FileDisk, read_all};
-use crate::format::{Identity, Kind, Member, Stamp, State, Tip};
+use crate::format::{Identity, Kind, Member, SYNCED_FILE, Stamp, State, Tip};
 use crate::simulator::SimulatedDisk;
 
 /// Where a log is: the same files, opened as often as wanted.
@@ -128,9 +128,12 @@ fn a_torn_write_leaves_whole_entries_or_none() {
         for torn in begin..=end {
             let copy = SimulatedDisk::default();
             copy.clone_from_disk(&*place());
+            // The job has not come as far as this file.
+            copy.clone().remove(SYNCED_FILE).unwrap();
             copy.clone().write(&file, 0, &[&after[..torn], &before[torn..]].concat()).unwrap();
             let log = open(&|| Box::new(copy.clone())).unwrap().0;
             assert!(entries(&log).iter().all(|found| *found == entry(found.index, 1)));
+            assert!(!log.is_catching_up());
             last.push(log.tip().index);
         }
         last.dedup();
@@ -150,6 +153,89 @@ fn damage_to_what_was_durable_is_not_taken_for_a_torn_write() {
             assert!(matches!(opened, Err(OpenError::Damaged(_))), "byte {at}");
         }
     });
+}
+
+#[test]
+fn a_log_that_lost_its_synced_tail_knows_it_until_it_has_an_entry_of_a_later_term() {
+    in_memory(|place| {
+        let (file, _, [_, end]) = with_last_job(place, 3);
+        for length in (0..end).step_by(7) {
+            let copy = SimulatedDisk::default();
+            copy.clone_from_disk(&*place());
+            copy.clone().truncate(&file, length as u64).unwrap();
+            let place: Place<'_> = &|| Box::new(copy.clone());
+            assert!(open(place).unwrap().0.is_catching_up(), "{length} bytes");
+            let mut log = open(place).unwrap().0;
+            let next = log.tip().index + 1;
+            append(&mut log, place, [entry(next, 1)].into_iter(), 1);
+            assert!(log.is_catching_up());
+            append(&mut log, place, [entry(next + 1, 9)].into_iter(), 1);
+            assert!(!log.is_catching_up() && !open(place).unwrap().0.is_catching_up());
+        }
+    });
+}
+
+/// Writes entries 2 to 41 in several segments, of which all but the last have an index.
+fn with_indexes(place: Place<'_>) -> Log {
+    make(place);
+    let mut log = open(place).unwrap().0;
+    for index in 2..42 {
+        let before = log.tip();
+        log.append(vec![entry(index, 1)], index - 1);
+        log.note_applied(&State { tip: before, ..State::default() });
+        log.take_job().unwrap().perform(&mut *place()).unwrap();
+    }
+    log
+}
+
+#[test]
+fn flipped_bits_and_shortened_or_missing_segments_are_repaired() {
+    in_memory(|place| {
+        let (tip, files) = (with_indexes(place).tip(), segments(&*place()));
+        let check = |what: String, spoil: &dyn Fn(&mut SimulatedDisk)| {
+            let mut copy = SimulatedDisk::default();
+            copy.clone_from_disk(&*place());
+            spoil(&mut copy);
+            let archive = Archive::survey(&copy).unwrap();
+            assert!(!archive.check(&copy, 0..=40, |_, _| true).unwrap().is_empty(), "{what}");
+            archive.create_missing(&mut copy).unwrap();
+            for extent in archive.extents() {
+                let repairs = archive.repair(&mut copy, extent.number, &mut |range| Ok(vec![entry(*range.start(), 1)]));
+                assert!(repairs.unwrap().iter().all(|(_, result)| result.is_ok()), "{what}");
+            }
+            let log = open(&|| Box::new(copy.clone())).unwrap().0;
+            assert_eq!((log.tip(), log.is_catching_up()), (tip, false), "{what}");
+            assert!(entries(&log).into_iter().eq((2..42).map(|index| entry(index, 1))), "{what}");
+        };
+        for file in [&files[0], &files[2], files.last().unwrap()] {
+            // Not in the last entry, which no other proves to be committed.
+            for (at, byte) in read_all(&*place(), file).unwrap().iter().enumerate().take(380).step_by(5) {
+                check(format!("byte {at} of {file}"), &|disk| disk.write(file, at as u64, &[byte ^ 8]).unwrap());
+            }
+        }
+        check("shortened".into(), &|disk| disk.truncate(&files[1], 300).unwrap());
+        check("missing".into(), &|disk| disk.remove(&files[1]).unwrap());
+    });
+}
+
+#[test]
+fn retention_works_on_a_full_disk_and_keeps_the_window() {
+    let disk = SimulatedDisk::default();
+    let place: Place<'_> = &|| Box::new(disk.clone());
+    with_indexes(place);
+    let count = segments(&disk).len();
+    let left_after = |retention, idle_ns| {
+        let options = LogOptions { segment_bytes: 1000, retention_bytes: u64::MAX, window_ns: 100, tail_bytes: 0 };
+        Log::trim(&mut *place(), place(), options, (retention, idle_ns)).unwrap();
+        segments(&disk).len()
+    };
+    disk.fill(true);
+    assert_eq!(left_after(Retention { bytes: 0, age_ns: None }, 0), count);
+    assert_eq!(left_after(Retention { bytes: u64::MAX, age_ns: Some(1000) }, 500), count);
+    assert_eq!(left_after(Retention { bytes: 3000, age_ns: None }, 500), 3);
+    assert_eq!(left_after(Retention { bytes: u64::MAX, age_ns: Some(1000) }, 2000), 1);
+    disk.fill(false);
+    assert_eq!(open(place).unwrap().0.tip().index, 41);
 }
 
 #[test]

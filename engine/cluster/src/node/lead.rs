@@ -201,7 +201,9 @@ impl<R: Records> Node<R> {
     /// Logs an entry without events, which shows that a majority answers.
     pub fn propose_probe(&mut self) -> Result<Place, Refused> {
         self.check_term(self.term())?;
-        self.propose_entry(Kind::Empty, 0, Vec::new())
+        // It has no time of its own, because older nodes drop the time of such an entry when they read it from disk.
+        let proposed = self.raft.propose(Vec::new(), Vec::new());
+        self.note_proposed(proposed, 0, 0)
     }
 
     /// Logs where a durable name is. An empty position removes the name.

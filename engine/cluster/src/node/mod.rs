@@ -28,7 +28,7 @@ use raft::{Config, RawNode, StateRole};
 use crate::disk::Disk;
 use crate::format::{Identity, State};
 use crate::ids::{CommittedIds, EventId};
-use crate::log::{Job, Log, LogOptions, OpenError};
+use crate::log::{Job, Log, LogOptions, OpenError, Retention};
 use crate::mend::{Mend, in_place};
 use lead::Lead;
 
@@ -78,7 +78,7 @@ pub struct Output {
 #[derive(Debug)]
 pub enum Stopped {
     Disk(io::Error),
-    /// The disk has lost something that this node had vouched for.
+    /// Committed entries cannot be read back.
     Damaged(String),
 }
 
@@ -86,7 +86,7 @@ impl fmt::Display for Stopped {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Disk(error) => write!(f, "the replicated log cannot be written: {error}"),
-            Self::Damaged(what) => write!(f, "the replicated log is damaged: {what}"),
+            Self::Damaged(what) => f.write_str(what),
         }
     }
 }
@@ -126,6 +126,8 @@ pub struct Node<R> {
     timeout_ticks: usize,
     /// After the last applied entry.
     state: State,
+    /// The time of the last applied entry, and this node's clock at the first tick that saw it.
+    applied_at: (u64, Option<u64>),
     ids: CommittedIds,
     lead: Lead,
     unpersisted: VecDeque<Unpersisted>,
@@ -174,6 +176,7 @@ impl<R: Records> Node<R> {
             timeout_for: (u64::MAX, StateRole::Follower),
             timeout_ticks: 0,
             state,
+            applied_at: (0, None),
             ids,
             lead: Lead::default(),
             unpersisted: VecDeque::new(),
@@ -226,7 +229,10 @@ impl<R: Records> Node<R> {
         self.set_time(now_ns);
         // Raft panics where a node wins an election while a part of its log is not durable. Such a node could not send its vote requests anyway.
         let would_stand = self.raft.raft.election_elapsed + 1 >= self.timeout_ticks;
-        if (self.leads() || self.unpersisted.is_empty() || !would_stand) && self.raft.tick() && !self.leads() {
+        if would_stand && self.abstains() {
+            // It still has to forget a leader that has gone silent.
+            self.step_down();
+        } else if (self.leads() || self.unpersisted.is_empty() || !would_stand) && self.raft.tick() && !self.leads() {
             self.timeout_for.0 = u64::MAX;
         }
         if let Some((_, ticks)) = &mut self.job {
@@ -234,7 +240,28 @@ impl<R: Records> Node<R> {
             let ticks = *ticks;
             self.watch_disk(ticks);
         }
+        self.apply_retention();
         self.process()
+    }
+
+    /// Takes effect at the next tick.
+    pub fn set_retention(&mut self, retention: Retention) {
+        self.raft.mut_store().set_retention(retention);
+    }
+
+    /// The log's time advances only with entries, but segments also age while there are none.
+    fn apply_retention(&mut self) {
+        let time_ns = self.state.tip.time_ns;
+        if self.applied_at.0 != time_ns {
+            self.applied_at = (time_ns, None);
+        }
+        let idle_ns = self.now_ns - *self.applied_at.1.get_or_insert(self.now_ns);
+        self.raft.mut_store().delete_old(time_ns.saturating_add(idle_ns));
+    }
+
+    /// A node that has lost entries could elect a leader that lacks them, so it neither votes nor stands for election.
+    fn abstains(&self) -> bool {
+        self.log().is_catching_up() && in_place(Mend::LostTailForbidsVoting)
     }
 
     /// A message of another node has arrived. The caller has checked that its sender belongs to this cluster.
@@ -243,6 +270,11 @@ impl<R: Records> Node<R> {
             // Only a leader proposes, by itself: a claim is good for its own term, and a follower's raft would forward the event without one.
             MessageType::MsgPropose | MessageType::MsgTransferLeader | MessageType::MsgReadIndex => return Ok(()),
             MessageType::MsgSnapshot if State::decode(&message.get_snapshot().data).is_none() => return Ok(()),
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote | MessageType::MsgTimeoutNow
+                if self.abstains() =>
+            {
+                return Ok(());
+            }
             // See `tick`. The leader that wants to hand over tries again or goes on.
             MessageType::MsgTimeoutNow if !self.unpersisted.is_empty() => return Ok(()),
             // Raft drops the refusal of a node that is a term behind, and with it the news of what is committed. That may be the removal of just
@@ -252,10 +284,10 @@ impl<R: Records> Node<R> {
             }
             // The leader never tells a node of a later entry than the node has vouched for. Raft would panic.
             MessageType::MsgHeartbeat if message.term >= self.term() && message.commit > self.last_index() => {
-                return Err(Stopped::Damaged(format!(
-                    "entry {} is missing, which this node had confirmed",
-                    self.last_index() + 1
-                )));
+                // This leader counts on the lost entries, and would never send them again. A higher term makes it step down, and the
+                // next leader finds out what each node has.
+                self.raft.mut_store().note_loss(message.term);
+                self.raft.raft.become_follower(message.term + 1, raft::INVALID_ID);
             }
             _ => {}
         }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use fastrand::Rng;
 
 use crate::disk::{Disk, read_all};
-use crate::format::{Index, SegmentHeader, VOTE_COPY_POSITIONS, VOTE_FILE, Vote};
+use crate::format::{Index, SYNCED_FILE, SegmentHeader, VOTE_COPY_POSITIONS, VOTE_FILE, Vote};
 
 /// Smaller than that of any device, so that small entries tear too.
 const SECTOR: usize = 64;
@@ -121,7 +121,10 @@ impl SimulatedDisk {
     pub fn flip(&self, random: &mut Rng) -> bool {
         let contents = &mut *self.0.borrow_mut();
         // A power cut may have left a file without content.
-        let files = contents.files.iter_mut().filter(|(name, file)| *name != VOTE_FILE && !file.bytes.is_empty());
+        let files = contents
+            .files
+            .iter_mut()
+            .filter(|(name, file)| *name != VOTE_FILE && *name != SYNCED_FILE && !file.bytes.is_empty());
         let mut files: Vec<_> = files.collect();
         if files.is_empty() {
             return false;
@@ -136,6 +139,25 @@ impl SimulatedDisk {
         }
         file.bytes[position] ^= 1 << random.u64(..8);
         true
+    }
+
+    /// Shortens or deletes the last segment, and tells whether there was one. The machine has to be off.
+    pub fn lose_tail(&self, random: &mut Rng) -> bool {
+        let files = &mut self.0.borrow_mut().files;
+        let Some((name, file)) = files.iter_mut().rfind(|(name, _)| name.ends_with("segment")) else { return false };
+        let written = file.bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+        file.undo.clear();
+        file.bytes.truncate(random.usize(..=written));
+        if random.u64(..8) == 0 {
+            let name = name.clone();
+            files.remove(&name);
+        }
+        true
+    }
+
+    /// Writes back the record of how far the log is synced, as the kernel does after a while.
+    pub fn write_back_synced(&self) {
+        self.0.borrow_mut().files.get_mut(SYNCED_FILE).into_iter().for_each(|file| file.undo.clear());
     }
 
     pub fn wipe(&self) {
@@ -220,6 +242,10 @@ impl Disk for SimulatedDisk {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             file.write(position, bytes);
+            if name == SYNCED_FILE && file.undo.len() > 4 {
+                // The kernel writes older changes back by itself.
+                file.undo.remove(0);
+            }
             if name.ends_with("segment") {
                 if contents.recent_job != contents.job {
                     contents.recent.clear();

@@ -30,6 +30,8 @@ pub enum Fault {
     VoteFlips,
     /// A bit of any other file changes while the machine is off.
     FileFlips,
+    /// The last segment loses entries that were synced, while the machine is off.
+    TailIsLost,
     DiskIsWiped,
     /// The cluster is to have another number of members.
     Resize,
@@ -82,6 +84,7 @@ impl Profile {
             (Fault::SyncFails, 1),
             (Fault::VoteFlips, 2),
             (Fault::FileFlips, 1),
+            (Fault::TailIsLost, 1),
             (Fault::DiskIsWiped, 1),
             (Fault::Resize, 2),
             (Fault::RemoveLeader, 2),
@@ -171,7 +174,7 @@ impl World<'_> {
                 self.stop(at, true);
                 self.machines[at].disk.flip_vote();
             }
-            Fault::FileFlips | Fault::DiskIsWiped => self.damage(fault, at),
+            Fault::FileFlips | Fault::TailIsLost | Fault::DiskIsWiped => self.damage(fault, at),
             Fault::Resize => self.target = [1, 3, 5][self.random.usize(..3)],
             Fault::RemoveLeader => {
                 self.leaving = self.machines.iter().find(|machine| machine.is_leader()).map(|leader| leader.id)
@@ -203,9 +206,18 @@ impl World<'_> {
         if !self.may_lose_disk(at) {
             return;
         }
+        if fault == Fault::TailIsLost {
+            if self.machines[at].node.is_none() {
+                // A power cut may have taken the record back, and with it the only proof of the loss.
+                return;
+            }
+            self.machines[at].disk.write_back_synced();
+        }
         self.stop(at, true);
         let machine = &mut self.machines[at];
-        if fault == Fault::DiskIsWiped {
+        if fault == Fault::TailIsLost {
+            machine.is_flipped |= machine.disk.lose_tail(&mut self.random);
+        } else if fault == Fault::DiskIsWiped {
             machine.disk.wipe();
             machine.is_flipped = true;
         } else {

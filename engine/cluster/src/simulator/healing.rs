@@ -79,7 +79,7 @@ impl World<'_> {
     pub fn verify(&mut self) -> Result<(), String> {
         self.summary.entries = self.truth.state.tip.index;
         self.summary.terms = self.truth.state.tip.term;
-        for machine in self.member_machines().filter(|machine| !machine.is_flipped) {
+        for machine in self.member_machines() {
             let Some(node) = &machine.node else { continue };
             let (first, last) = (raft::Storage::first_index(node.log()).unwrap(), node.state().tip.index);
             let mut differs = None;
@@ -88,7 +88,8 @@ impl World<'_> {
                     differs = Some(head.tip).filter(|tip| self.truth.tip_at(tip.index) != Some(*tip));
                     differs.is_none()
                 })
-                .map_err(|error| error.to_string())?;
+                // Corruption that nothing has read yet is still there.
+                .or_else(|error| if machine.is_flipped { Ok(()) } else { Err(error.to_string()) })?;
             if let Some(tip) = differs {
                 return Err(format!("node {} has {tip:?} on disk", machine.id));
             }

@@ -13,6 +13,7 @@
 //! world     time, network, and the machines in it
 //! faults    what goes wrong, and when
 //! operator  replaces lost members, and changes others
+//! repair    restores corrupt entries from other machines
 //! healing   the second part
 //! ```
 
@@ -24,6 +25,7 @@ mod healing;
 mod machine;
 mod operator;
 mod records;
+mod repair;
 #[cfg(test)]
 mod tests;
 mod truth;
@@ -57,6 +59,7 @@ pub struct Summary {
     pub snapshots: u64,
     pub members_changed: u64,
     pub disks_lost: u64,
+    pub repairs: u64,
 }
 
 impl std::ops::AddAssign for Summary {
@@ -71,6 +74,7 @@ impl std::ops::AddAssign for Summary {
             snapshots,
             members_changed,
             disks_lost,
+            repairs,
         } = other;
         self.entries += entries;
         self.events_answered += events_answered;
@@ -81,5 +85,6 @@ impl std::ops::AddAssign for Summary {
         self.snapshots += snapshots;
         self.members_changed += members_changed;
         self.disks_lost += disks_lost;
+        self.repairs += repairs;
     }
 }

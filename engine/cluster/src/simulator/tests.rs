@@ -36,6 +36,16 @@ const PAUSING: Profile =
     Profile { nodes: &[3], faults: &[(Fault::Pause, 1)], fault_interval: 20, send_interval: 3, window: 100, ..GENERAL };
 /// Nodes that are cut off for longer than the window, while feeds keep arriving.
 const WAITING: Profile = Profile { faults: &[(Fault::IsolateLong, 1)], fault_interval: 300, window: 150, ..GENERAL };
+/// Disks that lose entries while other nodes are behind or down.
+const LOSING: Profile = Profile {
+    nodes: &[3],
+    faults: &[(Fault::TailIsLost, 2), (Fault::FileFlips, 1), (Fault::Isolate, 4), (Fault::Kill, 2)],
+    fault_interval: 30,
+    downtime: 30,
+    ticks: 800,
+    segment_bytes: &[10_000],
+    ..GENERAL
+};
 /// New nodes over a bad network.
 const JOINING: Profile =
     Profile { faults: &[(Fault::Resize, 2), (Fault::DiskIsWiped, 1)], fault_interval: 100, losses: 100, ..GENERAL };
@@ -85,6 +95,12 @@ fn outages_longer_than_the_window_expire_events_and_double_none() {
     assert!((0..20).map(expired).sum::<u64>() > 0);
 }
 
+#[test]
+fn nodes_recover_from_corruption_and_lost_entries() {
+    let repairs = |seed| run(seed, &LOSING, false).unwrap_or_else(|error| panic!("seed {seed}: {error}")).repairs;
+    assert!((0..60).map(repairs).sum::<u64>() > 0);
+}
+
 /// A failure that does not replay is hard to mend: raft itself draws numbers that no seed decides.
 #[test]
 fn a_seed_gives_the_same_run_each_time() {
@@ -132,6 +148,8 @@ needed! {
     a_start_takes_no_uncommitted_entry_for_committed: StartKnowsCommitted, "has applied", GENERAL;
     a_start_writes_again_what_may_be_in_the_page_cache_only: StartWritesAgain, DAMAGED, GENERAL;
     nothing_is_written_over_a_cut_tail: CutBeginsSegment, DAMAGED, GENERAL;
+    a_start_notices_a_lost_tail: LostTailIsNoticed, "has applied", LOSING;
+    a_node_that_lost_entries_does_not_vote: LostTailForbidsVoting, "has applied", LOSING;
     a_damaged_vote_is_not_given_twice: BothVoteCopies, "votes for", VOTING;
     a_claim_of_an_old_term_is_not_proposed: ClaimsHaveTerms, TWICE, HANDLING;
     releasing_a_claim_forgets_no_committed_id: ClaimsApart, TWICE, HANDLING;

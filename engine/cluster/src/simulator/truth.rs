@@ -17,8 +17,8 @@ pub struct Truth {
     /// By index, from that of the first state on.
     applied: Vec<Tip>,
     pub state: State,
-    /// Of the last event with this id: the log's time, and the true time at which it was proposed.
-    committed: BTreeMap<EventId, (u64, u64)>,
+    /// Of the last event with this id: the true time at which it was proposed.
+    committed: BTreeMap<EventId, u64>,
     /// Of each proposed entry: how far back the leader promised to find duplicates, and when that was.
     windows: BTreeMap<(u64, u64), (u64, u64)>,
     /// Of each entry with forwarded events: the true time at which they arrived at their node.
@@ -88,13 +88,11 @@ impl Truth {
                 if id == records::NO_ID {
                     continue;
                 }
-                let last = self.committed.insert(id, (tip.time_ns, time));
+                let last = self.committed.insert(id, time);
                 // Clocks may run a hundredth faster than the true time.
-                let is_within = |(log_time, true_time): (u64, u64)| {
-                    tip.time_ns - log_time <= window || (time - true_time) * 102 / 100 <= window
-                };
+                let is_within = |true_time: u64| (time - true_time) * 102 / 100 <= window;
                 let arrived = self.arrivals.get(&(entry.index, entry.term));
-                if last.zip(arrived).is_some_and(|((_, logged), arrived)| logged >= *arrived) {
+                if last.zip(arrived).is_some_and(|(logged, arrived)| logged >= *arrived) {
                     return Err(format!("id {id:?} is logged again after a wait, by entry {}", entry.index));
                 }
                 if last.is_some_and(is_within) {

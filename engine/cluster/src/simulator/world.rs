@@ -13,7 +13,7 @@ use super::records::TestRecords;
 use super::truth::{Truth, Violation};
 use super::{Fault, Profile, Summary};
 use crate::format::{Identity, Member, State, Tip};
-use crate::log::{OpenError, create};
+use crate::log::{Log, OpenError, Retention, create};
 use crate::node::{Node, NodeOptions, Stopped};
 
 /// Time between two ticks of a node. All other times are in the same unit.
@@ -381,6 +381,9 @@ impl<'p> World<'p> {
 
     /// A node has found out that its disk has lost something. It must be right about that.
     fn lose(&mut self, at: usize, what: &str) {
+        if self.machines[at].is_flipped && self.repair(at) {
+            return self.start_later(at);
+        }
         self.machines[at].is_lost = true;
         self.trace(|| format!("node {} has lost something: {what}\n{}", at + 1, self.machines[at].disk.describe()));
         if !self.machines[at].is_flipped {
@@ -405,6 +408,11 @@ impl<'p> World<'p> {
         machine.disk.stop_in(stops_in);
         let options = NodeOptions { seed: self.random.u64(..), ..self.options.clone() };
         let (mut disk, reader) = (machine.disk.clone(), Box::new(machine.disk.clone()));
+        if self.random.u64(..4) == 0 {
+            // Opening reports whatever is wrong.
+            let retention = Retention { bytes: options.log.retention_bytes / 2, age_ns: None };
+            let _ = Log::trim(&mut disk, reader.clone(), options.log.clone(), (retention, 0));
+        }
         let opened = Node::open(&mut disk, reader, TestRecords, options);
         machine.disk.stop_in(None);
         match opened {
@@ -470,6 +478,9 @@ impl<'p> World<'p> {
         let machine = &mut self.machines[at];
         let Some(node) = &machine.node else { return Ok(()) };
         let (id, applied) = (machine.id, node.state().tip.index);
+        if node.log().is_catching_up() && !machine.is_flipped {
+            return Err(format!("node {id} takes a whole disk for damaged: it has lost entries"));
+        }
         if node.is_leader() && self.truth.check_leader(id, node.term())? && self.is_traced {
             println!("{:>9} node {id} leads in term {}", self.time, node.term());
         }

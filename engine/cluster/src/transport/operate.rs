@@ -94,7 +94,9 @@ impl Shared {
             let address = address.ok_or_else(|| Status::failed_precondition(format!("node {node} is not a member")))?;
             let connecting = timeout(HANDSHAKE_TIME, open(self.tls.clone(), &address)).await;
             let channel = connecting.map_err(|_| Status::unavailable(format!("{address} does not answer")))?;
-            let mut client = PeerClient::new(channel.map_err(Status::unavailable)?);
+            // The entries for a repair may exceed their size limit by one entry.
+            let client = PeerClient::new(channel.map_err(Status::unavailable)?);
+            let mut client = client.max_decoding_message_size(2 * self.message_bytes_max);
             let operation = Operation { hello: Some(self.hello.clone()), what };
             client.operate(operation).await.map(Response::into_inner)
         };

@@ -11,6 +11,7 @@ use eventstream_cluster::{EventId, Log, LogOptions, NodeOptions, Records};
 /// An offset, a time and an id.
 pub const RECORD_BYTES: usize = 32;
 
+#[derive(Clone)]
 pub struct Plain;
 
 impl Records for Plain {

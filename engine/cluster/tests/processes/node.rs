@@ -47,6 +47,7 @@ fn options(setup: &str, applied: Applied) -> DriverOptions {
         settings: [("topics".into(), topics.into())].into(),
         protocol: protocol.parse().unwrap(),
         applied,
+        maintenance: Arc::default(),
         forwarded: Arc::new(|| {}),
     }
 }

@@ -6,8 +6,13 @@ use crate::metrics::{ClusterMember, ClusterReport};
 pub fn findings(cluster: &ClusterReport) -> Vec<Finding> {
     let away = || cluster.members.iter().filter(|member| !member.connected);
     if let Some(failure) = &cluster.failure {
-        let remedy = "Mend that and restart the engine, or replace the node.";
+        let remedy =
+            "After a disk fault the node rejoins by itself. Otherwise restart the engine, or replace the node.";
         return vec![problem("This node has left the cluster".into(), failure.clone(), remedy)];
+    }
+    if !cluster.corruption.is_empty() {
+        let remedy = "Start the other nodes, so that this one can repair it. Then run `eventstream cluster verify`.";
+        return vec![problem("The replicated log is corrupt".into(), cluster.corruption.join("; "), remedy)];
     }
     if cluster.role == "waiting" {
         let detail = "Events of replicated topics wait. The log says for which node.".to_owned();

@@ -6,11 +6,13 @@ use std::sync::Arc;
 
 use clap::ValueEnum;
 
+use super::replicated::{self, Replicated};
 use crate::admin::record_line::Line;
 use crate::admin::{EventLine, time};
 use crate::cli::progress::Progress;
 use crate::cli::{Verdict, locked, printed};
-use crate::storage::log::{Gap, Item, Position, Start, Survey, Trust};
+use crate::storage::directory::DataDirectory;
+use crate::storage::log::{Gap, Item, Position, Start, Survey, Trust, View};
 use crate::storage::topics::TopicFilter;
 use crate::storage::{DEFAULT_STREAM, disk};
 
@@ -59,15 +61,7 @@ impl Export {
             return Err("--text is for lines; leave out --format frames".to_owned());
         }
         let directory = locked(&self.directory, "log export")?;
-        crate::cli::note_replicated(&directory);
-        let folder = directory.stream(&self.stream);
-        if !folder.is_dir() {
-            return Err(format!("{}: there is no stream {}", self.directory.display(), self.stream));
-        }
-        let disk = disk::for_process()?;
-        let survey = Survey::of(&*disk, &folder, &self.stream, Trust::Indexes).map_err(|error| error.to_string())?;
-        let (view, _) = survey.into_view(disk, folder, &self.stream);
-        let view = Arc::new(view);
+        let view = self.view(&directory)?;
         let start = match (self.from, self.since) {
             (Some(offset), _) => Start::At(Position { epoch: self.epoch.unwrap_or(view.epoch), offset }),
             (None, Some(time_ns)) => Start::Time(time_ns),
@@ -100,6 +94,25 @@ impl Export {
         }
         printed(out.flush())?;
         Ok(Verdict::of(gaps > 0))
+    }
+
+    fn view(&self, directory: &DataDirectory) -> Result<Arc<View>, String> {
+        match replicated::stream_name(directory) {
+            Some(name) if name == self.stream => {
+                let replicated = Replicated::open(directory, &name)?;
+                replicated.note_uncommitted()?;
+                return Ok(replicated.view);
+            }
+            Some(name) => eprintln!("eventstream: the replicated stream is left out; export it with --stream {name}"),
+            None => {}
+        }
+        let folder = directory.stream(&self.stream);
+        if !folder.is_dir() {
+            return Err(format!("{}: there is no stream {}", self.directory.display(), self.stream));
+        }
+        let disk = disk::for_process()?;
+        let survey = Survey::of(&*disk, &folder, &self.stream, Trust::Indexes).map_err(|error| error.to_string())?;
+        Ok(Arc::new(survey.into_view(disk, folder, &self.stream).0))
     }
 
     fn line(&self, line: Line) -> Result<String, String> {

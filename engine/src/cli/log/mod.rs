@@ -2,6 +2,7 @@
 
 mod export;
 mod import;
+mod replicated;
 mod unfinished;
 
 use std::io::Write as _;
@@ -11,6 +12,7 @@ use clap::Subcommand;
 
 use self::export::Export;
 use self::import::Import;
+use self::replicated::Replicated;
 use crate::admin::time;
 use crate::cli::progress::Progress;
 use crate::cli::{Verdict, locked, printed};
@@ -147,11 +149,16 @@ fn offsets(from: u64, until: u64) -> String {
 
 fn look(of: &Of, trust: Trust, json: bool, command: &str) -> Result<Verdict, String> {
     let directory = locked(&of.directory, command)?;
-    crate::cli::note_replicated(&directory);
+    let replicated = replicated::stream_name(&directory).filter(|name| of.stream.as_ref().is_none_or(|of| of == name));
     let mut summaries = Vec::new();
     let progress = Progress::show(false, |_, seconds| format!("{} MB read in {seconds} s", bytes_read() / 1_000_000));
-    for (name, folder) in folders(&directory, of.stream.as_deref())? {
-        summaries.push(Summary::of(name, &folder, trust)?);
+    if replicated.is_none() || of.stream.is_none() {
+        for (name, folder) in folders(&directory, of.stream.as_deref())? {
+            summaries.push(Summary::of(name, &folder, trust)?);
+        }
+    }
+    if let Some(name) = replicated {
+        summaries.push(Replicated::open(&directory, &name)?.summary(trust)?);
     }
     drop(progress);
     let damaged = summaries.iter().any(|summary| summary.findings.is_damage());

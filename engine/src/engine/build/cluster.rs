@@ -284,7 +284,8 @@ impl Clustering {
             shutdown: shutdown.clone(),
         };
         let runner = spec.spawn().map_err(|error| EngineError(format!("cannot start thread {NAME}: {error}")))?;
-        let mut view = view.with_readers(readers);
+        node.set_retention(config);
+        let mut view = view.with_readers(readers).with_repairs(node.maintenance());
         let options = DriverOptions {
             directory: config.storage.directory.clone().unwrap_or_default().join(NAME),
             node: node_options(config, entry_bytes_max),
@@ -295,6 +296,7 @@ impl Clustering {
             settings: settings(config),
             protocol: PROTOCOL,
             applied: Box::new(move |log, tip| view.follow(log, tip)),
+            maintenance: node.maintenance(),
             forwarded: Arc::new(move || waker.wake()),
         };
         let nodes = config.cluster.nodes.iter().map(|node| (node.id, node.address.to_string())).collect();

@@ -56,6 +56,12 @@ impl Shared {
         self.put_in_force(files, &mut guarded, &config);
         let count = self.topics.publish(&topic_entries(&config));
         guarded.controller.configure(&config.control);
+        // Limits that are meant for another directory must not delete events in this one.
+        let is_same_log = config.cluster.is_on() && config.storage.directory == guarded.config.storage.directory;
+        if let Some(cluster) = self.cluster.as_ref().filter(|_| is_same_log) {
+            cluster.set_retention(&config);
+            guarded.config.cluster.retention_bytes = config.cluster.retention_bytes;
+        }
         guarded.config.topics = config.topics;
         // What needs a restart stays as it was, and is named by each reload until then.
         let socket = guarded.config.control.socket.take();

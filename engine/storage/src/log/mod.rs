@@ -18,6 +18,7 @@ mod options;
 mod pending;
 mod prewrite;
 mod reader;
+mod repair_wait;
 mod replicated;
 mod retention;
 mod scan;

@@ -15,6 +15,7 @@ use super::super::error::StorageError;
 use super::super::format::{HEADER_BYTES, RecordView};
 use super::super::topics::TopicFilter;
 use super::index::{Index, Wanted};
+use super::repair_wait::RepairWait;
 use super::scan::{Scan, Step, Window};
 use super::view::{Position, Segment, View};
 
@@ -62,6 +63,7 @@ pub struct Reader {
     offset: u64,
     /// Records of other times are passed over until one is of these.
     begins_in: Option<RangeInclusive<u64>>,
+    repair: RepairWait,
 }
 
 struct Open {
@@ -129,7 +131,7 @@ impl View {
             }
         };
         let view = self.clone();
-        Ok(Reader { view, filter, open: None, window: Window::default(), offset, begins_in })
+        Ok(Reader { view, filter, open: None, window: Window::default(), offset, begins_in, repair: RepairWait::None })
     }
 
     /// The offset of a position that has been, or is the end.
@@ -158,7 +160,8 @@ impl Reader {
             let file = self.view.disk.open_to_read(&self.view.directory.join(open.segment.file())).ok()?;
             Some(Open { segment: open.segment.clone(), file, ..*open })
         });
-        Self { view: self.view.clone(), filter: Some(filter), open, window: Window::default(), offset, begins_in: None }
+        let (view, repair) = (self.view.clone(), RepairWait::None);
+        Self { view, filter: Some(filter), open, window: Window::default(), offset, begins_in: None, repair }
     }
 
     /// Where it goes on.
@@ -290,6 +293,12 @@ impl Reader {
         let stepped = scan.step(&mut self.window, open.position, open.offset);
         match stepped.map_err(|error| StorageError::new(&path(), "read", error))? {
             Step::End => Ok(Found::EndOfSegment),
+            step @ (Step::Damage { .. } | Step::Tail { .. }) if self.repair.waits(&open.segment, step, self.offset) => {
+                let why = format!("offset {} is corrupt, and is being repaired from another node", self.offset);
+                let error = StorageError::invalid(&path(), "read", why);
+                self.open = None;
+                Err(error)
+            }
             Step::Damage { bytes, next_offset } => {
                 open.position += bytes;
                 open.offset = next_offset;

@@ -9,7 +9,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use eventstream_cluster::format::{HEAD_BYTES, Head, Kind, Mark, Tip, epoch_of};
+use eventstream_cluster::driver::Maintenance;
+use eventstream_cluster::format::{FIRST_EPOCH, HEAD_BYTES, Head, Kind, Mark, Tip, epoch_of};
 use eventstream_cluster::{EventId, Extent, Log, Records};
 use eventstream_core::clock::unix_now;
 
@@ -42,6 +43,7 @@ pub fn entries_of(records: &[u8], bytes_max: usize) -> Vec<(&[u8], u32)> {
 }
 
 /// Records as workers encode them.
+#[derive(Clone)]
 pub struct EventRecords {
     pub epoch: u32,
 }
@@ -99,6 +101,7 @@ impl Entries {
 pub struct ReplicatedView {
     view: Arc<View>,
     readers: Option<LogReaders>,
+    maintenance: Option<Arc<Maintenance>>,
     /// With the numbers that they have in the log.
     segments: Vec<(u64, Arc<Segment>)>,
     /// Of the log, when the segments were taken.
@@ -109,7 +112,20 @@ impl ReplicatedView {
     /// Nothing can be read so far.
     pub fn new(disk: Arc<dyn Disk>, directory: PathBuf, stream: &str, epoch: u32) -> Self {
         let view = Arc::new(View::new((disk, directory, stream.to_owned()), epoch, Vec::new(), 0));
-        Self { view, readers: None, segments: Vec::new(), changes: 0 }
+        Self { view, readers: None, maintenance: None, segments: Vec::new(), changes: 0 }
+    }
+
+    /// Returns a view of the segments of a log that is not open. Readers get a gap for what is corrupt.
+    pub fn of_extents(disk: Arc<dyn Disk>, directory: PathBuf, stream: &str, extents: &[Extent<'_>]) -> Arc<View> {
+        let mut this = Self::new(disk, directory, stream, extents.last().map_or(FIRST_EPOCH, |last| last.epoch));
+        this.take_segments(extents);
+        this.view.publish_end(extents.last().map_or(0, |last| last.next_offset));
+        this.view
+    }
+
+    /// Makes readers request a repair of corrupt records, and wait for it.
+    pub fn with_repairs(self, maintenance: Arc<Maintenance>) -> Self {
+        Self { maintenance: Some(maintenance), ..self }
     }
 
     pub fn view(&self) -> Arc<View> {
@@ -128,7 +144,11 @@ impl ReplicatedView {
             (Some(extent), Some((number, segment))) if extent.number == *number && self.changes == log.changes() => {
                 publish(segment, extent);
             }
-            _ => self.take_segments(log, applied),
+            _ => {
+                self.view.publish_epoch(epoch_of(applied.term));
+                self.take_segments(&log.extents(applied));
+                self.changes = log.changes();
+            }
         }
         self.view.publish_end(applied.next_offset);
         if let Some(readers) = &self.readers {
@@ -136,20 +156,14 @@ impl ReplicatedView {
         }
     }
 
-    fn take_segments(&mut self, log: &Log, applied: &Tip) {
-        self.view.publish_epoch(epoch_of(applied.term));
-        let extents = log.extents(applied);
+    fn take_segments(&mut self, extents: &[Extent<'_>]) {
         let known = std::mem::take(&mut self.segments);
-        for extent in &extents {
+        for extent in extents {
             let known = known.iter().find(|(number, _)| *number == extent.number);
-            let segment = known.map_or_else(
-                || Arc::new(self.segment_of(extent, log.epoch_of(extent))),
-                |(_, segment)| segment.clone(),
-            );
+            let segment = known.map_or_else(|| Arc::new(self.segment_of(extent)), |(_, segment)| segment.clone());
             self.segments.push((extent.number, segment));
         }
         self.view.replace_segments(self.segments.iter().map(|(_, segment)| segment.clone()).collect());
-        self.changes = log.changes();
         // When the records behind a segment were written.
         let mut next_ns = unix_now();
         for (at, extent) in extents.iter().enumerate().rev() {
@@ -163,11 +177,12 @@ impl ReplicatedView {
         }
     }
 
-    fn segment_of(&self, extent: &Extent<'_>, epoch: u32) -> Segment {
+    fn segment_of(&self, extent: &Extent<'_>) -> Segment {
+        let epoch = extent.epoch;
         let name = SegmentName { number: extent.number, base_offset: extent.first_offset, salt: SALT };
         let stream = self.view.stream.clone();
         let header = |created_ns| SegmentHeader { name, epoch, created_ns, stream: stream.clone() };
-        let entries = Entries { file: extent.file.clone(), salt: extent.salt };
+        let entries = Entries { file: extent.file.clone(), salt: extent.salt, maintenance: self.maintenance.clone() };
         let segment = Arc::new(Segment::of_entries(header(0), entries.clone()));
         segment.publish(extent.end, extent.next_offset);
         // The log knows its own time, and subscribers ask for that of the clock: that of the first record.

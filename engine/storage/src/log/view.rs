@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use arc_swap::ArcSwap;
+use eventstream_cluster::driver::Maintenance;
 
 use super::super::disk::Disk;
 use super::super::format::{HEADER_BYTES, SegmentHeader};
@@ -37,6 +38,8 @@ pub(super) struct Entries {
     pub file: Arc<str>,
     /// Of the entries' heads. The records have none.
     pub salt: u32,
+    /// Repairs corruption from other nodes. `None` while no node runs.
+    pub maintenance: Option<Arc<Maintenance>>,
 }
 
 impl Segment {

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use eventstream::config::Storage;
+use eventstream::config::{Cluster, Storage};
 use rustix::fs::{Mode, OFlags};
 
 use super::check::Check;
@@ -18,7 +18,7 @@ const WRITTEN: [u8; 4096] = [0; 4096];
 /// Above this a disk syncs fewer than a hundred times a second: one without a cache that survives a power failure.
 const SLOW: Duration = Duration::from_millis(10);
 
-pub fn checks(storage: &Storage) -> Vec<Check> {
+pub fn checks(storage: &Storage, cluster: &Cluster) -> Vec<Check> {
     let Some(directory) = &storage.directory else {
         let fix = "set storage.directory";
         return vec![
@@ -35,7 +35,14 @@ pub fn checks(storage: &Storage) -> Vec<Check> {
     checks.extend(rustix::fs::statvfs(place).ok().map(|disk| {
         let streams = storage.streams.iter().map(|stream| stream.policy.retention_bytes);
         let kept = streams.chain([storage.policy.retention_bytes]).fold(0, u64::saturating_add);
-        space(kept, disk.f_bavail * disk.f_frsize + used(directory), directory)
+        let replicated = if cluster.topics.is_empty() { 0 } else { cluster.retention_bytes };
+        let room = disk.f_bavail * disk.f_frsize + used(directory);
+        let check = space(kept.saturating_add(replicated), room, directory);
+        if replicated == 0 || check.fix.is_none() {
+            return check;
+        }
+        let fix = "lower cluster.retention_bytes and storage.retention_bytes to a sum of";
+        check.mended_by(format!("{fix} {}, or use a larger disk", room / 10 * 9))
     }));
     checks
 }

@@ -47,7 +47,7 @@ pub fn run(options: &DoctorOptions) -> Result<ExitCode, String> {
     let plan = planned(&config, &machine);
     let mut checks = host::checks(&config, &plan);
     checks.extend(nic::checks(&config, &machine));
-    checks.extend(disk::checks(&config.storage));
+    checks.extend(disk::checks(&config.storage, &config.cluster));
     checks.extend(layout(&config, &plan));
     let problems = checks.iter().filter(|check| check.level == Level::Problem).count();
     let findings = Findings { problems, checks };

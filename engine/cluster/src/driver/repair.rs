@@ -1,0 +1,231 @@
+//! Reads the log for `cluster verify` and for other nodes, and repairs corrupt entries with theirs.
+//!
+//! - **Threads**: `cluster-read` and `cluster-repair`. They are separate so that two nodes can repair from each other at the same time.
+//! - **Overload**: a read covers a bounded number of bytes. A request that finds the queue full is dropped, and its sender tries again.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::thread::{Builder, JoinHandle};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, bounded, select};
+use protobuf::Message as _;
+use raft::eraftpb::Entry;
+use tokio::sync::oneshot;
+use tonic::Status;
+
+use super::Request;
+use super::maintenance::{Maintenance, RepairTicket};
+use crate::disk::FileDisk;
+use crate::log::{Archive, Repairs, Unavailable};
+use crate::transport::wire::operation::What;
+use crate::transport::wire::{NodeState, RangeRead, ReadRange};
+use crate::transport::{Objection, Operated, Operator};
+
+/// Bytes that one request covers, so that a slow disk still responds before the caller's timeout.
+const CHECKED_BYTES: usize = 16 << 20;
+const RETURNED_BYTES: usize = 512 << 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Each attempt reads the whole segment.
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+const LOST_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+pub type ReadRequest = (ReadRange, oneshot::Sender<Operated>);
+
+/// Everything that reading and repairing need.
+#[derive(Clone)]
+pub struct Repairer {
+    pub directory: PathBuf,
+    pub node: u64,
+    pub maintenance: Arc<Maintenance>,
+    pub operator: Operator,
+    pub requests: Sender<Request>,
+    /// Disconnected when the node is to stop.
+    pub stop: Receiver<()>,
+}
+
+/// Dropped, it stops both threads and waits for them.
+pub struct RepairThreads {
+    stop: Option<Sender<()>>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl RepairThreads {
+    pub fn start(repairer: &Repairer, reads: Receiver<ReadRequest>) -> io::Result<Self> {
+        let (stop, stopping) = bounded(0);
+        let [reading, repairing] = [(); 2].map(|()| Repairer { stop: stopping.clone(), ..repairer.clone() });
+        let threads = vec![
+            Builder::new().name("cluster-read".into()).spawn(move || reading.serve_reads(&reads))?,
+            Builder::new().name("cluster-repair".into()).spawn(move || repairing.serve_suspects())?,
+        ];
+        Ok(Self { stop: Some(stop), threads })
+    }
+}
+
+impl Drop for RepairThreads {
+    fn drop(&mut self) {
+        self.stop = None;
+        // The panic hook has logged any panic.
+        self.threads.drain(..).for_each(|thread| drop(thread.join()));
+    }
+}
+
+impl Repairer {
+    pub fn is_stopping(&self) -> bool {
+        self.stop.try_recv() == Err(TryRecvError::Disconnected)
+    }
+
+    /// Returns the files of the open log, and whether readers see the same ones.
+    fn open_archive(&self) -> Option<(Archive, bool)> {
+        let (answer, answered) = bounded(1);
+        let answer = Box::new(move |archive| drop(answer.send(archive)));
+        self.requests.try_send(Request::Archive { answer }).ok()?;
+        answered.recv_timeout(ARCHIVE_TIMEOUT).ok()
+    }
+
+    fn archive(&self) -> io::Result<Arc<Archive>> {
+        let surveyed = self.maintenance.lock().outage.as_ref().and_then(|(_, archive)| archive.clone());
+        let archive = surveyed.or_else(|| self.open_archive().map(|(archive, _)| Arc::new(archive)));
+        archive.ok_or_else(|| io::Error::other("the node is busy or stopping"))
+    }
+
+    fn serve_reads(&self, reads: &Receiver<ReadRequest>) {
+        loop {
+            let (range, answer) = select! {
+                recv(reads) -> request => match request { Ok(request) => request, Err(_) => return },
+                recv(self.stop) -> _ => return,
+            };
+            let state = self.read(&range).map(|read| NodeState { read: Some(read), ..NodeState::default() });
+            // The caller may have given up.
+            let _ = answer.send(state.map_err(|error| Status::unavailable(format!("cannot read the log: {error}"))));
+        }
+    }
+
+    fn read(&self, range: &ReadRange) -> io::Result<RangeRead> {
+        let archive = self.archive()?;
+        let (first, last) = (range.first.max(archive.first()), range.last.min(archive.committed));
+        let mut read = RangeRead { first, last, ..RangeRead::default() };
+        let mut bytes_left = if range.wants_entries { RETURNED_BYTES } else { CHECKED_BYTES };
+        let found = archive.check(&FileDisk::new(&self.directory)?, first..=last, |head, payload| {
+            // Without the time and the running checksum, which older releases let differ between intact nodes.
+            let fields =
+                [head.tip.index, head.tip.term, head.tip.next_offset, head.kind as u64, head.payload_checksum.into()];
+            read.checksum = crc32c::crc32c_append(read.checksum, fields.map(u64::to_be_bytes).as_flattened());
+            if range.wants_entries && head.tip.index == first + read.entries.len() as u64 {
+                read.entries.extend(head.to_entry(payload).write_to_bytes().ok().map(Into::into));
+            }
+            bytes_left = bytes_left.saturating_sub(head.entry_bytes());
+            if bytes_left == 0 {
+                read.last = head.tip.index;
+            }
+            bytes_left > 0
+        })?;
+        if !found.is_empty() {
+            // Retention may have deleted a segment meanwhile.
+            let now = self.archive()?;
+            if found.iter().any(|corruption| !now.has_segment(corruption.segment)) {
+                return self.read(range);
+            }
+        }
+        for corruption in found {
+            self.maintenance.suspect(corruption.segment);
+            read.corruption.push(corruption.to_string());
+        }
+        Ok(read)
+    }
+
+    fn serve_suspects(&self) {
+        // By segment: when to try next, whether a new request may hasten that, and the tickets that wait.
+        let mut pending: BTreeMap<u64, (Instant, bool, Vec<RepairTicket>)> = BTreeMap::new();
+        while self.stop.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            let suspects = std::mem::take(&mut self.maintenance.lock().suspects);
+            for (segment, ticket) in suspects {
+                let (due, may_hasten, tickets) = pending.entry(segment).or_insert((Instant::now(), true, Vec::new()));
+                *due = if *may_hasten { Instant::now() } else { *due };
+                tickets.retain(|ticket| Arc::strong_count(ticket) > 1);
+                tickets.push(ticket);
+            }
+            pending.retain(|segment, (due, may_hasten, tickets)| {
+                if Instant::now() < *due || self.is_stopping() {
+                    return true;
+                }
+                let Some((archive, true)) = self.open_archive() else { return true };
+                let results = self.repair(&archive, *segment);
+                let is_lost = |result: &Result<(), Unavailable>| *result == Err(Unavailable::Everywhere);
+                let may_skip = archive.has_segment(*segment) && results.iter().all(is_lost);
+                tickets.drain(..).for_each(|ticket| _ = ticket.set(may_skip));
+                *may_hasten = results.iter().all(|result| result.is_ok() || is_lost(result));
+                *due = Instant::now() + if *may_hasten { LOST_RETRY_INTERVAL } else { RETRY_INTERVAL };
+                results.iter().any(Result::is_err)
+            });
+        }
+    }
+
+    /// Repairs a segment, and reports the outcome in the log and the status. Returns a result for each corrupt part.
+    pub fn repair(&self, archive: &Archive, segment: u64) -> Vec<Result<(), Unavailable>> {
+        let repair = || -> io::Result<Repairs> {
+            archive.repair(&mut FileDisk::new(&self.directory)?, segment, &mut |range| self.fetch(archive, range))
+        };
+        let (mut results, mut lost, mut unrepaired) = (Vec::new(), Vec::new(), None);
+        match repair() {
+            Ok(repairs) => {
+                for (corruption, result) in repairs {
+                    match &result {
+                        Ok(()) => tracing::warn!("repaired corruption in the replicated log: {corruption}"),
+                        Err(why) => _ = unrepaired.get_or_insert_with(|| format!("{corruption}: {why}")),
+                    }
+                    lost.extend((result == Err(Unavailable::Everywhere)).then_some(corruption.offsets));
+                    results.push(result);
+                }
+            }
+            Err(error) => {
+                unrepaired = Some(format!("cannot check or repair segment {segment}: {error}"));
+                results.push(Err(Unavailable::ForNow(error.to_string())));
+            }
+        }
+        let mut shared = self.maintenance.lock();
+        let known = shared.unrepaired.remove(&segment);
+        shared.lost.remove(&segment);
+        if let Some(text) = unrepaired {
+            shared.unrepaired.insert(segment, text.clone());
+            shared.lost.insert(segment, lost);
+            drop(shared);
+            if known.as_ref() != Some(&text) {
+                tracing::error!("the replicated log is corrupt: {text}");
+            }
+        }
+        results
+    }
+
+    /// Asks the other members, one after the other, for committed entries.
+    fn fetch(&self, archive: &Archive, range: RangeInclusive<u64>) -> Result<Vec<Entry>, Unavailable> {
+        let (first, last) = range.into_inner();
+        let mut reasons = Vec::new();
+        for node in archive.members.keys().filter(|node| **node != self.node) {
+            if self.is_stopping() {
+                return Err(Unavailable::ForNow("the node is stopping".into()));
+            }
+            let what = What::Read(ReadRange { first, last, wants_entries: true });
+            let Some((_, response)) = self.operator.ask(&[*node], Some(what)).pop() else { continue };
+            let why = match response.map(|state| state.read) {
+                Err(Objection::Later(why) | Objection::Refused(why)) => why,
+                Ok(None) => "it runs an older version, which cannot send entries for a repair".into(),
+                // Its retention has deleted the entry.
+                Ok(Some(read)) if read.first > first => continue,
+                Ok(Some(read)) if read.last < first => "it has not applied the entry yet".into(),
+                // Its copy is corrupt, too.
+                Ok(Some(read)) if read.entries.is_empty() => continue,
+                Ok(Some(read)) => match read.entries.iter().map(Entry::parse_from_carllerche_bytes).collect() {
+                    Ok(entries) => return Ok(entries),
+                    Err(error) => format!("it sent an invalid entry: {error}"),
+                },
+            };
+            reasons.push(format!("node {node}: {why}"));
+        }
+        Err(if reasons.is_empty() { Unavailable::Everywhere } else { Unavailable::ForNow(reasons.join("; ")) })
+    }
+}

@@ -1,0 +1,254 @@
+//! A description of a log's files that any thread can check and repair them by, whether the log is open or not.
+//!
+//! - **Invariant**: a repair writes only committed entries, and only over corrupt bytes. Committed entries are the same on all nodes, so they
+//!   fit exactly where they were.
+
+use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
+use std::{fmt, io};
+
+use raft::eraftpb::Entry;
+
+use super::segment::{Scan, Segment};
+use super::survey::{Strictness, Survey};
+use super::{Extent, Log, OpenError};
+use crate::disk::Disk;
+use crate::format::{HEAD_BYTES, HEADER_BYTES, Head, Members, Tip, encode_entry};
+
+#[derive(Clone, Debug, Default)]
+pub struct Archive {
+    segments: Vec<Segment>,
+    /// The last entry that is known to be committed.
+    pub committed: u64,
+    pub members: Members,
+    /// Offsets that were durable at the end of the log, and are gone.
+    pub lost_offsets: Option<Range<u64>>,
+}
+
+/// A part of a segment that is not as it was written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Corruption {
+    pub segment: u64,
+    pub file: Arc<str>,
+    /// `0..0` if the file is missing. The end is `u64::MAX` where it is unknown.
+    pub bytes: Range<u64>,
+    /// Empty if the segment's header is corrupt.
+    pub entries: Range<u64>,
+    pub offsets: Range<u64>,
+    /// Where the log stands before the entries, if the check has passed that point.
+    before: Option<Tip>,
+}
+
+impl fmt::Display for Corruption {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { file, entries, offsets, .. } = self;
+        match (entries.is_empty(), offsets.is_empty()) {
+            (true, _) => write!(f, "the header of {file}"),
+            (_, true) => write!(f, "entry {} in {file}", entries.start),
+            _ => write!(f, "offsets {} to {} (entry {} in {file})", offsets.start, offsets.end - 1, entries.start),
+        }
+    }
+}
+
+/// Why no other node has supplied an entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Unavailable {
+    /// A node that may have it cannot be asked now.
+    ForNow(String),
+    /// No node has an intact copy.
+    Everywhere,
+}
+
+impl fmt::Display for Unavailable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ForNow(why) => write!(f, "the repair is retried ({why})"),
+            Self::Everywhere => f.write_str("no other node has an intact copy"),
+        }
+    }
+}
+
+/// Returns committed entries of another node: the first of the range, and any number of those after it.
+pub type Fetch<'f> = &'f mut dyn FnMut(RangeInclusive<u64>) -> Result<Vec<Entry>, Unavailable>;
+
+/// The corrupt parts of a segment, each with the result of its repair.
+pub type Repairs = Vec<(Corruption, Result<(), Unavailable>)>;
+
+impl Log {
+    /// Describes the segments with entries up to `applied`, which are durable.
+    pub fn archive(&self, applied: u64, members: Members) -> Archive {
+        let segments = self.segments.iter().take_while(|segment| segment.name.base_index <= applied);
+        let segments = segments.map(|segment| Segment {
+            index: None,
+            file: segment.file.clone(),
+            marks: segment.marks.clone(),
+            ..*segment
+        });
+        Archive { segments: segments.collect(), committed: applied, members, lost_offsets: None }
+    }
+}
+
+impl Archive {
+    /// Describes a log that is not open, and may be corrupt.
+    pub fn survey(disk: &dyn Disk) -> Result<Self, OpenError> {
+        let survey = Survey::of(disk, Strictness::Tolerant)?;
+        let end = survey.last().next_offset;
+        let lost_offsets = survey.has_lost_tail.then(|| end..survey.recorded.next_offset.max(end));
+        let committed = survey.commit.min(survey.last().index);
+        Ok(Self { segments: survey.segments.into(), committed, members: survey.state.members, lost_offsets })
+    }
+
+    /// Returns the first entry that is kept.
+    pub fn first(&self) -> u64 {
+        self.segments.first().map_or(self.committed + 1, |segment| segment.name.base_index)
+    }
+
+    /// Returns the segments, oldest first, with all their entries.
+    pub fn extents(&self) -> Vec<Extent<'_>> {
+        self.segments.iter().map(Segment::extent).collect()
+    }
+
+    pub fn has_segment(&self, number: u64) -> bool {
+        self.segments.iter().any(|segment| segment.name.number == number)
+    }
+
+    /// Reads entries from the disk, and calls `each` with the intact ones until it returns false. Returns the corruption among them.
+    pub fn check(
+        &self,
+        disk: &dyn Disk,
+        entries: RangeInclusive<u64>,
+        mut each: impl FnMut(&Head, &[u8]) -> bool,
+    ) -> io::Result<Vec<Corruption>> {
+        let mut found = Vec::new();
+        for segment in &self.segments {
+            let part = segment.name.base_index.max(*entries.start())..=segment.last.index.min(*entries.end());
+            if !part.is_empty() && !check_segment(disk, segment, part, &mut each, &mut found)? {
+                break;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Recreates the files of missing segments, empty, so that a repair can fill them. The log must not be open: retention deletes files.
+    pub fn create_missing(&self, disk: &mut dyn Disk) -> io::Result<()> {
+        let files = disk.list()?;
+        for segment in self.segments.iter().filter(|segment| !files.iter().any(|file| **file == *segment.file)) {
+            disk.create(&segment.file, 0)?;
+            disk.sync_names()?;
+        }
+        Ok(())
+    }
+
+    /// Checks one segment, and replaces its corrupt committed entries with those of other nodes.
+    pub fn repair(&self, disk: &mut dyn Disk, number: u64, fetch: Fetch<'_>) -> io::Result<Repairs> {
+        let Some(segment) = self.segments.iter().find(|segment| segment.name.number == number) else {
+            return Ok(Vec::new());
+        };
+        let entries = segment.name.base_index..=segment.last.index.min(self.committed);
+        let mut found = Vec::new();
+        check_segment(disk, segment, entries, &mut |_, _| true, &mut found)?;
+        let mut repairs = Vec::new();
+        for corruption in found {
+            if corruption.bytes.end == 0 {
+                let why = format!("{} is missing; restart the node to restore it", segment.file);
+                return Ok(vec![(corruption, Err(Unavailable::ForNow(why)))]);
+            }
+            let result = if corruption.entries.is_empty() {
+                Ok(disk.write(&segment.file, 0, &segment.header().encode())?)
+            } else {
+                self.rewrite(disk, segment, &corruption, fetch)?
+            };
+            disk.sync(&segment.file)?;
+            repairs.push((corruption, result));
+        }
+        Ok(repairs)
+    }
+
+    fn rewrite(
+        &self,
+        disk: &mut dyn Disk,
+        segment: &Segment,
+        corruption: &Corruption,
+        fetch: Fetch<'_>,
+    ) -> io::Result<Result<(), Unavailable>> {
+        let Some(mut tip) = corruption.before else { return Ok(Err(Unavailable::Everywhere)) };
+        let (salt, last) = (segment.name.salt, self.committed.min(corruption.entries.end - 1));
+        let mut position = corruption.bytes.start;
+        while tip.index < last {
+            let entries = match fetch(tip.index + 1..=last) {
+                Ok(entries) => entries,
+                Err(unavailable) => return Ok(Err(unavailable)),
+            };
+            for entry in entries {
+                let (mut bytes, mut old) = (Vec::new(), [0; HEAD_BYTES]);
+                let after = encode_entry(&mut bytes, &entry, &tip, (entry.index, 0), salt);
+                disk.read(&segment.file, position, &mut old)?;
+                let is_other =
+                    Head::decode(&old, salt).is_some_and(|old| old.tip.index == entry.index && old.tip != after);
+                let end = position + bytes.len() as u64;
+                if is_other || entry.index != tip.index + 1 || end > corruption.bytes.end {
+                    return Ok(Err(Unavailable::ForNow(format!(
+                        "another node has a different entry {}",
+                        tip.index + 1
+                    ))));
+                }
+                disk.write(&segment.file, position, &bytes)?;
+                (tip, position) = (after, end);
+            }
+        }
+        Ok(Ok(()))
+    }
+}
+
+/// Returns false if `each` has ended the check.
+fn check_segment(
+    disk: &dyn Disk,
+    segment: &Segment,
+    entries: RangeInclusive<u64>,
+    each: &mut dyn FnMut(&Head, &[u8]) -> bool,
+    found: &mut Vec<Corruption>,
+) -> io::Result<bool> {
+    let corruption = |bytes, entries, offsets, before| Corruption {
+        segment: segment.name.number,
+        file: segment.file.clone(),
+        bytes,
+        entries,
+        offsets,
+        before,
+    };
+    let (mark, base) = (segment.mark_before(*entries.start()), segment.name.base_index);
+    let mut header = [0; HEADER_BYTES];
+    match disk.read(&segment.file, 0, &mut header) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let offsets = segment.before.next_offset..segment.last.next_offset;
+            found.push(corruption(0..0, base..segment.last.index + 1, offsets, None));
+            return Ok(true);
+        }
+        read => read?,
+    };
+    if *entries.start() == base && header[..] != segment.header().encode() {
+        found.push(corruption(0..HEADER_BYTES as u64, base..base, 0..0, None));
+    }
+    let mut scan = Scan::new(disk, &segment.file, segment.name.salt, mark.position);
+    let (mut next, mut offset, mut before) = (mark.index, mark.offset, (mark.index == base).then_some(segment.before));
+    while next <= *entries.end() {
+        let position = scan.position;
+        if let Some((head, payload)) = scan.next()?.filter(|(head, _)| head.tip.index == next) {
+            if entries.contains(&next) && !each(&head, payload) {
+                return Ok(false);
+            }
+            (next, offset, before) = (next + 1, head.tip.next_offset, Some(head.tip));
+            continue;
+        }
+        scan.position = position;
+        let (end, intact, intact_offset) = match scan.skip_corruption(next, segment.end)? {
+            Some(head) => (scan.position, head.tip.index, head.tip.next_offset - u64::from(head.events)),
+            None => (segment.end, segment.last.index + 1, segment.last.next_offset),
+        };
+        if intact > *entries.start() {
+            found.push(corruption(position..end, next..intact, offset..intact_offset, before));
+        }
+        (next, offset, before) = (intact, intact_offset, None);
+    }
+    Ok(true)
+}

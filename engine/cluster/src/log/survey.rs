@@ -1,0 +1,255 @@
+//! Finds out what a node's directory holds, without changing it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+
+use super::open::{OpenError, damaged};
+use super::segment::{Scan, Segment};
+use crate::disk::{Disk, read_all};
+use crate::format::{
+    HEADER_BYTES, Head, Index, SYNCED_FILE, SegmentHeader, SegmentName, Stamp, State, Synced, Tip, epoch_of,
+};
+use crate::node::apply_to_state;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Strictness {
+    /// Corruption of committed entries is an error.
+    #[default]
+    Strict,
+    /// Corruption is skipped, to describe the log as it should be. For repairs and inspection.
+    Tolerant,
+}
+
+/// The epoch of a header that could not be read. Real ones begin at 1.
+const UNKNOWN_EPOCH: u32 = 0;
+
+/// What the directory holds.
+#[derive(Default)]
+pub(super) struct Survey {
+    strictness: Strictness,
+    pub base: Index,
+    pub base_number: u64,
+    /// Oldest first.
+    pub segments: VecDeque<Segment>,
+    pub terms: VecDeque<(u64, u64)>,
+    pub last_number: u64,
+    /// The highest index that some entry says is committed.
+    pub commit: u64,
+    /// The highest index that some entry says is durable.
+    pub synced: u64,
+    /// Segments that were begun and came to nothing.
+    pub unfinished: Vec<String>,
+    /// Files that others have replaced.
+    pub needless: Vec<String>,
+    /// Entries after the last one were durable once.
+    pub has_lost_tail: bool,
+    pub recorded: Synced,
+    /// The state after all intact entries, committed or not. Only a tolerant survey keeps it.
+    pub state: State,
+}
+
+impl Survey {
+    pub fn of(disk: &dyn Disk, strictness: Strictness) -> Result<Self, OpenError> {
+        let mut this = Self { strictness, ..Self::default() };
+        let (mut indexes, mut names) = (BTreeMap::new(), Vec::new());
+        for file in disk.list()? {
+            if let Some(number) = Index::number_of_file(&file) {
+                this.last_number = this.last_number.max(number);
+                // One that is not whole is needless, unless it is the base.
+                match Index::decode(&read_all(disk, &file)?) {
+                    Some(index) => drop(indexes.insert(number, index)),
+                    None => this.needless.push(file),
+                }
+            } else if let Some(name) = SegmentName::of_file(&file) {
+                names.push(name);
+            } else if file == SYNCED_FILE {
+                this.recorded = Synced::decode(&read_all(disk, &file)?).unwrap_or_default();
+            }
+        }
+        names.sort_unstable_by_key(|name| name.number);
+        this.last_number = this.last_number.max(names.last().map_or(0, |name| name.number));
+        if let Some(floor) = indexes.iter().rev().find(|(_, index)| index.resets).map(|(number, _)| *number) {
+            let replaced = indexes.range(..floor).map(|(number, _)| Index::file(*number));
+            this.needless
+                .extend(replaced.chain(names.extract_if(.., |name| name.number < floor).map(|name| name.to_string())));
+            indexes = indexes.split_off(&floor);
+        }
+        if this.is_tolerant() {
+            add_missing(&mut names, &indexes);
+        }
+        let headers = this.headers(disk, names)?;
+        let first = headers.first().map_or(u64::MAX, |header| header.name.number);
+        let Some((number, base)) = indexes.range(..first).next_back() else {
+            return damaged("the state before the first segment");
+        };
+        (this.base_number, this.base) = (*number, base.clone());
+        this.needless.extend(indexes.range(..number).map(|(number, _)| Index::file(*number)));
+        (this.commit, this.synced) = (this.base.state.tip.index, this.base.state.tip.index);
+        this.state = this.base.state.clone();
+        for (at, header) in headers.iter().enumerate() {
+            this.add_segment(disk, *header, headers.get(at + 1), indexes.get(&header.name.number))?;
+        }
+        // A header is written after the segment's first entries are durable.
+        if let Some(empty) = this.segments.pop_back_if(|last| last.is_empty()) {
+            this.unfinished.push(empty.file.to_string());
+            this.has_lost_tail = true;
+        }
+        let top = this.segments.back().map_or(this.base_number, |last| last.name.number);
+        this.has_lost_tail |= (top, this.last().index) < (this.recorded.segment, this.recorded.index);
+        // The index of a lost segment must never be taken for the base.
+        this.unfinished.extend(indexes.range(top + 1..).map(|(number, _)| Index::file(*number)));
+        Ok(this)
+    }
+
+    /// Where the log stands after its last entry.
+    pub fn last(&self) -> Tip {
+        self.segments.back().map_or(self.base.state.tip, |last| last.last)
+    }
+
+    fn is_tolerant(&self) -> bool {
+        self.strictness == Strictness::Tolerant
+    }
+
+    /// Headers of the segments that count, oldest first. Each supersedes what earlier ones have from its first index on.
+    fn headers(&mut self, disk: &dyn Disk, names: Vec<SegmentName>) -> Result<Vec<SegmentHeader>, OpenError> {
+        let mut headers: Vec<SegmentHeader> = Vec::new();
+        for name in names.into_iter().rev() {
+            let file = name.to_string();
+            if headers.last().is_some_and(|next| next.name.base_index <= name.base_index) {
+                self.needless.push(file);
+                continue;
+            }
+            let mut bytes = [0; HEADER_BYTES];
+            let is_missing = match disk.read(&file, 0, &mut bytes) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound && self.is_tolerant() => true,
+                read => read.map(|_| false)?,
+            };
+            if let Some(version) = SegmentHeader::other_version(&bytes) {
+                return Err(OpenError::LaterVersion(version));
+            }
+            if let Some(header) = SegmentHeader::decode(&bytes).filter(|header| header.name == name) {
+                headers.push(header);
+                continue;
+            }
+            // A header is durable before the segment gets a second job, or a successor.
+            let mut scan = Scan::new(disk, &file, name.salt, HEADER_BYTES as u64);
+            if headers.is_empty() && !is_missing && !scan.proves_damage(name.base_index)? {
+                self.unfinished.push(file);
+            } else if self.is_tolerant() {
+                headers.push(SegmentHeader { name, epoch: UNKNOWN_EPOCH, before: Tip::default() });
+            } else {
+                return damaged(format!("header of {file}"));
+            }
+        }
+        headers.reverse();
+        Ok(headers)
+    }
+
+    /// Takes in a segment up to the entry where the next one takes over.
+    fn add_segment(
+        &mut self,
+        disk: &dyn Disk,
+        mut header: SegmentHeader,
+        next: Option<&SegmentHeader>,
+        index: Option<&Index>,
+    ) -> Result<(), OpenError> {
+        let (before, until) = (self.last(), next.map(|next| next.name.base_index - 1));
+        if header.epoch == UNKNOWN_EPOCH {
+            header.before = before;
+        }
+        let mut segment = Segment::new(&header);
+        if before != header.before && !self.is_tolerant() || header.before.index + 1 != header.name.base_index {
+            return damaged(format!("{} does not follow on entry {}", segment.file, before.index));
+        }
+        if let Some(index) = index {
+            (segment.last, segment.end, segment.marks) = (index.state.tip, index.end, index.marks.clone());
+            segment.index = Some(index.clone());
+            index.terms.iter().for_each(|(first, term)| self.add_term(*first, *term));
+            self.commit = self.commit.max(index.state.tip.index);
+            self.synced = self.synced.max(index.state.tip.index);
+            self.state = index.state.clone();
+        } else {
+            self.go_through(disk, &mut segment, until)?;
+        }
+        if let Some(next) = next.filter(|next| next.before.index > segment.last.index && self.is_tolerant()) {
+            // Its last entries are corrupt, so their size is unknown.
+            (segment.last, segment.end) = (next.before, u64::MAX);
+        }
+        if header.epoch == UNKNOWN_EPOCH {
+            segment.epoch = epoch_of(segment.last.term);
+        }
+        // The next segment was begun once everything before it was durable.
+        self.synced = self.synced.max(until.unwrap_or(0));
+        self.segments.push_back(segment);
+        Ok(())
+    }
+
+    fn go_through(&mut self, disk: &dyn Disk, segment: &mut Segment, until: Option<u64>) -> Result<(), OpenError> {
+        let file = segment.file.clone();
+        let mut scan = Scan::new(disk, &file, segment.name.salt, segment.end);
+        while until.is_none_or(|until| segment.last.index < until) {
+            if let Some((head, payload)) = scan.next()?.filter(|(head, _)| follows(&segment.last, head)) {
+                if self.is_tolerant() {
+                    apply_to_state(&mut self.state, head.kind, payload);
+                }
+                self.add_entry(segment, &head);
+                continue;
+            }
+            let next = segment.last.index + 1;
+            scan.position = segment.end;
+            if until.is_none() && !scan.proves_damage(next)? {
+                break;
+            }
+            // A committed entry can be repaired from any node. Others may be different there, so the log ends before them.
+            scan.position = segment.end;
+            if until.is_none() && scan.find(u64::MAX, |head| head.tip.index > next && head.commit >= next)?.is_none() {
+                self.has_lost_tail = true;
+                break;
+            }
+            if !self.is_tolerant() {
+                return damaged(format!("entry {next} in {file}"));
+            }
+            self.commit = self.commit.max(if until.is_none() { next } else { 0 });
+            scan.position = segment.end;
+            let found = scan.skip_corruption(next, u64::MAX)?;
+            let Some(head) = found.filter(|head| until.is_none_or(|until| head.tip.index <= until)) else {
+                // Only the entry's index and position are needed to repair it.
+                (segment.last.index, segment.end) = (next, u64::MAX);
+                break;
+            };
+            (segment.end, segment.last.next_offset) = (scan.position, head.tip.next_offset - u64::from(head.events));
+            self.add_entry(segment, &head);
+            scan.position = segment.end;
+        }
+        Ok(())
+    }
+
+    fn add_entry(&mut self, segment: &mut Segment, head: &Head) {
+        segment.add(head.tip, head.entry_bytes());
+        self.add_term(head.tip.index, head.tip.term);
+        self.commit = self.commit.max(head.commit);
+        self.synced = self.synced.max(head.synced);
+    }
+
+    fn add_term(&mut self, first: u64, term: u64) {
+        if self.terms.back().is_none_or(|(_, last)| *last != term) {
+            self.terms.push_back((first, term));
+        }
+    }
+}
+
+fn follows(before: &Tip, head: &Head) -> bool {
+    let stamp = Stamp { kind: head.kind, events: head.events, time_ns: head.tip.time_ns };
+    before.after(before.index + 1, head.tip.term, &stamp, head.payload_checksum) == head.tip
+}
+
+/// Adds names for the segments between others of which only the index is left.
+fn add_missing(names: &mut Vec<SegmentName>, indexes: &BTreeMap<u64, Index>) {
+    let (Some(first), Some(last)) = (names.first().copied(), names.last().copied()) else { return };
+    for (number, index) in indexes.range(first.number..last.number) {
+        if let Some((base_index, _)) = index.terms.first().filter(|_| names.iter().all(|name| name.number != *number)) {
+            names.push(SegmentName { number: *number, base_index: *base_index, salt: first.salt });
+        }
+    }
+    names.sort_unstable_by_key(|name| name.number);
+}

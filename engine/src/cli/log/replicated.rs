@@ -1,0 +1,101 @@
+//! The replicated stream in the data directory of a node that does not run, for `log info`, `verify` and `export`.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use eventstream_cluster::disk::FileDisk;
+use eventstream_cluster::format::IDENTITY_FILE;
+use eventstream_cluster::log::Archive;
+
+use super::Summary;
+use crate::config::Cluster;
+use crate::replication::NAME;
+use crate::storage::directory::DataDirectory;
+use crate::storage::disk;
+use crate::storage::log::{Damaged, Findings, Item, Missing, Quarantined, ReplicatedView, Start, Trust, View};
+
+pub(super) struct Replicated {
+    folder: PathBuf,
+    archive: Archive,
+    pub view: Arc<View>,
+}
+
+/// Returns the name by which the commands know the replicated stream, if the directory has one. It does not record `cluster.stream`, so
+/// this is the default, or the folder's name if a stream of the host has that.
+pub(super) fn stream_name(directory: &DataDirectory) -> Option<String> {
+    let name = Cluster::default().stream;
+    let name = if directory.stream(&name).is_dir() { NAME } else { &name };
+    directory.path().join(NAME).join(IDENTITY_FILE).exists().then(|| name.to_owned())
+}
+
+impl Replicated {
+    pub fn open(directory: &DataDirectory, name: &str) -> Result<Self, String> {
+        let folder = directory.path().join(NAME);
+        let surveyed = FileDisk::new(&folder).map_err(Into::into).and_then(|disk| Archive::survey(&disk));
+        let archive = surveyed.map_err(|error| format!("{}: {error}", folder.display()))?;
+        let view = ReplicatedView::of_extents(disk::for_process()?, folder.clone(), name, &archive.extents());
+        Ok(Self { folder, archive, view })
+    }
+
+    /// Warns if the last events may never have been committed. A node learns of a commit only after it has written the entry.
+    pub fn note_uncommitted(&self) -> Result<(), String> {
+        let (mut known, last) = (self.view.earliest().offset, self.archive.committed);
+        self.check(last, last, &mut known)?;
+        if known < self.view.end_offset() {
+            eprintln!(
+                "eventstream: this node's disk does not record whether the events from offset {known} on were committed"
+            );
+        }
+        Ok(())
+    }
+
+    /// Reads a range of entries, and sets `next_offset` to the offset after the last intact one.
+    fn check(&self, first: u64, last: u64, next_offset: &mut u64) -> Result<Findings, String> {
+        let checked = FileDisk::new(&self.folder).and_then(|disk| {
+            self.archive.check(&disk, first..=last, |head, _| {
+                *next_offset = head.tip.next_offset;
+                true
+            })
+        });
+        let mut findings = Findings::default();
+        for found in checked.map_err(|error| format!("{}: {error}", self.folder.display()))? {
+            let (segment, position) = (found.file.to_string(), found.bytes.start);
+            if found.entries.is_empty() {
+                findings.headers.push(segment);
+                continue;
+            }
+            let length = std::fs::metadata(self.folder.join(&segment)).map_or(0, |file| file.len());
+            let bytes = if found.bytes.end == u64::MAX { length } else { found.bytes.end }.saturating_sub(position);
+            let range = Quarantined { position, bytes, from: found.offsets.start, until: found.offsets.end };
+            findings.quarantined.push(Damaged { segment, range });
+        }
+        findings
+            .missing
+            .extend(self.archive.lost_offsets.clone().map(|lost| Missing { from: lost.start, until: lost.end }));
+        Ok(findings)
+    }
+
+    pub fn summary(&self, trust: Trust) -> Result<Summary, String> {
+        let extents = self.archive.extents();
+        let first = if matches!(trust, Trust::Nothing) { 0 } else { self.archive.committed };
+        let (first_offset, next_offset) = (self.view.earliest().offset, self.view.end_offset());
+        let time_at = |offset| {
+            let mut reader = self.view.reader(Start::At(self.view.position(offset)), None).ok()?;
+            if let Ok(Some(Item::Record(record))) = reader.read() { Some(record.time_ns) } else { None }
+        };
+        Ok(Summary {
+            name: self.view.stream.clone(),
+            epoch: self.view.last_epoch(),
+            segments: extents.len(),
+            records: next_offset - first_offset,
+            bytes: extents.iter().map(|extent| extent.end).filter(|end| *end != u64::MAX).sum(),
+            first_offset,
+            next_offset,
+            first_time_ns: time_at(first_offset).unwrap_or_default(),
+            last_time_ns: time_at(next_offset.saturating_sub(1)).unwrap_or_default(),
+            // It is opened in the same way after any stop.
+            closed: true,
+            findings: self.check(first, u64::MAX, &mut 0)?,
+        })
+    }
+}

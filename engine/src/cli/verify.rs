@@ -1,0 +1,149 @@
+//! `eventstream cluster verify`: has every node read its log, step by step, and reports corruption and differences.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use super::progress::Progress;
+use crate::admin::ClusterRequest;
+use crate::replication::{ClusterNodeReport, ClusterOverview, NodeRead, VerifyStep};
+
+/// The steps so far, by node.
+#[derive(Default)]
+struct Results {
+    /// The first and the last entry that were read intact.
+    read: BTreeMap<u64, (u64, u64)>,
+    corrupt: BTreeMap<u64, Vec<String>>,
+    failed: BTreeMap<u64, String>,
+    unsupported: Vec<u64>,
+    /// The first difference between intact copies.
+    difference: Option<String>,
+}
+
+/// Returns the report, and whether all copies are intact and equal. `overview` has the checksums that the nodes remember.
+pub(super) fn verify(
+    overview: &ClusterOverview,
+    ask: &dyn Fn(ClusterRequest) -> Result<Value, String>,
+) -> Result<(String, bool), String> {
+    let until = overview.nodes.iter().map(|node| node.applied_entry).max().unwrap_or_default();
+    let (mut results, mut next) = (Results::default(), Some(0));
+    for node in overview.nodes.iter().filter(|node| node.role.is_none()) {
+        results.failed.insert(node.member.node, node.member.trouble.clone().unwrap_or_default());
+    }
+    let progress = Progress::shown_unless(false, "entries verified");
+    while let Some(from) = next {
+        progress.set(from);
+        let is_left = |node: &u64| !results.failed.contains_key(node) && !results.unsupported.contains(node);
+        let nodes: Vec<u64> = overview.nodes.iter().map(|node| node.member.node).filter(is_left).collect();
+        let step = match ask(ClusterRequest::Verify { nodes: nodes.clone(), from, until }) {
+            // The engine is older than this command.
+            Err(error) if error.contains("unknown variant") => {
+                VerifyStep { nodes: nodes.iter().map(|node| (*node, NodeRead::Unsupported)).collect(), next: None }
+            }
+            step => {
+                serde_json::from_value(step?).map_err(|error| format!("invalid response from the engine: {error}"))?
+            }
+        };
+        next = step.next;
+        results.add(step.nodes);
+    }
+    Ok(results.report(&overview.nodes))
+}
+
+impl Results {
+    fn add(&mut self, nodes: Vec<(u64, NodeRead)>) {
+        let mut copies: BTreeMap<(u64, u64, u32), Vec<String>> = BTreeMap::new();
+        for (node, read) in nodes {
+            match read {
+                NodeRead::Intact { first, last, checksum } => {
+                    self.read.entry(node).or_insert((first, last)).1 = last;
+                    copies.entry((first, last, checksum)).or_default().push(node.to_string());
+                }
+                NodeRead::Corrupt(parts) => self.corrupt.entry(node).or_default().extend(parts),
+                NodeRead::Unsupported => self.unsupported.push(node),
+                NodeRead::Failed(why) => drop(self.failed.insert(node, why)),
+            }
+        }
+        if copies.len() > 1 {
+            let line = |((first, last, checksum), nodes): (&(u64, u64, u32), &Vec<String>)| {
+                format!("entries {first} to {last} have the checksum {checksum:08x} on node {}\n", nodes.join(", "))
+            };
+            self.difference.get_or_insert_with(|| copies.iter().map(line).collect());
+        }
+    }
+
+    fn report(mut self, nodes: &[ClusterNodeReport]) -> (String, bool) {
+        let (mut text, mut is_equal) = (String::new(), self.failed.is_empty() && self.corrupt.is_empty());
+        // Older versions let these differ between intact nodes, so only a match proves anything.
+        let reference = nodes.iter().find(|node| self.read.contains_key(&node.member.node)).or(nodes.first());
+        let remembered = reference.and_then(|node| node.checksum);
+        for node in nodes {
+            let id = node.member.node;
+            let line = if let Some(parts) = self.corrupt.get_mut(&id) {
+                parts.dedup();
+                format!("is corrupt: {}", parts.join("; "))
+            } else if let Some(why) = self.failed.get(&id) {
+                format!("was not compared: {why}")
+            } else if !self.unsupported.contains(&id) {
+                let read = self.read.get(&id).map(|(first, last)| format!("has read entries {first} to {last} intact"));
+                read.unwrap_or_else(|| "has no entries to read".to_owned())
+            } else if remembered.is_some() && node.checksum == remembered {
+                "has a matching checksum in memory; its disk was not read, which needs an upgrade".to_owned()
+            } else {
+                is_equal = false;
+                "was not compared: upgrade it, and run the command again".to_owned()
+            };
+            text += &format!("node {id} {line}\n");
+        }
+        if !self.corrupt.is_empty() {
+            text += "a node repairs corruption from the other nodes: run the command again, and see its log if it remains\n";
+        }
+        if let Some(difference) = &self.difference {
+            // The larger group is not always right: it may have elected a leader that had lost entries.
+            text += difference;
+            text += "the logs differ although no disk is corrupt: keep all data directories, and compare them with `eventstream log export`\n";
+        } else if is_equal {
+            text += "the logs are equal\n";
+        }
+        (text, is_equal && self.difference.is_none())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metrics::ClusterMember;
+
+    fn intact(checksum: u32) -> NodeRead {
+        NodeRead::Intact { first: 2, last: 7, checksum }
+    }
+
+    fn report(remembered: [u32; 3], reads: [NodeRead; 3]) -> (String, bool) {
+        let node = |(node, checksum)| {
+            let member = ClusterMember { node, ..ClusterMember::default() };
+            ClusterNodeReport { member, checksum: Some(checksum), ..ClusterNodeReport::default() }
+        };
+        let mut results = Results::default();
+        results.add((1..).zip(reads).collect());
+        let (text, is_equal) = results.report(&(1..).zip(remembered).map(node).collect::<Vec<_>>());
+        assert!(!text.contains("replace"), "{text}");
+        (text, is_equal)
+    }
+
+    #[test]
+    fn the_disks_decide_and_not_the_remembered_checksums() {
+        assert!(report([1, 1, 2], [intact(5), intact(5), intact(5)]).1);
+        let (text, is_equal) = report([1; 3], [intact(5), intact(6), intact(5)]);
+        assert!(!is_equal && text.contains("on node 1, 3\n") && text.contains("differ"), "{text}");
+        let (text, is_equal) = report([1; 3], [intact(5), NodeRead::Corrupt(vec!["entry 3".into()]), intact(5)]);
+        assert!(!is_equal && text.contains("node 2 is corrupt: entry 3") && !text.contains("differ"), "{text}");
+        assert!(!report([1; 3], [intact(5), NodeRead::Failed("no answer".into()), intact(5)]).1);
+    }
+
+    #[test]
+    fn an_older_node_passes_only_by_a_matching_checksum_and_never_differs() {
+        assert!(report([1; 3], [NodeRead::Unsupported, intact(5), intact(5)]).1);
+        let (text, is_equal) = report([2, 1, 1], [NodeRead::Unsupported, intact(5), intact(5)]);
+        assert!(!is_equal && text.contains("node 1 was not compared") && !text.contains("differ"), "{text}");
+    }
+}

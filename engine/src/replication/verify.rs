@@ -1,0 +1,91 @@
+//! One step of `cluster verify`: every node reads the same range of entries from its disk, and the checksums are compared.
+//!
+//! - **Thread**: the caller's, which waits for the nodes. A step covers a bounded number of bytes, so the command takes many.
+
+use eventstream_cluster::transport::Objection;
+use eventstream_cluster::transport::wire::ReadRange;
+use eventstream_cluster::transport::wire::operation::What;
+use serde::{Deserialize, Serialize};
+
+use super::link::NodeLink;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VerifyStep {
+    /// The nodes that were to read in this step.
+    pub nodes: Vec<(u64, NodeRead)>,
+    /// The entry at which the next step begins. `None` after the last one.
+    pub next: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeRead {
+    Intact {
+        first: u64,
+        last: u64,
+        checksum: u32,
+    },
+    Corrupt(Vec<String>),
+    /// The node runs a version that cannot read its log on request.
+    Unsupported,
+    Failed(String),
+}
+
+impl NodeLink {
+    /// Verifies entries from `from` on, and none after `until`. Only `nodes` take part.
+    pub fn verify(&self, nodes: &[u64], from: u64, until: u64) -> Result<VerifyStep, String> {
+        let operator = self.get().ok_or("this node is not a member of a cluster yet")?.operator();
+        let failed = |(Objection::Later(why) | Objection::Refused(why))| NodeRead::Failed(why);
+        let (mut step, mut kept) = (VerifyStep::default(), Vec::new());
+        for (node, state) in operator.ask(nodes, None) {
+            match state {
+                Ok(state) if state.first == 0 => step.nodes.push((node, NodeRead::Unsupported)),
+                Ok(state) => kept.push((node, state.first, state.applied)),
+                Err(objection) => step.nodes.push((node, failed(objection))),
+            }
+        }
+        let Some((first, mut last)) = next_range(&kept, from, until) else { return Ok(step) };
+        let readers = kept.iter().filter(|(_, oldest, applied)| (*oldest..=*applied).contains(&first));
+        let readers: Vec<u64> = readers.map(|(node, ..)| *node).collect();
+        let read = What::Read(ReadRange { first, last, wants_entries: false });
+        for (node, state) in operator.ask(&readers, Some(read)) {
+            let read = match state.map(|state| state.read) {
+                Err(objection) => failed(objection),
+                Ok(None) => NodeRead::Unsupported,
+                // Retention has deleted the start of the range meanwhile.
+                Ok(Some(read)) if read.first != first || read.last < first => continue,
+                Ok(Some(read)) => {
+                    last = last.min(read.last);
+                    match read.corruption.is_empty() {
+                        true => NodeRead::Intact { first, last: read.last, checksum: read.checksum },
+                        false => NodeRead::Corrupt(read.corruption),
+                    }
+                }
+            };
+            step.nodes.push((node, read));
+        }
+        step.next = (last < until).then_some(last + 1);
+        Ok(step)
+    }
+}
+
+/// Returns the next range that each node has either completely or not at all. `kept`: each node with its first and last entry.
+fn next_range(kept: &[(u64, u64, u64)], from: u64, until: u64) -> Option<(u64, u64)> {
+    let left = || kept.iter().filter(|(_, oldest, applied)| *applied >= from.max(*oldest));
+    let first = left().map(|(_, oldest, _)| from.max(*oldest)).min().filter(|first| *first <= until)?;
+    let ends = left().map(|(_, oldest, applied)| if *oldest > first { oldest - 1 } else { *applied });
+    Some((first, ends.min()?.min(until)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_cover_all_that_any_node_keeps() {
+        let kept = [(1, 2, 90), (2, 40, 100), (3, 10, 20), (4, 1, 0)];
+        let next = |range: &(u64, u64)| next_range(&kept, range.1 + 1, 95);
+        let ranges: Vec<_> = std::iter::successors(next_range(&kept, 0, 95), next).collect();
+        assert_eq!(ranges, [(2, 9), (10, 20), (21, 39), (40, 90), (91, 95)]);
+    }
+}

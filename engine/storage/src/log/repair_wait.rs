@@ -1,0 +1,42 @@
+//! Keeps a reader of the replicated stream from skipping corrupt records that another node still has.
+//!
+//! The read fails instead, and its caller retries as after any disk error.
+
+use eventstream_cluster::driver::RepairTicket;
+
+use super::scan::Step;
+use super::view::Segment;
+
+pub(super) enum RepairWait {
+    None,
+    /// A repair was requested for this offset.
+    Requested(u64, RepairTicket),
+    /// The repair could do nothing for this offset. The reader skips it if a new read fails, too.
+    Exhausted(u64),
+}
+
+impl RepairWait {
+    /// Whether a reader that wants `offset` next, and has met corruption, has to try again later.
+    #[cold]
+    pub fn waits(&mut self, segment: &Segment, step: Step, offset: u64) -> bool {
+        let Some(maintenance) = segment.entries.as_ref().and_then(|entries| entries.maintenance.as_ref()) else {
+            return false;
+        };
+        let number = segment.header.name.number;
+        let intact = if let Step::Damage { next_offset, .. } = step { next_offset } else { segment.next_offset() };
+        if intact <= offset || maintenance.is_lost(number, offset) {
+            return false;
+        }
+        let verdict = match self {
+            Self::Exhausted(at) if *at == offset => return false,
+            Self::Requested(at, ticket) if *at == offset => ticket.get().copied(),
+            _ => Some(false),
+        };
+        match verdict {
+            None => {}
+            Some(true) => *self = Self::Exhausted(offset),
+            Some(false) => *self = Self::Requested(offset, maintenance.suspect(number)),
+        }
+        true
+    }
+}
