@@ -27,6 +27,7 @@ const SAMPLES: usize = 500;
 const TIME: Duration = Duration::from_secs(5);
 
 /// An offset, a time, an id, and zeros.
+#[derive(Clone)]
 struct Plain;
 
 impl Records for Plain {
@@ -79,6 +80,7 @@ fn start(folder: &Path) -> Vec<Driver> {
                 settings: [].into(),
                 protocol: PROTOCOL,
                 applied: Box::new(|_, _| {}),
+                maintenance: Arc::default(),
                 forwarded: Arc::new(|| {}),
             }
         });
@@ -100,7 +102,7 @@ fn log(handle: &Handle, next_id: &AtomicU64, events: usize) {
     for (record, id) in records.chunks_exact_mut(RECORD_BYTES).zip(&ids) {
         record[16..32].copy_from_slice(id);
     }
-    let claims = ask(handle, |answer| Request::Claim { ids, answer });
+    let claims = ask(handle, |answer| Request::Claim { ids, arrival: None, answer });
     let Some(Claim::New { term }) = claims.first().copied() else { panic!("{:?}", claims.first()) };
     let events = events as u32;
     match ask(handle, |answer| Request::Propose { term, records, events, answer }) {

@@ -17,6 +17,10 @@ pub enum Mend {
     StartKnowsCommitted,
     /// A start writes again what may be in the page cache only.
     StartWritesAgain,
+    /// A start notices that the log has lost entries that were durable.
+    LostTailIsNoticed,
+    /// A node that has lost entries does not vote until it has caught up.
+    LostTailForbidsVoting,
     /// Entries that replace others begin a new segment.
     CutBeginsSegment,
     /// Both copies of the vote are written each time.
@@ -27,6 +31,10 @@ pub enum Mend {
     ClaimsApart,
     /// A node that loses the lead drops its claims.
     ClaimsEndWithTerm,
+    /// A forwarded batch has a term even if none of its claims is new.
+    BatchesHaveTerms,
+    /// An event is checked for duplicates as of its arrival, however long it has waited since.
+    WaitingCounts,
     /// Ids expire by the time in the log.
     LogTime,
     /// The leader looks at the clock for each entry. Its last tick may be long ago: it may have been paused.

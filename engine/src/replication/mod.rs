@@ -18,11 +18,13 @@
 mod admission;
 mod batch;
 mod forwarding;
+mod input_clock;
 mod link;
 mod names;
 mod operator;
 mod promise;
 mod proposer;
+mod verify;
 
 pub use admission::{Admission, AdmissionSpec};
 pub use batch::BATCH_BYTES;
@@ -30,6 +32,7 @@ pub use forwarding::{Forwarding, ForwardingSpec};
 pub use link::{Lane, NodeLink, Topics};
 pub use operator::{ClusterNodeReport, ClusterOverview};
 pub use proposer::{ENTRY_BYTES_MIN, Proposer};
+pub use verify::{NodeRead, VerifyStep};
 
 /// The name of the lane of replicated topics: that of its thread, its data folder and its ends of links.
 pub const NAME: &str = "cluster";

@@ -17,6 +17,8 @@ pub enum Fault {
     Pause,
     /// All links of a node, both ways.
     Isolate,
+    /// The same for one to three deduplication windows.
+    IsolateLong,
     /// One link, one way.
     CutLink,
     /// One link, one way, again and again.
@@ -28,6 +30,8 @@ pub enum Fault {
     VoteFlips,
     /// A bit of any other file changes while the machine is off.
     FileFlips,
+    /// The last segment loses entries that were synced, while the machine is off.
+    TailIsLost,
     DiskIsWiped,
     /// The cluster is to have another number of members.
     Resize,
@@ -72,6 +76,7 @@ impl Profile {
             (Fault::PowerCutEverywhere, 2),
             (Fault::Pause, 4),
             (Fault::Isolate, 4),
+            (Fault::IsolateLong, 1),
             (Fault::CutLink, 3),
             (Fault::LinkFlaps, 2),
             (Fault::DiskHangs, 2),
@@ -79,6 +84,7 @@ impl Profile {
             (Fault::SyncFails, 1),
             (Fault::VoteFlips, 2),
             (Fault::FileFlips, 1),
+            (Fault::TailIsLost, 1),
             (Fault::DiskIsWiped, 1),
             (Fault::Resize, 2),
             (Fault::RemoveLeader, 2),
@@ -146,7 +152,10 @@ impl World<'_> {
             Fault::PowerCut => self.stop(at, true),
             Fault::PowerCutEverywhere => (0..self.machines.len()).for_each(|at| self.stop(at, true)),
             Fault::Pause => self.machines[at].paused_until = until,
-            Fault::Isolate => {
+            Fault::Isolate | Fault::IsolateLong => {
+                let window = self.profile.window * TICK;
+                let until =
+                    if fault == Fault::Isolate { until } else { self.time + self.random.u64(window..3 * window) };
                 let id = at as u64 + 1;
                 for other in 1..=self.machines.len() as u64 {
                     let cut = Cut { until, period: u64::MAX };
@@ -165,7 +174,7 @@ impl World<'_> {
                 self.stop(at, true);
                 self.machines[at].disk.flip_vote();
             }
-            Fault::FileFlips | Fault::DiskIsWiped => self.damage(fault, at),
+            Fault::FileFlips | Fault::TailIsLost | Fault::DiskIsWiped => self.damage(fault, at),
             Fault::Resize => self.target = [1, 3, 5][self.random.usize(..3)],
             Fault::RemoveLeader => {
                 self.leaving = self.machines.iter().find(|machine| machine.is_leader()).map(|leader| leader.id)
@@ -197,9 +206,18 @@ impl World<'_> {
         if !self.may_lose_disk(at) {
             return;
         }
+        if fault == Fault::TailIsLost {
+            if self.machines[at].node.is_none() {
+                // A power cut may have taken the record back, and with it the only proof of the loss.
+                return;
+            }
+            self.machines[at].disk.write_back_synced();
+        }
         self.stop(at, true);
         let machine = &mut self.machines[at];
-        if fault == Fault::DiskIsWiped {
+        if fault == Fault::TailIsLost {
+            machine.is_flipped |= machine.disk.lose_tail(&mut self.random);
+        } else if fault == Fault::DiskIsWiped {
             machine.disk.wipe();
             machine.is_flipped = true;
         } else {

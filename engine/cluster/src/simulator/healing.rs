@@ -70,6 +70,7 @@ impl World<'_> {
                 || machine.node.as_ref().is_some_and(|node| node.state().tip == tip && node.log().tip() == tip)
         };
         self.clients.iter().all(|client| client.is_answered())
+            && self.are_feeds_acknowledged()
             && self.truth.state.members.values().all(|member| member.votes)
             && self.member_machines().all(|machine| !machine.is_lost && is_equal(machine))
     }
@@ -78,7 +79,7 @@ impl World<'_> {
     pub fn verify(&mut self) -> Result<(), String> {
         self.summary.entries = self.truth.state.tip.index;
         self.summary.terms = self.truth.state.tip.term;
-        for machine in self.member_machines().filter(|machine| !machine.is_flipped) {
+        for machine in self.member_machines() {
             let Some(node) = &machine.node else { continue };
             let (first, last) = (raft::Storage::first_index(node.log()).unwrap(), node.state().tip.index);
             let mut differs = None;
@@ -87,7 +88,8 @@ impl World<'_> {
                     differs = Some(head.tip).filter(|tip| self.truth.tip_at(tip.index) != Some(*tip));
                     differs.is_none()
                 })
-                .map_err(|error| error.to_string())?;
+                // Corruption that nothing has read yet is still there.
+                .or_else(|error| if machine.is_flipped { Ok(()) } else { Err(error.to_string()) })?;
             if let Some(tip) = differs {
                 return Err(format!("node {} has {tip:?} on disk", machine.id));
             }

@@ -7,12 +7,13 @@ use fastrand::Rng;
 use raft::eraftpb::{Message, MessageType};
 
 use super::clients::{Client, Handled};
+use super::feeds::Feeds;
 use super::machine::Machine;
 use super::records::TestRecords;
 use super::truth::{Truth, Violation};
 use super::{Fault, Profile, Summary};
 use crate::format::{Identity, Member, State, Tip};
-use crate::log::{OpenError, create};
+use crate::log::{Log, OpenError, Retention, create};
 use crate::node::{Node, NodeOptions, Stopped};
 
 /// Time between two ticks of a node. All other times are in the same unit.
@@ -29,7 +30,7 @@ pub struct Cut {
 }
 
 impl Cut {
-    fn loses(&self, time: u64) -> bool {
+    pub fn loses(&self, time: u64) -> bool {
         time < self.until && (time / self.period).is_multiple_of(2)
     }
 }
@@ -57,6 +58,8 @@ enum Event {
     Start {
         machine: usize,
     },
+    Feed,
+    Forward,
     Fault,
     Operate,
 }
@@ -91,6 +94,7 @@ pub struct World<'p> {
     pub time: u64,
     pub machines: Vec<Machine>,
     pub clients: Vec<Client>,
+    pub feeds: Feeds,
     pub truth: Truth,
     pub summary: Summary,
     /// Broken links by sender and receiver.
@@ -121,6 +125,7 @@ impl<'p> World<'p> {
             time: 0,
             machines: Vec::new(),
             clients: (0..3).map(|_| Client::default()).collect(),
+            feeds: Feeds::default(),
             truth: Truth::default(),
             summary: Summary::default(),
             cut: BTreeMap::new(),
@@ -146,6 +151,8 @@ impl<'p> World<'p> {
         }
         (0..this.clients.len()).for_each(|client| this.after(TICK, Event::Send { client }));
         this.after(TICK * profile.fault_interval, Event::Fault);
+        this.after(TICK, Event::Feed);
+        this.after(TICK, Event::Forward);
         this.after(TICK, Event::Operate);
         this
     }
@@ -232,6 +239,19 @@ impl<'p> World<'p> {
                 Some(machine)
             }
             Event::Start { machine } => self.start(machine),
+            Event::Feed => {
+                if !self.is_healed {
+                    self.feed();
+                    let delay = 1 + self.random.u64(..8 * self.profile.send_interval * TICK);
+                    self.after(delay, Event::Feed);
+                }
+                None
+            }
+            Event::Forward => {
+                self.forward();
+                self.after(2 * TICK, Event::Forward);
+                None
+            }
             Event::Fault => {
                 if !self.is_healed {
                     self.go_wrong();
@@ -361,6 +381,9 @@ impl<'p> World<'p> {
 
     /// A node has found out that its disk has lost something. It must be right about that.
     fn lose(&mut self, at: usize, what: &str) {
+        if self.machines[at].is_flipped && self.repair(at) {
+            return self.start_later(at);
+        }
         self.machines[at].is_lost = true;
         self.trace(|| format!("node {} has lost something: {what}\n{}", at + 1, self.machines[at].disk.describe()));
         if !self.machines[at].is_flipped {
@@ -385,6 +408,11 @@ impl<'p> World<'p> {
         machine.disk.stop_in(stops_in);
         let options = NodeOptions { seed: self.random.u64(..), ..self.options.clone() };
         let (mut disk, reader) = (machine.disk.clone(), Box::new(machine.disk.clone()));
+        if self.random.u64(..4) == 0 {
+            // Opening reports whatever is wrong.
+            let retention = Retention { bytes: options.log.retention_bytes / 2, age_ns: None };
+            let _ = Log::trim(&mut disk, reader.clone(), options.log.clone(), (retention, 0));
+        }
         let opened = Node::open(&mut disk, reader, TestRecords, options);
         machine.disk.stop_in(None);
         match opened {
@@ -414,7 +442,7 @@ impl<'p> World<'p> {
     }
 
     /// Takes what a node has done, and checks it.
-    fn collect(&mut self, at: usize) {
+    pub fn collect(&mut self, at: usize) {
         let Some(node) = &mut self.machines[at].node else { return };
         let output = node.take_output();
         if let Err(violation) = self.check_applied(at) {
@@ -450,6 +478,9 @@ impl<'p> World<'p> {
         let machine = &mut self.machines[at];
         let Some(node) = &machine.node else { return Ok(()) };
         let (id, applied) = (machine.id, node.state().tip.index);
+        if node.log().is_catching_up() && !machine.is_flipped {
+            return Err(format!("node {id} takes a whole disk for damaged: it has lost entries"));
+        }
         if node.is_leader() && self.truth.check_leader(id, node.term())? && self.is_traced {
             println!("{:>9} node {id} leads in term {}", self.time, node.term());
         }

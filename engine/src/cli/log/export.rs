@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use clap::ValueEnum;
 
+use super::replicated::{self, Replicated};
 use crate::admin::record_line::Line;
 use crate::admin::{EventLine, json_for_stdout, time};
 use crate::cli::progress::Progress;
 use crate::cli::{Verdict, locked, parse_filter, printed};
 use crate::storage::directory::DataDirectory;
-use crate::storage::log::{Gap, Item, Position, Start, Survey, Trust};
+use crate::storage::log::{Gap, Item, Position, Start, Survey, Trust, View};
 use crate::storage::topics::TopicFilter;
 use crate::storage::{DEFAULT_STREAM, disk};
 use crate::text::escape::escaped;
@@ -65,7 +66,6 @@ impl Export {
             return Err("--text is for lines; leave out --format frames".to_owned());
         }
         let directory = locked(&self.directory, "log export")?;
-        crate::cli::note_replicated(&directory);
         let mut out = BufWriter::new(std::io::stdout().lock());
         // Beside records on the same terminal it would be in the way.
         let progress = Progress::shown_unless(std::io::stdout().is_terminal(), "records written");
@@ -80,13 +80,15 @@ impl Export {
     /// Returns the streams to export, and reports those that are left out unless the user has chosen.
     fn streams(&self, directory: &DataDirectory) -> Result<Vec<String>, String> {
         let mut streams = directory.streams().map_err(|error| error.to_string())?;
+        streams.extend(replicated::stream_name(directory).filter(|name| !streams.contains(name)));
         if self.all_streams {
             return Ok(streams);
         }
         let wanted = self.stream.as_deref().unwrap_or(DEFAULT_STREAM);
+        let exists = streams.iter().any(|stream| stream == wanted);
         streams.retain(|stream| stream != wanted);
         let others = streams.join(", ");
-        if !directory.stream(wanted).is_dir() {
+        if !exists {
             let hint = if streams.is_empty() { String::new() } else { format!("; there are: {others}") };
             return Err(format!("{}: there is no stream {wanted}{hint}", self.directory.display()));
         }
@@ -107,10 +109,7 @@ impl Export {
         progress: &Progress,
         out: &mut impl Write,
     ) -> Result<u64, String> {
-        let (disk, folder) = (disk::for_process()?, directory.stream(stream));
-        let survey = Survey::of(&*disk, &folder, stream, Trust::Indexes).map_err(|error| error.to_string())?;
-        let (view, _) = survey.into_view(disk, folder, stream);
-        let view = Arc::new(view);
+        let view = view(directory, stream)?;
         let start = match (self.from, self.since) {
             (Some(offset), _) => Start::At(Position { epoch: self.epoch.unwrap_or(view.epoch), offset }),
             (None, Some(time_ns)) => Start::Time(time_ns),
@@ -157,4 +156,15 @@ impl Export {
             Format::Json => printed(writeln!(out, "{}", serde_json::json!({"gap": {"from": from, "until": until}}))),
         }
     }
+}
+
+fn view(directory: &DataDirectory, stream: &str) -> Result<Arc<View>, String> {
+    if replicated::stream_name(directory).is_some_and(|name| name == stream) {
+        let replicated = Replicated::open(directory, stream)?;
+        replicated.note_uncommitted()?;
+        return Ok(replicated.view);
+    }
+    let (disk, folder) = (disk::for_process()?, directory.stream(stream));
+    let survey = Survey::of(&*disk, &folder, stream, Trust::Indexes).map_err(|error| error.to_string())?;
+    Ok(Arc::new(survey.into_view(disk, folder, stream).0))
 }

@@ -19,6 +19,7 @@ mod pending;
 mod prewrite;
 mod reader;
 mod recovery;
+mod repair_wait;
 mod replicated;
 mod retention;
 mod scan;
