@@ -4,7 +4,7 @@ pub struct Operation {
     #[prost(message, optional, tag = "1")]
     pub hello: ::core::option::Option<Hello>,
     /// Without it, only the state is wanted.
-    #[prost(oneof = "operation::What", tags = "2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "operation::What", tags = "2, 3, 4, 5, 20, 6, 7")]
     pub what: ::core::option::Option<operation::What>,
 }
 /// Nested message and enum types in `Operation`.
@@ -24,6 +24,9 @@ pub mod operation {
         /// Lets this node lead. 0: any.
         #[prost(uint64, tag = "5")]
         TransferLead(u64),
+        /// Passes a request to the program that runs the node.
+        #[prost(bytes, tag = "20")]
+        ProgramRequest(::prost::bytes::Bytes),
         /// Logs an entry without events.
         #[prost(bool, tag = "6")]
         Probe(bool),
@@ -46,6 +49,9 @@ pub struct NodeState {
     /// leader, candidate, follower or learner.
     #[prost(string, tag = "1")]
     pub role: ::prost::alloc::string::String,
+    /// To `program_request`, in place of all other fields. Empty from a node that does not know the request.
+    #[prost(bytes = "bytes", tag = "20")]
+    pub program_response: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "2")]
     pub term: u64,
     /// Entries: the last one in the log, the last that is known to be committed, and the last applied one.

@@ -29,5 +29,7 @@ pub const ACK: &str = "$esc/ack";
 pub const GAP: &str = "$esc/gap";
 /// Notice that live events were dropped because the subscriber was too slow.
 pub const DROPPED: &str = "$esc/dropped";
+/// Notice that the engine is alive, sent once a second to clients that announced `heartbeat`.
+pub const HEARTBEAT: &str = "$esc/heartbeat";
 /// Notice that another client has taken over the durable subscription.
 pub const TAKEN_OVER: &str = "$esc/taken_over";

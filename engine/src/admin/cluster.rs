@@ -23,7 +23,7 @@ impl ClusterRequest {
     pub(super) fn answer(self, cluster: &NodeLink) -> Result<Value, String> {
         let value = |overview: ClusterOverview| serde_json::to_value(overview).map_err(|error| error.to_string());
         match self {
-            Self::Overview => cluster.overview().and_then(value),
+            Self::Overview => value(cluster.overview()),
             Self::Compare => cluster.compare().and_then(value),
             Self::Probe => cluster.probe().map(|time| json!(time.as_secs_f64())),
             Self::Add { node, address } => cluster.add(node, address).map(|()| Value::Null),

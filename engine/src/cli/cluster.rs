@@ -43,6 +43,9 @@ enum ClusterCommand {
     Remove {
         /// Its id.
         node: u64,
+        /// Remove it even if too few of the remaining nodes respond to form a majority. The cluster stops until they are back.
+        #[arg(long)]
+        force: bool,
     },
     /// Adds a node, and then takes another one out.
     Replace {
@@ -109,10 +112,10 @@ impl ClusterOptions {
                 Ok(is_equal)
             }
             ClusterCommand::Add(new) => add(new, ask).map(|()| true),
-            ClusterCommand::Remove { node } => remove(*node, ask).map(|()| true),
+            ClusterCommand::Remove { node, force } => remove(*node, *force, ask).map(|()| true),
             ClusterCommand::Replace { old, new } => {
                 add(new, ask)?;
-                remove(*old, ask).map(|()| true)
+                remove(*old, false, ask).map(|()| true)
             }
             ClusterCommand::TransferLeader { node } => {
                 let leader = ask(ClusterRequest::TransferLead { node: *node })?;
@@ -137,9 +140,30 @@ fn add(new: &NewNode, ask: Ask<'_>) -> Result<(), String> {
     print(&format!("node {node} has the log, and votes\n"))
 }
 
-fn remove(node: u64, ask: Ask<'_>) -> Result<(), String> {
+fn remove(node: u64, force: bool, ask: Ask<'_>) -> Result<(), String> {
+    if !force {
+        check_majority_without(node, &overview(ask(ClusterRequest::Overview)?)?)?;
+    }
     ask(ClusterRequest::Remove { node })?;
     print(&format!("node {node} is out: its engine can be ended\n"))
+}
+
+/// Refuses to remove a voter if the others that respond are not a majority. No change, not even undoing this one, could be logged.
+fn check_majority_without(removed: u64, overview: &ClusterOverview) -> Result<(), String> {
+    let voters = || overview.nodes.iter().filter(|node| node.member.votes);
+    let remaining = voters().filter(|node| node.member.node != removed);
+    let (up, down): (Vec<_>, Vec<_>) = remaining.partition(|node| node.role.is_some());
+    let needed = (up.len() + down.len()) / 2 + 1;
+    if up.len() >= needed || down.is_empty() || !voters().any(|node| node.member.node == removed) {
+        return Ok(());
+    }
+    let down: Vec<String> = down.iter().map(|node| node.member.node.to_string()).collect();
+    Err(format!(
+        "removing node {removed} would leave no majority: {needed} voting nodes are needed and {} would be up, because node {} does not respond. \
+         Start or remove that first, or run `eventstream cluster remove {removed} --force`",
+        up.len(),
+        down.join(", ")
+    ))
 }
 
 fn overview(answer: Value) -> Result<ClusterOverview, String> {

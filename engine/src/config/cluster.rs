@@ -26,7 +26,7 @@ pub struct Cluster {
     pub topics: Vec<TopicFilter>,
     /// This host, among `nodes`.
     pub node: Option<u64>,
-    /// Initial members of the cluster. The list must be the same on every node.
+    /// Initial members of the cluster, the same on every node. After bootstrap, an entry overrides the address that its node joined with.
     pub nodes: Vec<ClusterNode>,
     /// `None`: the address of this host's entry.
     pub listen: Option<SocketAddr>,

@@ -8,12 +8,13 @@ use super::words::TopicOrder;
 use super::{Class, Config, Topic};
 
 /// Keys, and groups of keys, whose changes need no restart: they are read from snapshots that can be swapped.
-const LIVE: [&str; 12] = [
+const LIVE: [&str; 13] = [
     "topics",
     "inputs",
     "udp.allow",
     "tls",
     "admin.tls",
+    "cluster.tls",
     "access",
     "control.evaluate_ms",
     "control.dwell_ms",
@@ -55,6 +56,7 @@ pub fn diff_reload(old: &Config, new: &Config) -> ReloadDiff {
     let switched = [
         ("tls.", old.tls.is_on() != new.tls.is_on()),
         ("admin.tls.", old.admin.tls.is_on() != new.admin.tls.is_on()),
+        ("cluster.tls.", old.cluster.tls.cert_file.is_some() != new.cluster.tls.cert_file.is_some()),
         ("access.", old.access.is_on() != new.access.is_on()),
     ];
     for (section, _) in switched.into_iter().filter(|(_, is_switched)| *is_switched) {

@@ -16,6 +16,6 @@ pub use ledger::{
     Subscriptions, TcpFrames, Totals,
 };
 pub use report::{
-    ClusterMember, ClusterReport, DedupLevels, FrameLevels, IngestReport, MemoryReport, NapiReport, PoolLevels,
-    QueueReport, Rates, Report, RunnerReport, Traffic, TrafficShare, WorkerReport,
+    ClusterMember, ClusterReport, ClusterTrouble, DedupLevels, FrameLevels, IngestReport, MemoryReport, NapiReport,
+    PoolLevels, QueueReport, Rates, Report, RunnerReport, Traffic, TrafficShare, WorkerReport,
 };

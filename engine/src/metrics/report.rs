@@ -217,6 +217,22 @@ pub struct ClusterReport {
     /// Why this node takes no part any more.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
+    /// Why this node cannot serve the replicated stream now. Absent if it can.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trouble: Option<ClusterTrouble>,
+    /// When the certificate of `cluster.tls` expires, in seconds since the UNIX epoch. Absent without TLS.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificate_expires_s: Option<u64>,
+}
+
+/// Why a node cannot serve the replicated stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterTrouble {
+    /// `waiting`, `failed`, `stalled`, `not_member` or `no_leader`.
+    pub reason: String,
+    /// The cause, for people.
+    pub message: String,
 }
 
 /// A member of the cluster.

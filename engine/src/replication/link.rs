@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use eventstream_cluster::driver::Handle;
 use eventstream_cluster::format::Member;
 
+use super::health::Health;
 use crate::metrics::{ClusterMember, ClusterReport};
 use crate::storage::TopicFilter;
 
@@ -32,6 +33,7 @@ struct Shared {
     handle: OnceLock<Handle>,
     /// As the forwarding agent saw it last.
     has_leader: AtomicBool,
+    health: Health,
 }
 
 impl NodeLink {
@@ -48,7 +50,15 @@ impl NodeLink {
         self.0.has_leader.load(Ordering::Relaxed)
     }
 
+    pub(super) fn health(&self) -> &Health {
+        &self.0.health
+    }
+
     pub fn report(&self) -> ClusterReport {
+        self.0.health.complete(self.raft_report())
+    }
+
+    fn raft_report(&self) -> ClusterReport {
         let Some(status) = self.get().map(|handle| handle.status()) else {
             return ClusterReport { role: "waiting".to_owned(), ..ClusterReport::default() };
         };
@@ -57,7 +67,7 @@ impl NodeLink {
             let silent = peer.and_then(|peer| peer.link.last_contact).map(|last| last.elapsed().as_millis());
             ClusterMember {
                 node: *id,
-                address: member.address.clone(),
+                address: peer.map_or(&member.address, |peer| &peer.link.address).clone(),
                 votes: member.votes,
                 connected: *id == status.node || peer.is_some_and(|peer| peer.link.is_connected),
                 silent_ms: silent.and_then(|silent| u64::try_from(silent).ok()),
@@ -78,12 +88,14 @@ impl NodeLink {
             members: status.members.iter().map(member).collect(),
             refusals: status.refusals.clone(),
             failure: status.failure.clone(),
+            ..ClusterReport::default()
         }
     }
 
     /// Notes whether there is a leader.
     pub fn look(&self) {
         let status = self.get().map(|handle| handle.status());
+        status.iter().for_each(|status| self.0.health.watch(status));
         let has_leader = status.is_some_and(|status| status.leader.is_some() && status.failure.is_none());
         self.0.has_leader.store(has_leader, Ordering::Relaxed);
     }

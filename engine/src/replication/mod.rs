@@ -18,6 +18,7 @@
 mod admission;
 mod batch;
 mod forwarding;
+mod health;
 mod link;
 mod names;
 mod operator;

@@ -8,7 +8,7 @@ use eventstream_cluster::driver::{Proposed, Request, Status};
 use eventstream_cluster::{Refused, Role};
 
 use super::link::NodeLink;
-use crate::subscribe::{Positions, Saving, SharedPositions};
+use crate::subscribe::{LeaderCall, Positions, Saving, SharedPositions};
 
 /// A leader without a majority stops leading sooner or later. Until then nothing can be kept.
 const PATIENCE: Duration = Duration::from_millis(500);
@@ -67,6 +67,19 @@ impl SharedPositions for NodeLink {
         }
         Ok(Box::new(move |patience| wait_for(&answered, count, patience)))
     }
+
+    fn call_leader(&self, request: Vec<u8>) -> Receiver<Result<Vec<u8>, String>> {
+        let (respond, response) = channel();
+        if let Some((node, leader)) = self.get().and_then(|node| Some((node, node.status().leader?))) {
+            node.operator().call_program(leader, request, move |outcome| drop(respond.send(outcome)));
+        }
+        response
+    }
+
+    fn take_call(&self) -> Option<LeaderCall> {
+        let call = self.get()?.operator().take_program_call()?;
+        Some((call.request.to_vec(), Box::new(move |outcome| call.respond(outcome))))
+    }
 }
 
 fn failed(why: &str) -> io::Error {
@@ -82,7 +95,8 @@ fn wait_for(answered: &Receiver<Proposed>, count: usize, patience: Duration) -> 
             // It is logged already.
             Ok(Proposed::Replicated(_) | Proposed::Refused(Refused::Pointless(_))) => {}
             Ok(Proposed::Refused(Refused::TooLarge)) => {
-                return Err(failed("there are more names than the cluster keeps; delete unused ones"));
+                let message = "there are more names than the cluster keeps; delete unused ones";
+                return Err(io::Error::new(io::ErrorKind::QuotaExceeded, message));
             }
             Ok(Proposed::Refused(Refused::Busy)) => return Err(failed("the cluster has too much to log")),
             Ok(Proposed::Refused(_) | Proposed::TermLost) => return Err(failed("this node has stopped leading")),

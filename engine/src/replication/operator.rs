@@ -58,18 +58,22 @@ pub struct ClusterOverview {
 
 impl NodeLink {
     /// Asks all members for their state. Works without a leader.
-    pub fn overview(&self) -> Result<ClusterOverview, String> {
-        let (handle, report) = (self.member()?, self.report());
-        let answers = handle.operator().ask(&ids(&report), None);
+    pub fn overview(&self) -> ClusterOverview {
+        let report = self.report();
+        let answers = self.get().map(|handle| handle.operator().ask(&ids(&report), None)).unwrap_or_default();
         let nodes = report.members.iter().zip(answers).map(|(member, (_, answer))| node_report(member, answer));
         let nodes: Vec<_> = nodes.collect();
-        let trouble = report.leader.is_none().then(|| without_leader(&report, &nodes));
-        Ok(ClusterOverview { leader: report.leader, trouble, compared_entry: None, nodes })
+        let trouble = report.trouble.as_ref().map(|trouble| match trouble.reason.as_str() {
+            "no_leader" => without_leader(&nodes),
+            _ => trouble.message.clone(),
+        });
+        ClusterOverview { leader: report.leader, trouble, compared_entry: None, nodes }
     }
 
     /// The same with checksums of what all of them have applied.
     pub fn compare(&self) -> Result<ClusterOverview, String> {
-        let mut overview = self.overview()?;
+        self.member()?;
+        let mut overview = self.overview();
         let answered: Vec<u64> =
             overview.nodes.iter().filter(|node| node.role.is_some()).map(|node| node.member.node).collect();
         let applied = overview.nodes.iter().filter(|node| node.role.is_some()).map(|node| node.applied_entry);
@@ -161,8 +165,9 @@ impl NodeLink {
     }
 
     fn member(&self) -> Result<&Handle, String> {
-        self.get()
-            .ok_or_else(|| "this node is not a member of a cluster yet; its log says for what it waits".to_owned())
+        self.get().ok_or_else(|| {
+            self.report().trouble.map_or_else(|| "this node is starting".to_owned(), |trouble| trouble.message)
+        })
     }
 
     /// Asks the leader, whichever node that is, until it decides.
@@ -218,15 +223,17 @@ fn node_report(member: &ClusterMember, answer: Result<NodeState, Objection>) -> 
 }
 
 /// Why no node leads, as far as can be told from here.
-fn without_leader(report: &ClusterReport, nodes: &[ClusterNodeReport]) -> String {
-    if let Some(failure) = &report.failure {
-        return format!("this node takes no part any more: {failure}");
-    }
+fn without_leader(nodes: &[ClusterNodeReport]) -> String {
     let voters = nodes.iter().filter(|node| node.member.votes);
     let (there, away): (Vec<_>, Vec<_>) = voters.partition(|node| node.role.is_some());
     let needed = (there.len() + away.len()) / 2 + 1;
     if there.len() >= needed {
-        return "there is no leader: an election is under way".to_owned();
+        return match nodes.iter().find(|node| node.role.as_deref() == Some("leader")) {
+            Some(leader) => {
+                format!("node {} leads, but does not reach this node, or has removed it", leader.member.node)
+            }
+            None => "there is no leader: an election is under way".to_owned(),
+        };
     }
     let away: Vec<String> = away
         .iter()
@@ -249,10 +256,10 @@ mod tests {
     #[test]
     fn without_a_leader_the_missing_nodes_are_named() {
         let one_away = [node(1, None), node(2, Some("connection refused")), node(3, None)];
-        assert!(without_leader(&ClusterReport::default(), &one_away).contains("election"));
+        assert!(without_leader(&one_away).contains("election"));
         let two_away = [node(1, None), node(2, Some("connection refused")), node(3, Some("no route"))];
         assert_eq!(
-            without_leader(&ClusterReport::default(), &two_away),
+            without_leader(&two_away),
             "there is no leader: 2 voting nodes are needed, and 1 answer (node 2: connection refused; node 3: no route)"
         );
     }

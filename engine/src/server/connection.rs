@@ -107,6 +107,8 @@ pub(super) struct Connection {
     pub(super) waits_for_write_lock: bool,
     /// Later notices that the client understands.
     pub(super) notices: Notices,
+    /// When the next heartbeat is due, if the client gets any.
+    pub(super) heartbeat_due: Option<Nanos>,
     /// The client's identity and rights, where clients need one.
     pub(super) gate: Option<Box<Gate>>,
     /// The client sends lines, and gets no answers.
@@ -144,6 +146,7 @@ impl Connection {
             write_lock: None,
             waits_for_write_lock: false,
             notices: Notices::default(),
+            heartbeat_due: None,
             gate: None,
             lines: None,
         }

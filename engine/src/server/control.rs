@@ -31,8 +31,9 @@ pub(super) const PAYLOAD_BYTES_MAX: usize = 4096;
 ///
 /// - `announce`: a further `$esc/hello` may say, in `features`, which later notices the client understands.
 /// - `reject`, `working`: the requests of these names.
-/// - `take_over`: a key of `$esc/subscribe`.
-const FEATURES: [&str; 6] = ["ack", "subscribe", "announce", "reject", "working", "take_over"];
+/// - `take_over`, `resume`: keys of `$esc/subscribe`.
+/// - `heartbeat`: a notice that a client may announce.
+const FEATURES: [&str; 8] = ["ack", "subscribe", "announce", "reject", "working", "take_over", "resume", "heartbeat"];
 /// The request `$esc/auth`, of engines whose clients need an identity.
 const AUTH_FEATURE: &str = "auth";
 
@@ -225,7 +226,7 @@ mod tests {
         let none = Notices::default();
         assert_eq!(ask(br#"{"version":1,"client":"a\nb"}"#), Request::Hello(none));
         assert_eq!(ask(br#"{"version":1,"more":{"a":[2]}}"#), Request::Hello(none));
-        let taken_over = Notices { taken_over: true };
+        let taken_over = Notices { taken_over: true, heartbeat: false };
         assert_eq!(ask(br#"{"version":1,"features":["news","taken_over"]}"#), Request::Hello(taken_over));
         for bad in [&b""[..], b"{", b"[]", br#"{"client":"c"}"#, br#"{"version":2}"#, br#"{"version":1,"features":1}"#]
         {

@@ -60,6 +60,9 @@ impl TcpBackend {
         if std::mem::take(&mut connection.waits_for_write_lock) {
             self.lists.push(List::WriteLock, index);
         }
+        if connection.notices.heartbeat && connection.heartbeat_due.is_none() && !connection.is_of_stranger() {
+            self.heartbeats.start(index, connection, now);
+        }
         match outcome {
             Outcome::Idle => {}
             Outcome::Again => self.lists.push(List::Ready, index),
@@ -374,6 +377,7 @@ impl Backend for TcpBackend {
         if !cycle.busy || cycle.now.saturating_sub(self.last_harvest) >= HARVEST_INTERVAL_NS {
             self.harvest();
         }
+        self.send_heartbeats(intake);
         let mut work = self.acknowledge(intake);
         if state == State::Paused {
             return work;

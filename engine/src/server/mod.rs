@@ -25,6 +25,7 @@ mod control;
 mod duty;
 mod gate;
 mod handover;
+mod heartbeats;
 mod large_slots;
 mod line_ports;
 mod listener;
@@ -51,6 +52,7 @@ pub use self::acks::AckInlet;
 use self::connection::Connection;
 use self::control::Fault;
 pub use self::handover::{Accepted, Handover, RelayedPort};
+use self::heartbeats::Heartbeats;
 pub use self::line_ports::{LineListener, TcpChange};
 pub use self::listener::Admission;
 use self::listener::Listener;
@@ -200,6 +202,7 @@ pub struct TcpBackend {
     idle_timeout_ns: Option<Nanos>,
     connections: Slab,
     lists: Lists,
+    heartbeats: Heartbeats,
     reader: Reader,
     state: State,
     paused_at: Nanos,
@@ -245,6 +248,7 @@ impl TcpBackend {
             idle_timeout_ns: options.idle_timeout_ns,
             connections: Slab::new(options.max_connections + REFUSED_WAITING_MAX, options.agent, options.agents),
             lists: Lists::default(),
+            heartbeats: Heartbeats::new(),
             reader: Reader::new(&options, large, class_of, acks)?,
             state: State::Running,
             paused_at: 0,

@@ -5,7 +5,8 @@ use eventstream_protocol::control;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::request::{self, Refused, Request, SUBSCRIBE, Subscribe, sub_of};
+use super::request::{self, Extensions, Refused, Request, SUBSCRIBE, Subscribe, sub_of};
+use super::resume::ResumePositions;
 use crate::storage::format::rejection_text;
 
 pub const REJECT: &[u8] = control::REJECT.as_bytes();
@@ -16,6 +17,8 @@ pub enum ClientRequest {
     Released(Request),
     /// A durable subscription, whose name is taken from the connection that has it.
     TakeOver(Box<Subscribe>),
+    /// A subscription whose client keeps a position in each stream.
+    Resume(Box<Subscribe>, ResumePositions),
     /// This record alone becomes a dead letter.
     Reject {
         sub: u32,
@@ -33,7 +36,9 @@ impl ClientRequest {
     /// Which subscription it is about.
     pub fn sub(&self) -> u32 {
         match self {
-            Self::Released(Request::Subscribe(subscribe)) | Self::TakeOver(subscribe) => subscribe.sub,
+            Self::Released(Request::Subscribe(subscribe)) | Self::TakeOver(subscribe) | Self::Resume(subscribe, _) => {
+                subscribe.sub
+            }
             Self::Released(Request::Unsubscribe(sub) | Request::Count(sub) | Request::Done { sub, .. })
             | Self::Reject { sub, .. }
             | Self::Working { sub, .. } => *sub,
@@ -46,12 +51,19 @@ impl ClientRequest {
 pub struct Notices {
     /// `$esc/taken_over`, before its connection is closed for another client.
     pub taken_over: bool,
+    /// `$esc/heartbeat`, once a second.
+    pub heartbeat: bool,
 }
 
 impl Notices {
     /// Of the names in `features` of a `$esc/hello`. Names that are not known here are a newer client's.
     pub fn of<'n>(features: impl IntoIterator<Item = &'n str>) -> Self {
-        Self { taken_over: features.into_iter().any(|name| name == "taken_over") }
+        let mut notices = Self::default();
+        for name in features {
+            notices.taken_over |= name == "taken_over";
+            notices.heartbeat |= name == "heartbeat";
+        }
+        notices
     }
 
     pub fn is_empty(self) -> bool {
@@ -62,9 +74,10 @@ impl Notices {
 /// Reads a request by its topic; `None` when the topic is none of these.
 pub fn read(topic: &[u8], payload: &[u8]) -> Option<Result<ClientRequest, Refused>> {
     Some(match topic {
-        SUBSCRIBE => request::subscribe(payload).map(|(subscribe, takes_over)| match takes_over {
-            true => ClientRequest::TakeOver(Box::new(subscribe)),
-            false => ClientRequest::Released(Request::Subscribe(Box::new(subscribe))),
+        SUBSCRIBE => request::subscribe(payload).map(|(subscribe, extensions)| match extensions {
+            Extensions { take_over: true, .. } => ClientRequest::TakeOver(Box::new(subscribe)),
+            Extensions { resume: Some(positions), .. } => ClientRequest::Resume(Box::new(subscribe), positions),
+            _ => ClientRequest::Released(Request::Subscribe(Box::new(subscribe))),
         }),
         REJECT => parse(topic, payload).map(|Reject { sub, offset, reason }| ClientRequest::Reject {
             sub,
@@ -134,8 +147,17 @@ mod tests {
     }
 
     #[test]
+    fn only_a_client_that_keeps_its_position_can_resume() {
+        let resume = |keys: &str| ask(SUBSCRIBE, &format!(r#"{{"sub":1,"filter":"a","resume":{{"s":[1,2]}}{keys}}}"#));
+        assert!(matches!(resume(r#","start":"earliest""#), Ok(ClientRequest::Resume(..))));
+        for keys in ["", r#","start":"earliest","group":"g""#] {
+            assert!(resume(keys).unwrap_err().1.message.starts_with("resume "), "{keys}");
+        }
+    }
+
+    #[test]
     fn announced_names_that_are_not_known_here_are_ignored() {
         assert!(Notices::of(["news", ""]).is_empty());
-        assert_eq!(Notices::of(["news", "taken_over"]), Notices { taken_over: true });
+        assert_eq!(Notices::of(["news", "taken_over"]), Notices { taken_over: true, heartbeat: false });
     }
 }

@@ -19,6 +19,8 @@ pub struct Kind {
     pub sub: u32,
     pub filter: TopicFilter,
     pub classes: [bool; 3],
+    /// Logged events carry the index of their stream.
+    pub tags_streams: bool,
 }
 
 /// Frames of a cycle.
@@ -132,16 +134,24 @@ impl FanOuts {
     /// is to be sent.
     #[inline]
     pub fn render_live(&mut self, class: Class, made: &Made<'_>) -> bool {
-        self.render(made.topic(), class, false, |sub, out| made.copy_for(sub, out))
+        self.render(made.topic(), class, false, |kind, out| made.copy_for(kind.sub, out))
     }
 
     /// The same of one that has come into the log, given as the bytes behind its length field.
-    pub fn render_logged(&mut self, topic: &[u8], origin: &Origin, body: &[u8]) -> bool {
-        self.render(topic, origin.class, true, |sub, out| frames::event(out, sub, 1, origin, body))
+    pub fn render_logged(&mut self, topic: &[u8], stream: u16, origin: &Origin, body: &[u8]) -> bool {
+        self.render(topic, origin.class, true, |kind, out| {
+            frames::tagged_event(out, kind.sub, kind.tags_streams.then_some(stream), origin, body)
+        })
     }
 
     #[inline]
-    fn render(&mut self, topic: &[u8], class: Class, in_log: bool, mut render: impl FnMut(u32, &mut Vec<u8>)) -> bool {
+    fn render(
+        &mut self,
+        topic: &[u8],
+        class: Class,
+        in_log: bool,
+        mut render: impl FnMut(&Kind, &mut Vec<u8>),
+    ) -> bool {
         let mut is_much = false;
         for place in self.matcher.find(topic) {
             let Some(fan_out) = self.fan_outs.get_mut(*place as usize).and_then(Option::as_mut) else { continue };
@@ -152,7 +162,7 @@ impl FanOuts {
                 self.touched.push(*place);
             }
             let rendered = if in_log { &mut fan_out.logged } else { &mut fan_out.live };
-            render(fan_out.kind.sub, &mut rendered.bytes);
+            render(&fan_out.kind, &mut rendered.bytes);
             rendered.frames += 1;
             is_much |= rendered.bytes.len() >= RENDERED_MAX;
         }
@@ -195,7 +205,7 @@ mod tests {
     use crate::frame::{FrameHeader, Priority, encode};
 
     fn kind(sub: u32, filter: &str, classes: [bool; 3]) -> Kind {
-        Kind { sub, filter: TopicFilter::parse(filter).unwrap(), classes }
+        Kind { sub, filter: TopicFilter::parse(filter).unwrap(), classes, tags_streams: false }
     }
 
     #[test]
@@ -210,10 +220,10 @@ mod tests {
         let mut live = Vec::new();
         frames::event(&mut live, 0, 1, &origin(Class::Realtime), &frame[4..]);
         fan_outs.render_live(Class::Realtime, &Made::first(&live).unwrap());
-        fan_outs.render_logged(b"a", &origin(Class::Batch), &frame[4..]);
+        fan_outs.render_logged(b"a", 0, &origin(Class::Batch), &frame[4..]);
         fan_outs.set_at_tail(all, 11, true);
-        fan_outs.render_logged(b"a", &origin(Class::Batch), &frame[4..]);
-        fan_outs.render_logged(b"b", &origin(Class::Batch), &frame[4..]);
+        fan_outs.render_logged(b"a", 0, &origin(Class::Batch), &frame[4..]);
+        fan_outs.render_logged(b"b", 0, &origin(Class::Batch), &frame[4..]);
         let counts = |fan_out: &FanOut| (fan_out.live.frames, fan_out.logged.frames);
         assert_eq!(fan_outs.get_mut(all).map(|fan_out| counts(fan_out)), Some((1, 2)));
         assert_eq!(fan_outs.get_mut(other).map(|fan_out| counts(fan_out)), Some((1, 0)));

@@ -32,7 +32,7 @@ pub fn event(out: &mut Vec<u8>, sub: u32, delivery: u8, origin: &Origin, body: &
     own[..4].copy_from_slice(&sub.to_be_bytes());
     own[4] = origin.class as u8;
     own[5] = delivery;
-    // 6 and 7: the node, of which there is one.
+    // Bytes 6 and 7 are zero, unless `tagged_event` sets them.
     own[8..12].copy_from_slice(&origin.epoch.to_be_bytes());
     own[12..20].copy_from_slice(&origin.offset.to_be_bytes());
     own[20..].copy_from_slice(&origin.received_ns.to_be_bytes());
@@ -46,6 +46,19 @@ pub fn event(out: &mut Vec<u8>, sub: u32, delivery: u8, origin: &Origin, body: &
     out.reserve(LENGTH_BYTES + length);
     out.extend_from_slice(&front[..own_at + DELIVERY_BYTES]);
     out.extend_from_slice(behind);
+}
+
+/// Appends a logged event for the first time. `stream` is the index of its stream, for subscriptions that resume by position.
+#[inline]
+pub fn tagged_event(out: &mut Vec<u8>, sub: u32, stream: Option<u16>, origin: &Origin, body: &[u8]) {
+    let start = out.len();
+    event(out, sub, 1, origin, body);
+    if let (Some(stream), Some(header)) = (stream, body.first_chunk()) {
+        let at = start + LENGTH_BYTES + Shape::from_header(*header).topic_start() + 6;
+        if let Some(field) = out.get_mut(at..at + 2) {
+            field.copy_from_slice(&stream.to_be_bytes());
+        }
+    }
 }
 
 /// An event as [`event`] has made it, whole.
@@ -97,6 +110,19 @@ pub fn ok(out: &mut Vec<u8>, sub: u32) {
         sub: u32,
     }
     control(out, control::OK.as_bytes(), &Ok { sub });
+}
+
+/// Accepts a subscription without a durable name. `replicated`: all its topics are in the cluster's stream.
+pub fn subscribed(out: &mut Vec<u8>, sub: u32, replicated: bool, streams: &[super::resume::StreamStart]) {
+    #[derive(Serialize)]
+    struct Subscribed<'a> {
+        sub: u32,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        replicated: bool,
+        #[serde(skip_serializing_if = "<[_]>::is_empty")]
+        streams: &'a [super::resume::StreamStart],
+    }
+    control(out, control::OK.as_bytes(), &Subscribed { sub, replicated, streams });
 }
 
 /// A durable subscription or a member of a group was taken: which stream it reads, and which others its filter would match.

@@ -34,13 +34,14 @@ mod reading;
 mod released;
 #[doc(hidden)]
 pub mod request;
+mod resume;
 mod write_lock;
 
 pub use crate::storage::{Position, TopicFilter};
 #[doc(hidden)]
 pub use agent::{DeliveryAgent, DeliveryLimits, DeliverySpec};
 #[doc(hidden)]
-pub use durable::{DurableSpec, Listed, NameKind, Positions, Saving, SharedPositions, Store};
+pub use durable::{DurableSpec, LeaderCall, Listed, NameKind, Positions, Saving, SharedPositions, Store};
 #[doc(hidden)]
 pub use frames::Refusal;
 #[doc(hidden)]

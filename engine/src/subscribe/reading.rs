@@ -8,13 +8,13 @@
 
 use std::sync::Arc;
 
-use super::fan_out::{FanOuts, Rendered};
+use super::fan_out::{FanOuts, Kind, Rendered};
 use super::frames::{self, GapNotice, Origin};
 use crate::frame::LENGTH_BYTES;
 use crate::storage::TopicFilter;
 use crate::storage::format::RecordView;
-use crate::storage::log::{Gap, Item, Position, Reader, Start, Truncated, View};
-use crate::storage::{StorageError, is_logged};
+use crate::storage::log::{Gap, Item, Position, Reader, Start, View};
+use crate::storage::{DEFAULT_STREAM, StorageError, is_logged};
 
 /// Records read at the end of a stream in one cycle.
 const TAIL_RECORDS: usize = 4_096;
@@ -93,6 +93,20 @@ impl Streams {
 
     pub fn is_replicated(&self, index: usize) -> bool {
         self.0.get(index).is_some_and(|stream| stream.is_replicated)
+    }
+
+    /// Returns the view of the cluster's stream, if the topic is replicated.
+    pub fn replicated_view(&self, topic: &[u8]) -> Option<&Arc<View>> {
+        let has_topic = |stream: &&Stream| stream.topics.iter().any(|filter| filter.matches(topic));
+        self.0.iter().filter(|stream| stream.is_replicated).find(has_topic).map(|stream| &stream.view)
+    }
+
+    /// Returns the one stream to which a filter's topics go, or `default` if there are several.
+    pub fn main_stream(&self, filter: &TopicFilter) -> &str {
+        match self.of_filter(filter)[..] {
+            [only] => only,
+            _ => DEFAULT_STREAM,
+        }
     }
 
     /// Names of the streams to which topics of a filter may go. A topic goes to the first stream that has a filter for it.
@@ -178,7 +192,12 @@ impl Streams {
         for count in 0..TAIL_RECORDS {
             match reader.read_before(end)? {
                 Some(Item::Record(record)) if is_logged(record.class) => {
-                    if fan_outs.render_logged(record.event().topic_bytes(), &origin(&record), body(&record)) {
+                    if fan_outs.render_logged(
+                        record.event().topic_bytes(),
+                        index as u16,
+                        &origin(&record),
+                        body(&record),
+                    ) {
                         return Ok((count + 1, true));
                     }
                 }
@@ -195,48 +214,13 @@ impl Streams {
     }
 
     /// A cursor for all streams that starts where those at the end have been sent last.
-    pub fn cursor_at_sent(&self, filter: &TopicFilter, classes: [bool; 3]) -> Cursor {
+    pub fn cursor_at_sent(&self, kind: &Kind) -> Cursor {
         let reader = |stream: &Stream| {
             let position = stream.view.position(stream.sent_offset);
             let start = if stream.tail.is_some() { Start::At(position) } else { Start::Latest };
-            stream.view.reader(start, Some(filter.clone())).ok()
+            stream.view.reader(start, Some(kind.filter.clone())).ok()
         };
-        Cursor { classes, readers: self.0.iter().map(reader).collect(), only: None }
-    }
-
-    /// A cursor with a start of its own. `only`: of one stream.
-    pub fn cursor(
-        &self,
-        filter: &TopicFilter,
-        classes: [bool; 3],
-        only: Option<usize>,
-        start: Start,
-    ) -> Result<Cursor, Truncated> {
-        let reader = |(index, stream): (usize, &Stream)| {
-            let is_wanted = only.is_none_or(|only| only == index);
-            is_wanted.then(|| stream.view.reader(start, Some(filter.clone()))).transpose()
-        };
-        let readers = self.0.iter().enumerate().map(reader).collect::<Result<_, _>>()?;
-        Ok(Cursor { classes, readers, only })
-    }
-
-    /// A cursor that starts with the last record of each stream that matches, or at the end where none does.
-    pub fn cursor_at_last(
-        &self,
-        filter: &TopicFilter,
-        classes: [bool; 3],
-        only: Option<usize>,
-    ) -> Result<Cursor, StorageError> {
-        let mut readers = Vec::new();
-        for (index, stream) in self.0.iter().enumerate() {
-            if only.is_some_and(|only| only != index) {
-                readers.push(None);
-                continue;
-            }
-            let start = stream.last_that_matches(filter, classes)?.map_or(Start::Latest, Start::At);
-            readers.push(stream.view.reader(start, Some(filter.clone())).ok());
-        }
-        Ok(Cursor { classes, readers, only })
+        Cursor::new(kind, self.0.iter().map(reader).collect(), None)
     }
 }
 
@@ -280,6 +264,7 @@ pub struct Cursor {
     /// Of each stream that it reads.
     readers: Vec<Option<Reader>>,
     only: Option<usize>,
+    tags_streams: bool,
 }
 
 /// How far a cursor got.
@@ -292,6 +277,11 @@ pub enum Got {
 }
 
 impl Cursor {
+    /// `readers` has an entry for each stream. `only` is the index of the one stream that the subscription is limited to.
+    pub fn new(kind: &Kind, readers: Vec<Option<Reader>>, only: Option<usize>) -> Self {
+        Self { classes: kind.classes, readers, only, tags_streams: kind.tags_streams }
+    }
+
     /// Reads on, at most as far as the ends have been read. Appends what is for the subscription. Returns how many records were looked
     /// at, too.
     pub fn step(
@@ -300,10 +290,9 @@ impl Cursor {
         streams: &Streams,
         room: usize,
         out: &mut Rendered,
-        notices: &mut Vec<u8>,
     ) -> Result<(Got, usize), StorageError> {
         let (mut count, mut is_behind) = (0, false);
-        for (reader, stream) in self.readers.iter_mut().zip(&streams.0) {
+        for (index, (reader, stream)) in (0..).zip(self.readers.iter_mut().zip(&streams.0)) {
             let Some(reader) = reader else { continue };
             let end = stream.tail.as_ref().map_or_else(|| stream.view.end_offset(), Reader::offset);
             let mut left = CURSOR_RECORDS;
@@ -311,11 +300,13 @@ impl Cursor {
                 let before = reader.offset();
                 match reader.read_before(end)? {
                     Some(Item::Record(record)) if self.classes[record.class as usize] => {
-                        frames::event(&mut out.bytes, sub, 1, &origin(&record), body(&record));
+                        let tag = self.tags_streams.then_some(index);
+                        frames::tagged_event(&mut out.bytes, sub, tag, &origin(&record), body(&record));
                         out.frames += 1;
                     }
                     Some(Item::Record(_)) => {}
-                    Some(Item::Gap(gap)) => say_gap(notices, sub, &stream.view, gap),
+                    // In order with the events, because a client resumes after the last thing it received.
+                    Some(Item::Gap(gap)) => say_gap(&mut out.bytes, sub, &stream.view, gap),
                     None => break,
                 }
                 let passed = (reader.offset() - before) as usize;
@@ -375,7 +366,7 @@ mod tests {
 
     fn step(cursor: &mut Cursor, streams: &Streams) -> (Got, u32) {
         let mut rendered = Rendered::default();
-        let (got, _) = cursor.step(1, streams, usize::MAX, &mut rendered, &mut Vec::new()).unwrap();
+        let (got, _) = cursor.step(1, streams, usize::MAX, &mut rendered).unwrap();
         (got, rendered.frames)
     }
 
@@ -388,7 +379,8 @@ mod tests {
         append(&mut log, 3);
         let mut streams = Streams::new([log.view()]);
         let filter = TopicFilter::parse("#").unwrap();
-        let cursor = || streams.cursor(&filter, [true; 3], None, Start::Earliest).unwrap();
+        let kind = Kind { sub: 1, filter, classes: [true; 3], tags_streams: false };
+        let cursor = || Cursor::new(&kind, vec![log.view().reader(Start::Earliest, None).ok()], None);
         let (mut first, mut second) = (cursor(), cursor());
         assert_eq!(step(&mut first, &streams), (Got::CaughtUp, 3));
         append(&mut log, 2);

@@ -6,6 +6,7 @@ use eventstream_protocol::control;
 use serde::Deserialize;
 
 use super::frames::Refusal;
+use super::resume::ResumePositions;
 use crate::frame::Class;
 use crate::storage::{Position, TopicFilter};
 
@@ -148,6 +149,13 @@ struct Wire {
     slow: Option<Slow>,
     #[serde(default)]
     take_over: bool,
+    resume: Option<ResumePositions>,
+}
+
+/// Keys of `$esc/subscribe` that the engine lists among its features.
+pub(super) struct Extensions {
+    pub take_over: bool,
+    pub resume: Option<ResumePositions>,
 }
 
 #[derive(Clone, Copy, Deserialize)]
@@ -195,8 +203,8 @@ struct Time {
     time_ns: u64,
 }
 
-/// A subscription, and whether its durable name is to be taken from the connection that has it.
-pub(super) fn subscribe(payload: &[u8]) -> Result<(Subscribe, bool), Refused> {
+/// Parses the payload of `$esc/subscribe`.
+pub(super) fn subscribe(payload: &[u8]) -> Result<(Subscribe, Extensions), Refused> {
     let wire: Wire =
         serde_json::from_slice(payload).map_err(|error| bad(sub_of(payload), format!("$esc/subscribe: {error}")))?;
     let sub = wire.sub;
@@ -244,8 +252,12 @@ pub(super) fn subscribe(payload: &[u8]) -> Result<(Subscribe, bool), Refused> {
     if wire.take_over && wire.durable.is_none() {
         return Err(refuse("take_over is for a durable name: name it".into()));
     }
+    if wire.resume.is_some() && (kept.is_some() || (from == StartFrom::Live && wire.stream.is_none())) {
+        return Err(refuse("resume needs start or stream, and cannot be combined with durable or group".into()));
+    }
+    let extensions = Extensions { take_over: wire.take_over, resume: wire.resume };
     let (stream, slow) = (wire.stream, wire.slow.unwrap_or_default());
-    Ok((Subscribe { sub, filter, classes, from, stream, kept, slow }, wire.take_over))
+    Ok((Subscribe { sub, filter, classes, from, stream, kept, slow }, extensions))
 }
 
 /// The position that is to be kept, if one is.

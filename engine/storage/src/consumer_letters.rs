@@ -57,6 +57,13 @@ pub enum Returned {
     Refused(ReturnedLetter),
 }
 
+/// The delivery agent's response to a replayed dead letter.
+pub(super) enum Answer {
+    Returned(Returned),
+    /// The dead letter with this number stays in the queue.
+    Kept(u32),
+}
+
 /// The end that hands over.
 pub struct ConsumerLetters {
     letters: Sender<ConsumerLetter>,
@@ -64,7 +71,7 @@ pub struct ConsumerLetters {
     on_the_way: Arc<AtomicU64>,
     in_transit: usize,
     returned: Receiver<ReturnedLetter>,
-    answers: Sender<Returned>,
+    answers: Sender<Answer>,
     waker: Waker,
 }
 
@@ -74,7 +81,7 @@ pub struct ConsumerLetterReceiver {
     ended: Sender<Ticket>,
     on_the_way: Arc<AtomicU64>,
     returned: Sender<ReturnedLetter>,
-    answers: Receiver<Returned>,
+    answers: Receiver<Answer>,
     waker: Waker,
     /// There was no room for it.
     next: Option<ConsumerLetter>,
@@ -148,7 +155,13 @@ impl ConsumerLetters {
 
     pub fn answer(&self, returned: Returned) {
         // The replay may have ended; then the letter is held, and the group has it as well.
-        let _ = self.answers.send(returned);
+        let _ = self.answers.send(Answer::Returned(returned));
+        self.waker.wake();
+    }
+
+    /// Leaves a dead letter in the queue, instead of replaying it as a new event.
+    pub fn keep(&self, number: u32) {
+        let _ = self.answers.send(Answer::Kept(number));
         self.waker.wake();
     }
 }
@@ -186,7 +199,7 @@ impl ConsumerLetterReceiver {
     }
 
     /// What became of one.
-    pub(super) fn take_answer(&self) -> Option<Returned> {
+    pub(super) fn take_answer(&self) -> Option<Answer> {
         self.answers.try_recv().ok()
     }
 

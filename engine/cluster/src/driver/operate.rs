@@ -14,7 +14,8 @@ impl<R: Records> RaftThread<R> {
     pub(super) fn operate(&mut self, what: Option<What>, answer: oneshot::Sender<Operated>) -> Result<(), Stopped> {
         let mut state = self.state();
         let change = match what {
-            None => return done(answer, Ok(state)),
+            // The transport passes requests for the program on by itself.
+            None | Some(What::ProgramRequest(_)) => return done(answer, Ok(state)),
             Some(What::Compare(index)) => {
                 state.checksum = self.node.log().tip_at(index).map(|tip| tip.running);
                 return done(answer, Ok(state));
@@ -56,6 +57,7 @@ impl<R: Records> RaftThread<R> {
         let (node, applied) = (&self.node, self.node.state().tip);
         NodeState {
             role: node.role().as_str().into(),
+            program_response: bytes::Bytes::new(),
             term: node.term(),
             last: node.log().tip().index,
             committed: node.committed(),

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
@@ -33,15 +34,21 @@ const HTTP2: &[u8] = b"h2";
 /// in its certificate.
 #[derive(Clone, Debug)]
 pub struct PeerTls {
-    server: Arc<ServerConfig>,
-    client: Arc<ClientConfig>,
+    server: Arc<ArcSwap<ServerConfig>>,
+    client: Arc<ArcSwap<ClientConfig>>,
 }
 
 impl PeerTls {
     pub fn new(mut server: ServerConfig, mut client: ClientConfig) -> Self {
         server.alpn_protocols = vec![HTTP2.to_vec()];
         client.alpn_protocols = vec![HTTP2.to_vec()];
-        Self { server: server.into(), client: client.into() }
+        Self { server: ArcSwap::from_pointee(server).into(), client: ArcSwap::from_pointee(client).into() }
+    }
+
+    /// Makes this and all its clones use other certificates for new connections.
+    pub fn replace(&self, renewed: &Self) {
+        self.server.store(renewed.server.load_full());
+        self.client.store(renewed.client.load_full());
     }
 }
 
@@ -81,7 +88,7 @@ pub async fn connect(address: String, tls: Option<PeerTls>) -> io::Result<Box<dy
     let Some(tls) = tls else { return Ok(Box::new(socket)) };
     let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
-    let secured = TlsConnector::from(tls.client).connect(name, socket).await?;
+    let secured = TlsConnector::from(tls.client.load_full()).connect(name, socket).await?;
     Ok(Box::new(TlsStream::from(secured)))
 }
 
@@ -134,5 +141,5 @@ async fn accept(
 async fn secure(socket: TcpStream, tls: Option<PeerTls>) -> io::Result<Box<dyn Connection>> {
     socket.set_nodelay(true)?;
     let Some(tls) = tls else { return Ok(Box::new(socket)) };
-    Ok(Box::new(TlsStream::from(TlsAcceptor::from(tls.server).accept(socket).await?)))
+    Ok(Box::new(TlsStream::from(TlsAcceptor::from(tls.server.load_full()).accept(socket).await?)))
 }

@@ -15,6 +15,7 @@ mod hello;
 mod link;
 mod operate;
 mod peers;
+mod program_calls;
 mod receive;
 mod take;
 #[cfg(test)]
@@ -26,6 +27,7 @@ pub use forward::Forwarder;
 pub use hello::PROTOCOL;
 pub use operate::{Objection, Operate, Operated, Operator};
 pub use peers::{PeerStatus, Peers};
+pub use program_calls::ProgramCall;
 pub use take::{Forwarded, ForwardedEvents};
 
 /// Wakes the program.
@@ -45,6 +47,7 @@ use tokio::sync::{mpsc, watch};
 use tonic::transport::Server;
 
 use crate::format::{Members, POSITIONS_BYTES_MAX};
+use program_calls::ProgramCalls;
 use receive::Receiver;
 use take::FORWARDED_AHEAD;
 use wire::peer_server::PeerServer;
@@ -93,6 +96,9 @@ struct Shared {
     message_bytes_max: usize,
     /// As far as this node knows.
     members: ArcSwap<Members>,
+    /// Configured addresses by node id, which override those in the log.
+    addresses: ArcSwap<BTreeMap<u64, String>>,
+    program_calls: ProgramCalls,
     inbox: Sender<Incoming>,
     inbox_full: AtomicU64,
     refusals: Arc<Refusals>,
@@ -169,6 +175,8 @@ impl Transport {
             tls: tls.clone(),
             message_bytes_max: entry_bytes_max.max(POSITIONS_BYTES_MAX) + ENVELOPE_BYTES,
             members: ArcSwap::from_pointee(members),
+            addresses: ArcSwap::default(),
+            program_calls: ProgramCalls::new(),
             inbox,
             inbox_full: AtomicU64::new(0),
             refusals: Arc::default(),

@@ -2,6 +2,7 @@
 //!
 //! - **Thread**: the caller's, which waits, but not for long; each call has a task and a connection of its own.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,8 +51,8 @@ pub type Operate = Box<dyn Fn(Option<What>, oneshot::Sender<Operated>) + Send + 
 /// Asks nodes on behalf of an operator.
 #[derive(Clone)]
 pub struct Operator {
-    runtime: Handle,
-    shared: Arc<Shared>,
+    pub(super) runtime: Handle,
+    pub(super) shared: Arc<Shared>,
 }
 
 impl Operator {
@@ -73,6 +74,11 @@ impl Operator {
         asked.into_iter().map(wait).collect()
     }
 
+    /// Makes this node call members at these addresses, instead of those that they had when they joined.
+    pub fn set_addresses(&self, addresses: BTreeMap<u64, String>) {
+        self.shared.addresses.store(Arc::new(addresses));
+    }
+
     /// The number of the directory of a node that waits to be added. On failure it says why, for an operator.
     pub fn newcomer(&self, node: u64, address: &str) -> Result<u64, String> {
         let (shared, address) = (self.shared.clone(), address.to_owned());
@@ -85,7 +91,7 @@ impl Operator {
 }
 
 impl Shared {
-    async fn ask(&self, node: u64, what: Option<What>) -> Operated {
+    pub(super) async fn ask(&self, node: u64, what: Option<What>) -> Operated {
         let asking = async {
             if node == self.hello.node {
                 return self.operate(what).await;
@@ -104,7 +110,10 @@ impl Shared {
     /// Asks the raft thread.
     pub(super) async fn operate(&self, what: Option<What>) -> Operated {
         let (answer, answered) = oneshot::channel();
-        (self.operate)(what, answer);
+        match what {
+            Some(What::ProgramRequest(request)) => self.program_calls.push(request, answer),
+            what => (self.operate)(what, answer),
+        }
         answered.await.unwrap_or_else(|_| Err(Status::unavailable("the node has too much to do, or is ending")))
     }
 

@@ -58,8 +58,12 @@ impl Peers {
     /// Connects to new members, and gives up nodes that are none any more and have nothing to say. To be called now and then.
     pub fn follow(&mut self, members: &Members, leader: Option<u64>) {
         self.shared.leader.send_if_modified(|known| std::mem::replace(known, leader) != leader);
-        if *members != self.members {
-            self.members.clone_from(members);
+        let (mut members, addresses) = (members.clone(), self.shared.addresses.load());
+        for (node, member) in &mut members {
+            addresses.get(node).into_iter().for_each(|address| member.address.clone_from(address));
+        }
+        if members != self.members {
+            self.members.clone_from(&members);
             self.shared.members.store(Arc::new(members.clone()));
             let us = self.shared.hello.node;
             members.iter().filter(|(node, _)| **node != us).for_each(|(node, member)| self.meet(*node, member));

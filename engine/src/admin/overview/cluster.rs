@@ -1,33 +1,54 @@
 //! What is wrong with the nodes that replicate topics.
 
 use super::findings::{Finding, problem, warning};
-use crate::metrics::{ClusterMember, ClusterReport};
+use crate::metrics::{ClusterMember, ClusterReport, ClusterTrouble};
+use crate::runtime::clock::unix_now;
+
+/// A certificate is reported this long before it expires.
+const EXPIRES_SOON_S: u64 = 14 * 86_400;
 
 pub fn findings(cluster: &ClusterReport) -> Vec<Finding> {
-    let away = || cluster.members.iter().filter(|member| !member.connected);
-    if let Some(failure) = &cluster.failure {
-        let remedy = "Mend that and restart the engine, or replace the node.";
-        return vec![problem("This node has left the cluster".into(), failure.clone(), remedy)];
-    }
-    if cluster.role == "waiting" {
-        let detail = "Events of replicated topics wait. The log says for which node.".to_owned();
-        return vec![warning(
-            "This node is no member of a cluster yet".into(),
-            detail,
-            "Start the other nodes, or add this one.",
-        )];
-    }
-    if cluster.leader.is_none() {
-        let missing: Vec<String> = away().map(said).collect();
-        let detail = format!("Events of replicated topics wait, or become dead letters. {}", missing.join(" "));
-        let remedy = "Start the missing nodes; `eventstream cluster status` names them.";
-        return vec![problem("The cluster has no leader".into(), detail.trim_end().to_owned(), remedy)];
-    }
-    let remedy = "Start its engine. If its disk is lost, run `eventstream cluster replace`.";
-    away().map(|member| warning(format!("Node {} is away", member.node), said(member), remedy)).collect()
+    let mut found: Vec<Finding> = match &cluster.trouble {
+        Some(trouble) => vec![unavailable(trouble)],
+        None => cluster.members.iter().filter(|member| !member.connected).map(away).collect(),
+    };
+    let left_s = cluster.certificate_expires_s.map(|at| at.saturating_sub(unix_now() / 1_000_000_000));
+    let remedy = "Replace the files of cluster.tls, then run `eventstream reload`.";
+    let detail = "Other nodes refuse new connections with an expired certificate.".to_owned();
+    found.extend(left_s.filter(|left_s| *left_s < EXPIRES_SOON_S).map(|left_s| match left_s {
+        0 => problem("The cluster certificate has expired".into(), detail, remedy),
+        _ => warning(format!("The cluster certificate expires in {} h", left_s / 3600), detail, remedy),
+    }));
+    found
 }
 
-fn said(member: &ClusterMember) -> String {
+fn unavailable(trouble: &ClusterTrouble) -> Finding {
+    let (title, remedy) = match trouble.reason.as_str() {
+        "waiting" => ("This node is no member of a cluster yet", "Start the other nodes, or add this one."),
+        "not_member" => ("This node is not a member", "If it was removed, move its clients and stop it."),
+        "stalled" => ("Replication is stalled", "Check the disks; `eventstream cluster status` shows each node's log."),
+        "no_leader" => (
+            "The cluster has no leader",
+            "Start the missing nodes. If a node has moved, correct its address in cluster.nodes and restart.",
+        ),
+        _ => {
+            ("This node has stopped replicating", "Fix the cause. If the node does not recover, restart or replace it.")
+        }
+    };
+    let detail = format!("Events of replicated topics wait, or become dead letters, because {}.", trouble.message);
+    if trouble.reason == "waiting" {
+        warning(title.into(), detail, remedy)
+    } else {
+        problem(title.into(), detail, remedy)
+    }
+}
+
+fn away(member: &ClusterMember) -> Finding {
     let trouble = member.trouble.as_deref().unwrap_or("there is no connection");
-    format!("Node {} at {}: {trouble}.", member.node, member.address)
+    let remedy = "Start its engine. If it has moved, correct its address in cluster.nodes and restart. If its disk is lost, run `eventstream cluster replace`.";
+    warning(
+        format!("Node {} is away", member.node),
+        format!("Node {} at {}: {trouble}.", member.node, member.address),
+        remedy,
+    )
 }

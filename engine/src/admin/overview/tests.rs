@@ -1,5 +1,5 @@
 use super::*;
-use crate::metrics::{ClusterMember, IngestReport, QueueReport, RunnerReport, TrafficShare};
+use crate::metrics::{ClusterMember, ClusterTrouble, IngestReport, QueueReport, RunnerReport, TrafficShare};
 
 /// A run of an engine, as its reports tell it.
 struct Run {
@@ -63,7 +63,10 @@ fn a_full_link_is_a_slow_handler_unless_the_disk_is_why() {
 #[test]
 fn nodes_that_are_away_are_named() {
     let member = |node, connected| ClusterMember { node, connected, address: "b:1".into(), ..ClusterMember::default() };
-    let cluster = |leader| ClusterReport {
+    let cluster = |leader: Option<u64>| ClusterReport {
+        trouble: leader
+            .is_none()
+            .then(|| ClusterTrouble { reason: "no_leader".into(), message: "node 2 is down".into() }),
         role: "follower".into(),
         leader,
         members: vec![member(1, true), member(2, false)],
@@ -73,7 +76,12 @@ fn nodes_that_are_away_are_named() {
     assert_eq!(Run::titles(&run.after(1.0, |report| report.cluster = Some(cluster(Some(1))))), ["Node 2 is away"]);
     let overview = run.after(1.0, |report| report.cluster = Some(cluster(None)));
     assert_eq!(Run::titles(&overview), ["The cluster has no leader"]);
-    assert!(overview.findings[0].detail.ends_with("Node 2 at b:1: there is no connection."));
+    assert!(overview.findings[0].detail.ends_with("because node 2 is down."));
+    let expired = ClusterReport { certificate_expires_s: Some(1), ..ClusterReport::default() };
+    assert_eq!(
+        Run::titles(&run.after(1.0, |report| report.cluster = Some(expired))),
+        ["The cluster certificate has expired"]
+    );
 }
 
 #[test]

@@ -254,6 +254,30 @@ const METRICS: &[Metric] = &[
     gauge("cluster_leader", &[], "Id of the node that leads the cluster; 0 if this one knows none.", |all, out| {
         all.report.cluster.iter().for_each(|cluster| out.add(&[], cluster.leader.unwrap_or(0)));
     }),
+    gauge(
+        "cluster_unavailable",
+        &["reason"],
+        "1 while this node cannot serve the replicated stream for this reason, otherwise 0.",
+        |all, out| {
+            for trouble in all.report.cluster.iter().map(|cluster| cluster.trouble.as_ref()) {
+                for reason in ["waiting", "failed", "stalled", "not_member", "no_leader"] {
+                    out.add(&[reason], u8::from(trouble.is_some_and(|trouble| trouble.reason == reason)));
+                }
+            }
+        },
+    ),
+    gauge(
+        "cluster_certificate_expiry_timestamp_seconds",
+        &[],
+        "When the certificate of `cluster.tls` expires, in seconds since the UNIX epoch.",
+        |all, out| {
+            all.report
+                .cluster
+                .iter()
+                .filter_map(|cluster| cluster.certificate_expires_s)
+                .for_each(|at| out.add(&[], at))
+        },
+    ),
     gauge("cluster_next_offset", &[], "Offset that the replicated stream's next event gets.", |all, out| {
         all.report.cluster.iter().for_each(|cluster| out.add(&[], cluster.next_offset));
     }),

@@ -92,12 +92,14 @@ impl Clustering {
             EngineError(format!("{}: cannot listen at {address}: {error}", config.places.of("cluster.listen")))
         })?;
         let disk = disk::for_process().map_err(EngineError)?;
+        let node = NodeLink::default();
+        let tls = tls::load_peers(&config.cluster.tls, &config.places).map_err(EngineError)?;
         Ok(Some(Self {
             waker: Waker::new().map_err(|error| EngineError(format!("cannot create an eventfd: {error}")))?,
             topics: Topics::new(&config.cluster.topics),
-            node: NodeLink::default(),
             listener,
-            tls: tls::load_peers(&config.cluster.tls, &config.places).map_err(EngineError)?,
+            tls: tls.map(|tls| node.use_tls(tls)),
+            node,
             view: ReplicatedView::new(disk, directory.join(NAME), &config.cluster.stream, FIRST_EPOCH),
             pools: None,
             spill: Vec::new(),
@@ -399,8 +401,11 @@ fn run(
     ended: &Receiver<()>,
     is_wanted: &AtomicBool,
 ) {
-    let mut say =
-        |why: &str| tracing::info!(target: LOG_TARGET, "the cluster is not founded yet; replicated topics wait. {why}");
+    let mut say = |why: &str| {
+        tracing::info!(target: LOG_TARGET, "the cluster is not founded yet; replicated topics wait. {why}");
+        link.note_startup(Ok(why.to_owned()));
+    };
+    let addresses = founding.nodes.clone();
     let start = || -> Result<_, Box<dyn Error>> {
         found(founding, &|| is_wanted.load(Ordering::Relaxed), &mut say)?;
         let epoch = read_identity(&FileDisk::new(&options.directory)?)?.epoch;
@@ -413,6 +418,12 @@ fn run(
                 target: LOG_TARGET, node = status.node, members = status.members.len(),
                 "this node is a member of the cluster"
             );
+            for (node, address) in &addresses {
+                if let Some(member) = status.members.get(node).filter(|member| member.address != *address) {
+                    tracing::info!(target: LOG_TARGET, node, address, joined_at = member.address, "using the address in cluster.nodes");
+                }
+            }
+            driver.handle().operator().set_addresses(addresses);
             link.connect(driver.handle().clone());
             let _ = forwarded.send(events);
             // Nothing comes. Its other end goes when the engine ends.
@@ -421,6 +432,7 @@ fn run(
         }
         Err(_) if !is_wanted.load(Ordering::Relaxed) => {}
         Err(error) => {
+            link.note_startup(Err(error.to_string()));
             tracing::error!(
                 target: LOG_TARGET, %error,
                 "this node takes no part in the cluster; events of replicated topics are not accepted"

@@ -78,6 +78,8 @@ pub(crate) struct Context<'a> {
     pub access: Option<Arc<crate::server::access::AccessControl>>,
     /// Topics whose events go to the cluster, if there is one.
     pub replicated: Option<Topics>,
+    /// This host's node of that cluster.
+    pub node: Option<NodeLink>,
     /// Runner of each agent, and each runner's waker.
     runner_of: HashMap<String, usize>,
     wakers: Vec<Waker>,
@@ -139,6 +141,7 @@ impl<'a> Context<'a> {
             subscriptions: None,
             access: None,
             replicated: None,
+            node: None,
             runner_of,
             wakers,
         })
@@ -204,6 +207,7 @@ pub(crate) fn build<F: HandlerFactory>(
     let directory = Logging::lock(&mut context)?;
     let mut clustering = Clustering::open(&context)?;
     context.replicated = clustering.as_ref().map(Clustering::topics);
+    context.node = clustering.as_ref().map(Clustering::node);
     let mut sources = sources::open(&mut context, xsk, interface_index, &mut next_pool, &topics)?;
     let spill = spill_pools(&mut context, &mut next_pool)?;
     let mut pools: Vec<&FramePool> = sources.pools();

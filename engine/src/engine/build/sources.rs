@@ -237,6 +237,7 @@ pub(crate) fn open(
         let inlet = acks.inlet(context, &plan.name);
         let backend = TcpBackend::bind(options, large, class_of, inlet).map_err(EngineError)?;
         let mut backend = backend.admitted_by(context.admission.clone()).with_replicated(context.replicated.clone());
+        backend = backend.with_cluster(context.node.clone());
         if let Some(access) = &context.access {
             backend = backend.guarded_by(access.clone());
         }

@@ -2,12 +2,16 @@
 //!
 //! - **Invariant**: whatever may be wrong is found before anything changes.
 
+use std::time::SystemTime;
+
+use eventstream_cluster::transport::PeerTls;
+
 use super::{Guarded, ReloadError, Shared};
 use crate::config::{self, Config, diff_reload, refused_move};
 use crate::engine::build::topics::{claiming, topic_entries};
 use crate::frame::Class;
 use crate::server::access::Directory;
-use crate::server::tls::Prepared;
+use crate::server::tls::{Prepared, load_peers};
 
 const LOG_TARGET: &str = "eventstream::engine::shared::reload";
 
@@ -15,6 +19,7 @@ const LOG_TARGET: &str = "eventstream::engine::shared::reload";
 struct Files {
     certificates: Option<Prepared>,
     admin_certificates: Option<Prepared>,
+    cluster_certificates: Option<(PeerTls, SystemTime)>,
     users: Option<Directory>,
 }
 
@@ -79,6 +84,10 @@ impl Shared {
         Ok(Files {
             certificates: read(has_tls, &config.tls, "tls")?,
             admin_certificates: read(self.admin_tls.is_some(), &config.admin.tls, "admin.tls")?,
+            cluster_certificates: match &self.cluster {
+                Some(node) if node.has_tls() => load_peers(&config.cluster.tls, places)?,
+                _ => None,
+            },
             users: (self.access.is_some() && config.access.is_on()).then(|| Directory::load(config)).transpose()?,
         })
     }
@@ -91,6 +100,10 @@ impl Shared {
         if let (Some(tls), Some(certificates)) = (&self.admin_tls, files.admin_certificates) {
             tls.reload(certificates);
             guarded.config.admin.tls = config.admin.tls.clone();
+        }
+        if let (Some(node), Some(certificates)) = (&self.cluster, files.cluster_certificates) {
+            node.use_tls(certificates);
+            guarded.config.cluster.tls = config.cluster.tls.clone();
         }
         if let (Some(access), Some(users)) = (&self.access, files.users) {
             access.reload(users);

@@ -1,6 +1,7 @@
 //! TLS between the nodes of a cluster.
 
 use std::path::Path;
+use std::time::SystemTime;
 
 use eventstream_cluster::transport::PeerTls;
 use rustls::RootCertStore;
@@ -11,8 +12,8 @@ use rustls::version::TLS13;
 use super::certificates::{certificates, check_time, key, provider};
 use crate::config::{ClusterTls, Places};
 
-/// Reads the files. An error names the key with its place, the file, and what is wrong. `None`: there is no TLS.
-pub fn load(tls: &ClusterTls, places: &Places) -> Result<Option<PeerTls>, String> {
+/// Reads the files, and returns when the certificate expires. An error names the key with its place, the file, and what is wrong. `None`: there is no TLS.
+pub fn load(tls: &ClusterTls, places: &Places) -> Result<Option<(PeerTls, SystemTime)>, String> {
     let ClusterTls { cert_file: Some(cert_file), key_file: Some(key_file), ca_file: Some(ca_file) } = tls else {
         return Ok(None);
     };
@@ -20,7 +21,7 @@ pub fn load(tls: &ClusterTls, places: &Places) -> Result<Option<PeerTls>, String
         format!("{}: {}: {why}", places.of(&format!("cluster.tls.{name}")), path.display())
     };
     let chain = certificates(cert_file).map_err(|why| wrong("cert_file", cert_file, why))?;
-    check_time(&chain[0]).map_err(|why| wrong("cert_file", cert_file, why))?;
+    let expires = check_time(&chain[0]).map_err(|why| wrong("cert_file", cert_file, why))?;
     let own_key = || key(key_file).map_err(|why| wrong("key_file", key_file, why));
     let mut roots = RootCertStore::empty();
     for authority in certificates(ca_file).map_err(|why| wrong("ca_file", ca_file, why))? {
@@ -34,8 +35,9 @@ pub fn load(tls: &ClusterTls, places: &Places) -> Result<Option<PeerTls>, String
     let server = server.map_err(unusable)?.with_client_cert_verifier(verifier);
     let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
     let client = client.map_err(unusable)?.with_root_certificates(roots);
-    Ok(Some(PeerTls::new(
+    let tls = PeerTls::new(
         server.with_single_cert(chain.clone(), own_key()?).map_err(unusable)?,
         client.with_client_auth_cert(chain, own_key()?).map_err(unusable)?,
-    )))
+    );
+    Ok(Some((tls, expires)))
 }

@@ -13,13 +13,12 @@ use super::super::fan_out::{Kind, wants_logged};
 use super::super::frames::{self, Count, Refusal};
 use super::super::link::{ConnectionKey, Message, NameCommand};
 use super::super::matcher::Place;
-use super::super::reading::Cursor;
 use super::super::request::{Refused, Request, StartFrom, Subscribe};
+use super::super::resume::{self, ResumePositions};
 use super::DeliveryAgent;
 use super::rights::check_rights;
 use crate::metrics::Counter;
 use crate::nic::since_last_ack;
-use crate::storage::log::{Start, Truncated};
 
 /// Of a subscription that is in none.
 const NO_FAN_OUT: Place = Place::MAX;
@@ -77,8 +76,13 @@ impl DeliveryAgent {
             Err((sub, _)) => *sub,
         };
         let answered = match asked {
-            Ok(ClientRequest::Released(Request::Subscribe(subscribe))) => self.subscribe(connection, &subscribe, false),
-            Ok(ClientRequest::TakeOver(subscribe)) => self.subscribe(connection, &subscribe, true),
+            Ok(ClientRequest::Released(Request::Subscribe(subscribe))) => {
+                self.subscribe(connection, &subscribe, false, None)
+            }
+            Ok(ClientRequest::TakeOver(subscribe)) => self.subscribe(connection, &subscribe, true, None),
+            Ok(ClientRequest::Resume(subscribe, positions)) => {
+                self.subscribe(connection, &subscribe, false, Some(&positions))
+            }
             Ok(ClientRequest::Released(Request::Unsubscribe(sub))) => self.unsubscribe(connection, sub),
             Ok(ClientRequest::Released(Request::Count(sub))) => self.count(connection, sub),
             Ok(ClientRequest::Released(Request::Done { sub, offsets })) => {
@@ -111,7 +115,13 @@ impl DeliveryAgent {
         self.list(connection);
     }
 
-    fn subscribe(&mut self, connection: ConnectionKey, asked: &Subscribe, takes_over: bool) -> Result<(), Refusal> {
+    fn subscribe(
+        &mut self,
+        connection: ConnectionKey,
+        asked: &Subscribe,
+        takes_over: bool,
+        positions: Option<&ResumePositions>,
+    ) -> Result<(), Refusal> {
         let Some(client) = self.clients.get(&connection) else { return Ok(()) };
         check_rights(client, &asked.filter)?;
         let sub = asked.sub;
@@ -140,8 +150,9 @@ impl DeliveryAgent {
             return Err(Refusal::new("no_log", message));
         }
         let follows = has_log && wants_logged(classes);
-        let cursor = if is_live { None } else { Some(self.cursor(asked, classes)?) };
-        let kind = Kind { sub, filter: asked.filter.clone(), classes };
+        let kind = Kind { sub, filter: asked.filter.clone(), classes, tags_streams: positions.is_some() };
+        let open = || resume::open_cursor(&self.spec.streams, asked, &kind, positions, self.durable.is_leader());
+        let (cursor, starts) = (!is_live).then(open).transpose()?.unzip();
         let fan_out = self.fan_outs.add(kind, connection);
         self.spec.interest.add(&asked.filter, self.live_classes(classes));
         let feed = match (follows, &cursor) {
@@ -155,7 +166,8 @@ impl DeliveryAgent {
         self.cursors.extend(cursor.map(|cursor| ((connection, sub), cursor)));
         self.opened(connection, asked, fan_out, feed);
         if let Some(client) = self.clients.get_mut(&connection) {
-            client.say(|out| frames::ok(out, sub));
+            let replicated = resume::is_replicated(&self.spec.streams, asked);
+            client.say(|out| frames::subscribed(out, sub, replicated, &starts.unwrap_or_default()));
         }
         Ok(())
     }
@@ -268,35 +280,6 @@ impl DeliveryAgent {
         crate::frame::Class::ALL
             .into_iter()
             .filter(move |class| classes[*class as usize] && !(has_log && logged[*class as usize]))
-    }
-
-    pub(super) fn cursor(&self, asked: &Subscribe, classes: [bool; 3]) -> Result<Cursor, Refusal> {
-        let streams = &self.spec.streams;
-        let truncated = |Truncated { first_valid }: Truncated| Refusal {
-            code: "truncated",
-            message: format!(
-                "the event log no longer has this position; the first valid one is epoch {}, offset {}",
-                first_valid.epoch, first_valid.offset
-            ),
-            first_valid: Some(first_valid),
-        };
-        let find = |stream: &String| {
-            let found = streams.find(stream);
-            found.ok_or_else(|| Refusal::new("no_such_stream", format!("the event log has no stream `{stream}`")))
-        };
-        let only = asked.stream.as_ref().map(find).transpose()?;
-        let (only, start) = match &asked.from {
-            StartFrom::Live => (only, Start::Latest),
-            StartFrom::Earliest => (only, Start::Earliest),
-            StartFrom::Time(time) => (only, Start::Time(*time)),
-            StartFrom::Latest => {
-                return streams
-                    .cursor_at_last(&asked.filter, classes, only)
-                    .map_err(|error| Refusal::new("log_unreadable", error.to_string()));
-            }
-            StartFrom::At { stream, position } => (Some(find(stream)?), Start::At(*position)),
-        };
-        streams.cursor(&asked.filter, classes, only, start).map_err(truncated)
     }
 
     pub(super) fn join_tail(&mut self, fan_out: u32, connection: ConnectionKey) {

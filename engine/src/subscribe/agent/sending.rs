@@ -214,7 +214,7 @@ impl DeliveryAgent {
         of.feed = LogFeed::Cursor;
         let fan_out = of.fan_out;
         let Some(kind) = self.fan_outs.get_mut(fan_out).map(|fan_out| fan_out.kind.clone()) else { return };
-        let cursor = self.spec.streams.cursor_at_sent(&kind.filter, kind.classes);
+        let cursor = self.spec.streams.cursor_at_sent(&kind);
         self.cursors.insert((connection, sub), cursor);
         self.fan_outs.set_at_tail(fan_out, connection, false);
         self.counters.add(Counter::SUBSCRIPTIONS_FELL_BEHIND, 1);
@@ -233,9 +233,9 @@ impl DeliveryAgent {
             if client.waiting_bytes() > 0 {
                 continue;
             }
-            let (rendered, mut notices) = (&mut self.scratch, Vec::new());
+            let rendered = &mut self.scratch;
             rendered.clear();
-            match cursor.step(*sub, &self.spec.streams, room, rendered, &mut notices) {
+            match cursor.step(*sub, &self.spec.streams, room, rendered) {
                 Ok((Got::CaughtUp, passed)) => {
                     count += passed;
                     caught_up.push((*connection, *sub));
@@ -243,10 +243,10 @@ impl DeliveryAgent {
                 Ok((Got::On, passed)) => count += passed,
                 Err(error) => failed = Some(error),
             }
-            if !notices.is_empty() {
-                client.say(|out| out.extend_from_slice(&notices));
-            }
-            if rendered.frames > 0 {
+            if rendered.frames == 0 {
+                // Gap notices, if anything.
+                client.say(|out| out.extend_from_slice(&rendered.bytes));
+            } else {
                 self.counters.add(Counter::SUBSCRIPTION_MATCHED, rendered.frames.into());
                 client.send(*sub, rendered.frames, &rendered.bytes);
                 self.counters.add(Counter::SUBSCRIPTION_DELIVERED, client.take_delivered());

@@ -48,6 +48,8 @@ impl DurableConsumers {
         self.has_more = false;
         self.take_buried(context.now);
         self.take_returned(streams, context.now);
+        self.return_to_leader(context.now);
+        self.serve_other_nodes();
         self.agenda.ring(&mut self.consumers, context.now);
         let wishes = self.redeliver(streams, context, &mut tally);
         self.read(wishes, streams, context, &mut tally);

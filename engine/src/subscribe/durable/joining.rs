@@ -7,7 +7,6 @@ use super::store::NameKind;
 use super::{DurableConsumers, truncated};
 use crate::metrics::{Counter, Counters};
 use crate::runtime::clock::Nanos;
-use crate::storage::DEFAULT_STREAM;
 use crate::storage::log::Start;
 use crate::subscribe::frames::Refusal;
 use crate::subscribe::reading::Streams;
@@ -39,10 +38,9 @@ impl Joining<'_> {
 
     /// The stream for a new name that asks for none: the one to which the filter's topics go, if that is one.
     fn stream_of_filter(&self) -> &str {
-        match (&self.asked.from, &self.streams.of_filter(&self.asked.filter)[..]) {
-            (StartFrom::At { stream, .. }, _) => stream,
-            (_, [only]) => only,
-            _ => DEFAULT_STREAM,
+        match &self.asked.from {
+            StartFrom::At { stream, .. } => stream,
+            _ => self.streams.main_stream(&self.asked.filter),
         }
     }
 
@@ -116,7 +114,7 @@ impl DurableConsumers {
             .find(stream)
             .and_then(|index| Some((index, streams.view(index)?.clone())))
             .ok_or_else(|| Refusal::new("no_such_stream", format!("the event log has no stream `{stream}`")))?;
-        if streams.is_replicated(index) && !self.cluster.as_ref().is_some_and(Cluster::serves) {
+        if streams.is_replicated(index) && !self.is_leader() {
             return Err(not_leader(stream));
         }
         let id = match known.zip(consumer) {

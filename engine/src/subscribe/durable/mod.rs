@@ -9,6 +9,7 @@
 //!   delivery   reads the log and delivers records to members
 //!   convoy     reads it once for consumers at the same offset
 //!   returning  dead letters that are replayed to their groups
+//!   to_leader  the same when another node serves the group
 //!   store      positions on disk
 //!   shared     positions in the cluster's log
 //! ```
@@ -28,6 +29,7 @@ mod pending;
 mod returning;
 mod shared;
 mod store;
+mod to_leader;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -44,8 +46,9 @@ pub(super) use delivery::DeliveryContext;
 pub(super) use joining::{IN_USE, Joined, Joining};
 pub use pending::Key;
 use shared::Cluster;
-pub use shared::{NOT_LEADER, Positions, Saving, SharedPositions};
+pub use shared::{LeaderCall, NOT_LEADER, Positions, Saving, SharedPositions};
 pub use store::{NameKind, Saved, Store};
+use to_leader::ToLeader;
 
 /// How soon a change is on disk; what a crash takes with it comes again.
 const SAVE_AFTER_NS: Nanos = 500_000_000;
@@ -82,6 +85,7 @@ pub struct DurableConsumers {
     is_stale: bool,
     /// Numbers of dead letters whose records are open again, and to be saved as such.
     returned: Vec<u32>,
+    to_leader: ToLeader,
     /// The disk has failed, and that has been said.
     is_failing: bool,
     has_more: bool,
@@ -115,14 +119,14 @@ pub struct Listed {
     pub late_members: usize,
 }
 
-fn truncated(Truncated { first_valid }: Truncated) -> Refusal {
+pub(super) fn truncated(Truncated { first_valid }: Truncated) -> Refusal {
     let Position { epoch, offset } = first_valid;
     let message =
         format!("the event log no longer has this position; the first valid one is epoch {epoch}, offset {offset}");
     Refusal { code: "truncated", message, first_valid: Some(first_valid) }
 }
 
-fn unreadable(error: &StorageError) -> Refusal {
+pub(super) fn unreadable(error: &StorageError) -> Refusal {
     Refusal::new("log_unreadable", error.to_string())
 }
 
@@ -144,6 +148,7 @@ impl DurableConsumers {
             save_due: None,
             is_stale: false,
             returned: Vec::new(),
+            to_leader: ToLeader::default(),
             is_failing: false,
             has_more: false,
         };
@@ -184,7 +189,10 @@ impl DurableConsumers {
         if let Err(error) = kept {
             self.remove(id);
             self.is_stale |= !is_shared;
-            return Err(Refusal::new("not_kept", format!("the position cannot be kept: {error}")));
+            // Except at its limit of names, the cluster fails only while leadership changes. Clients retry on `not_leader`.
+            let is_transient = is_shared && error.error.kind() != std::io::ErrorKind::QuotaExceeded;
+            let code = if is_transient { NOT_LEADER } else { "not_kept" };
+            return Err(Refusal::new(code, format!("the position cannot be kept: {error}")));
         }
         Ok(id)
     }

@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
-use super::consumer::Consumer;
 use super::{DurableConsumers, NameKind};
+use crate::frame::{LENGTH_BYTES, Shape};
 use crate::runtime::clock::Nanos;
 use crate::storage::log::{Item, Start, View};
-use crate::storage::{ConsumerLetters, Returned, ReturnedLetter, StorageError};
+use crate::storage::{ConsumerLetters, Returned, ReturnedLetter, StorageError, TopicFilter};
 use crate::subscribe::reading::Streams;
 
 /// Letters taken back in one cycle: each is looked for in the event log.
@@ -22,6 +22,13 @@ impl DurableConsumers {
             if self.reopen(&letter, streams) {
                 self.returned.push(letter.number);
                 self.save_due = Some(now);
+            } else if let Some(view) = streams.replicated_view(topic(&letter)) {
+                // Never as a new event, which every group would get.
+                let offsets = find(&letter, view, None, view.end_offset()).unwrap_or_else(|error| {
+                    tracing::warn!(%error, group = %letter.group, "cannot find the record of a dead letter");
+                    Vec::new()
+                });
+                self.to_leader.push(letter, offsets, now);
             } else if let Some(letters) = &self.letters {
                 letters.answer(Returned::Refused(letter));
             }
@@ -36,7 +43,9 @@ impl DurableConsumers {
             let id = self.ids.get(&(kind, is_shared, letter.group.as_str().into()));
             let Some((id, consumer)) = id.and_then(|id| Some((*id, self.consumers.get_mut(id)?))) else { return false };
             let Some(view) = streams.find(&consumer.stream).and_then(|index| streams.view(index)) else { return false };
-            match find(consumer, letter, view) {
+            let end = consumer.pending.next().min(view.end_offset());
+            let found = find(letter, view, Some(consumer.filter.clone()), end);
+            match found.map(|offsets| offsets.into_iter().find(|offset| !consumer.pending.is_open(*offset))) {
                 Ok(Some(offset)) => {
                     consumer.pending.reopen(offset);
                     consumer.is_dirty = true;
@@ -57,26 +66,37 @@ impl DurableConsumers {
         let Some(letters) = &self.letters else { return };
         self.returned.drain(..).for_each(|number| letters.answer(Returned::Taken(number)));
     }
+
+    /// Leaves dead letters in the queue whose reopened records were not saved before the leader changed.
+    pub(super) fn keep_returned(&mut self) {
+        let Some(letters) = &self.letters else { return };
+        self.returned.drain(..).for_each(|number| letters.keep(number));
+    }
 }
 
-/// The offset of a letter's record, which is none that is open.
-fn find(consumer: &Consumer, letter: &ReturnedLetter, view: &Arc<View>) -> Result<Option<u64>, StorageError> {
-    let Ok(mut reader) = view.reader(Start::Time(letter.arrival_ns), Some(consumer.filter.clone())) else {
-        return Ok(None);
-    };
-    let end = consumer.pending.next().min(view.end_offset());
+fn topic(letter: &ReturnedLetter) -> &[u8] {
+    let body = letter.frame.get(LENGTH_BYTES..).unwrap_or_default();
+    let shape = body.first_chunk().map(|header| Shape::from_header(*header));
+    shape.and_then(|shape| body.get(shape.topic_start()..shape.payload_start())).unwrap_or_default()
+}
+
+/// Returns the offsets before `end` whose records equal a dead letter. Events without ids can be identical.
+fn find(
+    letter: &ReturnedLetter,
+    view: &Arc<View>,
+    filter: Option<TopicFilter>,
+    end: u64,
+) -> Result<Vec<u64>, StorageError> {
+    let mut offsets = Vec::new();
+    let Ok(mut reader) = view.reader(Start::Time(letter.arrival_ns), filter) else { return Ok(offsets) };
     while let Some(item) = reader.read_before(end)? {
         let Item::Record(record) = item else { continue };
         if record.time_ns > letter.arrival_ns {
             break;
         }
-        if record.time_ns == letter.arrival_ns
-            && record.class == letter.class
-            && record.frame == letter.frame
-            && !consumer.pending.is_open(record.offset)
-        {
-            return Ok(Some(record.offset));
+        if record.time_ns == letter.arrival_ns && record.class == letter.class && record.frame == letter.frame {
+            offsets.push(record.offset);
         }
     }
-    Ok(None)
+    Ok(offsets)
 }

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use super::consumer::{Consumer, restored, saved};
@@ -29,6 +30,9 @@ pub type Positions = Vec<(String, Vec<u8>)>;
 /// Waits for positions that are being saved, for the given time at most.
 pub type Saving = Box<dyn FnOnce(Duration) -> io::Result<()> + Send>;
 
+/// A request from another node's delivery agent, and the function that sends the response.
+pub type LeaderCall = (Vec<u8>, Box<dyn FnOnce(Result<Vec<u8>, String>)>);
+
 /// What keeps the positions of several nodes.
 pub trait SharedPositions: Send {
     /// Of the log, the same on all nodes.
@@ -44,11 +48,19 @@ pub trait SharedPositions: Send {
         self.save(term, changed)?;
         Ok(Box::new(|_| Ok(())))
     }
+    /// Sends a request to the leader's delivery agent, without waiting for the response.
+    fn call_leader(&self, _request: Vec<u8>) -> Receiver<Result<Vec<u8>, String>> {
+        channel().1
+    }
+    /// Returns the next request that a node has sent to this one.
+    fn take_call(&self) -> Option<LeaderCall> {
+        None
+    }
 }
 
 /// The cluster, as the delivery agent knows it.
 pub(super) struct Cluster {
-    positions: Box<dyn SharedPositions>,
+    pub positions: Box<dyn SharedPositions>,
     /// In which this node serves shared names.
     term: Option<u64>,
     look_at: Nanos,
@@ -114,6 +126,11 @@ fn kept(consumer: &Consumer) -> Vec<u8> {
 }
 
 impl DurableConsumers {
+    /// Whether this node leads a cluster, and has applied everything that earlier leaders committed.
+    pub(in crate::subscribe) fn is_leader(&self) -> bool {
+        self.cluster.as_ref().is_some_and(Cluster::serves)
+    }
+
     /// Lets the next [`follow_cluster`](Self::follow_cluster) look, however recent its last look was.
     pub(in crate::subscribe) fn hurry_cluster(&mut self) {
         if let Some(cluster) = &mut self.cluster {
@@ -132,6 +149,7 @@ impl DurableConsumers {
         cluster.deleted.clear();
         let loaded = cluster.positions.term().and_then(|_| cluster.positions.load());
         let gone = self.drop_shared(now);
+        self.keep_returned();
         if let Some((term, positions)) = loaded {
             for (name, line) in positions {
                 let saved: Option<Saved> = line.strip_suffix(b"\n").and_then(store::decode);

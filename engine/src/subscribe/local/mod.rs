@@ -169,7 +169,7 @@ pub(crate) fn subscribe(link: &SubscriptionLink, wanted: Subscription) -> Result
     let connection = NEXT.fetch_add(1, Ordering::Relaxed);
     let handle = EventsHandle::new(link.clone(), connection, ours.try_clone().map_err(socket)?);
     link.send_surely(Message::Opened { connection, socket: theirs.into(), turn: WriteLock::default() });
-    link.send_surely(Message::Announced { connection, notices: Notices { taken_over: true } });
+    link.send_surely(Message::Announced { connection, notices: Notices { taken_over: true, heartbeat: false } });
     link.send_surely(Message::Requested { connection, at_byte: 0, request: Ok(request) });
     let mut events = Events::new(Incoming::new(ours), handle);
     events.accepted()?;

@@ -1,12 +1,12 @@
 //! Dead letters of consumer groups go back to their groups. As events they would be duplicates of their own records in the event log.
 //!
 //! A letter that its group does not take goes the way of the others: its record may be gone, and with it the id that would make it a
-//! duplicate. If it is one all the same, it stays held.
+//! duplicate. If it is one all the same, it stays held. So does one of a replicated topic, which all groups would get again.
 
 use eventstream_core::acks::REPLAY;
 use eventstream_core::frame::Class;
 
-use super::super::consumer_letters::{ConsumerLetterReceiver, Returned, ReturnedLetter};
+use super::super::consumer_letters::{Answer, ConsumerLetterReceiver, Returned, ReturnedLetter};
 use super::{Next, Removal, Replayer};
 
 /// The group of a letter, and what its record in the event log is found by.
@@ -35,14 +35,18 @@ impl Replayer {
         while let Some(answer) = consumers.and_then(ConsumerLetterReceiver::take_answer) {
             count += 1;
             match answer {
-                Returned::Taken(number) => {
+                Answer::Returned(Returned::Taken(number)) => {
                     let Some((was, _)) = self.was(number) else { continue };
                     self.removals.push_back(Removal { was, after: None });
                     self.status.replayed += 1;
                     self.status.returned += 1;
                     self.end(number);
                 }
-                Returned::Refused(letter) => {
+                Answer::Kept(number) => {
+                    self.status.kept += 1;
+                    self.end(number);
+                }
+                Answer::Returned(Returned::Refused(letter)) => {
                     let next = self.event_of(letter);
                     self.refused.extend(next);
                 }

@@ -4,12 +4,14 @@
 //! configuration ─┬► host    kernel, rights, ports, limits, memory, clock
 //!                ├► nic     queues, RSS, rings, offloads, MTU, interrupts
 //!                ├► disk    sync time, space
+//!                ├► cluster what the running node reports
 //!                └► layout  what the plan refuses or notes
 //! ```
 //!
 //! The facts are those that the engine itself starts with. Each check turns some of them into one [`Check`].
 
 mod check;
+mod cluster;
 mod disk;
 mod host;
 mod nic;
@@ -48,6 +50,7 @@ pub fn run(options: &DoctorOptions) -> Result<ExitCode, String> {
     let mut checks = host::checks(&config, &plan);
     checks.extend(nic::checks(&config, &machine));
     checks.extend(disk::checks(&config.storage));
+    checks.extend(cluster::check(&config));
     checks.extend(layout(&config, &plan));
     let problems = checks.iter().filter(|check| check.level == Level::Problem).count();
     let findings = Findings { problems, checks };

@@ -41,6 +41,11 @@ pub fn of_run(config: &Config, config_file: Option<&Path>, report: Option<&Path>
     if config.admin.enabled {
         named.extend(tls(&config.admin.tls, ["admin.tls.cert_file", "admin.tls.key_file", "admin.tls.client_ca_file"]));
     }
+    if config.cluster.is_on() {
+        named.extend(read("cluster.tls.cert_file", config.cluster.tls.cert_file.as_deref()));
+        named.extend(read("cluster.tls.key_file", config.cluster.tls.key_file.as_deref()));
+        named.extend(read("cluster.tls.ca_file", config.cluster.tls.ca_file.as_deref()));
+    }
     named.extend(read("access.users_file", config.access.users_file.as_deref()));
     named.extend(report.map(|path| to_write("--report", path)));
     // The socket is made there, and removed at the end.

@@ -1,0 +1,36 @@
+//! Whether the running engine can serve the replicated stream.
+
+use eventstream::admin::{self, Request};
+use eventstream::config::Config;
+use eventstream::metrics::ClusterReport;
+
+use super::check::Check;
+use crate::control_socket::socket_paths;
+
+const CHECK: &str = "cluster";
+
+/// Returns nothing unless this is a cluster node whose engine is running.
+pub fn check(config: &Config) -> Option<Check> {
+    if !config.cluster.is_on() {
+        return None;
+    }
+    let sockets = socket_paths(config, admin::existing_private_folder);
+    let mut report = admin::ask(sockets, &Request::Status, &mut |_| Ok(())).ok()?;
+    let cluster: ClusterReport = serde_json::from_value(report.get_mut("cluster")?.take()).ok()?;
+    let fix = "eventstream cluster status # shows each node";
+    let missing = cluster.members.iter().find(|member| !member.connected);
+    Some(match (cluster.trouble, missing) {
+        (Some(trouble), _) => {
+            Check::problem(CHECK, trouble.message, "events of replicated topics wait, or become dead letters")
+                .mended_by(fix)
+        }
+        (None, Some(member)) => {
+            let cause = member.trouble.as_deref().unwrap_or("there is no connection");
+            let found = format!("node {} at {}: {cause}", member.node, member.address);
+            Check::advice(CHECK, found, "the cluster survives one failure less").mended_by(fix)
+        }
+        (None, None) => {
+            Check::ok(CHECK, format!("node {} is a {} and reaches all members", cluster.node, cluster.role))
+        }
+    })
+}

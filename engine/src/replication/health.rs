@@ -1,0 +1,167 @@
+//! Whether this node can serve the replicated stream, and the cause if it cannot. `/readyz`, `top`, `doctor`, `cluster status`, the
+//! metrics and clients' heartbeats all report what this module finds.
+//!
+//! - **Threads**: the cluster's thread watches progress in its housekeeping, without locks. Any thread may read the result.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use eventstream_cluster::driver::Status;
+use eventstream_cluster::transport::PeerTls;
+
+use super::link::NodeLink;
+use crate::memory::off_data_path;
+use crate::metrics::{ClusterReport, ClusterTrouble};
+
+/// Time without progress after which a node counts as stalled. Raft ticks at least every 1.2 s.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
+
+// Relaxed: each field stands alone.
+#[derive(Default)]
+pub(super) struct Health {
+    /// Why the node has not started: it waits (`Ok`), or has failed (`Err`).
+    startup: Mutex<Option<Result<String, String>>>,
+    tls: OnceLock<PeerTls>,
+    /// Seconds since the UNIX epoch; 0 without TLS.
+    certificate_expires_s: AtomicU64,
+    first_look: OnceLock<Instant>,
+    applied_entry: AtomicU64,
+    /// When the node last applied an entry or had none to apply, in milliseconds since `first_look`.
+    progress_ms: AtomicU64,
+    is_stalled: AtomicBool,
+}
+
+impl Health {
+    /// Notes whether the node makes progress.
+    pub fn watch(&self, status: &Status) {
+        let now = Instant::now();
+        let now_ms = now.duration_since(*self.first_look.get_or_init(|| now)).as_millis() as u64;
+        let applied = status.applied.index;
+        let is_idle = status.leader.is_none() || applied >= status.last.max(status.committed);
+        if self.applied_entry.swap(applied, Ordering::Relaxed) != applied || is_idle {
+            self.progress_ms.store(now_ms, Ordering::Relaxed);
+        }
+        let waited = Duration::from_millis(now_ms - self.progress_ms.load(Ordering::Relaxed));
+        let is_stalled = status.failure.is_none() && waited.max(now.duration_since(status.at)) >= STALLED_AFTER;
+        if self.is_stalled.swap(is_stalled, Ordering::Relaxed) != is_stalled {
+            off_data_path(|| match is_stalled {
+                true => {
+                    tracing::warn!(applied, last = status.last, "the replicated log makes no progress on this node")
+                }
+                false => tracing::info!("the replicated log is no longer stalled on this node"),
+            });
+        }
+    }
+
+    fn startup(&self) -> MutexGuard<'_, Option<Result<String, String>>> {
+        self.startup.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds the certificate's expiry and the node's trouble to a report.
+    pub fn complete(&self, mut report: ClusterReport) -> ClusterReport {
+        report.certificate_expires_s = Some(self.certificate_expires_s.load(Ordering::Relaxed)).filter(|at| *at > 0);
+        let startup = self.startup().clone().filter(|_| report.role == "waiting");
+        let waits_for = startup.transpose().unwrap_or_else(|failure| {
+            report.failure = Some(failure);
+            None
+        });
+        let trouble = trouble(&report, waits_for, self.is_stalled.load(Ordering::Relaxed));
+        report.trouble = trouble.map(|(reason, message)| ClusterTrouble { reason: reason.to_owned(), message });
+        report
+    }
+}
+
+impl NodeLink {
+    /// Whether events can be logged and read through this node.
+    pub fn is_serving(&self) -> bool {
+        self.has_leader() && !self.health().is_stalled.load(Ordering::Relaxed)
+    }
+
+    /// Records why the node has not started: what it waits for, or the error that stopped it.
+    pub fn note_startup(&self, state: Result<String, String>) {
+        *self.health().startup() = Some(state);
+    }
+
+    /// Uses these certificates for new connections between nodes. Returns the settings that later calls update.
+    pub fn use_tls(&self, (tls, expires): (PeerTls, SystemTime)) -> PeerTls {
+        let seconds = expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        self.health().certificate_expires_s.store(seconds, Ordering::Relaxed);
+        let shared = self.health().tls.get_or_init(|| tls.clone());
+        shared.replace(&tls);
+        shared.clone()
+    }
+
+    /// Whether the connections between nodes use TLS.
+    pub fn has_tls(&self) -> bool {
+        self.health().tls.get().is_some()
+    }
+}
+
+fn trouble(report: &ClusterReport, waits_for: Option<String>, is_stalled: bool) -> Option<(&'static str, String)> {
+    let is_member = report.members.iter().any(|member| member.node == report.node);
+    Some(if let Some(failure) = &report.failure {
+        ("failed", format!("this node has stopped replicating: {failure}"))
+    } else if report.role == "waiting" {
+        let cause = waits_for.unwrap_or_else(|| "it is starting".to_owned());
+        ("waiting", format!("this node is not a member of a cluster yet: {cause}"))
+    } else if is_stalled {
+        let (applied, last) = (report.applied_entry, report.last_entry);
+        let seconds = STALLED_AFTER.as_secs();
+        (
+            "stalled",
+            format!("the log is stuck at entry {applied} of {last} for over {seconds} s: a disk or the network hangs"),
+        )
+    } else if !is_member {
+        ("not_member", "this node was removed from the cluster, or was added and is still receiving the log".to_owned())
+    } else if report.leader.is_none() {
+        let unreachable = report.members.iter().filter(|member| !member.connected).map(|member| {
+            let cause = member.trouble.as_deref().unwrap_or("there is no connection");
+            format!("node {} at {}: {cause}", member.node, member.address)
+        });
+        let refused = report.refusals.iter().map(|refusal| format!("refused {refusal}"));
+        let causes = unreachable.chain(refused).collect::<Vec<_>>().join("; ");
+        let causes =
+            if causes.is_empty() { "an election is under way, or the others have removed this node" } else { &causes };
+        ("no_leader", format!("this node knows no leader: {causes}"))
+    } else {
+        return None;
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use eventstream_cluster::Role;
+    use eventstream_cluster::format::Tip;
+
+    use super::*;
+
+    #[test]
+    fn a_node_is_stalled_while_entries_wait_and_none_is_applied() {
+        let health = Health::default();
+        health.first_look.set(Instant::now().checked_sub(STALLED_AFTER).unwrap()).unwrap();
+        let is_stalled = |applied, at| {
+            health.watch(&Status {
+                at,
+                cluster: 1,
+                node: 1,
+                role: Role::Follower,
+                term: 1,
+                leader: Some(2),
+                first: 1,
+                last: 9,
+                committed: 9,
+                applied: Tip { index: applied, ..Tip::default() },
+                members: [].into(),
+                peers: Vec::new(),
+                inbox_full: 0,
+                refusals: Vec::new(),
+                failure: None,
+            });
+            health.complete(ClusterReport::default()).trouble.is_some_and(|trouble| trouble.reason == "stalled")
+        };
+        assert!(is_stalled(0, Instant::now()));
+        assert!(!is_stalled(1, Instant::now()));
+        assert!(is_stalled(9, *health.first_look.get().unwrap()), "the raft thread has published no status");
+    }
+}

@@ -1,0 +1,113 @@
+//! Sends heartbeats to the clients that announced `heartbeat`, so that they can tell a quiet engine from a lost one.
+//!
+//! - **Thread**: the ingest agent's. Heartbeats continue while the engine is paused or applies backpressure.
+//! - **Overload**: a heartbeat is never queued. It is skipped if other output is pending, which is a sign of life too.
+//! - **Invariant**: a cluster node stops reading a publisher that may have failed over. The events left in its socket were sent to
+//!   another node, and reading them after the deduplication window would log them twice.
+
+use std::collections::VecDeque;
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use eventstream_protocol::control::HEARTBEAT;
+use rustix::net::SendFlags;
+
+use super::TcpBackend;
+use super::connection::{Connection, Phase};
+use crate::frame::{FrameHeader, Priority, encode};
+use crate::ingest::Intake;
+use crate::memory::off_data_path;
+use crate::nic::since_last_ack;
+use crate::replication::NodeLink;
+use crate::runtime::clock::Nanos;
+
+const INTERVAL_NS: Nanos = 1_000_000_000;
+/// Silence after which a client with several addresses fails over.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) struct Heartbeats {
+    /// Due time and index of each connection, earliest first.
+    schedule: VecDeque<(Nanos, u32)>,
+    cluster: Option<NodeLink>,
+    frame: Vec<u8>,
+    /// The frame of a node that cannot serve the replicated stream.
+    unavailable_frame: Vec<u8>,
+}
+
+impl Heartbeats {
+    pub(super) fn new() -> Self {
+        let frame = |payload: &[u8]| {
+            let mut frame = Vec::new();
+            encode(&mut frame, &FrameHeader::new(Priority::Critical), HEARTBEAT.as_bytes(), payload);
+            frame
+        };
+        let unavailable_frame = frame(br#"{"unavailable":true}"#);
+        Self { schedule: VecDeque::new(), cluster: None, frame: frame(b"{}"), unavailable_frame }
+    }
+
+    /// Schedules a connection's first heartbeat for the next duty cycle.
+    #[cold]
+    pub(super) fn start(&mut self, index: u32, connection: &mut Connection, now: Nanos) {
+        connection.heartbeat_due = Some(now);
+        off_data_path(|| self.schedule.push_front((now, index)));
+    }
+}
+
+impl TcpBackend {
+    /// Makes heartbeats report whether this node can serve the replicated stream.
+    pub(crate) fn with_cluster(mut self, node: Option<NodeLink>) -> Self {
+        self.heartbeats.cluster = node;
+        self
+    }
+
+    /// Sends the heartbeats that are due. The runner never blocks for more than 100 ms, so they need no timer.
+    #[inline]
+    pub(super) fn send_heartbeats(&mut self, intake: &mut Intake) {
+        while let Some((due, index)) = self.heartbeats.schedule.pop_front_if(|(due, _)| *due <= self.now) {
+            self.send_heartbeat(index, due, intake);
+        }
+    }
+
+    #[cold]
+    fn send_heartbeat(&mut self, index: u32, due: Nanos, intake: &mut Intake) {
+        // The index may belong to a later connection by now.
+        let connection = self.connections.get_mut(index).filter(|connection| connection.heartbeat_due == Some(due));
+        let Some(connection) = connection else { return };
+        if matches!(connection.phase, Phase::Closing { .. }) {
+            return;
+        }
+        let Heartbeats { schedule, cluster, frame, unavailable_frame } = &mut self.heartbeats;
+        if cluster.is_some() && may_have_failed_over(connection, self.now - due) {
+            return self.close(index, intake);
+        }
+        send(connection, if cluster.as_ref().is_none_or(NodeLink::is_serving) { frame } else { unavailable_frame });
+        connection.heartbeat_due = Some(self.now + INTERVAL_NS);
+        // Takes the slot of the entry that was just removed, so it does not allocate.
+        schedule.push_back((self.now + INTERVAL_NS, index));
+    }
+}
+
+/// Whether a publisher has missed enough heartbeats to give up the connection: this process was frozen, or the network is cut.
+fn may_have_failed_over(connection: &Connection, late_ns: Nanos) -> bool {
+    let is_subscriber = connection.write_lock.is_some();
+    let is_cut_off = || {
+        let tcp = connection.origin.as_ref().map_or(connection.socket.as_fd(), AsFd::as_fd);
+        since_last_ack(&tcp).is_some_and(|silence| silence >= CLIENT_TIMEOUT)
+    };
+    let has_backlog = connection.readable || connection.has_pending();
+    !is_subscriber && (Duration::from_nanos(late_ns + INTERVAL_NS) >= CLIENT_TIMEOUT || (has_backlog && is_cut_off()))
+}
+
+fn send(connection: &mut Connection, frame: &[u8]) {
+    // Nothing else writes pending responses while the engine is paused.
+    let waited = connection.waits_for_write_lock;
+    connection.flush();
+    if connection.out.is_empty() && !connection.acks.is_mid_frame() && connection.may_write() {
+        let sent = rustix::net::send(&connection.socket, frame, SendFlags::NOSIGNAL | SendFlags::DONTWAIT).unwrap_or(0);
+        if sent > 0 && sent < frame.len() {
+            off_data_path(|| connection.out.extend_from_slice(&frame[sent..]));
+        }
+        connection.has_written();
+    }
+    connection.waits_for_write_lock = waited;
+}

@@ -1,0 +1,138 @@
+//! Replays a group's dead letters when another node serves the group.
+//!
+//! A dead letter stays on the node that was the leader when the event failed. That node finds the record in its copy of the replicated
+//! stream, and requests that the current leader reopen it for the group.
+//!
+//! - **Thread**: the delivery agent's, which polls for requests and responses and never waits for another node.
+//! - **Invariant**: a dead letter leaves its queue only after a majority has the group's position with the record open.
+
+use std::sync::mpsc::{Receiver, TryRecvError};
+
+use serde::{Deserialize, Serialize};
+
+use super::{DurableConsumers, NameKind};
+use crate::runtime::clock::Nanos;
+use crate::storage::{Returned, ReturnedLetter};
+
+/// How long to look for a leader before the dead letters are left in the queue.
+const TIMEOUT_NS: Nanos = 10_000_000_000;
+const RETRY_NS: Nanos = 100_000_000;
+/// Offsets in one request, which keeps it far below the size limit of messages between nodes.
+const REQUEST_OFFSETS_MAX: usize = 16_384;
+
+/// Asks the leader to redeliver one of several identical records to a group.
+#[derive(Serialize, Deserialize)]
+struct Reopen {
+    group: String,
+    offsets: Vec<u64>,
+}
+
+/// Dead letters that wait for the leader.
+#[derive(Default)]
+pub(super) struct ToLeader {
+    /// Replay number and request of each, oldest first.
+    waiting: Vec<(u32, Reopen)>,
+    call: Option<Call>,
+    retry_at: Nanos,
+    deadline: Nanos,
+}
+
+/// A request for the first `count` waiting dead letters.
+struct Call {
+    count: usize,
+    response: Receiver<Result<Vec<u8>, String>>,
+}
+
+impl ToLeader {
+    pub fn push(&mut self, letter: ReturnedLetter, mut offsets: Vec<u64>, now: Nanos) {
+        if self.waiting.is_empty() {
+            self.deadline = now + TIMEOUT_NS;
+        }
+        offsets.truncate(REQUEST_OFFSETS_MAX);
+        self.waiting.push((letter.number, Reopen { group: letter.group, offsets }));
+    }
+
+    /// Returns the size and the payload of the next request.
+    fn request(&self) -> (usize, Vec<u8>) {
+        let mut offsets = 0;
+        let fits = |reopen: &&Reopen| {
+            offsets += reopen.offsets.len();
+            offsets <= REQUEST_OFFSETS_MAX
+        };
+        let batch: Vec<&Reopen> = self.waiting.iter().map(|(_, reopen)| reopen).take_while(fits).collect();
+        (batch.len(), serde_json::to_vec(&batch).unwrap_or_default())
+    }
+}
+
+impl DurableConsumers {
+    /// Sends waiting dead letters to the leader, and handles its response.
+    pub(super) fn return_to_leader(&mut self, now: Nanos) {
+        let (Some(cluster), Some(letters), state) = (&self.cluster, &self.letters, &mut self.to_leader) else { return };
+        let Some(Call { count, response }) = &state.call else {
+            if !state.waiting.is_empty() && now >= state.retry_at {
+                let (count, request) = state.request();
+                state.call = Some(Call { count, response: cluster.positions.call_leader(request) });
+            }
+            return;
+        };
+        let (count, response) = match response.try_recv() {
+            Err(TryRecvError::Empty) => return,
+            response => (*count, response.unwrap_or_else(|_| Err("there is no leader".to_owned()))),
+        };
+        state.call = None;
+        let decode = |bytes: Vec<u8>| {
+            let outcomes = serde_json::from_slice::<Vec<bool>>(&bytes).ok().filter(|outcomes| outcomes.len() == count);
+            outcomes.ok_or_else(|| "the leader runs an older version".to_owned())
+        };
+        match response.and_then(decode) {
+            Ok(outcomes) => {
+                state.deadline = now + TIMEOUT_NS;
+                for ((number, Reopen { group, .. }), is_open) in state.waiting.drain(..count).zip(outcomes) {
+                    if is_open {
+                        letters.answer(Returned::Taken(number));
+                    } else {
+                        tracing::warn!(%group, "a dead letter stays in the queue, because its group or its record no longer exists");
+                        letters.keep(number);
+                    }
+                }
+            }
+            Err(_) if now < state.deadline => state.retry_at = now + RETRY_NS,
+            Err(error) => {
+                tracing::warn!(%error, "cannot return dead letters to their groups at the cluster's leader; they stay in the queue");
+                state.waiting.drain(..).for_each(|(number, _)| letters.keep(number));
+            }
+        }
+    }
+
+    /// Handles the next request of a node that replays dead letters.
+    pub(super) fn serve_other_nodes(&mut self) {
+        if let Some((request, respond)) = self.cluster.as_ref().and_then(|cluster| cluster.positions.take_call()) {
+            respond(self.reopen_all(&request));
+        }
+    }
+
+    fn reopen_all(&mut self, request: &[u8]) -> Result<Vec<u8>, String> {
+        if !self.is_leader() {
+            return Err("the node is not the leader".to_owned());
+        }
+        let request: Vec<Reopen> = serde_json::from_slice(request).map_err(|error| error.to_string())?;
+        let outcomes: Vec<bool> = request.iter().map(|reopen| self.reopen_shared(reopen)).collect();
+        self.convoys.note_positions(&mut self.consumers);
+        self.save_shared().map_err(|error| error.to_string())?;
+        serde_json::to_vec(&outcomes).map_err(|error| error.to_string())
+    }
+
+    /// Returns whether the group will get the record. It may be open already, if an earlier response was lost.
+    fn reopen_shared(&mut self, Reopen { group, offsets }: &Reopen) -> bool {
+        let name = |kind| self.ids.get(&(kind, true, group.as_str().into())).copied();
+        let Some(id) = name(NameKind::Group).or_else(|| name(NameKind::Durable)) else { return false };
+        let Some(consumer) = self.consumers.get_mut(&id) else { return false };
+        self.convoys.alight(id, consumer);
+        if let Some(offset) = offsets.iter().find(|offset| !consumer.pending.is_open(**offset)) {
+            consumer.pending.reopen(*offset);
+            consumer.is_dirty = true;
+        }
+        self.agenda.wake(id, consumer);
+        !offsets.is_empty()
+    }
+}

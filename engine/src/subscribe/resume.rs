@@ -1,0 +1,114 @@
+//! Finds where a subscription starts in each stream: at the position that its client resumes from, or else at its `start`.
+//!
+//! - **Thread**: the delivery agent's.
+//! - **Invariant**: a node that lags never moves a reader back in the replicated stream. It refuses with `not_leader`, on which all
+//!   clients try again.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use super::durable::{NOT_LEADER, truncated, unreadable};
+use super::fan_out::Kind;
+use super::frames::Refusal;
+use super::reading::{Cursor, Streams};
+use super::request::{StartFrom, Subscribe};
+use crate::storage::log::{Position, Start, Truncated};
+
+/// Epoch and offset of the next event, by stream name. The empty name stands for the stream to which the filter's topics go.
+pub type ResumePositions = BTreeMap<String, (u32, u64)>;
+
+/// A stream of the log, as the response to `$esc/subscribe` lists it.
+#[derive(Debug, Serialize)]
+pub struct StreamStart {
+    name: String,
+    /// Its positions are valid on all nodes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    replicated: bool,
+    /// Where the subscription starts, if repeating its `start` would not lead there again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    position: Option<(u32, u64)>,
+    /// The client's position was cut off by a recovery.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    truncated: bool,
+}
+
+/// Returns the cursor of a subscription, and where it starts. `is_leader`: this node has all committed events.
+pub fn open_cursor(
+    streams: &Streams,
+    asked: &Subscribe,
+    kind: &Kind,
+    resume: Option<&ResumePositions>,
+    is_leader: bool,
+) -> Result<(Cursor, Vec<StreamStart>), Refusal> {
+    let only = only_stream(asked).map(|name| {
+        streams
+            .find(name)
+            .ok_or_else(|| Refusal::new("no_such_stream", format!("the event log has no stream `{name}`")))
+    });
+    let only = only.transpose()?;
+    let main_stream = streams.main_stream(&asked.filter);
+    let (mut readers, mut starts) = (Vec::new(), Vec::new());
+    for (index, view) in (0..).map_while(|index| Some((index, streams.view(index)?))) {
+        let (name, replicated) = (view.stream.clone(), streams.is_replicated(index));
+        if only.is_some_and(|only| only != index) {
+            readers.push(None);
+            starts.push(StreamStart { name, replicated, position: None, truncated: false });
+            continue;
+        }
+        let resumed = resume.and_then(|resume| resume.get(&name).or(resume.get("").filter(|_| name == main_stream)));
+        let mut start = match (resumed, &asked.from) {
+            (Some(&(epoch, offset)), _) => Start::At(Position { epoch, offset }),
+            (None, StartFrom::At { position, .. }) => Start::At(*position),
+            (None, StartFrom::Earliest) => Start::Earliest,
+            (None, StartFrom::Time(time_ns)) => Start::Time(*time_ns),
+            (None, StartFrom::Live) => Start::At(view.end()),
+            (None, StartFrom::Latest) => {
+                let end = view.end();
+                let last = streams.last_that_matches(index, &asked.filter, kind.classes);
+                Start::At(last.map_err(|error| unreadable(&error))?.unwrap_or(end))
+            }
+        };
+        let mut was_truncated = false;
+        let reader = loop {
+            match (view.reader(start, Some(asked.filter.clone())), start) {
+                (Ok(reader), _) => break reader,
+                // A position that the client has received exists, even if a deposed leader does not know it yet.
+                (Err(Truncated { first_valid }), Start::At(position))
+                    if replicated && position.epoch >= first_valid.epoch && (resumed.is_some() || !is_leader) =>
+                {
+                    return Err(lagging(&name, position, first_valid));
+                }
+                (Err(Truncated { first_valid }), _) if resumed.is_some() && !was_truncated => {
+                    (start, was_truncated) = (Start::At(first_valid), true);
+                }
+                (Err(error), _) => return Err(truncated(error)),
+            }
+        };
+        readers.push(Some(reader));
+        let position = if let Start::At(at) = start { Some((at.epoch, at.offset)) } else { None };
+        starts.push(StreamStart { name, replicated, position, truncated: was_truncated });
+    }
+    Ok((Cursor::new(kind, readers, only), if resume.is_some() { starts } else { Vec::new() }))
+}
+
+/// Whether all topics of a subscription are in the replicated stream, so that any node can serve it.
+pub fn is_replicated(streams: &Streams, asked: &Subscribe) -> bool {
+    let name = only_stream(asked).unwrap_or_else(|| streams.main_stream(&asked.filter));
+    streams.find(name).is_some_and(|index| streams.is_replicated(index))
+}
+
+fn only_stream(asked: &Subscribe) -> Option<&str> {
+    match &asked.from {
+        StartFrom::At { stream, .. } => Some(stream),
+        _ => asked.stream.as_deref(),
+    }
+}
+
+fn lagging(stream: &str, wanted: Position, end: Position) -> Refusal {
+    let message = format!(
+        "this node has stream `{stream}` only up to epoch {}, offset {}, and not yet epoch {}, offset {}: try again, or at another node",
+        end.epoch, end.offset, wanted.epoch, wanted.offset
+    );
+    Refusal::new(NOT_LEADER, message)
+}
