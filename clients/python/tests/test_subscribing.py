@@ -37,9 +37,10 @@ class Core(unittest.TestCase):
 
     def connect(self, *answers: bytes) -> dict[str, Any]:
         self.state.connection_made()
+        self.state.receive(GREETING)
         hello, asked = wire.Decoder().feed(self.state.take_output())
         self.assertEqual((hello.topic, asked.topic), ("$esc/hello", "$esc/subscribe"))
-        self.state.receive(GREETING + b"".join(answers or (GRANT,)))
+        self.state.receive(b"".join(answers or (GRANT,)))
         request: dict[str, Any] = json.loads(asked.payload)
         return request
 

@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::error::Failure;
-use crate::reconnect::{self, LONGEST_DELAY, LONGEST_DELAY_OF_SEVERAL};
+use crate::heartbeat::{ATTEMPT_TIMEOUT, Watch};
+use crate::reconnect::{self, CONNECT_TIMEOUT, LONGEST_DELAY, LONGEST_DELAY_OF_SEVERAL};
 #[cfg(feature = "tls")]
 use crate::tls::{Tls, TlsStream};
 
@@ -67,22 +68,27 @@ impl fmt::Debug for Target {
 }
 
 impl Target {
-    /// Between two attempts.
-    pub fn longest_delay(&self) -> Duration {
+    pub fn watch(&self) -> Watch {
         let addresses = match self {
             Self::Tcp(addresses) => addresses,
             #[cfg(feature = "tls")]
             Self::Tls(addresses, _) => addresses,
-            Self::Local(_) => return LONGEST_DELAY,
+            Self::Local(_) => return Watch::Off,
         };
-        if addresses.all.len() > 1 { LONGEST_DELAY_OF_SEVERAL } else { LONGEST_DELAY }
+        if addresses.all.len() > 1 { Watch::SeveralAddresses } else { Watch::OneAddress }
+    }
+
+    /// Between two attempts.
+    pub fn longest_delay(&self) -> Duration {
+        if self.watch() == Watch::SeveralAddresses { LONGEST_DELAY_OF_SEVERAL } else { LONGEST_DELAY }
     }
 
     pub fn connect(&self) -> Result<Connection, Failure> {
+        let timeout = if self.watch() == Watch::SeveralAddresses { ATTEMPT_TIMEOUT } else { CONNECT_TIMEOUT };
         match self {
-            Self::Tcp(addresses) => reconnect::connect(addresses.take_next()).map(Connection::Tcp),
+            Self::Tcp(addresses) => reconnect::connect(addresses.take_next(), timeout).map(Connection::Tcp),
             #[cfg(feature = "tls")]
-            Self::Tls(addresses, tls) => tls.connect(addresses.take_next()).map(Box::new).map(Connection::Tls),
+            Self::Tls(addresses, tls) => tls.connect(addresses.take_next(), timeout).map(Box::new).map(Connection::Tls),
             Self::Local(connect) => Ok(Connection::Local(connect()?)),
         }
     }
@@ -104,6 +110,17 @@ impl Connection {
             Self::Tls(stream) => stream.shutdown(how),
             Self::Local(stream) => stream.shutdown(how),
         }
+    }
+
+    /// Makes closing discard unsent bytes, so that they cannot arrive long after they were sent over another connection.
+    pub fn discard_unsent(&self) {
+        let socket = match self {
+            Self::Tcp(stream) => stream,
+            #[cfg(feature = "tls")]
+            Self::Tls(stream) => stream.socket(),
+            Self::Local(_) => return,
+        };
+        let _ = rustix::net::sockopt::set_socket_linger(socket, Some(Duration::ZERO));
     }
 
     pub fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {

@@ -21,6 +21,7 @@
 //! error        what can go wrong, and what to do about it
 //! types        what is handed out: events, notices, acknowledgements
 //! wire         bytes to frames and back: the only place that knows the layout
+//! heartbeat    when a silent connection is given up: no sockets, no clock
 //! reconnect    when to try again, and when no more; sockets
 //! tls          encryption and certificates; only with the feature `tls`
 //! connection   what bytes go over: TCP, with or without TLS, or a socket pair
@@ -32,6 +33,7 @@
 //! publishing   what is unacknowledged, and what has to be sent: no sockets, no clock
 //! subscription what is asked for when a client subscribes
 //! done         events that are done, and of which the engine may not have heard
+//! positions    where a subscription resumes in each stream
 //! subscribing  where a subscription is, and how it goes on: no sockets, no clock
 //! session      one connection of it, for programs with sockets of their own
 //! publisher    publishing over a thread of its own
@@ -44,8 +46,10 @@ mod connection;
 mod done;
 mod endpoint;
 mod error;
+mod heartbeat;
 mod message;
 mod ordinals;
+mod positions;
 mod publisher;
 mod publishing;
 mod receipt;

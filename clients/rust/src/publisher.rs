@@ -3,7 +3,7 @@
 //! One thread connects when there is something to publish, and writes. A second one reads while there is a connection. Callers hand frames
 //! over under a lock that no thread holds while it waits for a socket.
 
-use std::io::{Read as _, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use crate::connection::{Connection, Target};
 use crate::endpoint::{Endpoint, Token};
 use crate::error::{Error, Failure};
+use crate::heartbeat::{CHECK_INTERVAL, UNAVAILABLE};
 use crate::message::{EventIds, Message};
 use crate::publishing::Publishing;
 use crate::receipt::{Receipt, Receipts};
@@ -86,6 +87,8 @@ struct State {
     stream: Option<Arc<Connection>>,
     /// Why the current connection ended.
     failure: Option<Failure>,
+    /// The current connection ended because the engine did not respond to the greeting.
+    is_unanswered: bool,
 }
 
 impl Publisher {
@@ -123,12 +126,13 @@ impl Publisher {
             return Err(Error::Usage("max_outstanding is at least 1".into()));
         }
         let state = State {
-            publishing: Publishing::default(),
+            publishing: Publishing::new(target.watch()),
             ids: EventIds::new(),
             receipts: Receipts::default(),
             is_closed: false,
             stream: None,
             failure: None,
+            is_unanswered: false,
         };
         let shared = Arc::new(Shared {
             target,
@@ -224,6 +228,7 @@ impl Shared {
     fn serve(&self, attempts: &mut Attempts) -> Result<(), Failure> {
         let token = self.token.as_ref().map(Token::read).transpose().map_err(Failure::Broken)?;
         let stream = Arc::new(self.target.connect()?);
+        stream.set_read_timeout(Some(CHECK_INTERVAL))?;
         {
             let mut state = self.lock();
             state.publishing.connection_made(token)?;
@@ -237,8 +242,13 @@ impl Shared {
             written
         });
         let mut state = self.lock();
-        if state.publishing.is_greeted() {
+        if std::mem::take(&mut state.is_unanswered) || state.publishing.is_searching() {
+            attempts.postpone();
+        } else if state.publishing.is_greeted() {
             attempts.succeeded();
+        }
+        if served.is_err() {
+            stream.discard_unsent();
         }
         let served = served.map_err(|failure| failure.or_ended_by(state.publishing.ended_by()));
         state.publishing.connection_lost();
@@ -277,23 +287,35 @@ impl Shared {
     }
 
     fn read_until_failure(&self, mut stream: &Connection) -> Failure {
-        let mut buffer = vec![0; READ_BYTES];
+        let (mut buffer, mut heard) = (vec![0; READ_BYTES], Instant::now());
         loop {
             let count = match stream.read(&mut buffer) {
                 Ok(0) => return Failure::Broken("the engine closed the connection".into()),
                 Ok(count) => count,
+                Err(error) if error.kind() == ErrorKind::Interrupted => continue,
+                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
+                    let mut state = self.lock();
+                    let Some(reason) = state.publishing.heartbeats().timed_out(heard.elapsed()) else { continue };
+                    state.is_unanswered = state.publishing.heartbeats().is_probing();
+                    return Failure::Broken(reason);
+                }
                 Err(error) => return error.into(),
             };
+            heard = Instant::now();
             let mut state = self.lock();
-            let was_greeted = state.publishing.is_greeted();
+            let had_output = state.publishing.has_output();
             let received = state.publishing.receive(&buffer[..count]);
-            let can_write = !was_greeted && state.publishing.has_output();
+            let can_write = !had_output && state.publishing.has_output();
+            let is_searching = state.publishing.is_searching();
             self.were_settled(state);
             if can_write {
                 self.has_work.wake(self.lock());
             }
             if let Err(error) = received {
                 return error.into();
+            }
+            if is_searching {
+                return Failure::Broken(UNAVAILABLE.into());
             }
         }
     }

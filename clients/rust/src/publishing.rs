@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 
 use crate::endpoint::Secret;
 use crate::error::{Error, Failure};
+use crate::heartbeat::{self, Heartbeats, Watch};
 use crate::ordinals::ByOrdinal;
 use crate::receipt::Settler;
 use crate::wire::{self, Decoder};
@@ -39,6 +40,9 @@ struct Connection {
     /// The engine's reason for closing the connection, if it gave one.
     ended_by: Option<String>,
     decoder: Decoder,
+    heartbeats: Heartbeats,
+    /// Ordinal of the oldest unacknowledged event at the last heartbeat.
+    oldest: Option<u64>,
 }
 
 /// State over all connections, which follow each other.
@@ -48,10 +52,27 @@ pub(crate) struct Publishing {
     /// frame has yet.
     waiting: ByOrdinal<Publication>,
     spare: Vec<Vec<u8>>,
+    watch: Watch,
+    /// The client has left an unavailable node. It sends nothing until it finds one that is available, because each node would keep
+    /// another copy of the events.
+    is_searching: bool,
     connection: Connection,
 }
 
 impl Publishing {
+    pub fn new(watch: Watch) -> Self {
+        Self { watch, ..Self::default() }
+    }
+
+    pub fn heartbeats(&self) -> &Heartbeats {
+        &self.connection.heartbeats
+    }
+
+    /// Whether the connection is to be given up, because the node cannot serve the replicated stream.
+    pub fn is_searching(&self) -> bool {
+        self.is_searching && self.connection.heartbeats.received() > 0
+    }
+
     /// Published, and neither acknowledged nor failed.
     pub fn outstanding(&self) -> usize {
         self.waiting.len()
@@ -80,10 +101,12 @@ impl Publishing {
         self.waiting.push(publication);
     }
 
-    /// Starts a new connection. With a token, events wait until the engine has said whether it asks for one.
+    /// Starts a new connection. With a token, events wait until the engine has said whether it asks for one. With several addresses they
+    /// wait for its first heartbeat, so that none is left in the socket of a node that is paused.
     pub fn connection_made(&mut self, token: Option<Secret>) -> Result<(), Error> {
-        let waits = token.is_some();
-        self.connection = Connection { token, ..Connection::default() };
+        let heartbeats = Heartbeats::new(self.watch);
+        let waits = token.is_some() || heartbeats.is_probing();
+        self.connection = Connection { token, heartbeats, ..Connection::default() };
         wire::encode_hello(&mut self.connection.output)?;
         self.connection.position = self.connection.output.len() as u64;
         if !waits {
@@ -94,7 +117,10 @@ impl Publishing {
 
     /// All unacknowledged frames are sent again.
     fn begin_writing(&mut self) {
-        self.connection.is_writing = true;
+        if self.connection.is_writing || self.connection.ended_by.is_some() {
+            return;
+        }
+        (self.connection.is_writing, self.is_searching) = (true, false);
         for mut publication in self.waiting.take_all() {
             self.connection.send(&mut publication);
             self.waiting.push(publication);
@@ -102,19 +128,41 @@ impl Publishing {
     }
 
     fn greeted(&mut self, payload: &[u8]) -> Result<(), Error> {
-        let Some(Secret(token)) = self.connection.token.take() else {
-            self.connection.is_greeted = true;
-            return Ok(());
-        };
-        if wire::texts(&wire::decode_json(payload)?, "features").iter().any(|known| known == "auth") {
-            let before = self.connection.output.len();
-            wire::encode_auth(&mut self.connection.output, &token)?;
-            self.connection.position += (self.connection.output.len() - before) as u64;
-            self.connection.has_authenticated = true;
-        } else {
-            self.connection.is_greeted = true;
+        let connection = &mut self.connection;
+        if connection.is_greeted {
+            return Ok(()); // the response to the announcement
         }
-        self.begin_writing();
+        let features = wire::texts(&wire::decode_json(payload)?, "features");
+        let before = connection.output.len();
+        if let Some(Secret(token)) = connection.token.take().filter(|_| features.iter().any(|known| known == "auth")) {
+            wire::encode_auth(&mut connection.output, &token)?;
+            connection.has_authenticated = true;
+        } else {
+            connection.is_greeted = true;
+            if connection.heartbeats.greeted(&features) {
+                wire::encode_announcement(&mut connection.output, &[heartbeat::FEATURE])?;
+            }
+        }
+        connection.position += (connection.output.len() - before) as u64;
+        if !connection.heartbeats.is_probing() {
+            self.begin_writing();
+        }
+        Ok(())
+    }
+
+    fn heartbeat(&mut self, payload: &[u8]) -> Result<(), Error> {
+        let connection = &mut self.connection;
+        // Events of topics that are not replicated are acknowledged without a leader.
+        let oldest = self.waiting.iter().next().map(|(ordinal, _)| ordinal);
+        if std::mem::replace(&mut connection.oldest, oldest) != oldest || oldest.is_none() {
+            connection.heartbeats.note_progress();
+        }
+        connection.heartbeats.receive(payload)?;
+        self.is_searching =
+            connection.heartbeats.should_fail_over() || (self.is_searching && connection.heartbeats.is_unavailable());
+        if !self.is_searching {
+            self.begin_writing();
+        }
         Ok(())
     }
 
@@ -138,6 +186,7 @@ impl Publishing {
             match frame.topic.as_str() {
                 wire::ACK => self.acknowledged(&frame.payload)?,
                 wire::OK => self.greeted(&frame.payload)?,
+                wire::HEARTBEAT => self.heartbeat(&frame.payload)?,
                 wire::ERROR => self.refused(&wire::decode_json(&frame.payload)?)?,
                 _ if wire::is_notice(&frame) => {}
                 topic => return Err(Error::Protocol(format!("unexpected frame of topic {topic}"))),

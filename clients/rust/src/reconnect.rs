@@ -13,18 +13,18 @@ const FIRST_DELAY: Duration = Duration::from_millis(50);
 pub(crate) const LONGEST_DELAY: Duration = Duration::from_secs(5);
 /// For nodes of a cluster, of which another one soon serves.
 pub(crate) const LONGEST_DELAY_OF_SEVERAL: Duration = Duration::from_millis(500);
-const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// TCP keepalive: detects an engine whose machine is gone and closes no connections.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_PROBES: u32 = 3;
 
 /// Makes small frames go out at once, and a connection end when its other side is gone.
-pub(crate) fn connect(address: &str) -> Result<TcpStream, Failure> {
+pub(crate) fn connect(address: &str, timeout: Duration) -> Result<TcpStream, Failure> {
     let told = |error: &dyn std::fmt::Display| Failure::Broken(format!("{address}: {error}"));
     let mut last = None;
     for candidate in address.to_socket_addrs().map_err(|error| told(&error))? {
-        match TcpStream::connect_timeout(&candidate, CONNECT_PATIENCE) {
+        match TcpStream::connect_timeout(&candidate, timeout) {
             Ok(stream) => {
                 stream.set_nodelay(true)?;
                 keep_alive(&stream).map_err(|error| told(&error))?;
@@ -72,6 +72,11 @@ impl Attempts {
     /// The engine has answered, or no connection is needed any more.
     pub fn succeeded(&mut self) {
         (self.delay, self.since) = (Duration::ZERO, None);
+    }
+
+    /// The engine may be alive, but cannot serve now. The delay keeps growing, and the time until giving up starts again.
+    pub fn postpone(&mut self) {
+        self.since = None;
     }
 
     /// The delay before the next attempt after a failure. `None`: give up.

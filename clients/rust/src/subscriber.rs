@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use crate::connection::{Connection, Target};
 use crate::endpoint::{Endpoint, Token};
 use crate::error::{Error, Failure};
+use crate::heartbeat::{CHECK_INTERVAL, FAILOVER_TIMEOUT, Watch};
 use crate::publisher::Options;
 use crate::reconnect::{Attempts, random};
 use crate::signal::Signal;
@@ -51,6 +52,8 @@ pub struct Subscriber {
     stream: Option<Arc<Connection>>,
     attempts: Attempts,
     retry_at: Instant,
+    /// When the connection was made, or last had data.
+    heard_at: Instant,
     buffer: Vec<u8>,
 }
 
@@ -116,7 +119,7 @@ impl Subscriber {
         subscription: Subscription,
         give_up_after: Option<Duration>,
     ) -> Result<Self, Error> {
-        let state = Subscribing::new(subscription)?;
+        let state = Subscribing::new(subscription)?.with_watch(target.watch());
         let shared = Mutex::new(Shared { state, stream: None, is_closed: false, has_sender: false });
         let mut subscriber = Self {
             attempts: Attempts::new(give_up_after, target.longest_delay()),
@@ -125,6 +128,7 @@ impl Subscriber {
             handle: Handle(Arc::new(Inner { shared, has_changed: Signal::default() })),
             stream: None,
             retry_at: Instant::now(),
+            heard_at: Instant::now(),
             buffer: vec![0; READ_BYTES],
         };
         while !subscriber.handle.lock().state.is_granted() {
@@ -221,7 +225,11 @@ impl Subscriber {
         }
         let token = self.token.as_ref().map(Token::read).transpose().map_err(Failure::Broken)?;
         let stream = Arc::new(self.target.connect()?);
-        self.stream = Some(stream.clone());
+        if self.target.watch() == Watch::SeveralAddresses {
+            // A write that blocks holds the lock, and would keep the reading thread from failing over.
+            stream.set_write_timeout(Some(FAILOVER_TIMEOUT))?;
+        }
+        (self.stream, self.heard_at) = (Some(stream.clone()), Instant::now());
         let mut shared = self.handle.lock();
         if shared.is_closed {
             return Ok(());
@@ -235,14 +243,17 @@ impl Subscriber {
     fn receive(&mut self, mut stream: &Connection, patience: Option<Duration>) -> Result<(), Failure> {
         // The engine may deliver more only when it knows what is done.
         self.handle.lock().send();
-        stream.set_read_timeout(patience)?;
+        stream.set_read_timeout(Some(patience.map_or(CHECK_INTERVAL, |patience| patience.min(CHECK_INTERVAL))))?;
         let count = match stream.read(&mut self.buffer) {
             Ok(0) => return Err(Failure::Broken("the engine closed the connection".into())),
             Ok(count) => count,
-            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => return Ok(()),
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
+                return self.check_silence();
+            }
             Err(error) if error.kind() == ErrorKind::Interrupted => return Ok(()),
             Err(error) => return Err(error.into()),
         };
+        self.heard_at = Instant::now();
         let mut shared = self.handle.lock();
         shared.state.receive(&self.buffer[..count])?;
         shared.send();
@@ -250,6 +261,16 @@ impl Subscriber {
             self.attempts.succeeded();
         }
         Ok(())
+    }
+
+    fn check_silence(&mut self) -> Result<(), Failure> {
+        let shared = self.handle.lock();
+        let heartbeats = shared.state.heartbeats();
+        let Some(reason) = heartbeats.timed_out(self.heard_at.elapsed()) else { return Ok(()) };
+        if heartbeats.is_probing() {
+            self.attempts.postpone();
+        }
+        Err(Failure::Broken(reason))
     }
 
     fn lost(&mut self, reason: String) -> Result<(), Error> {
@@ -386,8 +407,11 @@ impl Shared {
     fn send(&mut self) {
         let output = self.state.take_output();
         if let Some(stream) = self.stream.as_ref().filter(|_| !output.is_empty()) {
-            // The reading thread finds out that the connection broke, and why.
-            let _ = (&**stream).write_all(&output);
+            // After any other error, the reading thread finds out why the connection broke.
+            let written = (&**stream).write_all(&output);
+            if written.is_err_and(|error| matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)) {
+                let _ = stream.shutdown(Shutdown::Both);
+            }
         }
     }
 }

@@ -4,12 +4,12 @@
 //!
 //! ```text
 //! live             now, after the notice `Reconnected`; there is no position
-//! logged           the last event received, which this module knows; no event is delivered twice
+//! logged           the last event received from each stream, which `positions` knows; no event is delivered twice
 //! durable, group   the engine's position: events that are not done are redelivered. Those done here while the engine
 //!                  did not hear of it are not handed out again
 //! ```
 //!
-//! Invariant of a logged subscription: it delivers the events of its stream from its start on, each once and in order, except where a
+//! Invariant of a logged subscription: it delivers the events of each stream from its start on, each once and in order, except where a
 //! `Gap` or `Reconnected` comes between them.
 
 use std::collections::VecDeque;
@@ -20,8 +20,10 @@ use serde_json::{Map, Value};
 use crate::done::{DoneEvents, Name};
 use crate::endpoint::Secret;
 use crate::error::{Error, Failure};
+use crate::heartbeat::{self, Heartbeats, UNAVAILABLE, Watch};
+use crate::positions::Positions;
 use crate::subscription::{Keeper, SUB, Start, Subscription};
-use crate::types::{Delivery, Event, Gap, Position};
+use crate::types::{Delivery, Event, Gap};
 use crate::wire::{self, Decoder, Frame};
 
 /// The engine's default.
@@ -45,13 +47,13 @@ struct Connection {
     asks_later: bool,
     is_greeted: bool,
     is_granted: bool,
-    is_truncated: bool,
+    /// All topics of the subscription are replicated, so any node can serve it.
+    is_replicated: bool,
     /// Bytes of the longest frame that the engine takes.
     max_frame: usize,
     /// The engine's features, as it lists them.
     features: Vec<String>,
-    /// Whether it resumed where an earlier one had ended.
-    is_resumed: bool,
+    heartbeats: Heartbeats,
 }
 
 #[derive(Debug)]
@@ -67,10 +69,8 @@ struct Rejected {
 pub(crate) struct Subscribing {
     request: Subscription,
     deliveries: VecDeque<Delivery>,
-    /// Where a logged subscription resumes: epoch and offset.
-    resume: Option<(u32, u64)>,
-    /// Whether its offsets belong to several streams.
-    is_mixed: bool,
+    watch: Watch,
+    positions: Positions,
     done: DoneEvents,
     /// Rejected events of which the engine may not have heard, with the reasons.
     rejected: VecDeque<Rejected>,
@@ -88,8 +88,8 @@ impl Subscribing {
         Ok(Self {
             request,
             deliveries: VecDeque::new(),
-            resume: None,
-            is_mixed: false,
+            watch: Watch::Off,
+            positions: Positions::default(),
             done: DoneEvents::default(),
             rejected: VecDeque::new(),
             streams: (None, Vec::new()),
@@ -97,6 +97,14 @@ impl Subscribing {
             was_granted: false,
             connection: Connection::default(),
         })
+    }
+
+    pub fn with_watch(self, watch: Watch) -> Self {
+        Self { watch, ..self }
+    }
+
+    pub fn heartbeats(&self) -> &Heartbeats {
+        &self.connection.heartbeats
     }
 
     /// The engine delivers on this connection.
@@ -114,11 +122,10 @@ impl Subscribing {
 
     /// A new connection.
     pub fn connection_made(&mut self, token: Option<Secret>) -> Result<(), Error> {
-        if self.is_mixed {
-            return Err(Error::CannotResume);
-        }
-        let asks_later = token.is_some() || self.takes_over();
-        self.connection = Connection { token, asks_later, ..Connection::default() };
+        self.positions.check_resumable()?;
+        let heartbeats = Heartbeats::new(self.watch);
+        let asks_later = token.is_some() || self.takes_over() || self.request.is_logged() || heartbeats.is_probing();
+        self.connection = Connection { token, asks_later, heartbeats, ..Connection::default() };
         wire::encode_hello(&mut self.connection.output)?;
         if asks_later { Ok(()) } else { self.subscribe() }
     }
@@ -133,10 +140,7 @@ impl Subscribing {
     }
 
     fn subscribe(&mut self) -> Result<(), Error> {
-        let stream = self.request.logged_stream();
-        let at = |(epoch, offset)| Start::At(Position { stream: stream.to_owned(), epoch, offset });
-        let start = self.resume.map_or_else(|| self.request.start.clone(), at);
-        let mut payload = self.request.payload(&start);
+        let mut payload = self.positions.payload(&self.request);
         // An engine that does not know the key would end the connection.
         if self.takes_over() && self.knows("take_over") {
             payload["take_over"] = true.into();
@@ -269,13 +273,25 @@ impl Subscribing {
                 (Some(place), _) => self.delivered(frame.into_event(place))?,
                 (None, wire::OK) => self.answered(&wire::decode_json(&frame.payload)?)?,
                 (None, wire::ERROR) => self.refused(&wire::decode_json(&frame.payload)?)?,
+                (None, wire::HEARTBEAT) => self.heartbeat(&frame.payload)?,
                 (None, _) => self.noticed(&frame)?,
             }
         }
         Ok(())
     }
 
-    fn delivered(&mut self, event: Event) -> Result<(), Error> {
+    fn heartbeat(&mut self, payload: &[u8]) -> Result<(), Failure> {
+        let Connection { heartbeats, is_granted, is_replicated, .. } = &mut self.connection;
+        heartbeats.receive(payload)?;
+        if *is_granted && heartbeats.received() > 1 {
+            // The engine has had time to redeliver what it did not know was rejected. Later it is a dead letter that was replayed.
+            self.rejected.clear();
+        }
+        if *is_replicated && heartbeats.should_fail_over() { Err(Failure::Broken(UNAVAILABLE.into())) } else { Ok(()) }
+    }
+
+    fn delivered(&mut self, mut event: Event) -> Result<(), Error> {
+        self.connection.heartbeats.note_progress();
         if let Some(offset) = event.offset {
             if self.request.is_kept_by_engine() {
                 if self.done.has(&event, offset) {
@@ -287,14 +303,8 @@ impl Subscribing {
                 }
                 self.connection.undone += 1;
             }
-            if self.request.is_logged() {
-                if self.resume.is_some_and(|(_, next)| offset < next) {
-                    if self.connection.is_resumed {
-                        return Ok(());
-                    }
-                    self.is_mixed = true;
-                }
-                self.resume = Some((event.epoch, offset + 1));
+            if self.request.is_logged() && !self.positions.advance(&mut event, offset) {
+                return Ok(());
             }
         }
         self.deliveries.push_back(Delivery::Event(event));
@@ -325,8 +335,15 @@ impl Subscribing {
         self.log = payload.get("log").and_then(Value::as_str).map(Arc::from);
         let max_frame = payload.get("max_frame").and_then(Value::as_u64).and_then(|bytes| usize::try_from(bytes).ok());
         self.connection.max_frame = max_frame.unwrap_or(wire::FRAME_BYTES_MAX);
-        if matches!(self.request.keeper, Keeper::Durable(_)) && self.knows("announce") {
-            wire::encode_announcement(&mut self.connection.output)?;
+        let taken_over =
+            (matches!(self.request.keeper, Keeper::Durable(_)) && self.knows("announce")).then_some("taken_over");
+        let heartbeat = self.connection.heartbeats.greeted(&self.connection.features).then_some(heartbeat::FEATURE);
+        let notices: Vec<&str> = taken_over.into_iter().chain(heartbeat).collect();
+        if !notices.is_empty() {
+            wire::encode_announcement(&mut self.connection.output, &notices)?;
+        }
+        if self.request.is_logged() {
+            self.positions.connect(&self.request, self.log.clone(), self.knows("resume"))?;
         }
         if self.connection.asks_later { self.subscribe() } else { Ok(()) }
     }
@@ -348,12 +365,11 @@ impl Subscribing {
             // Of a cluster, which each of its nodes names alike.
             self.log = Some(log.into());
         }
-        let is_live = !self.request.is_kept_by_engine() && self.request.start == Start::Live && self.resume.is_none();
-        let is_truncated = self.connection.is_truncated;
-        if self.was_granted && (is_live || is_truncated) {
-            self.deliveries.push_back(Delivery::Reconnected { is_truncated });
-        }
-        self.connection.is_resumed = self.resume.is_some();
+        let is_live =
+            !self.request.is_kept_by_engine() && self.request.start == Start::Live && !self.positions.is_resumed();
+        let missing = self.positions.granted(payload).or(is_live.then_some(false)).filter(|_| self.was_granted);
+        self.deliveries.extend(missing.map(|is_truncated| Delivery::Reconnected { is_truncated }));
+        self.connection.is_replicated = payload.get("replicated").is_some_and(|flag| *flag == true);
         self.connection.is_granted = true;
         self.was_granted = true;
         Ok(())
@@ -374,12 +390,12 @@ impl Subscribing {
             return Err(if is_fatal { Failure::Broken(told) } else { Error::Protocol(told).into() });
         }
         let first_valid = first_valid(error);
-        if code == "truncated" && self.resume.is_some() && first_valid.is_some() {
-            self.connection.is_truncated = true;
-            self.resume = first_valid;
+        if code == "truncated" && first_valid.is_some_and(|first_valid| self.positions.truncate(first_valid)) {
             return Ok(self.subscribe()?);
         }
-        if code == "not_leader" {
+        // Older engines refuse a new name with `not_kept` while leadership changes.
+        let is_unsaved = code == "not_kept" && message.contains("cluster's log") && !message.contains("more names");
+        if code == "not_leader" || code == "busy" || is_unsaved {
             // Another address may lead to the leader, or this node leads later.
             return Err(Failure::Broken(message));
         }
@@ -411,11 +427,11 @@ impl Subscribing {
                 let epoch =
                     u32::try_from(number("epoch")?).map_err(|_| Error::Protocol("an epoch above 2^32".into()))?;
                 let (start, end) = (number("from")?, number("to")?);
+                let gap = Gap { stream, epoch, start, end, count: number("count")? };
                 if self.request.is_logged() {
-                    self.is_mixed |= stream != self.request.logged_stream();
-                    self.resume = Some((epoch, end));
+                    self.positions.skip(&gap);
                 }
-                self.deliveries.push_back(Delivery::Gap(Gap { stream, epoch, start, end, count: number("count")? }));
+                self.deliveries.push_back(Delivery::Gap(gap));
                 Ok(())
             }
             wire::DROPPED => {

@@ -31,7 +31,7 @@ pub struct Subscription {
     pub(crate) start: Start,
     classes: Vec<Class>,
     pub(crate) keeper: Keeper,
-    resume_stream: String,
+    resume_stream: Option<String>,
     /// Only this one is read.
     stream: Option<String>,
     pub(crate) takes_over: bool,
@@ -58,7 +58,7 @@ impl Subscription {
             start: Start::Live,
             classes: Vec::new(),
             keeper: Keeper::Client,
-            resume_stream: eventstream_protocol::DEFAULT_STREAM.to_owned(),
+            resume_stream: None,
             stream: None,
             takes_over: false,
             max_in_flight: None,
@@ -110,10 +110,10 @@ impl Subscription {
         self.with("slow", "disconnect".into())
     }
 
-    /// Names the stream of `storage.streams` with the subscription's topics. A subscription that starts at the earliest or latest record, or at a
-    /// time, resumes in it after a broken connection.
+    /// Names the stream with the subscription's topics, in which it resumes after a broken connection. Only engines without the feature
+    /// `resume` need this.
     pub fn resume_stream(self, stream: &str) -> Self {
-        Self { resume_stream: stream.to_owned(), ..self }
+        Self { resume_stream: Some(stream.to_owned()), ..self }
     }
 
     /// Subscribes only to events in this stream of `storage.streams`. A new durable name or group keeps it.
@@ -168,12 +168,12 @@ impl Subscription {
         (self.start != Start::Live || self.stream.is_some()) && !self.is_kept_by_engine()
     }
 
-    /// The stream in which a logged subscription resumes.
-    pub(crate) fn logged_stream(&self) -> &str {
+    /// The stream in which a logged subscription resumes at an older engine, if the user has named one.
+    pub(crate) fn logged_stream(&self) -> Option<&str> {
         match (&self.start, &self.stream) {
-            (Start::At(position), _) => &position.stream,
-            (_, Some(stream)) => stream,
-            _ => &self.resume_stream,
+            (Start::At(position), _) => Some(&position.stream),
+            (_, Some(stream)) => Some(stream),
+            _ => self.resume_stream.as_deref(),
         }
     }
 

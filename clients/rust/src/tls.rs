@@ -22,7 +22,6 @@ const WRITE_BYTES: usize = 64 << 10;
 const READ_BYTES: usize = 64 << 10;
 /// Interval between attempts to read while another thread does.
 const OTHER_READS: Duration = Duration::from_millis(10);
-const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Certificates by which a client and its engine recognize each other. Files in PEM form are read for each connection, so that renewed ones are
 /// used without a restart.
@@ -123,7 +122,7 @@ impl Tls {
             Failure::Final(error) => error,
             Failure::Broken(reason) => Error::Socket(reason),
         };
-        let stream = self.connect(address).map_err(told)?;
+        let stream = self.connect(address, reconnect::CONNECT_TIMEOUT).map_err(told)?;
         let mut hello = Vec::new();
         encode_hello(&mut hello)?;
         let answered = stream.socket.set_read_timeout(Some(patience)).and_then(|()| {
@@ -137,12 +136,12 @@ impl Tls {
         }
     }
 
-    pub(crate) fn connect(&self, address: &str) -> Result<TlsStream, Failure> {
+    pub(crate) fn connect(&self, address: &str, timeout: Duration) -> Result<TlsStream, Failure> {
         let told = |what: String| Failure::Broken(format!("{address}: {what}"));
         let (name, config) = (self.name(address).map_err(told)?, self.config().map_err(told)?);
-        let mut socket = reconnect::connect(address)?;
-        socket.set_read_timeout(Some(HANDSHAKE_PATIENCE))?;
-        socket.set_write_timeout(Some(HANDSHAKE_PATIENCE))?;
+        let mut socket = reconnect::connect(address, timeout)?;
+        socket.set_read_timeout(Some(timeout))?;
+        socket.set_write_timeout(Some(timeout))?;
         let mut session = ClientConnection::new(Arc::new(config), name).map_err(failure)?;
         session.set_buffer_limit(None);
         while session.is_handshaking() {

@@ -29,8 +29,8 @@ pub enum Delivery {
     Gap(Gap),
     /// Number of live events that the engine dropped because they were not read in time.
     Dropped(u64),
-    /// The subscription resumed after a broken connection, and events may be missing here: because it is live, or because the engine had cut off
-    /// the end of its log after a crash (`is_truncated`).
+    /// The subscription resumed after a broken connection, and events may be missing here: because it is live, because it read a stream of
+    /// another node's own log, or because the engine had cut off the end of its log after a crash (`is_truncated`).
     Reconnected {
         is_truncated: bool,
     },

@@ -4,7 +4,7 @@
 //! pieces.
 
 use eventstream_protocol::control::{self, DONE};
-pub(crate) use eventstream_protocol::control::{ACK, DROPPED, ERROR, GAP, OK, TAKEN_OVER};
+pub(crate) use eventstream_protocol::control::{ACK, DROPPED, ERROR, GAP, HEARTBEAT, OK, TAKEN_OVER};
 use eventstream_protocol::{FLAG_DELIVERY, FLAGS_RESERVED, HEADER_BYTES, LENGTH_BYTES, STATUS_DUPLICATE, VERSION};
 use serde_json::{Map, Value, json};
 
@@ -121,8 +121,8 @@ pub(crate) fn encode_hello(out: &mut Vec<u8>) -> Result<(), Error> {
 }
 
 /// A further greeting, for engines that list `announce` among their features: the notices that this client understands.
-pub(crate) fn encode_announcement(out: &mut Vec<u8>) -> Result<(), Error> {
-    let payload = json!({"version": VERSION, "client": "eventstream-rust", "features": ["taken_over"]});
+pub(crate) fn encode_announcement(out: &mut Vec<u8>, notices: &[&str]) -> Result<(), Error> {
+    let payload = json!({"version": VERSION, "client": "eventstream-rust", "features": notices});
     encode_control(out, control::HELLO, payload.to_string().as_bytes())
 }
 

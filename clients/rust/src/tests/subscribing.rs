@@ -28,10 +28,10 @@ impl Core {
     /// What was asked, which is answered so.
     fn connect_and(&mut self, answer: &[u8]) -> Result<Value, Failure> {
         self.0.connection_made(None)?;
+        self.0.receive(&greeting())?;
         let frames = Decoder::default().feed(&self.0.take_output())?;
         let [hello, asked] = &frames[..] else { panic!("{frames:?}") };
         assert_eq!((hello.topic.as_str(), asked.topic.as_str()), ("$esc/hello", "$esc/subscribe"));
-        self.0.receive(&greeting())?;
         self.0.receive(answer)?;
         Ok(serde_json::from_slice(&asked.payload).unwrap())
     }
