@@ -4,7 +4,7 @@ pub struct Operation {
     #[prost(message, optional, tag = "1")]
     pub hello: ::core::option::Option<Hello>,
     /// Without it, only the state is wanted.
-    #[prost(oneof = "operation::What", tags = "2, 3, 4, 5, 20, 6, 7")]
+    #[prost(oneof = "operation::What", tags = "2, 3, 4, 5, 30, 6, 7")]
     pub what: ::core::option::Option<operation::What>,
 }
 /// Nested message and enum types in `Operation`.
@@ -25,7 +25,7 @@ pub mod operation {
         #[prost(uint64, tag = "5")]
         TransferLead(u64),
         /// Passes a request to the program that runs the node.
-        #[prost(bytes, tag = "20")]
+        #[prost(bytes, tag = "30")]
         ProgramRequest(::prost::bytes::Bytes),
         /// Logs an entry without events.
         #[prost(bool, tag = "6")]
@@ -50,7 +50,7 @@ pub struct NodeState {
     #[prost(string, tag = "1")]
     pub role: ::prost::alloc::string::String,
     /// To `program_request`, in place of all other fields. Empty from a node that does not know the request.
-    #[prost(bytes = "bytes", tag = "20")]
+    #[prost(bytes = "bytes", tag = "30")]
     pub program_response: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "2")]
     pub term: u64,

@@ -67,7 +67,10 @@ impl NodeLink {
             let silent = peer.and_then(|peer| peer.link.last_contact).map(|last| last.elapsed().as_millis());
             ClusterMember {
                 node: *id,
-                address: peer.map_or(&member.address, |peer| &peer.link.address).clone(),
+                address: self
+                    .get()
+                    .and_then(|node| node.operator().address_of(*id))
+                    .unwrap_or_else(|| member.address.clone()),
                 votes: member.votes,
                 connected: *id == status.node || peer.is_some_and(|peer| peer.link.is_connected),
                 silent_ms: silent.and_then(|silent| u64::try_from(silent).ok()),

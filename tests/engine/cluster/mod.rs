@@ -1,10 +1,12 @@
 //! Events of replicated topics are on all nodes, once and in the same order, whatever happens to some of them.
 
+mod clients;
 mod failovers;
 mod hosts;
 mod members;
 mod names;
 mod nodes;
+mod operators;
 mod partition;
 mod recovery;
 mod senders;

@@ -76,6 +76,19 @@ impl Cluster {
         Self::at(free_addresses(count), more, |_| Setup::default())
     }
 
+    /// The first nodes, with their admin ports open.
+    pub fn with_http(count: usize) -> Self {
+        Self::at(free_addresses(count), "", |_| Setup::default().with_http())
+    }
+
+    /// Replaces text in the configuration of a node's next start, which gets another TCP port.
+    pub fn reconfigure(&mut self, node: usize, from: &str, to: &str) {
+        let file = self.folders[node].path().with_extension("yaml");
+        let config = fs::read_to_string(&file).expect("it was written").replace(from, to);
+        fs::write(file, &config).expect("the folder is ours");
+        self.setups[node] = Setup::default().same_tcp_port().config(&config);
+    }
+
     /// The same with each node on a host of its own.
     pub fn on_hosts(network: &Network, count: usize, more: &'static str) -> Self {
         let address = |host| format!("{}:7400", network::address(host)).parse().expect("an address");

@@ -1,6 +1,7 @@
 //! Both halves of the protocol against the bytes of its description, and their threads against an engine that does what a
 //! test says.
 
+mod failover;
 mod fake;
 mod ordinals;
 mod publishing;

@@ -79,6 +79,11 @@ impl Operator {
         self.shared.addresses.store(Arc::new(addresses));
     }
 
+    /// Returns the address that was set for a node, if any.
+    pub fn address_of(&self, node: u64) -> Option<String> {
+        self.shared.addresses.load().get(&node).cloned()
+    }
+
     /// The number of the directory of a node that waits to be added. On failure it says why, for an operator.
     pub fn newcomer(&self, node: u64, address: &str) -> Result<u64, String> {
         let (shared, address) = (self.shared.clone(), address.to_owned());

@@ -17,6 +17,9 @@ pub struct LayoutOptions {
     /// CPUs of the data threads, such as 1 or 2,3, instead of the configured ones.
     #[arg(long, value_delimiter = ',')]
     pub cpus: Option<Vec<u32>>,
+    /// Id of this host among cluster.nodes, instead of the configured one, so that all nodes can share one file.
+    #[arg(long, value_name = "ID")]
+    pub node: Option<u64>,
 }
 
 pub fn load(path: Option<&Path>) -> Result<Config, String> {
@@ -29,6 +32,13 @@ pub fn configured(options: &LayoutOptions) -> Result<Config, String> {
     if let Some(interface) = &options.iface {
         config.xdp.interface = Some(interface.clone());
         config.places.override_by("xdp.interface", "--iface");
+    }
+    if let Some(node) = options.node {
+        config.cluster.node = Some(node);
+        config.places.override_by("cluster.node", "--node");
+        if config.cluster.own_address().is_none() {
+            return Err(format!("--node {node}: cluster.nodes has no node with this id"));
+        }
     }
     if let Some(cpus) = &options.cpus {
         if config.layout.mode == LayoutMode::Explicit {
