@@ -129,6 +129,59 @@ tests:
         eval_time: 3m
         exp_samples: [{labels: '{alertname="EventStreamWorkerStalled", instance="bad"}', value: 1}]
 
+  - name: no leader, and a short election
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_cluster_unavailable{reason="no_leader", instance="bad"}', values: '0 1x5'}
+      - {series: 'eventstream_cluster_unavailable{reason="no_leader", instance="good"}', values: '0 0 0 1 0'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{alertname="EventStreamClusterNoLeader", instance="bad"}', value: 1}]
+
+  - name: a node that has stopped replicating
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_cluster_unavailable{reason="failed", instance="bad"}', values: '0 1x5'}
+      - {series: 'eventstream_cluster_unavailable{reason="failed", instance="good"}', values: '0x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{alertname="EventStreamClusterNodeUnavailable", instance="bad"}', value: 1}]
+
+  - name: a missing member, which also lags, and one that restarts
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_cluster_member_connected{node="2", instance="bad"}', values: '0x10'}
+      - {series: 'eventstream_cluster_member_lag_entries{node="2", instance="bad"}', values: '5000x10'}
+      - {series: 'eventstream_cluster_member_connected{node="2", instance="good"}', values: '1x5 0 0 1'}
+    promql_expr_test:
+      - expr: count by (alertname, instance, node) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{labels: '{alertname="EventStreamClusterMemberMissing", instance="bad", node="2"}', value: 1}]
+
+  - name: a member that lags, and one that catches up
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_cluster_member_connected{node="2", instance="bad"}', values: '1x10'}
+      - {series: 'eventstream_cluster_member_lag_entries{node="2", instance="bad"}', values: '5000x10'}
+      - {series: 'eventstream_cluster_member_connected{node="2", instance="good"}', values: '1x10'}
+      - {series: 'eventstream_cluster_member_lag_entries{node="2", instance="good"}', values: '5000x3 4x6'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{labels: '{alertname="EventStreamClusterMemberLags", instance="bad"}', value: 1}]
+
+  - name: certificates with 13 and 15 days left
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_cluster_certificate_expiry_timestamp_seconds{instance="bad"}', values: '1123200x5'}
+      - {series: 'eventstream_cluster_certificate_expiry_timestamp_seconds{instance="good"}', values: '1296000x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{alertname="EventStreamClusterCertificateExpires", instance="bad"}', value: 1}]
+
   - name: a queue without XDP, one with it, and an engine without an interface
     interval: 1m
     input_series:

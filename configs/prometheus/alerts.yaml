@@ -76,6 +76,48 @@ groups:
           summary: "Subscription {{ $labels.name }} ({{ $labels.kind }}) is {{ $value | humanize }} events behind, and does not catch up."
           description: "`eventstream subscriptions list` shows its members. Events that the log's retention removes are lost to it."
 
+  - name: eventstream-cluster
+    rules:
+      - alert: EventStreamClusterNoLeader
+        expr: eventstream_cluster_unavailable{reason="no_leader"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: This node knows no leader, so events of replicated topics wait or become dead letters.
+          description: "`eventstream cluster status` names the missing nodes. Start them, or repair the network."
+
+      - alert: EventStreamClusterNodeUnavailable
+        expr: eventstream_cluster_unavailable{reason!="no_leader"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "This node cannot serve the replicated stream: {{ $labels.reason }}."
+          description: "`eventstream cluster status` on this node shows the cause."
+
+      - alert: EventStreamClusterMemberMissing
+        expr: eventstream_cluster_member_connected == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} is unreachable, so the cluster survives one failure less.
+          description: Start its engine. If its disk is lost, run `eventstream cluster replace`.
+
+      - alert: EventStreamClusterMemberLags
+        # A missing member has its own alert.
+        expr: eventstream_cluster_member_lag_entries > 1000 and eventstream_cluster_member_connected == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} is {{ $value | humanize }} log entries behind the leader.
+          description: "`eventstream cluster status` shows its write latency. Check its disk and its network."
+
+      - alert: EventStreamClusterCertificateExpires
+        expr: eventstream_cluster_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate of cluster.tls expires in less than 14 days, or has expired.
+          description: Other nodes will refuse new connections with it. Replace the files, then run `eventstream reload`.
+
   - name: eventstream-engine
     rules:
       - alert: EventStreamDiskNearlyFull

@@ -13,6 +13,7 @@ use serde_json::Value;
 use container::Container;
 
 const MANIFESTS: &str = "configs/kubernetes/eventstream.yaml";
+const CLUSTER_MANIFESTS: &str = "configs/kubernetes/cluster.yaml";
 /// The current release, and the oldest one that is supported.
 const RELEASES: [&str; 2] = ["1.37", "1.35"];
 /// Brings the schemas of all releases up to its own version.
@@ -40,7 +41,7 @@ fn manifests_are_valid_for_each_supported_release() {
         Ok(validator) => validator,
         Err(reason) => return skipped("manifests_are_valid_for_each_supported_release", &reason.to_string()),
     };
-    let text = manifests();
+    let text = manifests() + "---\n" + &fs::read_to_string(workspace_root().join(CLUSTER_MANIFESTS)).unwrap();
     for release in RELEASES {
         let (is_valid, said) = validated(&validator, release, &text);
         // A kind without a schema would only be a warning.
@@ -51,6 +52,28 @@ fn manifests_are_valid_for_each_supported_release() {
             let (is_valid, said) = validated(&validator, release, &text.replace(right, wrong));
             assert!(!is_valid && said.contains("daemonset/eventstream"), "{wrong}: {said}");
         }
+    }
+}
+
+#[test]
+fn each_pod_of_the_stateful_set_is_a_node_of_its_configuration() {
+    let text = fs::read_to_string(workspace_root().join(CLUSTER_MANIFESTS)).unwrap();
+    let manifests: Vec<Value> = serde_saphyr::from_multiple(&text).unwrap();
+    let of_kind = |kind: &str| manifests.iter().find(|manifest| manifest["kind"] == kind).unwrap();
+    let config = of_kind("ConfigMap")["data"]["eventstream.yaml"].as_str().unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("eventstream.yaml");
+    fs::write(&file, config).unwrap();
+    let Value::Object(set) = of_kind("StatefulSet") else { panic!("not an object") };
+    let [name, namespace] = ["name", "namespace"].map(|key| set["metadata"][key].as_str().unwrap());
+    let service = set["spec"]["serviceName"].as_str().unwrap();
+    let first = set["spec"]["ordinals"]["start"].as_u64().unwrap();
+    let pods = first..first + set["spec"]["replicas"].as_u64().unwrap();
+    for node in first..=pods.end {
+        let entry = format!("{{id: {node}, address: '{name}-{node}.{service}.{namespace}.svc:7400'}}");
+        let mut plan = std::process::Command::new(eventstream_tests::binaries::engine());
+        let output = plan.args(["topology", "--node", &node.to_string(), "--config"]).arg(&file).output().unwrap();
+        assert_eq!([config.contains(&entry), output.status.success()], [pods.contains(&node); 2], "{output:?}");
     }
 }
 

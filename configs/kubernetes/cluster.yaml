@@ -1,0 +1,190 @@
+# Three engines that replicate topics: kubectl apply --filename configs/kubernetes/cluster.yaml
+#
+# Change the image, and in the ConfigMap the topics. docs/cluster.md explains the cluster, docs/kubernetes.md these manifests.
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: eventstream-cluster
+  labels:
+    pod-security.kubernetes.io/enforce: restricted
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: eventstream
+  namespace: eventstream-cluster
+data:
+  # configs/default.yaml explains every key.
+  eventstream.yaml: |
+    listen: {tcp_address: 0.0.0.0}
+    admin: {address: 0.0.0.0}
+    # Only the NetworkPolicy protects the ports. For more, mount a Secret and set tls, access.users_file and cluster.tls.
+    access: {allow_anonymous: true}
+    control: {socket: /run/eventstream/control.sock}
+    storage: {directory: /var/lib/eventstream}
+    log: {format: json}
+    cluster:
+      topics: ['orders/#']
+      # Each pod overrides this with --node.
+      node: 1
+      listen: 0.0.0.0:7400
+      nodes:
+        - {id: 1, address: 'eventstream-1.eventstream.eventstream-cluster.svc:7400'}
+        - {id: 2, address: 'eventstream-2.eventstream.eventstream-cluster.svc:7400'}
+        - {id: 3, address: 'eventstream-3.eventstream.eventstream-cluster.svc:7400'}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: eventstream
+  namespace: eventstream-cluster
+spec:
+  clusterIP: None
+  # A pod is ready only when there is a leader, and an election needs the pods' names.
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: eventstream
+  ports:
+    - {name: clients, port: 8081}
+    - {name: admin, port: 8080}
+    - {name: peers, port: 7400}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: eventstream
+  namespace: eventstream-cluster
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: eventstream
+  policyTypes: [Ingress]
+  ingress:
+    # Anything that reaches this port can change the replicated stream.
+    - ports: [{port: 7400}]
+      from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: eventstream
+    - ports: [{port: 8080}, {port: 8081}, {port: 8082, protocol: UDP}]
+      from:
+        - namespaceSelector:
+            matchLabels:
+              eventstream-client: "true"
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: eventstream
+  namespace: eventstream-cluster
+spec:
+  # Two of three are a majority.
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: eventstream
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: eventstream
+  namespace: eventstream-cluster
+spec:
+  serviceName: eventstream
+  replicas: 3
+  # Node ids start at 1.
+  ordinals:
+    start: 1
+  # No pod becomes ready before all three have started once.
+  podManagementPolicy: Parallel
+  # Time for a restarted node to catch up before an update stops the next one.
+  minReadySeconds: 30
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: eventstream
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: eventstream
+    spec:
+      automountServiceAccountToken: false
+      # drain.timeout_ms, and up to 40 s for the event log's last sync.
+      terminationGracePeriodSeconds: 60
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/name: eventstream
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: eventstream
+          image: eventstream:latest
+          imagePullPolicy: IfNotPresent
+          args: [run, --quiet, --config, /etc/eventstream/eventstream.yaml, --node, $(NODE)]
+          env:
+            - name: NODE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
+          ports:
+            - {name: admin, containerPort: 8080}
+            - {name: clients, containerPort: 8081}
+            - {name: events, containerPort: 8082, protocol: UDP}
+            - {name: peers, containerPort: 7400}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          resources:
+            requests:
+              cpu: "1"
+              memory: 1Gi
+            limits:
+              memory: 2Gi
+          # After a crash the engine reads the end of its event log before it answers.
+          startupProbe:
+            httpGet: {port: 8080, path: /livez}
+            periodSeconds: 2
+            failureThreshold: 300
+          livenessProbe:
+            httpGet: {port: 8080, path: /livez}
+            periodSeconds: 10
+            timeoutSeconds: 5
+          readinessProbe:
+            httpGet: {port: 8080, path: /readyz}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          volumeMounts:
+            - name: configuration
+              mountPath: /etc/eventstream
+              readOnly: true
+            - name: data
+              mountPath: /var/lib/eventstream
+            - name: control
+              mountPath: /run/eventstream
+      volumes:
+        - name: configuration
+          configMap:
+            name: eventstream
+        - name: control
+          emptyDir:
+            medium: Memory
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests:
+            # cluster.retention_bytes, storage.retention_bytes and the dead letters.
+            storage: 32Gi
