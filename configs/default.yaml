@@ -463,7 +463,7 @@ cluster:
   node: null
 
   # The first members, the same list on each: three, or five to survive the loss of two. An id belongs to one data directory for ever.
-  # For example {id: 1, address: 10.0.0.1:7400}
+  # Later, an entry overrides the address that its node joined with. For example {id: 1, address: 10.0.0.1:7400}
   # up to 7 nodes
   nodes: []
 
@@ -488,6 +488,7 @@ cluster:
   election_timeout_ms: 1000
 
   # TLS between the nodes. Without it, whatever reaches the port can change the stream: then only the nodes may reach it.
+  # A reload reads the files again.
   tls:
     # This node's certificate in PEM form, for the host in its address.
     # null or an absolute path
