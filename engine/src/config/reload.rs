@@ -14,6 +14,7 @@ const LIVE: [&str; 13] = [
     "udp.allow",
     "tls",
     "admin.tls",
+    "cluster.tls",
     "access",
     "cluster.retention_bytes",
     "control.evaluate_ms",
@@ -61,6 +62,7 @@ pub fn diff_reload(old: &Config, new: &Config) -> ReloadDiff {
     let switched = [
         ("tls.", old.tls.is_on() != new.tls.is_on()),
         ("admin.tls.", old.admin.tls.is_on() != new.admin.tls.is_on()),
+        ("cluster.tls.", old.cluster.tls.cert_file.is_some() != new.cluster.tls.cert_file.is_some()),
         ("access.", old.access.is_on() != new.access.is_on()),
     ];
     for (section, _) in switched.into_iter().filter(|(_, is_switched)| *is_switched) {

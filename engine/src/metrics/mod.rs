@@ -18,6 +18,7 @@ pub use ledger::{
     Processed, Subscriptions, TcpFrames, Totals,
 };
 pub use report::{
-    ClusterMember, ClusterReport, DedupLevels, FrameLevels, IngestReport, InterfaceReport, MemoryReport, NapiReport,
-    PoolLevels, QueueReport, Rates, Report, RunnerReport, Traffic, TrafficShare, WorkerReport,
+    ClusterMember, ClusterReport, ClusterTrouble, DedupLevels, FrameLevels, IngestReport, InterfaceReport,
+    MemoryReport, NapiReport, PoolLevels, QueueReport, Rates, Report, RunnerReport, Traffic, TrafficShare,
+    WorkerReport,
 };

@@ -7,6 +7,7 @@ use eventstream_cluster::Retention;
 use eventstream_cluster::driver::{Handle, Maintenance};
 use eventstream_cluster::format::Member;
 
+use super::health::Health;
 use crate::config::{Config, Storage};
 use crate::metrics::{ClusterMember, ClusterReport};
 use crate::storage::TopicFilter;
@@ -35,6 +36,7 @@ struct Shared {
     maintenance: Arc<Maintenance>,
     /// As the forwarding agent saw it last.
     has_leader: AtomicBool,
+    health: Health,
 }
 
 impl NodeLink {
@@ -60,7 +62,15 @@ impl NodeLink {
         self.0.has_leader.load(Ordering::Relaxed)
     }
 
+    pub(super) fn health(&self) -> &Health {
+        &self.0.health
+    }
+
     pub fn report(&self) -> ClusterReport {
+        self.0.health.complete(self.raft_report())
+    }
+
+    fn raft_report(&self) -> ClusterReport {
         let Some(status) = self.get().map(|handle| handle.status()) else {
             return ClusterReport { role: "waiting".to_owned(), ..ClusterReport::default() };
         };
@@ -69,7 +79,10 @@ impl NodeLink {
             let silent = peer.and_then(|peer| peer.link.last_contact).map(|last| last.elapsed().as_millis());
             ClusterMember {
                 node: *id,
-                address: member.address.clone(),
+                address: self
+                    .get()
+                    .and_then(|node| node.operator().address_of(*id))
+                    .unwrap_or_else(|| member.address.clone()),
                 votes: member.votes,
                 connected: *id == status.node || peer.is_some_and(|peer| peer.link.is_connected),
                 silent_ms: silent.and_then(|silent| u64::try_from(silent).ok()),
@@ -91,12 +104,14 @@ impl NodeLink {
             refusals: status.refusals.clone(),
             failure: status.failure.clone(),
             corruption: self.0.maintenance.unrepaired(),
+            ..ClusterReport::default()
         }
     }
 
     /// Notes whether there is a leader.
     pub fn look(&self) {
         let status = self.get().map(|handle| handle.status());
+        status.iter().for_each(|status| self.0.health.watch(status));
         let has_leader = status.is_some_and(|status| status.leader.is_some() && status.failure.is_none());
         self.0.has_leader.store(has_leader, Ordering::Relaxed);
     }

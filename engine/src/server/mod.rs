@@ -25,6 +25,7 @@ mod control;
 mod duty;
 mod gate;
 mod handover;
+mod heartbeats;
 mod inputs;
 mod large_slots;
 mod listener;
@@ -51,6 +52,7 @@ pub use self::acks::AckInlet;
 use self::connection::Connection;
 use self::control::Fault;
 pub use self::handover::{Accepted, Handover, RelayedPort};
+use self::heartbeats::Heartbeats;
 use self::inputs::Inbox;
 pub(crate) use self::inputs::{HandshakeThread, Handshakes, InputCertificates};
 pub use self::inputs::{LineListener, TcpChange};
@@ -207,6 +209,7 @@ pub struct TcpBackend {
     idle_timeout_ns: Option<Nanos>,
     connections: Slab,
     lists: Lists,
+    heartbeats: Heartbeats,
     reader: Reader,
     state: State,
     paused_at: Nanos,
@@ -257,6 +260,7 @@ impl TcpBackend {
             idle_timeout_ns: options.idle_timeout_ns,
             connections: Slab::new(options.max_connections + REFUSED_WAITING_MAX, options.agent, options.agents),
             lists: Lists::default(),
+            heartbeats: Heartbeats::new(),
             reader: Reader::new(&options, large, class_of, acks)?,
             state: State::Running,
             paused_at: 0,

@@ -245,6 +245,7 @@ pub(crate) fn open(
         let backend = TcpBackend::bind(options, large, class_of, inlet).map_err(EngineError)?;
         let mut backend = backend.admitted_by(context.admission.clone()).with_replicated(context.replicated.clone());
         backend = backend.with_handshakes(context.handshakes.clone());
+        backend = backend.with_cluster(context.node.clone());
         if let Some(access) = &context.access {
             backend = backend.guarded_by(access.clone());
         }

@@ -5,6 +5,7 @@
 //!                ├► nic     queues, RSS, rings, offloads, MTU, interrupts
 //!                ├► disk    sync time, space
 //!                ├► process the user and files of the systemd service, or of this shell
+//!                ├► cluster what the running node reports
 //!                └► layout  what the plan refuses or notes
 //! ```
 //!
@@ -12,6 +13,7 @@
 
 mod cgroup;
 mod check;
+mod cluster;
 mod disk;
 mod host;
 mod nic;
@@ -61,6 +63,7 @@ pub fn run(options: &DoctorOptions) -> Result<ExitCode, String> {
     checks.extend(host::checks(&config, &plan, service));
     checks.extend(nic::checks(&config, &machine));
     checks.extend(disk::checks(&config));
+    checks.extend(cluster::check(&config));
     checks.extend(layout(&config, &plan));
     // Last, because the checks above see more as root.
     checks.extend(process::assume(&config, config_file, service));

@@ -44,6 +44,11 @@ pub fn of_run(config: &Config, config_file: Option<&Path>, report: Option<&Path>
     for input in config.inputs.iter().filter_map(|input| input.stream.tls.as_ref()) {
         named.extend(tls(input, ["inputs: tls.cert_file", "inputs: tls.key_file", "inputs: tls.client_ca_file"]));
     }
+    if config.cluster.is_on() {
+        named.extend(read("cluster.tls.cert_file", config.cluster.tls.cert_file.as_deref()));
+        named.extend(read("cluster.tls.key_file", config.cluster.tls.key_file.as_deref()));
+        named.extend(read("cluster.tls.ca_file", config.cluster.tls.ca_file.as_deref()));
+    }
     named.extend(read("access.users_file", config.access.users_file.as_deref()));
     named.extend(report.map(|path| to_write("--report", path)));
     // The socket is made there, and removed at the end.
