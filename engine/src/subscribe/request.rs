@@ -57,6 +57,7 @@ pub struct ConsumerOptions {
     pub by_topic: bool,
     pub max_in_flight: u32,
     pub ack_wait: Duration,
+    /// 0 means no limit.
     pub max_deliveries: u8,
 }
 
@@ -283,7 +284,7 @@ fn kept(wire: &Wire) -> Result<Option<ConsumerOptions>, String> {
         by_topic: wire.key.is_some(),
         max_in_flight: within("max_in_flight", wire.max_in_flight, 1_024, 1..=65_536)?,
         ack_wait: Duration::from_millis(within("ack_wait_ms", wire.ack_wait_ms, 30_000, 100..=86_400_000)?.into()),
-        max_deliveries: within("max_deliveries", max_deliveries, 5, 1..=255)? as u8,
+        max_deliveries: within("max_deliveries", max_deliveries, 5, 0..=255)? as u8,
     }))
 }
 

@@ -146,7 +146,7 @@ impl DurableConsumers {
             self.convoys.matcher.add(&consumer.filter, id);
         }
         let ack_wait = options.is_group.then_some(options.ack_wait.as_nanos() as Nanos);
-        let max_deliveries = options.is_group.then_some(options.max_deliveries);
+        let max_deliveries = options.is_group.then_some(options.max_deliveries).filter(|most| *most > 0);
         consumer.pending.join(Member::new(key, options.max_in_flight, ack_wait, max_deliveries));
         self.members.insert(key, id);
         self.agenda.wake(id, consumer);
