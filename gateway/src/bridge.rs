@@ -2,32 +2,33 @@
 //!
 //! - **Order**: the events of a topic go through one lane, one batch after the other.
 //! - **A target that is down or slow**: its events wait. The keeper asks the engine for more time before `ack_wait_ms` is over, so that it
-//!   neither gives them to another gateway nor makes dead letters of them. The engine delivers no more than `max_in_flight`.
+//!   does not give them to another gateway. The group has no delivery limit, so neither timeouts nor restarts make dead letters.
+//!   The engine delivers no more than `max_in_flight`.
 //! - **The end**: the reader stops, the writers finish what they have if the target takes it, and the engine hears what is done.
 
-use std::borrow::Cow;
 use std::hash::BuildHasher as _;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use eventstream_client::{Delivery, Endpoint, Error, Event, Handle, Subscriber};
 use foldhash::quality::RandomState;
 use tokio::sync::mpsc;
 
 use crate::config::{self, Config};
-use crate::item::Item;
+use crate::item::{Item, UniqueTimes};
 use crate::lane::Lane;
+use crate::policy::{Evidence, Outcomes, Policy};
 use crate::status::Status;
-use crate::target::{self, Target, Verdict};
+use crate::target::{self, Target};
 
 /// What does not come within this time is not at hand.
 const AT_HAND: Duration = Duration::from_millis(1);
 /// How often the reader looks whether it has to stop.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// The time before a failed batch is sent again doubles from the first to the last.
-const RETRY_AFTER: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];
+/// Payload bytes that a bridge may hold even with small batches, so that a blocked topic does not stop the others at once.
+const HELD_BYTES_MIN: usize = 8 << 20;
 /// Events for which the keeper asks at once: their requests fit into a socket's buffer.
 const ASKED_TOGETHER: usize = 512;
 
@@ -129,7 +130,15 @@ struct Running {
 impl Running {
     /// Until it has to stop, or cannot go on.
     fn run(&self, targets: Vec<Box<dyn Target>>) -> Result<(), String> {
-        let subscriber = Subscriber::connect(&self.endpoint, self.config.subscription(), None);
+        let subscribe =
+            |most| Subscriber::connect(&self.endpoint, self.config.subscription().max_deliveries(most), None);
+        let subscriber = match subscribe(0) {
+            // Older engines have no unlimited deliveries.
+            Err(Error::SubscriptionRefused { message, .. }) if message.contains("max_deliveries") => {
+                subscribe(u8::MAX.into())
+            }
+            subscriber => subscriber,
+        };
         let mut subscriber = subscriber.map_err(|error| error.to_string())?;
         let _ = self.status.subscription.set(subscriber.handle());
         let left_out = subscriber.left_out();
@@ -141,15 +150,12 @@ impl Running {
             );
         }
         let mut writers = Vec::new();
+        let evidence = Arc::new(Evidence::new(targets.len(), self.config.max_rejected_percent));
         for (number, target) in targets.into_iter().enumerate() {
-            let writer = Writer {
-                number,
-                lane: self.status.lanes[number].clone(),
-                status: self.status.clone(),
-                engine: subscriber.handle(),
-                stop: self.stop.clone(),
-            };
-            writers.push(spawn("writer", move || writer.run(target))?);
+            let reporter = Reporter { status: self.status.clone(), engine: subscriber.handle() };
+            let policy = Policy::new(target, reporter, number, self.config.batch(), evidence.clone());
+            let status = self.status.clone();
+            writers.push(spawn("writer", move || write(policy, &status, number))?);
         }
         let (status, engine, stop) = (self.status.clone(), subscriber.handle(), self.stop.clone());
         let every = self.config.ack_wait() / 4;
@@ -166,7 +172,11 @@ impl Running {
         let stream = subscriber.stream().unwrap_or_else(|| "default".to_owned());
         let (hasher, mut patience) = (RandomState::default(), AT_HAND);
         let mut by_lane = vec![Vec::new(); self.status.lanes.len()];
+        let mut times: Vec<_> = by_lane.iter().map(|_| UniqueTimes::default()).collect();
+        let mut items = Vec::new();
         while !self.stop.is_requested() {
+            self.wait_for_room();
+            self.status.lanes.iter().for_each(|lane| lane.forget_stored());
             let mut next = subscriber.next_within(patience).map_err(|error| error.to_string())?;
             patience = if next.is_some() { AT_HAND } else { LOOK_EVERY };
             // The engine waits, too, until it hears that events are done.
@@ -184,13 +194,18 @@ impl Running {
                 }
                 next = subscriber.next_within(Duration::ZERO).map_err(|error| error.to_string())?;
             }
-            for (lane, events) in self.status.lanes.iter().zip(&mut by_lane).filter(|(_, events)| !events.is_empty()) {
+            let lanes = self.status.lanes.iter().zip(&mut times).zip(&mut by_lane);
+            for ((lane, times), events) in lanes.filter(|(_, events)| !events.is_empty()) {
                 let log = subscriber.log().ok_or("the engine does not name its event log: use a newer engine")?;
                 // Copies, so that the threads do not all count references in one place.
                 let (log, stream) = (Arc::<str>::from(&*log), Arc::<str>::from(&*stream));
-                self.status.read.fetch_add(events.len() as u64, Ordering::Relaxed);
-                self.wait_for_room(events.iter().map(|event| event.payload.len() as u64).sum());
-                lane.push(events.drain(..).map(|event| Arc::new(Item::new(event, log.clone(), stream.clone()))));
+                items.extend(
+                    events.drain(..).map(|event| Arc::new(Item::new(event, log.clone(), stream.clone(), times))),
+                );
+                lane.remove_known(&mut items);
+                self.status.read.fetch_add(items.len() as u64, Ordering::Relaxed);
+                self.status.held_bytes.fetch_add(payload_bytes(&items), Ordering::Relaxed);
+                lane.push(items.drain(..));
             }
         }
         Ok(())
@@ -206,16 +221,15 @@ impl Running {
     }
 
     /// Keeps the memory bounded: events that wait have as many bytes as one batch under way and one that fills, for each lane.
-    fn wait_for_room(&self, bytes: u64) {
+    fn wait_for_room(&self) {
         let held = &self.status.held_bytes;
-        let most = 2 * (self.config.lanes * self.config.batch().bytes) as u64;
+        let most = (2 * self.config.lanes * self.config.batch().bytes).max(HELD_BYTES_MIN) as u64;
         while held.load(Ordering::Relaxed) > most {
             self.hurry();
             if self.stop.wait(AT_HAND) {
                 break;
             }
         }
-        held.fetch_add(bytes, Ordering::Relaxed);
     }
 
     fn hurry(&self) {
@@ -223,70 +237,47 @@ impl Running {
     }
 }
 
-/// Writes the events of one lane.
-struct Writer {
-    number: usize,
-    lane: Arc<Lane>,
-    status: Arc<Status>,
-    engine: Handle,
-    stop: Arc<Stop>,
+fn payload_bytes(items: &[Arc<Item>]) -> u64 {
+    items.iter().map(|item| item.event.payload.len() as u64).sum()
 }
 
-impl Writer {
-    fn run(&self, mut target: Box<dyn Target>) {
-        while let Some(items) = self.lane.next_batch() {
-            if !self.write(target.as_mut(), &items) {
-                return;
-            }
-            self.lane.finish(items.len());
-        }
+/// Writes the events of one lane until it is closed. Events that are still held then are redelivered after the next start.
+fn write(mut policy: Policy<Reporter>, status: &Status, number: usize) {
+    let lane = &status.lanes[number];
+    while let Some(items) = lane.next_batch(policy.retry_at()) {
+        policy.deliver(&items, Instant::now());
+        status.note(number, policy.obstacle().as_deref());
+        lane.release_settled();
+    }
+}
+
+/// Reports the outcomes of events to the engine, and counts them.
+struct Reporter {
+    status: Arc<Status>,
+    engine: Handle,
+}
+
+impl Outcomes for Reporter {
+    fn stored(&self, items: &[Arc<Item>]) {
+        items.iter().for_each(|item| item.mark_stored());
+        self.status.held_bytes.fetch_sub(payload_bytes(items), Ordering::Relaxed);
+        self.status.delivered.fetch_add(items.len() as u64, Ordering::Relaxed);
+        self.told(self.engine.done(&items.iter().map(|item| &item.event).collect::<Vec<_>>()));
     }
 
-    /// Sends the events until each is delivered or rejected. False: it has to stop, and the target takes nothing.
-    fn write(&self, target: &mut dyn Target, items: &[Arc<Item>]) -> bool {
-        let mut left = Cow::Borrowed(items);
-        let mut pause = RETRY_AFTER[0];
-        loop {
-            let verdicts = target::deliver(target, &left);
-            let later = self.settle(&left, &verdicts);
-            self.status.note(self.number, later.as_deref());
-            if later.is_none() {
-                return true;
-            }
-            left.to_mut().retain(|item| !item.is_settled());
-            if self.stop.wait(pause) {
-                return false;
-            }
-            pause = (2 * pause).min(RETRY_AFTER[1]);
-        }
+    fn rejected(&self, item: &Item, reason: &str) {
+        item.mark_rejected();
+        self.status.held_bytes.fetch_sub(item.event.payload.len() as u64, Ordering::Relaxed);
+        self.status.note_rejected(item, reason);
+        self.told(self.engine.reject(&item.event, reason));
     }
 
-    /// Tells the engine what became of events. Returns why others have to be sent again.
-    fn settle(&self, items: &[Arc<Item>], verdicts: &[Verdict]) -> Option<String> {
-        let (mut done, mut later): (Vec<&Event>, _) = (Vec::with_capacity(items.len()), None);
-        let mut settled_bytes = 0;
-        for (item, verdict) in items.iter().zip(verdicts) {
-            if !matches!(verdict, Verdict::Later(_)) {
-                item.settle();
-                settled_bytes += item.event.payload.len() as u64;
-            }
-            match verdict {
-                Verdict::Done => done.push(&item.event),
-                Verdict::Refused(reason) => {
-                    self.status.rejected.fetch_add(1, Ordering::Relaxed);
-                    self.told(self.engine.reject(&item.event, reason));
-                }
-                Verdict::Later(reason) => later = Some(reason.clone()),
-            }
-        }
-        self.status.held_bytes.fetch_sub(settled_bytes, Ordering::Relaxed);
-        self.status.delivered.fetch_add(done.len() as u64, Ordering::Relaxed);
-        if !done.is_empty() {
-            self.told(self.engine.done(&done));
-        }
-        later
+    fn failed_attempt(&self) {
+        self.status.failed_attempts.fetch_add(1, Ordering::Relaxed);
     }
+}
 
+impl Reporter {
     /// An engine that did not hear of it delivers the event again.
     fn told(&self, result: Result<(), Error>) {
         if let Err(error) = result {

@@ -12,13 +12,43 @@ pub struct Item {
     /// The identity of the log that it is from, and the stream in it.
     pub log: Arc<str>,
     pub stream: Arc<str>,
-    /// The engine has been told what became of it.
-    is_settled: AtomicBool,
+    /// The time from [`UniqueTimes`].
+    pub unique_time_ns: u64,
+    is_stored: AtomicBool,
+    is_rejected: AtomicBool,
+    was_seen_by_keeper: AtomicBool,
+}
+
+/// Gives each event a time of its own, although the engine gives one time to all events that it logs together.
+///
+/// The offset replaces the digits below a millisecond. So times increase with offsets, and a redelivered event gets the same time.
+#[derive(Default)]
+pub struct UniqueTimes {
+    /// The last event's millisecond, and the multiple of a million that offsets in it are counted from.
+    last: (u64, u64),
+}
+
+impl UniqueTimes {
+    pub fn of(&mut self, event: &Event) -> u64 {
+        const MILLION: u64 = 1_000_000;
+        let (millisecond, offset) = (event.received_time_ns / MILLION, event.offset.unwrap_or_default());
+        // Offsets that pass a million carry into the next millisecond, instead of stepping back.
+        if millisecond != self.last.0 || !(self.last.1..self.last.1 + 2 * MILLION).contains(&offset) {
+            self.last = (millisecond, offset - offset % MILLION);
+        }
+        millisecond * MILLION + (offset - self.last.1)
+    }
 }
 
 impl Item {
-    pub fn new(event: Event, log: Arc<str>, stream: Arc<str>) -> Self {
-        Self { event, log, stream, is_settled: AtomicBool::new(false) }
+    pub fn new(event: Event, log: Arc<str>, stream: Arc<str>, times: &mut UniqueTimes) -> Self {
+        let [is_stored, is_rejected, was_seen_by_keeper] = Default::default();
+        Self { unique_time_ns: times.of(&event), event, log, stream, is_stored, is_rejected, was_seen_by_keeper }
+    }
+
+    /// Returns the epoch and offset, which order the events of a stream.
+    pub fn position(&self) -> (u32, u64) {
+        (self.event.epoch, self.offset())
     }
 
     pub fn offset(&self) -> u64 {
@@ -32,13 +62,26 @@ impl Item {
         [&self.log, &self.stream, epoch.format(self.event.epoch), offset.format(self.offset())].join(".")
     }
 
-    pub fn settle(&self) {
-        // Relaxed: the lane's lock orders everything that depends on it.
-        self.is_settled.store(true, Ordering::Relaxed);
+    // All flags are Relaxed: the lane's lock orders everything that depends on them.
+    pub fn mark_stored(&self) {
+        self.is_stored.store(true, Ordering::Relaxed);
+    }
+
+    pub fn mark_rejected(&self) {
+        self.is_rejected.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_rejected(&self) -> bool {
+        self.is_rejected.load(Ordering::Relaxed)
     }
 
     pub fn is_settled(&self) -> bool {
-        self.is_settled.load(Ordering::Relaxed)
+        self.is_stored.load(Ordering::Relaxed) || self.is_rejected()
+    }
+
+    /// Returns whether the keeper has seen the event before.
+    pub fn mark_seen_by_keeper(&self) -> bool {
+        self.was_seen_by_keeper.swap(true, Ordering::Relaxed)
     }
 }
 
@@ -64,7 +107,14 @@ pub mod tests {
             received_time_ns: 1_700_000_000_123_456_789,
             sub: 1,
         };
-        Arc::new(Item::new(event, "0123".into(), "default".into()))
+        Arc::new(Item::new(event, "0123".into(), "default".into(), &mut UniqueTimes::default()))
+    }
+
+    #[test]
+    fn times_increase_when_offsets_pass_a_million() {
+        let mut times = UniqueTimes::default();
+        let found = [999_999, 1_000_000, 1_001_000].map(|offset| times.of(&item(offset, "a", b"").event));
+        assert_eq!(found, [1_700_000_000_123_999_999, 1_700_000_000_124_000_000, 1_700_000_000_124_001_000]);
     }
 
     #[test]

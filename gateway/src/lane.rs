@@ -4,11 +4,13 @@
 //!   long.
 //! - **Overload**: the engine delivers no more than the group's `max_in_flight` events that are not done, and the reader stops at a number of
 //!   bytes, so a lane needs no bound of its own.
-//! - **Invariant**: an event is held from its delivery until the writer has finished its batch.
+//! - **Invariant**: an event is held from its delivery until it is stored or rejected, and only once, however often the engine delivers it.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use foldhash::HashSet;
 
 use crate::item::Item;
 
@@ -30,10 +32,14 @@ pub struct Lane {
 
 #[derive(Default)]
 struct State {
-    /// In the order of their delivery. The first ones may be under way to the target.
-    held: VecDeque<Arc<Item>>,
-    /// How many were held at the last look of the keeper, and still are.
-    held_long: usize,
+    /// Events that the writer has not taken yet, in the order of their delivery.
+    queued: VecDeque<Arc<Item>>,
+    /// Events that the writer is sending, or holds for a retry.
+    taken: Vec<Arc<Item>>,
+    /// Positions of the events stored since the reader's last read from its socket. The client filters out older ones.
+    just_stored: Vec<(u32, u64)>,
+    /// The highest position that was ever pushed. Only an event up to it can be a redelivery.
+    newest: Option<(u32, u64)>,
     /// The next batch waits for no others.
     is_hurried: bool,
     is_closed: bool,
@@ -44,12 +50,32 @@ impl Lane {
         Self { batch, state: Mutex::default(), has_changed: Condvar::new() }
     }
 
+    /// Removes the events that the lane has already. The engine delivers them again after a restart or a timeout.
+    pub fn remove_known(&self, items: &mut Vec<Arc<Item>>) {
+        let mut state = self.lock();
+        let mut are_new = true;
+        for item in &*items {
+            are_new &= state.newest < Some(item.position());
+            state.newest = state.newest.max(Some(item.position()));
+        }
+        let Some(log) = items.first().filter(|_| !are_new).map(|item| item.log.clone()) else { return };
+        // A rejected event comes again when its dead letter is replayed.
+        let held = state.queued.iter().chain(&state.taken).filter(|item| item.log == log && !item.is_rejected());
+        let mut known: HashSet<_> = held.map(|item| item.position()).chain(state.just_stored.iter().copied()).collect();
+        items.retain(|item| known.insert(item.position()));
+    }
+
+    /// Must be called before each read from the engine's socket.
+    pub fn forget_stored(&self) {
+        self.lock().just_stored.clear();
+    }
+
     pub fn push(&self, items: impl IntoIterator<Item = Arc<Item>>) {
         let mut state = self.lock();
-        let before = state.held.len();
-        state.held.extend(items);
+        let before = state.queued.len();
+        state.queued.extend(items);
         // The writer waits for the first event of a batch, and then for the last.
-        if before == 0 || (before + 1..=state.held.len()).contains(&self.batch.events) {
+        if before == 0 || (before + 1..=state.queued.len()).contains(&self.batch.events) {
             self.has_changed.notify_one();
         }
     }
@@ -58,7 +84,7 @@ impl Lane {
     pub fn hurry(&self) {
         let mut state = self.lock();
         // Where nothing waits, the next event may wait for others.
-        state.is_hurried = !state.held.is_empty();
+        state.is_hurried = !state.queued.is_empty();
         self.has_changed.notify_one();
     }
 
@@ -68,19 +94,15 @@ impl Lane {
         self.has_changed.notify_one();
     }
 
-    pub fn len(&self) -> usize {
-        self.lock().held.len()
-    }
-
-    /// Waits for the next events, which stay held until [`finish`](Self::finish). `None`: there are none, and none will come.
-    pub fn next_batch(&self) -> Option<Vec<Arc<Item>>> {
+    /// Waits for the next events, or returns none at `retry_at`. `None`: the lane is closed, and all events have been taken.
+    pub fn next_batch(&self, retry_at: Option<Instant>) -> Option<Vec<Arc<Item>>> {
         let batch = &self.batch;
-        let is_empty = |state: &mut State| state.held.is_empty() && !state.is_closed;
-        let state = self.has_changed.wait_while(self.lock(), is_empty).unwrap_or_else(PoisonError::into_inner);
-        let deadline = Instant::now() + batch.wait;
-        let has_room = |state: &mut State| state.held.len() < batch.events && !state.is_hurried && !state.is_closed;
-        let left = deadline.saturating_duration_since(Instant::now());
-        let waited = self.has_changed.wait_timeout_while(state, left, has_room);
+        let is_empty = |state: &mut State| state.queued.is_empty() && !state.is_closed;
+        let until_retry = || retry_at.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()));
+        let waited = self.has_changed.wait_timeout_while(self.lock(), until_retry(), is_empty);
+        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let has_room = |state: &mut State| state.queued.len() < batch.events && !state.is_hurried && !state.is_closed;
+        let waited = self.has_changed.wait_timeout_while(state, batch.wait.min(until_retry()), has_room);
         let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         state.is_hurried = false;
         let mut bytes = 0;
@@ -88,23 +110,28 @@ impl Lane {
             bytes += item.event.payload.len();
             bytes <= batch.bytes || bytes == item.event.payload.len()
         };
-        let taken: Vec<_> = state.held.iter().take(batch.events).take_while(fits).cloned().collect();
-        (!taken.is_empty()).then_some(taken)
+        let count = state.queued.iter().take(batch.events).take_while(fits).count();
+        let items: Vec<_> = state.queued.drain(..count).collect();
+        state.taken.extend_from_slice(&items);
+        (count > 0 || !state.is_closed).then_some(items)
     }
 
-    /// The first `count` events are done, or rejected.
-    pub fn finish(&self, count: usize) {
-        let mut state = self.lock();
-        state.held.drain(..count);
-        state.held_long = state.held_long.saturating_sub(count);
+    /// Releases the events that are stored or rejected. The client must have been told their outcomes.
+    pub fn release_settled(&self) {
+        let State { taken, just_stored, .. } = &mut *self.lock();
+        taken.retain(|item| {
+            if item.is_settled() && !item.is_rejected() {
+                just_stored.push(item.position());
+            }
+            !item.is_settled()
+        });
     }
 
-    /// Events that have been held since the last call at least, and of which the engine has not heard.
+    /// Returns the unsettled events that were already held at the last call.
     pub fn held_long(&self) -> Vec<Arc<Item>> {
-        let mut state = self.lock();
-        let now = state.held.len();
-        let long = std::mem::replace(&mut state.held_long, now);
-        state.held.iter().take(long).filter(|item| !item.is_settled()).cloned().collect()
+        let state = self.lock();
+        let held = state.taken.iter().chain(&state.queued);
+        held.filter(|item| !item.is_settled() && item.mark_seen_by_keeper()).cloned().collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -130,12 +157,11 @@ mod tests {
         lane.push([item(4, "a", &[0; 99])]);
         lane.push([item(5, "a", &[0; 500])]);
         for expected in [&[0, 1, 2][..], &[3, 4], &[5]] {
-            let batch = lane.next_batch().unwrap();
+            let batch = lane.next_batch(None).unwrap();
             assert_eq!(offsets(&batch), expected);
-            lane.finish(batch.len());
         }
         lane.close();
-        assert!(lane.next_batch().is_none());
+        assert!(lane.next_batch(None).is_none());
     }
 
     #[test]
@@ -143,7 +169,7 @@ mod tests {
         let lane = Lane::new(Batch { wait: Duration::from_secs(3600), ..BATCH });
         lane.push([item(0, "a", b"")]);
         lane.hurry();
-        assert_eq!(offsets(&lane.next_batch().unwrap()), [0]);
+        assert_eq!(offsets(&lane.next_batch(None).unwrap()), [0]);
     }
 
     #[test]
@@ -152,11 +178,27 @@ mod tests {
         (0..3).for_each(|offset| lane.push([item(offset, "a", b"")]));
         assert!(lane.held_long().is_empty(), "they have just come");
         lane.push([item(3, "a", b"")]);
-        let batch = lane.next_batch().unwrap();
-        batch[1].settle();
+        let batch = lane.next_batch(None).unwrap();
+        batch[1].mark_stored();
         assert_eq!(offsets(&lane.held_long()), [0, 2]);
-        lane.finish(3);
-        assert_eq!(offsets(&lane.held_long()), [3]);
-        assert_eq!(lane.len(), 1);
+        lane.release_settled();
+        assert_eq!(offsets(&lane.held_long()), [0, 2, 3]);
+    }
+
+    #[test]
+    fn redelivered_events_are_removed_unless_they_were_rejected() {
+        let lane = Lane::new(BATCH);
+        let offer = |offered: &[u64]| {
+            let mut items = offered.iter().map(|offset| item(*offset, "a", b"")).collect();
+            lane.remove_known(&mut items);
+            lane.push(items.clone());
+            offsets(&items)
+        };
+        assert_eq!(offer(&[0, 1, 2, 3, 3]), [0, 1, 2, 3]);
+        let batch = lane.next_batch(None).unwrap();
+        batch[0].mark_stored();
+        batch[1].mark_rejected();
+        lane.release_settled();
+        assert_eq!(offer(&[0, 1, 2, 3, 4]), [1, 4]);
     }
 }

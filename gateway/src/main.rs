@@ -14,9 +14,11 @@
 //! item      an event, and its name among the events of all engines
 //! target    where events go: PostgreSQL, Kafka, NATS, HTTP
 //! lane      events that are not done, between the thread that reads and the one that writes
+//! policy    what happens after each kind of failure
 //! status    counters and obstacles, over HTTP
 //! bridge    reads, writes, and tells the engine what is done
 //! serve     HTTP, for clients that do not speak the engine's protocol
+//! check     --check-config
 //! ```
 //!
 //! **Invariant** of bridges: the engine is told that an event is done only after the target has confirmed it, and that it is rejected only after the
@@ -24,9 +26,11 @@
 #![forbid(unsafe_code)]
 
 mod bridge;
+mod check;
 mod config;
 mod item;
 mod lane;
+mod policy;
 mod serve;
 mod status;
 mod target;
@@ -38,12 +42,13 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
 use crate::bridge::{Bridges, Stop};
+use crate::check::Findings;
 use crate::config::{Config, Log, LogFormat, ServeConfig};
 
 #[global_allocator]
@@ -66,9 +71,8 @@ enum Command {
         /// YAML file. configs/gateway has examples.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
-        /// Check the file, and start nothing.
-        #[arg(long)]
-        check_config: bool,
+        #[command(flatten)]
+        check: CheckOptions,
     },
     /// Serves clients over HTTP until SIGINT or SIGTERM: publishing, server-sent events and WebSockets.
     ///
@@ -77,9 +81,8 @@ enum Command {
         /// YAML file. configs/gateway/serve.yaml is an example.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
-        /// Check the file, and start nothing.
-        #[arg(long)]
-        check_config: bool,
+        #[command(flatten)]
+        check: CheckOptions,
     },
     /// Prints a completion script for a shell.
     Completions {
@@ -94,6 +97,16 @@ enum Command {
     },
 }
 
+#[derive(Args, Clone, Copy)]
+struct CheckOptions {
+    /// Check the configuration and the files that it names, and start nothing. A missing file is a warning.
+    #[arg(long)]
+    check_config: bool,
+    /// With --check-config: treat warnings as errors.
+    #[arg(long, requires = "check_config")]
+    strict: bool,
+}
+
 /// Exit codes.
 const FAILED: u8 = 1;
 const INVALID: u8 = 2;
@@ -102,8 +115,8 @@ const STOP_WITHIN: Duration = Duration::from_secs(10);
 
 fn main() -> ExitCode {
     let result = match Cli::parse().command {
-        Command::Bridge { config, check_config } => bridge(&config, check_config),
-        Command::Serve { config, check_config } => serve(&config, check_config),
+        Command::Bridge { config, check } => bridge(&config, check),
+        Command::Serve { config, check } => serve(&config, check),
         Command::Completions { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "eventstream-gateway", &mut std::io::stdout());
             Ok(())
@@ -121,22 +134,20 @@ fn main() -> ExitCode {
 }
 
 /// An error: the exit code, and what is wrong.
-fn bridge(path: &Path, is_check: bool) -> Result<(), (u8, String)> {
+fn bridge(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     let config = Config::load(path).map_err(|error| (INVALID, error))?;
-    if is_check {
-        println!("{}: valid, {} bridges", path.display(), config.bridges.len());
-        return Ok(());
+    if check.check_config {
+        return report(path, Findings::of_bridges(&config), check, &format!("valid, {} bridges", config.bridges.len()));
     }
     start_log(&config.log);
     run(path, config).map_err(|error| (FAILED, error))
 }
 
 /// The same for clients over HTTP.
-fn serve(path: &Path, is_check: bool) -> Result<(), (u8, String)> {
+fn serve(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     let config = ServeConfig::load(path).map_err(|error| (INVALID, error))?;
-    if is_check {
-        println!("{}: valid", path.display());
-        return Ok(());
+    if check.check_config {
+        return report(path, Findings::of_serve(config), check, "valid");
     }
     start_log(&config.log);
     let runtime = tokio::runtime::Runtime::new().map_err(|error| (FAILED, format!("cannot start threads: {error}")))?;
@@ -144,6 +155,20 @@ fn serve(path: &Path, is_check: bool) -> Result<(), (u8, String)> {
     // Threads that still look up names or connect are not waited for.
     runtime.shutdown_background();
     served.map_err(|error| (FAILED, error))
+}
+
+/// Prints the result of `--check-config`.
+fn report(path: &Path, findings: Findings, check: CheckOptions, summary: &str) -> Result<(), (u8, String)> {
+    let (Findings { mut warnings, mut errors }, path) = (findings, path.display());
+    if check.strict {
+        errors.append(&mut warnings);
+    }
+    warnings.iter().for_each(|warning| eprintln!("eventstream-gateway: warning: {path}: {warning}"));
+    if !errors.is_empty() {
+        return Err((INVALID, errors.iter().map(|error| format!("{path}: {error}")).collect::<Vec<_>>().join("\n")));
+    }
+    println!("{path}: {summary}{}", if warnings.is_empty() { "" } else { ", with warnings" });
+    Ok(())
 }
 
 /// `RUST_LOG`, where it is set, has precedence over the configured levels.

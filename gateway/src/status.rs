@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::http::StatusCode;
@@ -13,7 +14,23 @@ use eventstream_client::Handle;
 use eventstream_text::prometheus::Family;
 use tokio::net::TcpListener;
 
+use crate::item::Item;
 use crate::lane::Lane;
+
+/// Minimum time between two log lines of one kind.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Limits one kind of log line to one per [`LOG_INTERVAL`].
+#[derive(Default)]
+struct LogLimit(Mutex<Option<Instant>>);
+
+impl LogLimit {
+    fn allows(&self) -> bool {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        last.take_if(|last| last.elapsed() >= LOG_INTERVAL);
+        last.is_none().then(|| *last = Some(Instant::now())).is_some()
+    }
+}
 
 /// Counters of a bridge. Every event that was read ends as delivered or rejected, or is held.
 pub struct Status {
@@ -32,6 +49,8 @@ pub struct Status {
     pub subscription: OnceLock<Handle>,
     /// By lane, why its target does not take events.
     troubles: Mutex<BTreeMap<usize, String>>,
+    trouble_log: LogLimit,
+    rejection_log: LogLimit,
 }
 
 impl Status {
@@ -47,11 +66,9 @@ impl Status {
             lanes,
             subscription: OnceLock::new(),
             troubles: Mutex::default(),
+            trouble_log: LogLimit::default(),
+            rejection_log: LogLimit::default(),
         }
-    }
-
-    pub fn held(&self) -> usize {
-        self.lanes.iter().map(|lane| lane.len()).sum()
     }
 
     /// Events that the engine has heard nothing of.
@@ -60,13 +77,28 @@ impl Status {
         self.read.load(Ordering::Relaxed).saturating_sub(settled.iter().sum())
     }
 
-    /// Notes what a lane's last attempt came to. Logs only when the target begins to fail, and when all lanes work again.
+    /// Counts a dead letter, and logs it with a rate limit.
+    pub fn note_rejected(&self, item: &Item, reason: &str) {
+        let total = self.rejected.fetch_add(1, Ordering::Relaxed) + 1;
+        if self.rejection_log.allows() {
+            let (topic, offset) = (&item.event.topic, item.offset());
+            tracing::warn!(
+                bridge = self.name,
+                topic,
+                offset,
+                reason,
+                total,
+                "the target rejected an event; it is now a dead letter"
+            );
+        }
+    }
+
+    /// Records why a lane holds events. Logs when the target starts to fail, with a rate limit while it fails, and when it recovers.
     pub fn note(&self, lane: usize, trouble: Option<&str>) {
         let mut troubles = self.troubles.lock().unwrap_or_else(PoisonError::into_inner);
         match trouble {
             Some(reason) => {
-                self.failed_attempts.fetch_add(1, Ordering::Relaxed);
-                if troubles.is_empty() {
+                if self.trouble_log.allows() || troubles.is_empty() {
                     tracing::warn!(
                         bridge = self.name,
                         reason,
@@ -140,7 +172,7 @@ fn metrics(statuses: &[Arc<Status>]) -> String {
         ("failed_attempts_total", "counter", "Batches that had to be sent again.", |s| {
             s.failed_attempts.load(Ordering::Relaxed)
         }),
-        ("held_events", "gauge", "Events that were read, and are neither delivered nor rejected.", |s| s.held() as u64),
+        ("held_events", "gauge", "Events that were read, and are neither delivered nor rejected.", Status::unsettled),
         ("target_up", "gauge", "1 unless the last attempt of a lane has failed.", |s| u64::from(!s.has_trouble())),
         ("engine_up", "gauge", "1 while the engine delivers to the bridge.", |s| u64::from(s.is_subscribed())),
     ];

@@ -54,25 +54,118 @@ impl Template {
         }
     }
 
-    fn dotted(&self, topic: &str, is_allowed: impl Fn(char) -> bool) -> String {
-        let clean = |of: char| if of == '/' || is_allowed(of) { of } else { '_' };
-        self.of(&topic.chars().map(clean).collect::<String>()).replace('/', ".")
+    /// Returns the text before the first part of the topic.
+    fn prefix(&self) -> &str {
+        match self.0.first() {
+            Some(Part::Text(text)) => text,
+            _ => "",
+        }
     }
 }
 
-/// Names for systems that have dots between levels. Characters that they do not allow become `_`.
-pub struct DottedNames {
-    is_allowed: fn(char) -> bool,
-    /// By topic.
+/// A system's rules for names. In all of them, dots separate a topic's levels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Naming {
+    /// Topics: `org.apache.kafka.common.internals.Topic`.
+    Kafka,
+    /// Subjects: <https://docs.nats.io/nats-concepts/subjects>.
+    Nats,
+    /// Indexes: <https://docs.opensearch.org/latest/api-reference/index-apis/create-index/#index-naming-restrictions>.
+    Elasticsearch,
+}
+
+impl Naming {
+    fn allows(self, letter: char) -> bool {
+        let is_visible = !letter.is_whitespace() && !letter.is_control();
+        match self {
+            Self::Kafka => letter.is_ascii_alphanumeric() || "._-".contains(letter),
+            Self::Nats => is_visible && !".*>".contains(letter),
+            Self::Elasticsearch => {
+                is_visible && letter.to_lowercase().eq([letter]) && !r#"\*?"<>|,#:"#.contains(letter)
+            }
+        }
+    }
+
+    /// Returns whether the system forbids a name's beginning, or uses it for its own topics, APIs or indexes.
+    fn reserves(self, name: &str) -> bool {
+        match self {
+            Self::Kafka => name.starts_with("__") || [".", ".."].contains(&name),
+            Self::Nats => name.starts_with('$') || name.starts_with("_INBOX."),
+            Self::Elasticsearch => name.starts_with(['_', '-', '+', '.']),
+        }
+    }
+
+    fn bytes_max(self) -> usize {
+        match self {
+            Self::Kafka => 249,
+            // Half of the default `max_control_line`. The server closes the connection after a longer line.
+            Self::Nats => 2048,
+            Self::Elasticsearch => 255,
+        }
+    }
+
+    /// Checks the template's own text, which is used as it is.
+    pub fn check(self, template: &Template) -> Result<(), String> {
+        let text = template.of("");
+        let is_wildcard = |token: &str| ["*", ">"].contains(&token);
+        let is_valid = |letter: char| match self {
+            Self::Nats => !letter.is_whitespace() && !letter.is_control(),
+            _ => letter == '/' || self.allows(letter),
+        };
+        match text.chars().find(|letter| !is_valid(*letter)) {
+            Some(letter) => Err(format!("{self:?} does not allow {letter:?} in a name")),
+            None if template.0.is_empty() => Err("the name is empty".to_owned()),
+            None if text.len() > self.bytes_max() => {
+                Err(format!("{self:?} allows {} bytes in a name", self.bytes_max()))
+            }
+            None if self == Self::Nats && text.split('.').any(is_wildcard) => {
+                Err("a subject cannot have wildcards".to_owned())
+            }
+            None if self == Self::Elasticsearch && template.prefix().starts_with(['_', '-', '+']) => {
+                Err("an index name cannot start with `_`, `-` or `+`".to_owned())
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Returns a valid name that has no special meaning to the system, whatever the topic is.
+    fn name(self, template: &Template, topic: &str) -> String {
+        let topic = if self == Self::Elasticsearch { topic.to_lowercase() } else { topic.to_owned() };
+        let clean: String =
+            topic.chars().map(|letter| if letter == '/' || self.allows(letter) { letter } else { '_' }).collect();
+        let mut name = template.of(&clean).replace('/', ".");
+        if name.is_empty() || (self.reserves(&name) && !self.reserves(template.prefix())) {
+            name.insert_str(0, "topic");
+        }
+        if self == Self::Nats {
+            name =
+                name.split('.').map(|token| if token.is_empty() { "_" } else { token }).collect::<Vec<_>>().join(".");
+        }
+        truncate(&mut name, self.bytes_max());
+        if self == Self::Nats && name.ends_with('.') {
+            name.pop();
+        }
+        name
+    }
+}
+
+/// Shortens a text to at most `bytes`, at a character boundary.
+pub fn truncate(text: &mut String, bytes: usize) {
+    text.truncate((0..=bytes.min(text.len())).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0));
+}
+
+/// A cache of the names of one template, by topic.
+pub struct Names {
+    naming: Naming,
     known: HashMap<String, String>,
 }
 
-/// Then it begins anew.
+/// Number of names at which the cache is cleared.
 const KNOWN_MAX: usize = 10_000;
 
-impl DottedNames {
-    pub fn new(is_allowed: fn(char) -> bool) -> Self {
-        Self { is_allowed, known: HashMap::default() }
+impl Names {
+    pub fn new(naming: Naming) -> Self {
+        Self { naming, known: HashMap::default() }
     }
 
     pub fn of(&mut self, template: &Template, topic: &str) -> &str {
@@ -80,7 +173,7 @@ impl DottedNames {
             if self.known.len() == KNOWN_MAX {
                 self.known.clear();
             }
-            self.known.insert(topic.to_owned(), template.dotted(topic, self.is_allowed));
+            self.known.insert(topic.to_owned(), self.naming.name(template, topic));
         }
         &self.known[topic]
     }
@@ -109,9 +202,24 @@ mod tests {
     }
 
     #[test]
-    fn levels_have_dots_between_them_where_a_system_wants_that() {
-        let name = template("logs.{topic}").unwrap().dotted("syslog/10.0.0.5/a b", |of| of.is_ascii_alphanumeric());
-        assert_eq!(name, "logs.syslog.10_0_0_5.a_b");
+    fn names_are_valid_and_have_no_special_meaning() {
+        for (naming, text, topic, name) in [
+            (Naming::Nats, "logs.{topic}", "syslog/10.0.0.5/a b", "logs.syslog.10_0_0_5.a_b"),
+            (Naming::Nats, "{topic}", "orders//*/", "orders._._._"),
+            (Naming::Nats, "{topic}", "$JS/API/STREAM/DELETE/orders", "topic$JS.API.STREAM.DELETE.orders"),
+            (Naming::Nats, "$KV.hosts.{2}", "a/b", "$KV.hosts.b"),
+            (Naming::Kafka, "{topic}", "__consumer_offsets", "topic__consumer_offsets"),
+            (Naming::Kafka, "{topic}", "/", "topic."),
+            (Naming::Kafka, "{2}", "a", "topic"),
+            (Naming::Kafka, "{topic}", &"a".repeat(255), &"a".repeat(249)),
+            (Naming::Elasticsearch, "{topic}", "logs/Router1", "logs.router1"),
+            (Naming::Elasticsearch, "{topic}", "<logs-{now}>", "topic_logs-{now}_"),
+            (Naming::Elasticsearch, "{topic}", ".kibana", "topic.kibana"),
+            (Naming::Elasticsearch, "{topic}", &"ü".repeat(200), &"ü".repeat(127)),
+        ] {
+            let template = template(text).unwrap();
+            assert_eq!((naming.check(&template), &*naming.name(&template, topic)), (Ok(()), name));
+        }
     }
 
     #[test]

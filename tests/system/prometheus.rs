@@ -58,7 +58,11 @@ fn each_alert_fires_when_it_should() {
         Ok(programs) => programs,
         Err(reason) => return skipped("each_alert_fires_when_it_should", reason),
     };
-    for (command, file) in [("check", ALERTS), ("test", "configs/prometheus/alerts.test.yaml")] {
+    for (command, file) in [
+        ("check", ALERTS),
+        ("test", "configs/prometheus/alerts.test.yaml"),
+        ("test", "configs/prometheus/gateway-alerts.test.yaml"),
+    ] {
         let mut promtool = Command::new(programs.join("promtool"));
         capture(promtool.args([command, "rules"]).arg(workspace_root().join(file))).unwrap_or_else(|e| panic!("{e}"));
     }

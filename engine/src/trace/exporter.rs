@@ -2,13 +2,15 @@
 //!
 //! - **Thread**: its own, off the data threads' CPUs. **In**: a ring from each worker. **Out**: one request a second at most.
 //! - **Overload**: while the collector does not answer, the rings fill, and workers leave out what finds no room. What the collector
-//!   refuses is not sent again.
+//!   refuses is not sent again. After a `Retry-After` header, traces stay in the rings until that time has passed.
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use eventstream_text::http::{retry_after, without_credentials};
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
 use prost::Message as _;
 use rustls::crypto::CryptoProvider;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
@@ -53,7 +55,9 @@ impl Exporter {
             }
             threads::begin(ThreadWork::Files);
             let agent = agent(url.starts_with("https:"), provider);
-            Sending { url, agent, rings, clock, spans: Spans::new(run_id), counters, fails: false }.run(&has_ended);
+            let spans = Spans::new(run_id);
+            Sending { url, agent, rings, clock, spans, counters, fails: false, not_before: Instant::now() }
+                .run(&has_ended);
         };
         let thread = std::thread::Builder::new().name("trace".into()).spawn(run);
         let thread = thread.map_err(|error| format!("cannot start a thread for traces: {error}"))?;
@@ -77,7 +81,8 @@ impl Exporter {
 
 /// Looks for trusted authorities only where they are needed: there are many.
 fn agent(needs_tls: bool, provider: Arc<CryptoProvider>) -> ureq::Agent {
-    let config = ureq::Agent::config_builder().timeout_global(Some(PATIENCE)).max_redirects(0);
+    let config =
+        ureq::Agent::config_builder().timeout_global(Some(PATIENCE)).max_redirects(0).http_status_as_error(false);
     // A collector is mostly on the same host or network.
     let mut config = config.proxy(None);
     if needs_tls {
@@ -98,12 +103,16 @@ struct Sending {
     counters: Counters,
     /// The last request did, and that was logged.
     fails: bool,
+    /// Earliest time of the next request, from the collector's `Retry-After`.
+    not_before: Instant,
 }
 
 impl Sending {
     fn run(mut self, has_ended: &mpsc::Receiver<()>) {
         while has_ended.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            self.send();
+            if Instant::now() >= self.not_before {
+                self.send();
+            }
         }
         self.send();
     }
@@ -119,27 +128,46 @@ impl Sending {
             return;
         }
         let to_unix = self.clock.to_unix().unwrap_or_else(|| self.clock.to_unix_at_first());
-        let body = self.spans.request(&traces, to_unix).encode_to_vec();
-        let sent = self.post(&body);
-        if let Err(error) = &sent
-            && !self.fails
-        {
-            tracing::warn!(url = %self.url, %error, "the collector does not take traces; they are lost until it does");
-        } else if sent.is_ok() && self.fails {
-            tracing::info!(url = %self.url, "the collector takes traces again");
+        let request = self.spans.request(&traces, to_unix);
+        let scopes = request.resource_spans.iter().flat_map(|resource| &resource.scope_spans);
+        let span_count: u64 = scopes.map(|scope| scope.spans.len() as u64).sum();
+        let (rejected_spans, error) = match self.post(&request.encode_to_vec()) {
+            // The status is 200 even if spans were rejected: https://opentelemetry.io/docs/specs/otlp/#partial-success-1
+            Ok(response) => {
+                let partial = response.partial_success.unwrap_or_default();
+                (u64::try_from(partial.rejected_spans).unwrap_or(0).min(span_count), partial.error_message)
+            }
+            Err(error) => (span_count, error),
+        };
+        let url = without_credentials(&self.url);
+        if rejected_spans > 0 && !self.fails {
+            tracing::warn!(%url, %error, rejected_spans, "the collector does not take traces; they are lost until it does");
+        } else if rejected_spans == 0 && self.fails {
+            tracing::info!(%url, "the collector takes traces again");
         }
-        self.fails = sent.is_err();
-        let counter = if self.fails { Counter::TRACES_LOST } else { Counter::TRACES_SENT };
-        self.counters.add(counter, traces.len() as u64);
+        self.fails = rejected_spans > 0;
+        // The collector does not report which spans it rejected, so the same share of the traces counts as lost.
+        let lost = (rejected_spans * traces.len() as u64).div_ceil(span_count);
+        self.counters.add(Counter::TRACES_LOST, lost);
+        self.counters.add(Counter::TRACES_SENT, traces.len() as u64 - lost);
         self.counters.flush();
     }
 
-    fn post(&self, body: &[u8]) -> Result<(), ureq::Error> {
-        let mut answer = self.agent.post(&self.url).content_type("application/x-protobuf").send(body)?;
-        if answer.status().is_redirection() {
-            return Err(ureq::Error::StatusCode(answer.status().as_u16()));
+    fn post(&mut self, body: &[u8]) -> Result<ExportTraceServiceResponse, String> {
+        if Instant::now() < self.not_before {
+            return Err("the engine is stopping before the collector's Retry-After has passed".to_owned());
         }
-        // To its end, so that the connection can be used again.
-        answer.body_mut().read_to_vec().map(drop)
+        let request = self.agent.post(&self.url).content_type("application/x-protobuf");
+        let mut response = request.send(body).map_err(|error| error.to_string())?;
+        // Read to the end, so that the connection can be reused.
+        let body = response.body_mut().read_to_vec();
+        if !response.status().is_success() {
+            // https://opentelemetry.io/docs/specs/otlp/#otlphttp-throttling
+            let delay = response.headers().get("retry-after").and_then(|value| retry_after(value.to_str().ok()?));
+            self.not_before = Instant::now() + delay.unwrap_or_default();
+            return Err(format!("status {}", response.status().as_u16()));
+        }
+        // Some collectors respond with JSON or text, which reports no rejected spans.
+        Ok(ExportTraceServiceResponse::decode(&*body.map_err(|error| error.to_string())?).unwrap_or_default())
     }
 }

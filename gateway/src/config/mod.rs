@@ -1,5 +1,7 @@
 //! The configuration file: which engine, and which of its events go where.
 
+mod database;
+mod files;
 mod log;
 mod serve;
 mod target;
@@ -13,10 +15,12 @@ use std::time::Duration;
 use eventstream_client::{Endpoint, Start, Subscription};
 use serde::Deserialize;
 
+pub use self::database::SslMode;
+pub use self::files::NamedFile;
 pub use self::log::{Log, LogFormat};
 pub use self::serve::{Certificate, EngineAddress, Limits, ServeConfig};
 pub use self::target::{Compression, Format, HttpTarget, KafkaTarget, NatsTarget, PostgresTarget, RecordKey, Target};
-use self::tls::TlsFiles;
+pub use self::tls::TlsFiles;
 use crate::lane::Batch;
 
 /// A file is read up to this size, so that a wrong one cannot fill the memory.
@@ -73,6 +77,11 @@ pub struct Bridge {
     /// How long the engine waits to hear of an event before it gives it to another gateway.
     #[serde(default = "default_ack_wait_ms")]
     ack_wait_ms: u32,
+    /// Maximum number of events that the bridge holds. Default: four batches for each lane.
+    max_in_flight: Option<usize>,
+    /// Highest share of events that may become dead letters. If the target rejects more, they are held.
+    #[serde(default = "default_max_rejected_percent")]
+    pub max_rejected_percent: usize,
     pub target: Target,
 }
 
@@ -102,6 +111,10 @@ const fn default_lanes() -> usize {
     4
 }
 
+const fn default_max_rejected_percent() -> usize {
+    90
+}
+
 const fn default_ack_wait_ms() -> u32 {
     30_000
 }
@@ -129,9 +142,7 @@ impl Bridge {
             .group(self.group.as_ref().unwrap_or(&self.name))
             .start(start)
             .max_in_flight(self.in_flight() as u32)
-            .ack_wait_ms(self.ack_wait_ms)
-            // A gateway that is killed again and again costs no event.
-            .max_deliveries(u8::MAX.into());
+            .ack_wait_ms(self.ack_wait_ms);
         match &self.stream {
             Some(stream) => subscription.stream(stream),
             None => subscription,
@@ -141,7 +152,7 @@ impl Bridge {
     /// Events that may be without an answer: one batch under way and one that fills for each lane, and as many again, since topics are spread
     /// unevenly.
     pub fn in_flight(&self) -> usize {
-        (4 * self.lanes * self.batch.events).min(IN_FLIGHT_MAX)
+        self.max_in_flight.unwrap_or((4 * self.lanes * self.batch.events).min(IN_FLIGHT_MAX))
     }
 
     pub fn ack_wait(&self) -> Duration {
@@ -153,12 +164,28 @@ impl Bridge {
         Batch { events, bytes, wait: Duration::from_millis(wait_ms) }
     }
 
+    /// Checks the name of the group, which is the bridge's name by default.
+    pub fn check_group(&self) -> Result<(), String> {
+        let name = self.group.as_ref().unwrap_or(&self.name);
+        let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "_.-".contains(letter);
+        let is_valid = (1..=64).contains(&name.len()) && name.chars().all(is_allowed) && !name.starts_with('.');
+        let rule = "1 to 64 ASCII letters, digits, `_`, `.` or `-`, not starting with a dot";
+        if is_valid {
+            Ok(())
+        } else {
+            Err(format!("the engine will refuse the group name {name:?}: set `group` to {rule}"))
+        }
+    }
+
     fn check(&self) -> Result<(), String> {
+        eventstream_protocol::TopicFilter::parse(&self.filter).map_err(|error| format!("filter: {error}"))?;
         within("lanes", self.lanes as u64, (1, LANES_MAX as u64))?;
         within("batch.events", self.batch.events as u64, (1, IN_FLIGHT_MAX as u64))?;
         within("batch.bytes", self.batch.bytes as u64, (1, 1 << 30))?;
         within("batch.wait_ms", self.batch.wait_ms, (0, 60_000))?;
         within("ack_wait_ms", self.ack_wait_ms.into(), (100, 86_400_000))?;
+        within("max_in_flight", self.in_flight() as u64, (1, IN_FLIGHT_MAX as u64))?;
+        within("max_rejected_percent", self.max_rejected_percent as u64, (1, 100))?;
         self.target.check()
     }
 }

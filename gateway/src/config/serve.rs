@@ -34,7 +34,7 @@ pub struct ServeConfig {
 pub struct EngineAddress {
     /// Host and TCP port.
     pub address: String,
-    tls: Option<TlsFiles>,
+    pub tls: Option<TlsFiles>,
 }
 
 #[derive(Debug, Deserialize)]

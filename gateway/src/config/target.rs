@@ -6,10 +6,13 @@ use std::sync::Arc;
 
 use async_nats::ServerAddr;
 use serde::{Deserialize, Deserializer};
+use ureq::http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
+use ureq::http::{HeaderMap, HeaderName, Uri};
 
+use super::database::{DatabaseUrl, SslMode};
 use super::tls::TlsFiles;
 use super::within;
-use crate::template::Template;
+use crate::template::{Naming, Template};
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -31,16 +34,12 @@ impl Target {
             None => Ok(()),
         };
         match self {
-            Self::Http(http) => {
-                within("target.http.timeout_ms", http.timeout_ms, (1, 3_600_000))?;
-                let is_url = http.url.starts_with("http://") || http.url.starts_with("https://");
-                let refused = || format!("target.http.url: `{}` begins with neither http:// nor https://", http.url);
-                is_url.then_some(()).ok_or_else(refused)
-            }
+            Self::Http(http) => http.check().map_err(|error| format!("target.http.{error}")),
             Self::Kafka(kafka) => {
                 check_tls("kafka", &kafka.tls)?;
+                kafka.check().map_err(|error| format!("target.kafka.{error}"))?;
                 let has_name = kafka.tls.as_ref().is_some_and(|tls| tls.server_name.is_some());
-                let refused = "target.kafka.tls.server_name: brokers are reached by the names that they tell";
+                let refused = "target.kafka.tls.server_name: each broker is verified by the name that it advertises; remove this key";
                 if has_name { Err(refused.to_owned()) } else { Ok(()) }
             }
             Self::Nats(nats) => {
@@ -52,9 +51,16 @@ impl Target {
                 if nats.username.is_some() != nats.password_file.is_some() {
                     return Err("target.nats: username and password_file belong together".to_owned());
                 }
+                Naming::Nats.check(&nats.subject).map_err(|error| format!("target.nats.subject: {error}"))?;
                 check_tls("nats", &nats.tls)
             }
-            Self::Postgres(postgres) => check_tls("postgres", &postgres.tls),
+            Self::Postgres(postgres) => {
+                within("target.postgres.timeout_ms", postgres.timeout_ms, (1, 3_600_000))?;
+                if postgres.url.ssl_mode == Some(SslMode::Disable) && postgres.tls.is_some() {
+                    return Err("target.postgres: sslmode=disable contradicts `tls`; remove one of them".to_owned());
+                }
+                check_tls("postgres", &postgres.tls)
+            }
         }
     }
 }
@@ -92,18 +98,113 @@ pub struct HttpTarget {
     pub token_file: Option<PathBuf>,
     /// Default: the authorities that the system trusts.
     pub ca_file: Option<PathBuf>,
+    /// The name in the server's certificate, if it is not the host's.
+    pub server_name: Option<String>,
     #[serde(default = "default_timeout_ms")]
     pub timeout_ms: u64,
+    /// For VictoriaLogs: its `-insert.maxLineSizeBytes`.
+    #[serde(default = "default_max_line_bytes")]
+    pub max_line_bytes: usize,
+}
+
+impl HttpTarget {
+    /// Returns the address of the format's endpoint. Errors do not quote the URL, which may contain a password.
+    pub fn uri(&self) -> Result<Uri, String> {
+        if !self.url.starts_with("http://") && !self.url.starts_with("https://") {
+            return Err("url: it begins with neither http:// nor https://".to_owned());
+        }
+        let (base, query) = self.url.split_once('?').unwrap_or((&self.url, ""));
+        let endpoint = |path: &str| {
+            let separator = if query.is_empty() {
+                ""
+            } else if path.contains('?') {
+                "&"
+            } else {
+                "?"
+            };
+            format!("{}{path}{separator}{query}", base.trim_end_matches('/'))
+        };
+        let url = match self.format {
+            Format::Lines => self.url.clone(),
+            Format::Elasticsearch => endpoint("/_bulk"),
+            Format::Loki => endpoint("/loki/api/v1/push"),
+            Format::Victorialogs => {
+                endpoint("/insert/jsonline?_stream_fields=topic&_time_field=time&_msg_field=payload")
+            }
+        };
+        let uri: Uri = url.parse().map_err(|error| format!("url: {error}"))?;
+        let host = uri.host().filter(|host| !host.is_empty()).ok_or("url: it has no host")?;
+        let has_valid_port = uri.port().is_some() || uri.authority().is_some_and(|all| all.as_str().ends_with(host));
+        if has_valid_port { Ok(uri) } else { Err("url: the port is not a number from 0 to 65535".to_owned()) }
+    }
+
+    /// Returns the configured headers. Errors do not quote values, which may be secrets.
+    pub fn header_map(&self) -> Result<HeaderMap, String> {
+        let mut headers = HeaderMap::new();
+        for (name, value) in &self.headers {
+            let parsed: HeaderName =
+                name.parse().map_err(|_| "headers: a name may only have letters, digits and signs such as `-`")?;
+            if [CONTENT_LENGTH, TRANSFER_ENCODING].contains(&parsed) {
+                return Err(format!("headers.{name}: this header depends on the batch; remove it"));
+            }
+            headers.append(
+                parsed,
+                value.parse().map_err(|_| format!("headers.{name}: the value has a control character"))?,
+            );
+        }
+        Ok(headers)
+    }
+
+    fn check(&self) -> Result<(), String> {
+        within("timeout_ms", self.timeout_ms, (1, 3_600_000))?;
+        // VictoriaLogs drops entries above 2 MB regardless of its flag.
+        within("max_line_bytes", self.max_line_bytes as u64, (1, 2 << 20))?;
+        self.header_map()?;
+        if self.uri()?.scheme_str() != Some("https") && self.server_name.is_some() {
+            return Err("server_name: it needs a url with https://".to_owned());
+        }
+        // https://grafana.com/docs/loki/latest/get-started/labels/#label-format
+        let is_label = |name: &str| {
+            name.starts_with(|first: char| !first.is_ascii_digit())
+                && !name.starts_with("__")
+                && name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
+        };
+        match (self.format, self.labels.keys().find(|name| !is_label(name))) {
+            (Format::Elasticsearch, _) => {
+                Naming::Elasticsearch.check(&self.index).map_err(|error| format!("index: {error}"))
+            }
+            (Format::Loki, _) if self.labels.is_empty() => Err("labels: Loki needs at least one label".to_owned()),
+            (Format::Loki, Some(name)) => Err(format!(
+                "labels: {name:?} is invalid: use letters, digits and `_`, and start with neither a digit nor `__`"
+            )),
+            _ => Ok(()),
+        }
+    }
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PostgresTarget {
-    #[serde(deserialize_with = "database")]
-    pub url: postgres::Config,
+    pub url: DatabaseUrl,
     pub password_file: Option<PathBuf>,
     pub table: String,
     pub tls: Option<TlsFiles>,
+    /// Timeout for writing a batch.
+    #[serde(default = "default_timeout_ms")]
+    pub timeout_ms: u64,
+}
+
+impl PostgresTarget {
+    /// Returns the TLS settings, if `tls` or the URL requires that the server's certificate is verified.
+    pub fn tls_files(&self) -> Option<TlsFiles> {
+        let is_verified = match self.url.ssl_mode {
+            Some(SslMode::Disable) => false,
+            Some(SslMode::VerifyCa | SslMode::VerifyFull) => true,
+            _ => self.tls.is_some() || self.url.ca_file.is_some(),
+        };
+        let files = self.tls.clone().unwrap_or_default();
+        is_verified.then(|| TlsFiles { ca_file: files.ca_file.or_else(|| self.url.ca_file.clone()), ..files })
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -123,6 +224,21 @@ pub struct KafkaTarget {
     /// Others of librdkafka's settings, by their names there.
     #[serde(default)]
     pub settings: BTreeMap<String, String>,
+}
+
+impl KafkaTarget {
+    fn check(&self) -> Result<(), String> {
+        if self.brokers.trim().is_empty() {
+            return Err("brokers: there is none; give host:port, with commas".to_owned());
+        }
+        // Without acks or delivery reports, the gateway cannot know that a record is stored.
+        let unconfirmed = [("acks", "0"), ("request.required.acks", "0"), ("delivery.report.only.error", "true")];
+        let is_set = |(name, value): &(&str, &str)| self.settings.get(*name).is_some_and(|set| set == value);
+        if let Some((name, value)) = unconfirmed.into_iter().find(is_set) {
+            return Err(format!("settings.{name}: with {value}, the brokers do not confirm events; remove it"));
+        }
+        Naming::Kafka.check(&self.topic).map_err(|error| format!("topic: {error}"))
+    }
 }
 
 /// What decides about a record's partition.
@@ -167,6 +283,10 @@ const fn default_timeout_ms() -> u64 {
     30_000
 }
 
+const fn default_max_line_bytes() -> usize {
+    256 << 10
+}
+
 fn template(text: &str) -> Template {
     text.to_owned().try_into().unwrap_or_else(|error: String| unreachable!("a template of ours: {error}"))
 }
@@ -186,12 +306,6 @@ fn default_labels() -> BTreeMap<String, Template> {
 /// By all lanes.
 fn shared<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<T>, D::Error> {
     T::deserialize(deserializer).map(Arc::new)
-}
-
-fn database<'de, D: Deserializer<'de>>(deserializer: D) -> Result<postgres::Config, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    // The text may have a password, so that it is not in the message.
-    text.parse().map_err(|_| serde::de::Error::custom("no address of a database, such as postgresql://user@host/name"))
 }
 
 fn servers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<ServerAddr>, D::Error> {

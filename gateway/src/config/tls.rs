@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use eventstream_client::Tls;
 use serde::Deserialize;
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct TlsFiles {
     /// Default: the authorities that the system trusts.

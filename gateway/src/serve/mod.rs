@@ -56,7 +56,8 @@ use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 
 use self::engine::Engine;
-use self::listener::{Listening, Tls};
+use self::listener::Listening;
+pub use self::listener::Tls;
 use self::problem::Problem;
 use self::watching::Answers;
 use crate::config::{Limits, ServeConfig};

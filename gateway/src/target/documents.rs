@@ -10,9 +10,25 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::{Answer, Verdict};
+use super::text::text;
+use super::{Response, classify};
 use crate::item::Item;
-use crate::template::Template;
+use crate::template::{Names, Template};
+
+/// VictoriaLogs drops an entry with more fields or a longer field name, and still responds with 200:
+/// <https://docs.victoriametrics.com/victorialogs/faq/#how-many-fields-a-single-log-entry-may-contain>.
+const VICTORIALOGS_FIELDS_MAX: usize = 1000;
+const VICTORIALOGS_NAME_BYTES_MAX: usize = 128;
+/// Maximum number of fields that the gateway adds to an entry's payload.
+const OWN_FIELDS: usize = 11;
+/// Maximum size of the lines in a push. Loki's defaults allow 4 MiB in a gRPC message and bursts of 6 MB:
+/// <https://grafana.com/docs/loki/latest/configure/>.
+const LOKI_PUSH_BYTES_MAX: usize = 1 << 20;
+/// Maximum time between the lines in a push. With a 400, Loki keeps the valid lines, and then rejects lines that are older than the newest
+/// by half of `max_chunk_age`, which is an hour. Bisection sends stored lines again, so they must still be acceptable.
+const LOKI_PUSH_SPAN_NS: u64 = 600_000_000_000;
+/// Loki's default `max_label_value_length`.
+const LOKI_LABEL_BYTES_MAX: usize = 2048;
 
 pub fn hex(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(2 * bytes.len());
@@ -26,8 +42,7 @@ fn hex_digits(byte: u8) -> [u8; 2] {
 }
 
 /// The payload on one line: JSON has line ends between its tokens only.
-fn json(payload: &[u8]) -> Result<Box<RawValue>, String> {
-    let text = std::str::from_utf8(payload).map_err(|_| "the payload is no JSON: it is not UTF-8".to_owned())?;
+fn json(text: &str) -> Result<Box<RawValue>, String> {
     let line = if text.contains(['\n', '\r']) { text.replace(['\n', '\r'], " ") } else { text.to_owned() };
     RawValue::from_string(line).map_err(|error| format!("the payload is no JSON: {error}"))
 }
@@ -40,6 +55,8 @@ struct Lines<'a> {
     /// What the target calls the time.
     time_field: &'static str,
     is_json: bool,
+    /// Whether the target stores text, so that every payload is converted to text.
+    is_text: bool,
     /// The last time, with the beginning of its lines: events that the engine logs together have the same.
     beginning: Option<(u64, String)>,
     /// The last log, stream and epoch, with the fields that name them.
@@ -50,16 +67,17 @@ impl<'a> Lines<'a> {
     /// Bytes of a usual line besides its payload.
     const FIELDS_BYTES: usize = 280;
 
-    fn new(items: &[Arc<Item>], time_field: &'static str, is_json: bool) -> Self {
+    fn new(items: &[Arc<Item>], time_field: &'static str, is_json: bool, is_text: bool) -> Self {
         let body = Vec::with_capacity(items.iter().map(|item| Self::FIELDS_BYTES + item.event.payload.len()).sum());
         // Another thread has written them. In a loop of its own the reads from its cache overlap.
         let ends = |bytes: &[u8]| bytes.first().unwrap_or(&0) ^ bytes.last().unwrap_or(&0);
         let read = |all, item: &Arc<Item>| all ^ ends(&item.event.payload) ^ ends(item.event.topic.as_bytes());
         std::hint::black_box(items.iter().fold(0, read));
-        Self { body, time_field, is_json, beginning: None, origin: None }
+        Self { body, time_field, is_json, is_text, beginning: None, origin: None }
     }
 
-    fn append(&mut self, item: &'a Item) -> Result<(), String> {
+    /// Appends an event's line, with `message` as the field `_msg`.
+    fn append(&mut self, item: &'a Item, message: Option<&str>) -> Result<(), String> {
         let event = &item.event;
         self.begin(event.received_time_ns);
         if is_plain(event.topic.as_bytes()) {
@@ -67,14 +85,13 @@ impl<'a> Lines<'a> {
         } else {
             self.field(r#","topic":"#, &event.topic)?;
         }
-        if self.is_json {
-            self.field(r#","payload":"#, &json(&event.payload)?)?;
-        } else if is_plain(&event.payload) {
+        if !self.is_json && is_plain(&event.payload) {
             self.plain_field(r#","payload":"#, &event.payload);
-        } else if let Ok(text) = std::str::from_utf8(&event.payload) {
-            self.field(r#","payload":"#, text)?;
         } else {
-            self.field(r#","payload_base64":"#, &STANDARD.encode(&event.payload))?;
+            self.payload(&event.payload)?;
+        }
+        if let Some(message) = message {
+            self.field(r#","_msg":"#, message)?;
         }
         self.plain_field(r#","class":"#, event.class.as_str().as_bytes());
         self.plain_field(r#","priority":"#, event.priority.as_str().as_bytes());
@@ -85,6 +102,17 @@ impl<'a> Lines<'a> {
         self.field(r#","offset":"#, &item.offset())?;
         self.body.extend_from_slice(b"}\n");
         Ok(())
+    }
+
+    fn payload(&mut self, payload: &[u8]) -> Result<(), String> {
+        let utf8 = std::str::from_utf8(payload).ok();
+        match (if self.is_text { Some(text(payload)) } else { utf8.map(Cow::Borrowed) }, self.is_json) {
+            (Some(text), true) => return self.field(r#","payload":"#, &json(&text)?),
+            (None, true) => return Err("the payload is no JSON: it is not UTF-8".to_owned()),
+            (Some(text), false) => self.field(r#","payload":"#, &text)?,
+            (None, false) => {}
+        }
+        if utf8.is_none() { self.field(r#","payload_base64":"#, &STANDARD.encode(payload)) } else { Ok(()) }
     }
 
     fn begin(&mut self, time_ns: u64) {
@@ -126,13 +154,54 @@ fn is_plain(bytes: &[u8]) -> bool {
 
 /// One object a line.
 pub fn lines(items: &[Arc<Item>], is_json: bool) -> Result<Vec<u8>, String> {
-    let mut lines = Lines::new(items, "time", is_json);
-    items.iter().try_for_each(|item| lines.append(item))?;
+    let mut lines = Lines::new(items, "time", is_json, false);
+    items.iter().try_for_each(|item| lines.append(item, None))?;
     Ok(lines.body)
 }
 
+/// For VictoriaLogs. It skips a line that exceeds its limits and responds with 200 (`app/vlinsert/insertutil/line_reader.go`), so such a
+/// line is an error here.
+pub fn entries(items: &[Arc<Item>], is_json: bool, line_bytes_max: usize) -> Result<Vec<u8>, String> {
+    let mut lines = Lines::new(items, "time", is_json, true);
+    for item in items {
+        let start = lines.body.len();
+        let message = if is_json { message(&text(&item.event.payload))? } else { None };
+        lines.append(item, message.as_deref())?;
+        let bytes = lines.body.len() - start;
+        if bytes > line_bytes_max {
+            return Err(format!(
+                "the entry has {bytes} bytes, and VictoriaLogs drops those above max_line_bytes, {line_bytes_max}"
+            ));
+        }
+    }
+    Ok(lines.body)
+}
+
+/// Returns the message for a JSON object. VictoriaLogs flattens it into fields such as `payload.level`, which leaves no `payload` field
+/// to be the message: <https://docs.victoriametrics.com/victorialogs/keyconcepts/#data-model>.
+fn message(payload: &str) -> Result<Option<String>, String> {
+    /// Returns the number of fields, and the length of the longest name.
+    fn flattened(value: &serde_json::Value, name_bytes: usize) -> (usize, usize) {
+        let Some(object) = value.as_object() else { return (1, name_bytes) };
+        let fields = object.iter().map(|(name, value)| flattened(value, name_bytes + 1 + name.len()));
+        fields.fold((0, 0), |all, field| (all.0 + field.0, all.1.max(field.1)))
+    }
+    let value: serde_json::Value =
+        serde_json::from_str(payload).map_err(|error| format!("the payload is no JSON: {error}"))?;
+    let (fields, name_bytes) = flattened(&value, "payload".len());
+    if fields + OWN_FIELDS > VICTORIALOGS_FIELDS_MAX || name_bytes > VICTORIALOGS_NAME_BYTES_MAX {
+        return Err(format!(
+            "the payload has {fields} fields with names of up to {name_bytes} bytes, and VictoriaLogs drops entries with more than \
+             {VICTORIALOGS_FIELDS_MAX} fields or {VICTORIALOGS_NAME_BYTES_MAX} bytes in a name"
+        ));
+    }
+    let named =
+        ["_msg", "message", "msg"].into_iter().find_map(|name| value[name].as_str().filter(|text| !text.is_empty()));
+    Ok((value.is_object() || value.is_null() || value == "").then(|| named.unwrap_or(payload).to_owned()))
+}
+
 /// For Elasticsearch and OpenSearch: each document under the event's key, so that one sent twice is there once.
-pub fn bulk(items: &[Arc<Item>], index: &Template, is_json: bool) -> Result<Vec<u8>, String> {
+pub fn bulk(items: &[Arc<Item>], index: &Template, names: &mut Names, is_json: bool) -> Result<Vec<u8>, String> {
     #[derive(Serialize)]
     struct Action<'a> {
         create: Place<'a>,
@@ -140,22 +209,22 @@ pub fn bulk(items: &[Arc<Item>], index: &Template, is_json: bool) -> Result<Vec<
     #[derive(Serialize)]
     struct Place<'a> {
         #[serde(rename = "_index")]
-        index: Cow<'a, str>,
+        index: &'a str,
         #[serde(rename = "_id")]
         id: String,
     }
-    let mut lines = Lines::new(items, "@timestamp", is_json);
+    let mut lines = Lines::new(items, "@timestamp", is_json, true);
     for item in items {
-        let create = Place { index: index.of(&item.event.topic), id: item.key() };
+        let create = Place { index: names.of(index, &item.event.topic), id: item.key() };
         serde_json::to_writer(&mut lines.body, &Action { create }).map_err(|error| error.to_string())?;
         lines.body.push(b'\n');
-        lines.append(item)?;
+        lines.append(item, None)?;
     }
     Ok(lines.body)
 }
 
 /// What Elasticsearch says to a bulk request. It answers 200 also where it has refused some documents, or all.
-pub fn bulk_answer(text: &str, count: usize) -> Answer {
+pub fn bulk_response(text: &str, count: usize) -> Response {
     #[derive(Deserialize)]
     struct Bulk {
         errors: bool,
@@ -168,28 +237,48 @@ pub fn bulk_answer(text: &str, count: usize) -> Answer {
         #[serde(default)]
         error: serde_json::Value,
     }
-    let verdict = |outcome: Outcome| {
-        let Outcome { status, error } = outcome;
-        let told = || match (error["type"].as_str(), error["reason"].as_str()) {
-            (Some(kind), Some(reason)) => format!("{kind}: {reason}"),
-            _ => format!("status {status}"),
-        };
-        match status {
-            // 409: a document with this id is there already.
-            200..=299 | 409 => Verdict::Done,
-            429 | 500.. => Verdict::Later(told()),
-            _ => Verdict::Refused(told()),
-        }
+    let result = |Outcome { status, error }: Outcome| {
+        let [kind, reason] = ["type", "reason"].map(|field| error[field].as_str().unwrap_or_default());
+        let Some(fault) = classify::bulk_item(status, kind, reason) else { return Ok(()) };
+        Err(fault.because(if kind.is_empty() { format!("status {status}") } else { format!("{kind}: {reason}") }))
     };
     match serde_json::from_str::<Bulk>(text) {
-        Ok(Bulk { errors: false, .. }) => Answer::Done,
-        Ok(Bulk { items, .. }) if items.len() == count => {
-            let outcomes = items.into_iter().filter_map(|item| item.into_values().next());
-            Answer::Each(outcomes.map(verdict).collect())
+        Ok(Bulk { errors: false, .. }) => Response::Stored,
+        Ok(Bulk { items, .. }) => {
+            let results: Vec<_> = items.into_iter().filter_map(|item| item.into_values().next()).map(result).collect();
+            if results.len() == count {
+                Response::Each(results)
+            } else {
+                Response::unavailable(format!("the response has {} items for {count} documents", results.len()))
+            }
         }
-        Ok(Bulk { items, .. }) => Answer::Later(format!("the answer has {} items for {count} documents", items.len())),
-        Err(error) => Answer::Later(format!("the answer is not that of a bulk request: {error}")),
+        Err(error) => Response::unavailable(format!("the response is not a bulk response: {error}")),
     }
+}
+
+/// Returns how many of the first events fit into one push to Loki.
+pub fn push_len(items: &[Arc<Item>]) -> usize {
+    let mut bytes = 0;
+    let fits = |item: &&Arc<Item>| {
+        bytes += item.event.payload.len();
+        bytes <= LOKI_PUSH_BYTES_MAX
+            && item.event.received_time_ns.abs_diff(items[0].event.received_time_ns) <= LOKI_PUSH_SPAN_NS
+    };
+    items.iter().take_while(fits).count()
+}
+
+/// Returns a topic's labels. Loki ignores empty labels, and rejects a stream that has none.
+fn label_values<'a>(labels: &'a BTreeMap<String, Template>, topic: &'a str) -> BTreeMap<&'a str, Cow<'a, str>> {
+    let mut values: BTreeMap<_, _> = labels.iter().map(|(name, value)| (name.as_str(), value.of(topic))).collect();
+    let are_empty = values.values().all(|value| value.is_empty());
+    for value in values.values_mut() {
+        if are_empty {
+            *value = "_".into();
+        } else if value.len() > LOKI_LABEL_BYTES_MAX {
+            crate::template::truncate(value.to_mut(), LOKI_LABEL_BYTES_MAX);
+        }
+    }
+    values
 }
 
 /// For Loki: a line for each event, in streams by their labels.
@@ -208,12 +297,9 @@ pub fn streams(items: &[Arc<Item>], labels: &BTreeMap<String, Template>) -> Resu
     }
     let mut streams: BTreeMap<Labels<'_>, Vec<Line<'_>>> = BTreeMap::new();
     for item in items {
-        let line = std::str::from_utf8(&item.event.payload).map_err(|_| "the payload is not UTF-8 text".to_owned())?;
-        // Loki drops a line that is equal to another of the same time. The engine gives one time to all events that it finds together,
-        // so the offset takes the place of the last three digits.
-        let time_ns = item.event.received_time_ns / 1000 * 1000 + item.offset() % 1000;
-        let names = labels.iter().map(|(name, value)| (name.as_str(), value.of(&item.event.topic))).collect();
-        streams.entry(names).or_default().push([time_ns.to_string().into(), line.into()]);
+        // Loki drops a line that has the same labels, time and text as another.
+        let line = [item.unique_time_ns.to_string().into(), text(&item.event.payload)];
+        streams.entry(label_values(labels, &item.event.topic)).or_default().push(line);
     }
     let streams = streams.into_iter().map(|(stream, values)| Stream { stream, values }).collect();
     serde_json::to_vec(&Push { streams }).map_err(|error| error.to_string())
@@ -225,6 +311,8 @@ mod tests {
 
     use super::*;
     use crate::item::tests::item;
+    use crate::target::Fault;
+    use crate::template::Naming;
 
     fn parsed(body: &[u8]) -> Vec<Value> {
         std::str::from_utf8(body).unwrap().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
@@ -286,7 +374,9 @@ mod tests {
 
     #[test]
     fn a_bulk_request_names_each_document_by_its_key() {
-        let body = bulk(&[item(7, "logs/web", b"x")], &template("events-{2}"), false).unwrap();
+        let body =
+            bulk(&[item(7, "logs/web", b"x")], &template("events-{2}"), &mut Names::new(Naming::Elasticsearch), false)
+                .unwrap();
         let lines = parsed(&body);
         assert_eq!(lines[0], json!({"create": {"_index": "events-web", "_id": "0123.default.3.7"}}));
         assert_eq!(lines[1]["@timestamp"], "2023-11-14T22:13:20.123456789Z");
@@ -299,14 +389,15 @@ mod tests {
             json!({"create": {"status": status, "error": error}})
         };
         let answer = json!({"errors": true, "items": [json!({"create": {"status": 201}}), outcome(409), outcome(400), outcome(429)]});
-        let told = "mapper_parsing_exception: failed to parse".to_owned();
-        let expected = vec![Verdict::Done, Verdict::Done, Verdict::Refused(told.clone()), Verdict::Later(told)];
-        assert_eq!(bulk_answer(&answer.to_string(), 4), Answer::Each(expected));
-        assert_eq!(bulk_answer(r#"{"took": 3, "errors": false, "items": []}"#, 4), Answer::Done);
-        assert!(
-            matches!(bulk_answer(&answer.to_string(), 5), Answer::Later(reason) if reason.contains("4 items for 5"))
+        let reason = "mapper_parsing_exception: failed to parse";
+        let expected = vec![Ok(()), Ok(()), Err(Fault::Event.because(reason)), Err(Fault::Destination.because(reason))];
+        assert_eq!(bulk_response(&answer.to_string(), 4), Response::Each(expected));
+        assert_eq!(bulk_response(r#"{"took": 3, "errors": false, "items": []}"#, 4), Response::Stored);
+        assert_eq!(
+            bulk_response(&answer.to_string(), 5),
+            Response::unavailable("the response has 4 items for 5 documents")
         );
-        assert!(matches!(bulk_answer("<html>", 1), Answer::Later(_)));
+        assert!(matches!(bulk_response("<html>", 1), Response::Failed(_)));
     }
 
     #[test]
@@ -316,9 +407,33 @@ mod tests {
         let body: Value = serde_json::from_slice(&streams(&items, &labels).unwrap()).unwrap();
         let expected = json!({"streams": [
             {"stream": {"host": "a", "job": "syslog"},
-                "values": [["1700000000123456007", "1"], ["1700000000123456009", "1"]]},
-            {"stream": {"host": "b", "job": "syslog"}, "values": [["1700000000123456008", "2"]]}]});
+                "values": [["1700000000123000007", "1"], ["1700000000123001009", "1"]]},
+            {"stream": {"host": "b", "job": "syslog"}, "values": [["1700000000123000008", "2"]]}]});
         assert_eq!(body, expected);
-        assert!(streams(&[item(1, "a", &[0xff])], &labels).is_err());
+        let only_host = BTreeMap::from([("host".to_owned(), template("{2}"))]);
+        assert_eq!(label_values(&only_host, "syslog")["host"], "_");
+    }
+
+    #[test]
+    fn a_push_spans_minutes_and_not_hours() {
+        let mut items: Vec<_> = (0..180).map(|minute| item(minute, "a", b"x")).collect();
+        for item in &mut items {
+            let later_ns = item.offset() * 60_000_000_000;
+            Arc::get_mut(item).unwrap().event.received_time_ns += later_ns;
+        }
+        assert_eq!(push_len(&items), 11);
+    }
+
+    #[test]
+    fn victorialogs_gets_a_message_and_no_entry_that_it_would_drop() {
+        let entry = |payload: &str| {
+            entries(&[item(1, "a", payload.as_bytes())], true, 1 << 18).map(|body| parsed(&body).remove(0))
+        };
+        assert_eq!(entry("{\"message\": \"slow\"}\0").unwrap()["_msg"], "slow");
+        assert_eq!(entry(r#"{"n": 1}"#).unwrap()["_msg"], r#"{"n": 1}"#);
+        let wide: serde_json::Map<_, _> = (0..1000).map(|number| (number.to_string(), json!(1))).collect();
+        for dropped in [json!("x".repeat(1 << 18)), json!({"a": {"b".repeat(128): 1}}), wide.into()] {
+            assert!(entry(&dropped.to_string()).unwrap_err().contains("VictoriaLogs drops"));
+        }
     }
 }

@@ -1,129 +1,186 @@
 //! Events as HTTP requests: one for each batch.
 
-use std::path::Path;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use eventstream_client::Tls;
-use ureq::Agent;
-use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
+use eventstream_text::http::retry_after;
+use ureq::http::header::{AUTHORIZATION, CONTENT_TYPE, HOST, RETRY_AFTER};
+use ureq::http::{HeaderMap, HeaderValue, Uri};
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
+use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
+use ureq::{Agent, Proxy, ProxyProtocol};
 
-use super::{Answer, Target, documents};
+use super::{Failure, Fault, Response, Target, classify, documents, read_secret, tls};
 use crate::config::{Format, HttpTarget};
 use crate::item::Item;
+use crate::template::{Names, Naming};
 
-/// Longer answers are cut. One for a thousand documents has some 200 kB.
-const ANSWER_BYTES_MAX: u64 = 64 << 20;
-/// Of an answer's text in a message.
-const TOLD_CHARS_MAX: usize = 200;
+/// Maximum size of a response. A bulk response for a thousand documents has about 200 kB.
+const RESPONSE_BYTES_MAX: u64 = 64 << 20;
+/// Maximum length of a response's text in a message.
+const QUOTED_CHARS_MAX: usize = 200;
+/// A body up to this size is written at once, so an early response is read even if the server closes the connection.
+const SINGLE_WRITE_BYTES: usize = 16 << 10;
 
 pub struct Http {
     config: Arc<HttpTarget>,
     agent: Agent,
-    url: String,
+    uri: Uri,
+    /// All headers except the token, which is read for each request.
+    headers: HeaderMap,
+    indexes: Names,
 }
 
 impl Http {
     pub fn new(config: &Arc<HttpTarget>) -> Result<Self, String> {
-        let agent = Agent::config_builder()
+        let address = config.uri()?;
+        let mut headers = config.header_map()?;
+        let kind = if config.format == Format::Loki { "application/json" } else { "application/x-ndjson" };
+        headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static(kind));
+        let is_https = address.scheme_str() == Some("https");
+        let mut settings = Agent::config_builder()
             .http_status_as_error(false)
             .max_redirects(0)
-            .timeout_global(Some(Duration::from_millis(config.timeout_ms)))
-            .tls_config(tls(config)?)
-            .build()
-            .into();
-        let base = config.url.trim_end_matches('/');
-        let url = match config.format {
-            Format::Lines => config.url.clone(),
-            Format::Elasticsearch => format!("{base}/_bulk"),
-            Format::Loki => format!("{base}/loki/api/v1/push"),
-            Format::Victorialogs => {
-                format!("{base}/insert/jsonline?_stream_fields=topic&_time_field=time&_msg_field=payload")
+            .timeout_global(Some(Duration::from_millis(config.timeout_ms)));
+        if is_https {
+            let authorities = tls::authorities(config.ca_file.as_deref())?;
+            let roots: Vec<_> = authorities.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
+            let trusted = TlsConfig::builder().root_certs(RootCerts::new_with_certs(&roots));
+            settings = settings.tls_config(trusted.unversioned_rustls_crypto_provider(tls::provider()).build());
+        }
+        let (uri, agent) = match config.server_name.as_deref().zip(address.authority()) {
+            // ureq verifies the host of the URI. So the URI gets the name, and the resolver returns the configured address.
+            Some((name, authority)) => {
+                let host = authority.as_str().rsplit('@').next().unwrap_or_default();
+                let credentials = authority.as_str().strip_suffix(host).unwrap_or_default();
+                let name = if name.contains(':') { format!("[{name}]") } else { name.to_owned() };
+                let path = address.path_and_query().map_or("/", |path| path.as_str());
+                let uri = format!("https://{credentials}{name}{path}").parse();
+                headers.entry(HOST).or_insert(host.parse().map_err(|_| "url: the host is invalid")?);
+                let agent = Agent::with_parts(
+                    settings.proxy(None).build(),
+                    DefaultConnector::new(),
+                    FixedAddress(address.clone()),
+                );
+                (uri.map_err(|_| "server_name: not a host name")?, agent)
             }
+            None => (address.clone(), settings.proxy(proxy(is_https, |name| std::env::var(name).ok())).build().into()),
         };
-        Ok(Self { config: config.clone(), agent, url })
+        Ok(Self { config: config.clone(), agent, uri, headers, indexes: Names::new(Naming::Elasticsearch) })
     }
 
-    fn body(&self, items: &[Arc<Item>]) -> Result<(Vec<u8>, &'static str), String> {
-        let HttpTarget { format, index, labels, json, .. } = &*self.config;
-        Ok(match format {
-            Format::Lines | Format::Victorialogs => (documents::lines(items, *json)?, "application/x-ndjson"),
-            Format::Elasticsearch => (documents::bulk(items, index, *json)?, "application/x-ndjson"),
-            Format::Loki => (documents::streams(items, labels)?, "application/json"),
-        })
+    fn body(&mut self, items: &[Arc<Item>]) -> Result<Vec<u8>, String> {
+        let HttpTarget { format, index, labels, json, max_line_bytes, .. } = &*self.config;
+        match format {
+            Format::Lines => documents::lines(items, *json),
+            Format::Victorialogs => documents::entries(items, *json, *max_line_bytes),
+            Format::Elasticsearch => documents::bulk(items, index, &mut self.indexes, *json),
+            Format::Loki => documents::streams(items, labels),
+        }
     }
 
-    /// Status and text of the answer.
-    fn post(&self, body: &[u8], kind: &str) -> Result<(u16, String), String> {
-        let mut request = self.agent.post(&self.url).content_type(kind);
-        for (name, value) in &self.config.headers {
+    /// Returns the body of a successful response.
+    fn post(&self, body: &[u8]) -> Result<String, Failure> {
+        let mut request = self.agent.post(&self.uri);
+        for (name, value) in &self.headers {
             request = request.header(name, value);
         }
-        if let Some(path) = &self.config.token_file {
-            request = request.header("authorization", format!("Bearer {}", read_secret(path)?));
+        if let Some(token) = token(&self.config).map_err(|reason| Fault::UNAVAILABLE.because(reason))?
+            && !self.headers.contains_key(AUTHORIZATION)
+        {
+            request = request.header(AUTHORIZATION, token);
         }
-        let mut answer = request.send(body).map_err(|error| error.to_string())?;
-        let text = answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).lossy_utf8(true).read_to_string();
-        Ok((answer.status().as_u16(), text.map_err(|error| error.to_string())?))
+        let mut response = request.send(body).map_err(|error| {
+            // A server may respond with 413 and close before it has read the body (RFC 9110, section 15.5.14). The write then
+            // fails, and the response is lost.
+            let is_cut_off = body.len() > SINGLE_WRITE_BYTES
+                && matches!(&error, ureq::Error::Io(io) if matches!(io.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset));
+            if is_cut_off { Fault::Disconnected } else { Fault::UNAVAILABLE }.because(error.to_string())
+        })?;
+        let status = response.status().as_u16();
+        let delay = response.headers().get(RETRY_AFTER).and_then(|value| retry_after(value.to_str().ok()?));
+        // The status counts even if the body is cut off. A bulk response without its body fails to parse, and is retried.
+        let text = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).lossy_utf8(true).read_to_string();
+        let text = text.unwrap_or_default();
+        let Some(fault) = classify::http(self.config.format, status, &text, delay) else { return Ok(text) };
+        Err(fault.because(match text.trim() {
+            "" => format!("status {status}"),
+            text => format!("status {status}: {}", text.chars().take(QUOTED_CHARS_MAX).collect::<String>()),
+        }))
     }
 }
 
 impl Target for Http {
-    fn send(&mut self, items: &[Arc<Item>]) -> Answer {
-        let (body, kind) = match self.body(items) {
-            Ok(made) => made,
-            Err(reason) => return Answer::Refused(reason),
-        };
-        let (status, text) = match self.post(&body, kind) {
-            Ok(answered) => answered,
-            Err(reason) => return Answer::Later(reason),
-        };
-        let told = || match text.trim() {
-            "" => format!("status {status}"),
-            text => format!("status {status}: {}", text.chars().take(TOLD_CHARS_MAX).collect::<String>()),
-        };
-        match status {
-            200..=299 if self.config.format == Format::Elasticsearch => documents::bulk_answer(&text, items.len()),
-            200..=299 => Answer::Done,
-            // About what is in the request. Every other refusal is about the request itself, or the server: an operator can mend it.
-            400 | 413 | 422 => Answer::Refused(told()),
-            _ => Answer::Later(told()),
+    fn send(&mut self, items: &[Arc<Item>]) -> Response {
+        let body = self.body(items).map_err(|reason| Fault::Content.because(reason));
+        match body.and_then(|body| self.post(&body)) {
+            Ok(text) if self.config.format == Format::Elasticsearch => documents::bulk_response(&text, items.len()),
+            Ok(_) => Response::Stored,
+            Err(failure) => Response::Failed(failure),
         }
+    }
+
+    fn fitting(&self, items: &[Arc<Item>]) -> usize {
+        if self.config.format == Format::Loki { documents::push_len(items) } else { items.len() }
     }
 }
 
-/// A file with one secret, as editors save it.
-pub fn read_secret(path: &Path) -> Result<String, String> {
-    let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    match text.trim_start_matches('\u{feff}').trim() {
-        "" => Err(format!("{}: the file is empty", path.display())),
-        secret => Ok(secret.to_owned()),
+pub fn check(config: &Arc<HttpTarget>) -> Result<(), String> {
+    token(config).and_then(|_| Http::new(config)).map(drop)
+}
+
+fn token(config: &HttpTarget) -> Result<Option<HeaderValue>, String> {
+    let Some(path) = &config.token_file else { return Ok(None) };
+    let value = format!("Bearer {}", read_secret(path)?).parse();
+    value.map(Some).map_err(|_| format!("{}: a token is one line of printable characters", path.display()))
+}
+
+/// Returns the proxy that the environment sets for the scheme. ureq by itself would use any of the variables for any scheme.
+fn proxy(is_https: bool, variable: impl Fn(&str) -> Option<String>) -> Option<Proxy> {
+    let set = |name: &str| variable(name).or_else(|| variable(&name.to_uppercase())).filter(|value| !value.is_empty());
+    let proxy =
+        Proxy::new(&set(if is_https { "https_proxy" } else { "http_proxy" }).or_else(|| set("all_proxy"))?).ok();
+    let proxy = proxy.filter(|proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https))?;
+    let mut builder = Proxy::builder(proxy.protocol()).host(proxy.host()).port(proxy.port());
+    if let Some(username) = proxy.username() {
+        builder = builder.username(username).password(proxy.password().unwrap_or_default());
+    }
+    let exceptions = set("no_proxy").unwrap_or_default();
+    exceptions.split(',').fold(builder, |builder, host| builder.no_proxy(host.trim())).build().ok()
+}
+
+/// Resolves every name to the host and port of one URI.
+#[derive(Debug)]
+struct FixedAddress(Uri);
+
+impl Resolver for FixedAddress {
+    fn resolve(
+        &self,
+        _: &Uri,
+        config: &ureq::config::Config,
+        timeout: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, ureq::Error> {
+        DefaultResolver::default().resolve(&self.0, config, timeout)
     }
 }
 
-/// Trusts the authorities in the configured file, or those that the system trusts.
-fn tls(config: &HttpTarget) -> Result<TlsConfig, String> {
-    if !config.url.starts_with("https:") {
-        return Ok(TlsConfig::default());
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_scheme_has_its_own_proxy() {
+        let environment = |name: &str| match name {
+            "HTTPS_PROXY" => Some("http://user:secret@127.0.0.1:3128".to_owned()),
+            "no_proxy" => Some("a.test, .b.test".to_owned()),
+            _ => None,
+        };
+        assert!(proxy(false, environment).is_none());
+        let proxy = proxy(true, environment).unwrap();
+        assert_eq!((proxy.port(), proxy.password()), (3128, Some("secret")));
+        assert!(proxy.is_no_proxy(&Uri::from_static("https://logs.b.test")));
+        assert!(!proxy.is_no_proxy(&Uri::from_static("https://c.test")));
     }
-    let (settings, certificates) = match &config.ca_file {
-        Some(path) => {
-            let pem = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
-            let found = ureq::tls::parse_pem(&pem).filter_map(|part| match part {
-                Ok(PemItem::Certificate(certificate)) => Some(certificate),
-                _ => None,
-            });
-            (Tls::new().ca_file(path), found.collect())
-        }
-        None => {
-            let system = rustls_native_certs::load_native_certs().certs;
-            let found = system.iter().map(|certificate| Certificate::from_der(certificate).to_owned());
-            (Tls::new(), found.collect::<Vec<_>>())
-        }
-    };
-    // Also finds out whether there is any authority.
-    let checked = settings.client_config().map_err(|error| error.to_string())?;
-    let provider = checked.crypto_provider().clone();
-    let roots = RootCerts::new_with_certs(&certificates);
-    Ok(TlsConfig::builder().root_certs(roots).unversioned_rustls_crypto_provider(provider).build())
 }

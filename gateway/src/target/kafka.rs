@@ -4,22 +4,26 @@
 //! answer yet is reported as waiting, and asked about with the next attempt.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use foldhash::{HashMap, HashSet};
 use rdkafka::config::{ClientConfig, FromClientConfigAndContext as _, RDKafkaLogLevel};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, Header, OwnedHeaders};
 use rdkafka::producer::{BaseRecord, Producer as _, ProducerContext, ThreadedProducer};
 use rdkafka::{ClientContext, Message as _};
 
-use super::http::read_secret;
-use super::{Answer, Target, Verdict, documents};
+use super::{Failure, Fault, Response, Target, classify, documents, read_secret};
 use crate::config::{Compression, KafkaTarget, RecordKey};
 use crate::item::Item;
-use crate::template::DottedNames;
+use crate::template::{Names, Naming};
 
-/// How long one attempt waits for the brokers' answers.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// How long an attempt waits for the delivery reports of new records.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an attempt waits for records that have timed out before. Other topics are waiting meanwhile.
+const LATE_REPORT_TIMEOUT: Duration = Duration::from_millis(100);
+
+type Report = Result<(), Failure>;
 
 pub struct Kafka {
     config: Arc<KafkaTarget>,
@@ -28,43 +32,46 @@ pub struct Kafka {
 
 struct Session {
     producer: ThreadedProducer<Reports>,
-    /// Those of a batch, until the producer has answered all.
-    records: Vec<Record>,
-    under_way: usize,
-    names: DottedNames,
+    /// Records given to the producer, by [`record_id`], until their report has been returned to the lane.
+    records: HashMap<usize, Option<Report>>,
+    names: Names,
 }
 
-/// An event that the producer has.
-struct Record {
-    /// Its epoch and offset.
-    event: (u32, u64),
-    verdict: Option<Verdict>,
+/// Identifies an event by its address, which is stable because the lane holds the event until it has a final report.
+fn record_id(item: &Arc<Item>) -> usize {
+    Arc::as_ptr(item).addr()
 }
 
-/// Hears of each record's end, and of what is wrong with the brokers.
+/// Collects delivery reports and broker errors on the producer's thread.
 #[derive(Default)]
 struct Reports {
-    ended: Mutex<Ended>,
+    received: Mutex<Received>,
     /// Wakes the lane once for a batch.
     are_complete: Condvar,
-    trouble: Mutex<String>,
+    broker_error: Mutex<String>,
 }
 
 #[derive(Default)]
-struct Ended {
-    /// With the numbers of their records.
-    verdicts: Vec<(usize, Verdict)>,
-    /// The number of verdicts that the lane waits for.
+struct Received {
+    /// Reports with the ids of their records.
+    reports: Vec<(usize, Report)>,
+    /// The number of reports that the lane waits for.
     awaited: usize,
+    /// Whether all brokers were unreachable since the last report.
+    is_cluster_down: bool,
 }
 
 impl Reports {
-    /// Waits for `count` verdicts, and takes those that have come in time.
-    fn take(&self, count: usize) -> Vec<(usize, Verdict)> {
-        let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
-        ended.awaited = count;
-        let waited = self.are_complete.wait_timeout_while(ended, ANSWER_WITHIN, |ended| ended.verdicts.len() < count);
-        std::mem::take(&mut waited.unwrap_or_else(PoisonError::into_inner).0.verdicts)
+    fn is_cluster_down(&self) -> bool {
+        self.received.lock().unwrap_or_else(PoisonError::into_inner).is_cluster_down
+    }
+
+    /// Waits for `count` reports, and takes those that arrive in time.
+    fn take(&self, count: usize, timeout: Duration) -> Vec<(usize, Report)> {
+        let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
+        received.awaited = count;
+        let waited = self.are_complete.wait_timeout_while(received, timeout, |received| received.reports.len() < count);
+        std::mem::take(&mut waited.unwrap_or_else(PoisonError::into_inner).0.reports)
     }
 }
 
@@ -74,45 +81,64 @@ impl ClientContext for Reports {
         tracing::debug!(facility, "{message}");
     }
 
-    fn error(&self, _: KafkaError, reason: &str) {
-        reason.clone_into(&mut self.trouble.lock().unwrap_or_else(PoisonError::into_inner));
+    fn error(&self, error: KafkaError, reason: &str) {
+        reason.clone_into(&mut self.broker_error.lock().unwrap_or_else(PoisonError::into_inner));
+        if error.rdkafka_error_code() == Some(RDKafkaErrorCode::AllBrokersDown) {
+            self.received.lock().unwrap_or_else(PoisonError::into_inner).is_cluster_down = true;
+        }
     }
 }
 
 impl ProducerContext for Reports {
-    /// The number of the record.
+    /// The id of the record.
     type DeliveryOpaque = usize;
 
-    fn delivery(&self, result: &DeliveryResult<'_>, number: usize) {
-        let verdict = match result {
-            Ok(_) => Verdict::Done,
-            Err((error, record)) => verdict(error, record.topic()),
-        };
-        let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
-        ended.verdicts.push((number, verdict));
-        if ended.verdicts.len() == ended.awaited {
+    fn delivery(&self, result: &DeliveryResult<'_>, id: usize) {
+        let report = result.as_ref().map(drop).map_err(|(error, record)| failure(error, record.topic()));
+        let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
+        received.reports.push((id, report));
+        received.is_cluster_down = false;
+        if received.reports.len() == received.awaited {
             self.are_complete.notify_one();
         }
     }
 }
 
-fn verdict(error: &KafkaError, topic: &str) -> Verdict {
-    let reason =
-        || format!("topic {topic}: {}", error.rdkafka_error_code().map_or(error.to_string(), |code| code.to_string()));
-    match error.rdkafka_error_code() {
-        Some(
-            RDKafkaErrorCode::MessageSizeTooLarge | RDKafkaErrorCode::InvalidRecord | RDKafkaErrorCode::InvalidTopic,
-        ) => Verdict::Refused(reason()),
-        _ => Verdict::Later(reason()),
+fn failure(error: &KafkaError, topic: &str) -> Failure {
+    let code = error.rdkafka_error_code();
+    classify::kafka(code).because(format!("topic {topic}: {}", code.map_or(error.to_string(), |code| code.to_string())))
+}
+
+/// Describes a configuration error without the setting's value, which may be a password.
+fn describe(error: KafkaError) -> String {
+    match error {
+        KafkaError::ClientConfig(_, description, name, _) => format!("settings.{name}: {description}"),
+        error => error.to_string(),
     }
 }
 
 impl Kafka {
-    /// Checks the settings, but reads no secret and connects to nobody.
+    /// Checks the names and values of the settings. Reads no secret, and does not connect.
     pub fn new(config: &Arc<KafkaTarget>) -> Result<Self, String> {
-        settings(config).create_native_config().map_err(|error| error.to_string())?;
+        settings(config).create_native_config().map_err(describe)?;
         Ok(Self { config: config.clone(), session: None })
     }
+}
+
+/// Creates a producer without brokers, because librdkafka finds conflicting settings only then.
+pub fn check(config: &KafkaTarget, has_files: bool) -> Result<(), String> {
+    let mut settings = settings(config);
+    settings.create_native_config().map_err(describe)?;
+    settings.remove("bootstrap.servers").remove("metadata.broker.list");
+    if let Some(path) = &config.password_file {
+        settings.set("sasl.password", if has_files { read_secret(path)? } else { "unread".to_owned() });
+    }
+    if !has_files {
+        for file in ["ca", "certificate", "key", "keystore", "crl"] {
+            settings.remove(&format!("ssl.{file}.location"));
+        }
+    }
+    ThreadedProducer::from_config_and_context(&settings, Reports::default()).map(drop).map_err(describe)
 }
 
 fn settings(config: &KafkaTarget) -> ClientConfig {
@@ -127,6 +153,8 @@ fn settings(config: &KafkaTarget) -> ClientConfig {
     set("message.timeout.ms", "0");
     // The lane has gathered a batch already, and waits for its answers. This is about the time in which it hands the batch over.
     set("linger.ms", "1");
+    // By default, librdkafka reports an unknown topic only after 30 s. The lane retries the topic anyway.
+    set("topic.metadata.propagation.max.ms", "1000");
     // As Java's clients spread keys.
     set("partitioner", "murmur2_random");
     set(
@@ -167,15 +195,15 @@ fn settings(config: &KafkaTarget) -> ClientConfig {
 }
 
 impl Target for Kafka {
-    fn send(&mut self, items: &[Arc<Item>]) -> Answer {
+    fn send(&mut self, items: &[Arc<Item>]) -> Response {
         let is_alive = |session: &Session| session.producer.client().fatal_error().is_none();
         let session = match self.session.take().filter(is_alive) {
             Some(session) => Ok(session),
             None => Session::open(&self.config),
         };
         match session {
-            Ok(session) => Answer::Each(self.session.insert(session).send(items, &self.config)),
-            Err(reason) => Answer::Later(reason),
+            Ok(session) => Response::Each(self.session.insert(session).send(items, &self.config)),
+            Err(reason) => Response::unavailable(reason),
         }
     }
 }
@@ -187,41 +215,67 @@ impl Session {
             settings.set("sasl.password", read_secret(path)?);
         }
         let producer = ThreadedProducer::from_config_and_context(&settings, Reports::default());
-        let names = DottedNames::new(|of| of.is_ascii_alphanumeric() || "._-".contains(of));
-        Ok(Self { producer: producer.map_err(|error| error.to_string())?, records: Vec::new(), under_way: 0, names })
+        Ok(Self {
+            producer: producer.map_err(describe)?,
+            records: HashMap::default(),
+            names: Names::new(Naming::Kafka),
+        })
     }
 
-    /// A lane sends a batch until each of its events has an end: with the next attempt come some of the same events, in the same order.
-    fn send(&mut self, items: &[Arc<Item>], config: &KafkaTarget) -> Vec<Verdict> {
-        if self.under_way == 0 {
-            self.records.clear();
-        }
-        let (mut numbers, mut next) = (Vec::with_capacity(items.len()), 0);
+    fn send(&mut self, items: &[Arc<Item>], config: &KafkaTarget) -> Vec<Report> {
+        self.collect(0, Duration::ZERO);
+        let (mut timeout, mut blocked) = (LATE_REPORT_TIMEOUT, HashSet::default());
         for item in items {
-            let event = (item.event.epoch, item.offset());
-            let known = self.records[next..].iter().position(|record| record.event == event);
-            let number = known.map_or(self.records.len(), |distance| next + distance);
-            if known.is_none() {
-                let verdict = self.give(item, number, config).err();
-                self.under_way += usize::from(verdict.is_none());
-                self.records.push(Record { event, verdict });
+            // A record that has failed since the last attempt is sent again, so that later ones do not overtake it.
+            if matches!(self.records.get(&record_id(item)), Some(None | Some(Ok(())))) {
+                continue;
             }
-            numbers.push(number);
-            next = number + 1;
+            let given = if blocked.contains(&item.event.topic) {
+                Err(Fault::Destination.because("an earlier event of the topic has failed"))
+            } else {
+                self.give(item, config)
+            };
+            if given.as_ref().is_err_and(|failure| failure.fault == Fault::Destination) {
+                blocked.insert(&item.event.topic);
+            }
+            self.records.insert(record_id(item), given.err().map(Err));
+            timeout = REPORT_TIMEOUT;
         }
-        for (number, verdict) in self.producer.client().context().take(self.under_way) {
-            self.under_way -= 1;
-            self.records[number].verdict = Some(verdict);
+        let deadline = Instant::now() + timeout;
+        loop {
+            let missing = items.iter().filter(|item| self.records[&record_id(item)].is_none()).count();
+            let left = deadline.saturating_duration_since(Instant::now());
+            if missing == 0 || left.is_zero() {
+                break;
+            }
+            self.collect(missing, left.min(LATE_REPORT_TIMEOUT));
+            if self.producer.client().context().is_cluster_down() {
+                break;
+            }
         }
-        let waits = || {
-            let trouble = self.producer.client().context().trouble.lock().unwrap_or_else(PoisonError::into_inner);
-            let reason = if trouble.is_empty() { "the brokers do not answer" } else { &trouble };
-            Verdict::Later(reason.to_owned())
+        let broker_error = &self.producer.client().context().broker_error;
+        let mut broker_error = broker_error.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut report = |item: &Arc<Item>| {
+            self.records.remove(&record_id(item)).flatten().unwrap_or_else(|| {
+                self.records.insert(record_id(item), None);
+                let cause = if broker_error.is_empty() { "the brokers do not respond" } else { &broker_error };
+                Err(Fault::Destination
+                    .because(format!("topic {}: {cause}", self.names.of(&config.topic, &item.event.topic))))
+            })
         };
-        numbers.into_iter().map(|number| self.records[number].verdict.clone().unwrap_or_else(waits)).collect()
+        let reports: Vec<Report> = items.iter().map(&mut report).collect();
+        if self.records.is_empty() {
+            broker_error.clear();
+        }
+        reports
     }
 
-    fn give(&mut self, item: &Item, number: usize, config: &KafkaTarget) -> Result<(), Verdict> {
+    fn collect(&mut self, count: usize, timeout: Duration) {
+        let reports = self.producer.client().context().take(count, timeout);
+        self.records.extend(reports.into_iter().map(|(id, report)| (id, Some(report))));
+    }
+
+    fn give(&mut self, item: &Arc<Item>, config: &KafkaTarget) -> Result<(), Failure> {
         let event = &item.event;
         let topic = self.names.of(&config.topic, &event.topic);
         let id = event.id.map(|id| documents::hex(&id));
@@ -231,7 +285,7 @@ impl Session {
         if let Some(id) = &id {
             headers = headers.insert(Header { key: "eventstream-id", value: Some(id) });
         }
-        let mut record = BaseRecord::with_opaque_to(topic, number)
+        let mut record = BaseRecord::with_opaque_to(topic, record_id(item))
             .payload(&event.payload)
             .timestamp((event.received_time_ns / 1_000_000) as i64)
             .headers(headers);
@@ -239,6 +293,10 @@ impl Session {
             RecordKey::Topic => Some(&event.topic),
             RecordKey::Id => id.as_ref(),
         };
-        self.producer.send(record).map_err(|(error, _)| verdict(&error, topic))
+        self.producer.send(record).map_err(|(error, _)| match failure(&error, topic) {
+            // The producer's own `message.max.bytes` applies to a single record.
+            Failure { fault: Fault::Size, reason } => Fault::Event.because(reason),
+            failure => failure,
+        })
     }
 }

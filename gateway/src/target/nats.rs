@@ -2,23 +2,22 @@
 
 use std::error::Error as _;
 use std::future::IntoFuture as _;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_nats::connection::State;
+use async_nats::jetstream;
 use async_nats::jetstream::context::{Context, ContextBuilder, PublishError, PublishErrorKind};
-use async_nats::jetstream::{self, ErrorCode};
-use async_nats::{ConnectOptions, HeaderMap, header};
+use async_nats::{ConnectOptions, Event, HeaderMap, header};
 use tokio::runtime::{Builder, Runtime};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
-use super::http::read_secret;
-use super::{Answer, Target, Verdict, documents};
+use super::{Failure, Fault, Response, Target, classify, documents, read_secret, tls};
 use crate::config::NatsTarget;
 use crate::item::Item;
-use crate::template::DottedNames;
+use crate::template::{Names, Naming};
 
-/// How long one attempt may take, the connection included.
+/// Timeout for connecting, and for the acks of a batch.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// More than a batch has.
 const IN_FLIGHT_MAX: usize = 1 << 17;
@@ -28,41 +27,58 @@ pub struct Nats {
     /// The client is an asynchronous one, and answers the server's pings between batches.
     runtime: Runtime,
     session: Option<Context>,
-    names: DottedNames,
+    names: Names,
+    /// The server's last error. A publish without permission gets such an error instead of an ack.
+    server_error: Arc<Mutex<Option<String>>>,
 }
 
 impl Nats {
     pub fn new(config: &Arc<NatsTarget>) -> Result<Self, String> {
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("nats").enable_all().build();
         let runtime = runtime.map_err(|error| format!("no thread can be started: {error}"))?;
-        let names = DottedNames::new(|of| !of.is_whitespace() && !of.is_control() && !".*>".contains(of));
-        Ok(Self { config: config.clone(), runtime, session: None, names })
+        let names = Names::new(Naming::Nats);
+        Ok(Self { config: config.clone(), runtime, session: None, names, server_error: Arc::default() })
     }
 }
 
 impl Target for Nats {
-    fn send(&mut self, items: &[Arc<Item>]) -> Answer {
-        let Self { config, runtime, session, names } = self;
+    fn send(&mut self, items: &[Arc<Item>]) -> Response {
+        let Self { config, runtime, session, names, server_error } = self;
         runtime.block_on(async {
-            let deadline = Instant::now() + ANSWER_WITHIN;
             // A broken connection's messages would wait in it, and be there twice.
             let is_connected = |session: &Context| session.client().connection_state() == State::Connected;
             let context = match session.take().filter(is_connected) {
                 Some(context) => context,
-                None => match timeout_at(deadline, connect(config)).await {
+                None => match timeout(ANSWER_WITHIN, connect(config, server_error.clone())).await {
                     Ok(Ok(context)) => context,
-                    Ok(Err(reason)) => return Answer::Later(reason),
-                    Err(_) => return Answer::Later("the server does not answer".to_owned()),
+                    Ok(Err(reason)) => return Response::unavailable(reason),
+                    Err(_) => return Response::unavailable("cannot connect: the server does not respond"),
                 },
             };
-            let verdicts = publish(&context, config, names, items, deadline).await;
-            *session = Some(context);
-            Answer::Each(verdicts)
+            let acks = publish(&context, config, names, items).await;
+            // The connection may be dead without the client knowing.
+            if acks.iter().any(Option::is_some) {
+                *session = Some(context);
+            }
+            let server_error = server_error.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let results = items.iter().zip(acks).map(|(item, ack)| {
+                if matches!(ack, Some(Ok(()))) {
+                    return Ok(());
+                }
+                let subject = names.of(&config.subject, &item.event.topic);
+                let cause = server_error.as_deref().unwrap_or("the server does not respond");
+                Err(match ack {
+                    Some(Err(error)) => failure(&error, subject),
+                    _ => Fault::Destination.because(format!("subject {subject}: {cause}")),
+                })
+            });
+            Response::Each(results.collect())
         })
     }
 }
 
-async fn connect(config: &NatsTarget) -> Result<Context, String> {
+/// Reads the secrets and certificates.
+pub fn options(config: &NatsTarget) -> Result<ConnectOptions, String> {
     let mut options = ConnectOptions::new().name("eventstream-gateway");
     if let (Some(username), Some(path)) = (&config.username, &config.password_file) {
         options = options.user_and_password(username.clone(), read_secret(path)?);
@@ -73,22 +89,31 @@ async fn connect(config: &NatsTarget) -> Result<Context, String> {
     if let Some(path) = &config.credentials_file {
         options = options.credentials(&read_secret(path)?).map_err(|error| format!("{}: {error}", path.display()))?;
     }
-    if let Some(tls) = &config.tls {
-        let tls = tls.settings().client_config().map_err(|error| error.to_string())?;
-        options = options.tls_client_config(tls).require_tls(true);
+    if let Some(files) = &config.tls {
+        options = options.tls_client_config(tls::verified(files, true)?).require_tls(true);
     }
-    let client = options.connect(&config.url[..]).await.map_err(|error| told(&error))?;
-    Ok(ContextBuilder::new().ack_timeout(ANSWER_WITHIN).max_ack_inflight(IN_FLIGHT_MAX).build(client))
+    Ok(options)
 }
 
-/// Sends all events, and then waits for the answers.
+async fn connect(config: &NatsTarget, server_error: Arc<Mutex<Option<String>>>) -> Result<Context, String> {
+    let options = options(config)?.event_callback(move |event| {
+        if let Event::ServerError(error) = event {
+            *server_error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error.to_string());
+        }
+        std::future::ready(())
+    });
+    let client = options.connect(&config.url[..]).await.map_err(|error| told(&error))?;
+    Ok(ContextBuilder::new().ack_timeout(2 * ANSWER_WITHIN).max_ack_inflight(IN_FLIGHT_MAX).build(client))
+}
+
+/// Sends all events, and then waits for the acks. `None` is a timeout.
 async fn publish(
     context: &Context,
     config: &NatsTarget,
-    names: &mut DottedNames,
+    names: &mut Names,
     items: &[Arc<Item>],
-    deadline: Instant,
-) -> Vec<Verdict> {
+) -> Vec<Option<Result<(), PublishError>>> {
+    let deadline = Instant::now() + ANSWER_WITHIN;
     let mut sent = Vec::with_capacity(items.len());
     for item in items {
         let event = &item.event;
@@ -102,31 +127,23 @@ async fn publish(
         let ack = context.publish_with_headers(subject, headers, event.payload.clone().into());
         sent.push(timeout_at(deadline, ack).await);
     }
-    let mut verdicts = Vec::with_capacity(items.len());
-    for (item, ack) in items.iter().zip(sent) {
-        let answer = match ack {
-            Ok(Ok(ack)) => timeout_at(deadline, ack.into_future()).await,
-            Ok(Err(error)) => Ok(Err(error)),
-            Err(late) => Err(late),
-        };
-        verdicts.push(match answer {
-            Ok(Ok(_)) => Verdict::Done,
-            Ok(Err(error)) => verdict(&error, names.of(&config.subject, &item.event.topic)),
-            Err(_) => Verdict::Later("the server does not answer".to_owned()),
+    let mut acks = Vec::with_capacity(items.len());
+    for ack in sent {
+        acks.push(match ack {
+            Ok(Ok(ack)) => timeout_at(deadline, ack.into_future()).await.ok().map(|ack| ack.map(drop)),
+            Ok(Err(error)) => Some(Err(error)),
+            Err(_) => None,
         });
     }
-    verdicts
+    acks
 }
 
-fn verdict(error: &PublishError, subject: &str) -> Verdict {
-    let refused = error.source().and_then(|source| source.downcast_ref::<jetstream::Error>());
-    let is_too_large = refused.is_some_and(|refused| refused.error_code() == ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM);
-    match error.kind() {
-        PublishErrorKind::MaxPayloadExceeded => Verdict::Refused(told(error)),
-        _ if is_too_large => Verdict::Refused(told(error)),
-        PublishErrorKind::StreamNotFound => Verdict::Later(format!("no stream of the server takes subject {subject}")),
-        _ => Verdict::Later(told(error)),
-    }
+fn failure(error: &PublishError, subject: &str) -> Failure {
+    let details = error.source().and_then(|source| source.downcast_ref::<jetstream::Error>());
+    classify::nats(error.kind(), details.map(jetstream::Error::error_code)).because(match error.kind() {
+        PublishErrorKind::StreamNotFound => format!("no stream of the server takes subject {subject}"),
+        _ => format!("subject {subject}: {}", told(error)),
+    })
 }
 
 /// With what it comes from.

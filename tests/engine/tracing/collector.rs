@@ -6,7 +6,9 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::SystemTime;
 
 use eventstream_tests::client::PATIENCE;
-use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::collector::trace::v1::{
+    ExportTracePartialSuccess, ExportTraceServiceRequest, ExportTraceServiceResponse,
+};
 use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message as _;
 
@@ -15,6 +17,10 @@ pub enum Manner {
     Answers,
     /// With an error.
     Refuses,
+    /// Responds with 200, and reports all spans as rejected.
+    RejectsSpans,
+    /// Responds with 429 and a `Retry-After` of an hour.
+    Throttles,
     /// Reads, and never answers.
     Hangs,
     /// Nothing listens on its port.
@@ -70,16 +76,24 @@ impl Collector {
             let length = head.iter().find_map(|line| line.strip_prefix("content-length:")).expect("a length");
             let mut body = vec![0; length.trim().parse().unwrap()];
             reader.read_exact(&mut body).unwrap();
-            let answer = match self.manner {
-                Manner::Answers => "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n",
-                Manner::Refuses => "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n",
+            let status = match self.manner {
+                Manner::Answers | Manner::RejectsSpans => "200 OK",
+                Manner::Refuses => "503 Service Unavailable",
+                Manner::Throttles => "429 Too Many Requests\r\nretry-after: 3600",
                 Manner::Hangs | Manner::IsDown => continue,
             };
             let request = ExportTraceServiceRequest::decode(&*body).expect("a request");
             let scopes = request.resource_spans.into_iter().flat_map(|resource| resource.scope_spans);
-            self.spans.0.lock().unwrap().extend(scopes.flat_map(|scope| scope.spans));
+            let spans: Vec<Span> = scopes.flat_map(|scope| scope.spans).collect();
+            // https://opentelemetry.io/docs/specs/otlp/#partial-success-1
+            let partial =
+                ExportTracePartialSuccess { rejected_spans: spans.len() as i64, error_message: "quota".into() };
+            let partial_success = (self.manner == Manner::RejectsSpans).then_some(partial);
+            let body = ExportTraceServiceResponse { partial_success }.encode_to_vec();
+            self.spans.0.lock().unwrap().extend(spans);
             self.spans.1.notify_all();
-            let _ = (&mut &*client).write_all(answer.as_bytes());
+            let head = format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n", body.len());
+            let _ = (&mut &*client).write_all(&[head.as_bytes(), &body].concat());
         }
     }
 

@@ -100,3 +100,27 @@ fn a_collector_that_is_down_or_hangs_costs_only_the_traces() {
         assert!(began.elapsed() < Duration::from_secs(5), "{manner:?}: {:?}", began.elapsed());
     }
 }
+
+#[test]
+fn spans_rejected_in_a_partial_success_count_as_lost() {
+    let collector = Collector::start(Manner::RejectsSpans);
+    let engine = setup(&collector).start();
+    publish_with_id(&engine, Priority::Medium, "orders/new", [1; 16]);
+    engine.wait_until("the lost trace", |_| counter(&engine, "traces_lost") == 1);
+    assert!(engine.heard("quota", PATIENCE).is_some());
+    assert_eq!(counter(&engine, "traces_sent"), 0);
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn nothing_is_sent_before_retry_after_has_passed() {
+    let collector = Collector::start(Manner::Throttles);
+    let engine = setup(&collector).start();
+    publish_with_id(&engine, Priority::Medium, "orders/new", [1; 16]);
+    engine.wait_until("the lost trace", |_| counter(&engine, "traces_lost") == 1);
+    publish_with_id(&engine, Priority::Medium, "orders/new", [2; 16]);
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!(ended.report["counters"]["traces_lost"], 2);
+    assert!(collector.wait_for(0, |span| span.trace_id == [2; 16]).is_empty());
+}

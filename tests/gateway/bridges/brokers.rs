@@ -10,14 +10,33 @@ use std::process::{Child, ChildStdout, Stdio};
 use eventstream_support::process::bound_to_us;
 use eventstream_tests::bridge::TOPICS;
 use eventstream_tests::child;
+use rdkafka::config::ClientConfig;
+use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::mocking::MockCluster;
+use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+use rdkafka::{Offset, TopicPartitionList};
+use serde::{Deserialize, Serialize};
 
 const BROKERS: i32 = 3;
-pub const PARTITIONS: i32 = 2;
+const PARTITIONS: i32 = 2;
 /// Set for the process that has the cluster.
 const CHILD: &str = "EVENTSTREAM_TEST_CHILD";
 /// The child prints this and its addresses at its start, and after each command.
 const READY: &str = "brokers at ";
+
+#[derive(Serialize, Deserialize)]
+pub enum Command {
+    Up,
+    Down,
+    /// Responds to produce requests with THROTTLING_QUOTA_EXCEEDED.
+    Throttle,
+    /// Responds to produce requests with CLUSTER_AUTHORIZATION_FAILED.
+    Forbid,
+    /// Responds to the next two produce requests with MESSAGE_TOO_LARGE.
+    RejectSize,
+    /// Stops responding with errors.
+    Accept,
+}
 
 pub struct Brokers {
     pub addresses: String,
@@ -40,8 +59,34 @@ impl Brokers {
 
     /// Takes all brokers down, or up again.
     pub fn set_up(&mut self, is_up: bool) {
-        writeln!(self.process.stdin.as_ref().unwrap(), "{is_up}").unwrap();
+        self.command(if is_up { Command::Up } else { Command::Down });
+    }
+
+    pub fn command(&mut self, command: Command) {
+        writeln!(self.process.stdin.as_ref().unwrap(), "{}", serde_json::json!(command)).unwrap();
         await_ready(&mut self.output);
+    }
+
+    /// Returns a consumer of the first `topics` topics, from their start.
+    pub fn consumer(&self, topics: u64) -> BaseConsumer {
+        let mut settings = ClientConfig::new();
+        settings
+            .set("bootstrap.servers", &self.addresses)
+            .set("group.id", "reader")
+            .set("enable.auto.commit", "false")
+            // The cluster waits the whole time, also when records come meanwhile.
+            .set("fetch.wait.max.ms", "10")
+            .set("fetch.queue.backoff.ms", "10")
+            .set("socket.timeout.ms", "2000")
+            .set("reconnect.backoff.max.ms", "200");
+        let consumer: BaseConsumer = settings.create().unwrap();
+        let mut partitions = TopicPartitionList::new();
+        for (topic, partition) in (0..topics).flat_map(|topic| (0..PARTITIONS).map(move |partition| (topic, partition)))
+        {
+            partitions.add_partition_offset(&format!("orders.{topic}"), partition, Offset::Beginning).unwrap();
+        }
+        consumer.assign(&partitions).unwrap();
+        consumer
     }
 }
 
@@ -64,8 +109,15 @@ fn serve() -> ! {
     let ready = || println!("{READY}{}", cluster.bootstrap_servers());
     ready();
     for line in std::io::stdin().lines() {
-        let change = if line.unwrap().parse().unwrap() { MockCluster::broker_up } else { MockCluster::broker_down };
-        (1..=BROKERS).for_each(|broker| change(&cluster, broker).unwrap());
+        let fail = |error, count| cluster.request_errors(RDKafkaApiKey::Produce, &vec![error; count]);
+        match serde_json::from_str(&line.unwrap()).unwrap() {
+            Command::Up => (1..=BROKERS).for_each(|broker| cluster.broker_up(broker).unwrap()),
+            Command::Down => (1..=BROKERS).for_each(|broker| cluster.broker_down(broker).unwrap()),
+            Command::Throttle => fail(RDKafkaRespErr::RD_KAFKA_RESP_ERR_THROTTLING_QUOTA_EXCEEDED, 10_000),
+            Command::Forbid => fail(RDKafkaRespErr::RD_KAFKA_RESP_ERR_CLUSTER_AUTHORIZATION_FAILED, 10_000),
+            Command::RejectSize => fail(RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE, 2),
+            Command::Accept => cluster.clear_request_errors(RDKafkaApiKey::Produce),
+        }
         ready();
     }
     std::process::exit(0)

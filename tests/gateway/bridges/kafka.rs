@@ -8,12 +8,9 @@ use std::time::Duration;
 
 use eventstream_tests::bridge::{Gateway, Load, TOPICS, engine, group, publish, wait_until};
 use eventstream_tests::data_folder::DataFolder;
-use rdkafka::config::ClientConfig;
-use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::message::{Headers as _, Message as _};
-use rdkafka::{Offset, TopicPartitionList};
 
-use super::brokers::{Brokers, PARTITIONS};
+use super::brokers::Brokers;
 
 const LANES: u64 = 2;
 
@@ -47,24 +44,8 @@ struct Reader {
 }
 
 impl Reader {
-    fn start(brokers: &str) -> Self {
-        let mut settings = ClientConfig::new();
-        settings
-            .set("bootstrap.servers", brokers)
-            .set("group.id", "reader")
-            .set("enable.auto.commit", "false")
-            // The cluster waits the whole time, also when records come meanwhile.
-            .set("fetch.wait.max.ms", "10")
-            .set("fetch.queue.backoff.ms", "10")
-            .set("socket.timeout.ms", "2000")
-            .set("reconnect.backoff.max.ms", "200");
-        let consumer: BaseConsumer = settings.create().unwrap();
-        let mut partitions = TopicPartitionList::new();
-        for (topic, partition) in (0..TOPICS).flat_map(|topic| (0..PARTITIONS).map(move |partition| (topic, partition)))
-        {
-            partitions.add_partition_offset(&format!("orders.{topic}"), partition, Offset::Beginning).unwrap();
-        }
-        consumer.assign(&partitions).unwrap();
+    fn start(brokers: &Brokers) -> Self {
+        let consumer = brokers.consumer(TOPICS);
         let (found, is_done) = (Arc::<Mutex<Found>>::default(), Arc::<AtomicBool>::default());
         let (read, is_over) = (found.clone(), is_done.clone());
         let thread = std::thread::spawn(move || {
@@ -101,7 +82,7 @@ impl Reader {
 fn kafka_has_every_event_in_order_whatever_fails() {
     let Load { events, kills } = Load::chosen();
     let mut brokers = Brokers::start();
-    let reader = Reader::start(&brokers.addresses);
+    let reader = Reader::start(&brokers);
     let folder = DataFolder::new();
     let engine = engine(&folder);
     let target = format!("kafka: {{brokers: '{}'}}", brokers.addresses);

@@ -1,7 +1,11 @@
 //! The gateway between a real engine and real targets: what comes through, also when the target or the gateway is killed.
 
 mod brokers;
+mod check;
+mod conformance;
+mod http;
 mod kafka;
+mod opensearch;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;

@@ -1,6 +1,9 @@
 //! Fixtures for tests of the gateway's bridges: the gateway process, an HTTP target, and load.
 
+pub mod conformance;
+pub mod mocks;
 mod process;
+pub mod relay;
 pub mod web;
 
 use std::time::{Duration, Instant};
@@ -8,7 +11,7 @@ use std::time::{Duration, Instant};
 use eventstream_client::{Message, Options, Publisher};
 use serde_json::Value;
 
-pub use self::process::{Gateway, check};
+pub use self::process::{Gateway, check, check_with};
 use crate::chosen;
 use crate::data_folder::DataFolder;
 use crate::engine_process::{Engine, Setup};
@@ -41,10 +44,17 @@ pub fn engine(folder: &DataFolder) -> Engine {
 }
 
 pub fn publish(engine: &Engine, payloads: impl Iterator<Item = String>) {
+    publish_to(
+        engine,
+        (0..).zip(payloads).map(|(number, payload): (u64, _)| (format!("orders/{}", number % TOPICS), payload.into())),
+    );
+}
+
+/// Publishes pairs of topic and payload.
+pub fn publish_to(engine: &Engine, events: impl IntoIterator<Item = (String, Vec<u8>)>) {
     let options = Options { max_outstanding: 32_768, ..Options::default() };
     let publisher = Publisher::with_options(&format!("127.0.0.1:{}", engine.tcp_port()), options).unwrap();
-    for (number, payload) in payloads.enumerate() {
-        let topic = format!("orders/{}", number as u64 % TOPICS);
+    for (topic, payload) in events {
         publisher.publish(Message::new(&topic, &payload)).unwrap();
     }
     publisher.flush().unwrap();

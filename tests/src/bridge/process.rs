@@ -30,9 +30,15 @@ fn new_file(bytes: &[u8]) -> NamedTempFile {
 
 /// What the gateway says to a configuration.
 pub fn check(config: &[u8]) -> (ExitStatus, String) {
+    check_with(&["bridge"], config)
+}
+
+/// The same for any command and flags.
+pub fn check_with(arguments: &[&str], config: &[u8]) -> (ExitStatus, String) {
     let file = new_file(config);
     let output = Command::new(binaries::gateway())
-        .args(["bridge", "--check-config", "--config"])
+        .args(arguments)
+        .args(["--check-config", "--config"])
         .arg(file.path())
         .output()
         .unwrap();

@@ -36,6 +36,10 @@ impl Server {
         Self { address: SocketAddr::from(([127, 0, 0, 1], crate::ports::reserved())) }
     }
 
+    pub fn port(&self) -> u16 {
+        self.address.port()
+    }
+
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }

@@ -45,7 +45,7 @@ impl Server {
     }
 
     /// What `count` messages say.
-    fn payloads(&self, count: u64) -> BTreeSet<String> {
+    pub fn payloads(&self, count: u64) -> Vec<String> {
         use futures_util::StreamExt as _;
         self.runtime.block_on(async {
             let config = jetstream::consumer::pull::OrderedConfig::default();
@@ -85,7 +85,7 @@ fn nats_has_each_event_once_when_server_or_gateway_is_killed() {
     wait_until("balance", || gateway.metric("held_events") == 0);
     std::thread::sleep(Duration::from_millis(200));
     assert_eq!(server.messages(), events, "each is there once");
-    assert_eq!(server.payloads(events), (0..events).map(|number| number.to_string()).collect());
+    assert_eq!(BTreeSet::from_iter(server.payloads(events)), (0..events).map(|number| number.to_string()).collect());
     assert!(gateway.stop().status.success());
     assert_eq!(engine.ask(&["dlq", "list"]), "");
     engine.drain().assert_balanced();

@@ -1,11 +1,15 @@
-//! A PostgreSQL server of the test's own, on loopback, that can be killed.
+//! A PostgreSQL server of the test's own, on loopback, that can be killed, and PgBouncer in front of it.
 
 use std::fs;
+use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use eventstream_support::process::{capture, find_program};
+use eventstream_tests::bridge::wait_until;
+use eventstream_tests::certificates::Signed;
 use tempfile::TempDir;
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -62,6 +66,24 @@ impl Postgres {
         format!("postgresql://test@127.0.0.1:{}/postgres", self.port)
     }
 
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    pub fn enable_tls(&self, signed: &Signed) {
+        for (from, name) in [(&signed.certificate, "server.crt"), (&signed.key, "server.key")] {
+            let path = self.folder.path().join("data").join(name);
+            fs::copy(from, &path).unwrap();
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+            if rustix::process::geteuid().is_root() {
+                std::os::unix::fs::chown(&path, Some(NOBODY), Some(NOBODY)).unwrap();
+            }
+        }
+        self.ask("ALTER SYSTEM SET ssl = on");
+        self.ask("SELECT pg_reload_conf()");
+        wait_until("TLS", || self.ask("SHOW ssl") == "on");
+    }
+
     fn try_ask(&self, question: &str) -> Result<String, String> {
         let mut psql = Command::new("psql");
         psql.args(["--no-psqlrc", "-v", "ON_ERROR_STOP=1", "-Atqc", question]).arg(self.url());
@@ -110,5 +132,39 @@ impl Drop for Postgres {
     fn drop(&mut self) {
         let _ = self.server.kill();
         let _ = self.server.wait();
+    }
+}
+
+/// PgBouncer in transaction mode, for the user `writer`.
+pub struct PgBouncer {
+    pub port: u16,
+    process: Child,
+}
+
+impl PgBouncer {
+    pub fn start(database: &Postgres) -> Result<Self, String> {
+        let program = find_program("pgbouncer").ok_or("pgbouncer is not installed")?;
+        let (folder, port) = (database.folder.path(), eventstream_tests::ports::reserved());
+        // The reset after each transaction makes any reliance on session state fail, even with a single server connection.
+        let config = format!(
+            "[databases]\npostgres = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
+             unix_socket_dir =\nauth_type = trust\nauth_file = users\npool_mode = transaction\nserver_reset_query_always = 1\n",
+            database.port
+        );
+        for (name, text) in [("users", "\"writer\" \"\"\n"), ("pgbouncer.ini", &config)] {
+            fs::write(folder.join(name), text).unwrap();
+            fs::set_permissions(folder.join(name), fs::Permissions::from_mode(0o644)).unwrap();
+        }
+        let process = command(&program).args(["--quiet", "pgbouncer.ini"]).current_dir(folder).spawn();
+        let pooler = Self { port, process: process.map_err(|error| error.to_string())? };
+        wait_until("PgBouncer", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+        Ok(pooler)
+    }
+}
+
+impl Drop for PgBouncer {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
     }
 }

@@ -153,6 +153,7 @@ pub const NEEDS: &[Need] = &[
         Postgres,
         "a real target for the PostgreSQL bridge",
     ),
+    package(Servers, ["pgbouncer"; 3], Program("pgbouncer"), "a connection pooler in front of that target"),
     check(Servers, "golang-go", Tool::Package, Program("go"), GO_EXAMPLE),
     check(
         Servers,

@@ -1,0 +1,19 @@
+# promtool test rules configs/prometheus/gateway-alerts.test.yaml
+rule_files: [gateway-alerts.yaml]
+tests:
+  - name: a failing target, a missing engine, rejected events, and a healthy bridge
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_gateway_target_up{bridge="target"}', values: '0x10'}
+      - {series: 'eventstream_gateway_engine_up{bridge="engine"}', values: '0x10'}
+      - {series: 'eventstream_gateway_events_rejected_total{bridge="poison"}', values: '0+1x10'}
+      - {series: 'eventstream_gateway_target_up{bridge="good"}', values: '1x10'}
+      - {series: 'eventstream_gateway_engine_up{bridge="good"}', values: '1x10'}
+      - {series: 'eventstream_gateway_events_rejected_total{bridge="good"}', values: '3x10'}
+    promql_expr_test:
+      - expr: count by (alertname, bridge) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="EventStreamBridgeBlocked", bridge="target"}', value: 1}
+          - {labels: '{alertname="EventStreamBridgeBlocked", bridge="engine"}', value: 1}
+          - {labels: '{alertname="EventStreamBridgeRejectsEvents", bridge="poison"}', value: 1}

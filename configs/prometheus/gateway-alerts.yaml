@@ -1,0 +1,18 @@
+# Alerts for the bridges of eventstream-gateway. Scrape its status.address, and add this file to rule_files.
+groups:
+  - name: eventstream-gateway
+    rules:
+      - alert: EventStreamBridgeBlocked
+        expr: eventstream_gateway_target_up == 0 or eventstream_gateway_engine_up{bridge!=""} == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Bridge {{ $labels.bridge }} cannot deliver events.
+          description: The gateway's /readyz and log show the cause. Events wait in the engine's log until its retention removes them.
+
+      - alert: EventStreamBridgeRejectsEvents
+        expr: increase(eventstream_gateway_events_rejected_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The target of bridge {{ $labels.bridge }} rejects events.
+          description: "`eventstream dlq list` shows the reasons. Replay the dead letters when the cause is fixed."

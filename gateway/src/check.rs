@@ -1,0 +1,89 @@
+//! `--check-config`: checks the files and client settings of a configuration, without using the network.
+
+use std::fs::File;
+use std::io::ErrorKind;
+
+use crate::config::{Config, NamedFile, ServeConfig, TlsFiles};
+use crate::{serve, target};
+
+#[derive(Default)]
+pub struct Findings {
+    /// Problems that `--strict` turns into errors.
+    pub warnings: Vec<String>,
+    pub errors: Vec<String>,
+}
+
+impl Findings {
+    pub fn of_bridges(config: &Config) -> Self {
+        let mut findings = Self::default();
+        findings.check_address(config.engine.address());
+        let (token_file, tls) = config.engine.credentials();
+        if findings.has_files("engine", token_file.map(|path| ("token_file", path))) {
+            findings.check("engine.token_file", token_file.map(target::read_secret).transpose());
+        }
+        findings.check_tls("engine", tls);
+        for bridge in &config.bridges {
+            let place = format!("bridge {}: target", bridge.name);
+            let has_secrets = findings.has_files(&place, bridge.target.files());
+            let has_certificates = findings.check_tls(&place, bridge.target.tls().as_ref());
+            findings.check(&place, target::check(&bridge.target, has_secrets && has_certificates));
+            findings
+                .warnings
+                .extend(bridge.check_group().err().map(|error| format!("bridge {}: {error}", bridge.name)));
+        }
+        findings
+    }
+
+    pub fn of_serve(config: ServeConfig) -> Self {
+        let mut findings = Self::default();
+        findings.check_address(&config.engine.address);
+        findings.check_tls("engine", config.engine.tls.as_ref());
+        if let Some(tls) = config.listen.tls
+            && findings.has_files(
+                "listen",
+                [("tls.certificate_file", &*tls.certificate_file), ("tls.key_file", &*tls.key_file)],
+            )
+        {
+            findings.errors.extend(serve::Tls::new(tls).err());
+        }
+        findings
+    }
+
+    fn check<T>(&mut self, place: &str, result: Result<T, String>) {
+        self.errors.extend(result.err().map(|error| format!("{place}: {error}")));
+    }
+
+    fn check_address(&mut self, addresses: &str) {
+        let has_port =
+            |address: &str| address.trim().rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        if !addresses.split(',').all(has_port) {
+            self.errors.push("engine.address: each address needs a host and a port, such as 127.0.0.1:8081".to_owned());
+        }
+    }
+
+    /// Returns whether all files are there and valid.
+    fn check_tls(&mut self, place: &str, tls: Option<&TlsFiles>) -> bool {
+        let Some(tls) = tls else { return true };
+        let error_count = self.errors.len();
+        self.check(place, tls.check_server_name());
+        let has_files = self.has_files(place, tls.files());
+        if has_files {
+            self.check(place, tls.settings().client_config().map_err(|error| error.to_string()));
+        }
+        has_files && self.errors.len() == error_count
+    }
+
+    /// Returns whether all files can be opened. People check configurations without the secrets, so a missing one is only a warning.
+    fn has_files<'a>(&mut self, place: &str, files: impl IntoIterator<Item = NamedFile<'a>>) -> bool {
+        let mut has_all = true;
+        for (key, path) in files {
+            if let Err(error) = File::open(path) {
+                let is_missing = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied);
+                let list = if is_missing { &mut self.warnings } else { &mut self.errors };
+                list.push(format!("{place}: {key} {}: {error}", path.display()));
+                has_all = false;
+            }
+        }
+        has_all
+    }
+}

@@ -1,0 +1,85 @@
+//! PostgreSQL connection strings: <https://www.postgresql.org/docs/current/libpq-connect.html#LIBPQ-CONNSTRING>.
+
+use std::path::PathBuf;
+
+use serde::Deserialize;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SslMode {
+    Disable,
+    Prefer,
+    Require,
+    VerifyCa,
+    VerifyFull,
+}
+
+/// A connection string. The client library knows only some of libpq's TLS parameters, so they are parsed here.
+#[derive(Debug, Deserialize)]
+#[serde(try_from = "String")]
+pub struct DatabaseUrl {
+    pub options: tokio_postgres::Config,
+    pub ssl_mode: Option<SslMode>,
+    /// The parameter `sslrootcert`.
+    pub ca_file: Option<PathBuf>,
+}
+
+impl TryFrom<String> for DatabaseUrl {
+    /// Errors do not quote the text, which may contain a password.
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let (address, parameters, separator) = if text.starts_with("postgres://") || text.starts_with("postgresql://") {
+            // The password may contain a question mark.
+            let host = text.find('@').unwrap_or(0);
+            let (address, parameters) =
+                text.split_at(text[host..].find('?').map_or(text.len(), |index| host + index + 1));
+            (address, parameters, "&")
+        } else {
+            ("", &*text, " ")
+        };
+        let (mut ssl_mode, mut ca_file, mut others) = (None, None, Vec::new());
+        for parameter in parameters.split(separator) {
+            match parameter.split_once('=').map(|(key, value)| (key, value.trim_matches('\''))) {
+                Some(("sslmode", "disable")) => ssl_mode = Some(SslMode::Disable),
+                Some(("sslmode", "allow" | "prefer")) => ssl_mode = Some(SslMode::Prefer),
+                Some(("sslmode", "require")) => ssl_mode = Some(SslMode::Require),
+                Some(("sslmode", "verify-ca")) => ssl_mode = Some(SslMode::VerifyCa),
+                Some(("sslmode", "verify-full")) => ssl_mode = Some(SslMode::VerifyFull),
+                Some(("sslmode", _)) => {
+                    return Err("sslmode must be disable, allow, prefer, require, verify-ca or verify-full");
+                }
+                Some(("sslrootcert", "system")) => ssl_mode = ssl_mode.or(Some(SslMode::VerifyFull)),
+                Some(("sslrootcert", path)) => ca_file = Some(path.replace("%2F", "/").into()),
+                Some(("sslcert" | "sslkey", _)) => {
+                    return Err("use tls.certificate_file and tls.key_file instead of sslcert and sslkey");
+                }
+                _ => others.push(parameter),
+            }
+        }
+        let options = format!("{address}{}", others.join(separator)).parse::<tokio_postgres::Config>().ok();
+        let options = options.filter(|options| !options.get_hosts().is_empty() || !options.get_hostaddrs().is_empty());
+        let options = options.ok_or("no address of a database, such as postgresql://user@host/name")?;
+        // The client library has parsed a spelling with spaces around `=`.
+        let is_required = options.get_ssl_mode() == tokio_postgres::config::SslMode::Require;
+        Ok(Self { options, ssl_mode: ssl_mode.or(is_required.then_some(SslMode::Require)), ca_file })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tls_parameters_are_read_from_both_notations() {
+        for text in [
+            "postgresql://u:a?b@h/d?sslmode=verify-ca&connect_timeout=3&sslrootcert=/ca.pem",
+            "host=h sslmode='verify-ca' password=a?b connect_timeout=3 sslrootcert=/ca.pem",
+        ] {
+            let url = DatabaseUrl::try_from(text.to_owned()).unwrap();
+            assert_eq!((url.ssl_mode, url.ca_file), (Some(SslMode::VerifyCa), Some("/ca.pem".into())));
+            assert_eq!(url.options.get_password(), Some(&b"a?b"[..]));
+            assert_eq!(url.options.get_connect_timeout().unwrap().as_secs(), 3);
+        }
+        assert!(DatabaseUrl::try_from("postgresql://h/d?sslmode=on".to_owned()).unwrap_err().contains("verify-full"));
+    }
+}

@@ -1,0 +1,79 @@
+//! Lists the files that a configuration names, for `--check-config`.
+
+use std::path::{Path, PathBuf};
+
+use rustls::pki_types::ServerName;
+
+use super::{Engine, Target, TlsFiles};
+
+/// A configuration key and its file.
+pub type NamedFile<'a> = (&'static str, &'a Path);
+
+fn configured<'a>(files: &[(&'static str, &'a Option<PathBuf>)]) -> Vec<NamedFile<'a>> {
+    files.iter().filter_map(|&(key, path)| Some((key, path.as_deref()?))).collect()
+}
+
+impl Engine {
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// Returns the token file and the TLS settings.
+    pub fn credentials(&self) -> (Option<&Path>, Option<&TlsFiles>) {
+        (self.token_file.as_deref(), self.tls.as_ref())
+    }
+}
+
+impl TlsFiles {
+    pub fn files(&self) -> Vec<NamedFile<'_>> {
+        configured(&[
+            ("ca_file", &self.ca_file),
+            ("certificate_file", &self.certificate_file),
+            ("key_file", &self.key_file),
+        ])
+    }
+
+    pub fn check_server_name(&self) -> Result<(), String> {
+        match self.server_name.as_deref() {
+            Some(name) if ServerName::try_from(name).is_err() => {
+                Err(format!("server_name: `{name}` is neither a host name nor an IP address"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Target {
+    /// Returns the files other than those for TLS.
+    pub fn files(&self) -> Vec<NamedFile<'_>> {
+        match self {
+            Self::Http(http) => configured(&[("token_file", &http.token_file)]),
+            Self::Kafka(kafka) => {
+                let is_file = |name: &str| name.starts_with("ssl.") && name.ends_with(".location");
+                let settings = kafka.settings.iter().filter(|(name, value)| is_file(name) && *value != "probe");
+                let files = settings.map(|(_, path)| ("settings", Path::new(path)));
+                files.chain(configured(&[("password_file", &kafka.password_file)])).collect()
+            }
+            Self::Nats(nats) => configured(&[
+                ("password_file", &nats.password_file),
+                ("token_file", &nats.token_file),
+                ("credentials_file", &nats.credentials_file),
+            ]),
+            Self::Postgres(postgres) => configured(&[("password_file", &postgres.password_file)]),
+        }
+    }
+
+    /// Returns the TLS settings, if the server's certificate is verified.
+    pub fn tls(&self) -> Option<TlsFiles> {
+        match self {
+            Self::Http(http) => http.url.starts_with("https:").then(|| TlsFiles {
+                ca_file: http.ca_file.clone(),
+                server_name: http.server_name.clone(),
+                ..TlsFiles::default()
+            }),
+            Self::Kafka(kafka) => kafka.tls.clone(),
+            Self::Nats(nats) => nats.tls.clone(),
+            Self::Postgres(postgres) => postgres.tls_files(),
+        }
+    }
+}

@@ -1,0 +1,401 @@
+//! The failure policy, which is the same for all targets.
+//!
+//! ```text
+//! the fault is in   the policy
+//! the target        holds all events of the lane, and retries with backoff or after Retry-After
+//! a destination     holds the events of the affected topics, and continues with the others
+//! the batch's size  splits the batch, and remembers the smaller size
+//! an event          finds the event by bisection, and dead-letters it if `evidence` shows that the target works
+//! ```
+//!
+//! - **Thread**: the lane's writer. The policy never sleeps: it reports when its next retry is due.
+//! - **Overload**: held events count towards the bridge's limits, so the engine and the reader stop when those are reached.
+//! - **Invariant**: an event becomes a dead letter only after the target has rejected that particular event.
+
+mod evidence;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use foldhash::HashSet;
+
+pub use self::evidence::Evidence;
+use crate::item::Item;
+use crate::lane::Batch;
+use crate::target::{Failure, Fault, Response, Target};
+
+/// The delay between retries doubles from the first value to the second.
+const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];
+/// Number of rejections in a row after which a lane pauses. It doubles with each retry, so good events after many bad ones are found.
+const STREAK_MAX: usize = 16;
+/// Approximate size of the fields that a target adds to an event's topic and payload.
+const OVERHEAD_BYTES: usize = 256;
+/// Lifetime of a size limit that was only inferred from a broken connection.
+const GUESS_LIFETIME: Duration = Duration::from_secs(600);
+
+/// Receives the final outcome of each event.
+pub trait Outcomes {
+    fn stored(&self, items: &[Arc<Item>]);
+    fn rejected(&self, item: &Item, reason: &str);
+    /// Counts an attempt after which events are held for a retry.
+    fn failed_attempt(&self);
+}
+
+/// An event that the target has rejected, and that is not a dead letter yet.
+struct Suspect {
+    item: Arc<Item>,
+    failure: Failure,
+    /// Whether it becomes a dead letter if the target rejects it once more.
+    is_condemned: bool,
+}
+
+#[derive(Clone, Copy)]
+struct SizeLimit {
+    bytes: usize,
+    expires: Option<Instant>,
+}
+
+const UNLIMITED: SizeLimit = SizeLimit { bytes: usize::MAX, expires: None };
+
+pub struct Policy<O> {
+    target: Box<dyn Target>,
+    outcomes: O,
+    lane: usize,
+    batch: Batch,
+    evidence: Arc<Evidence>,
+    /// Events to send at the next retry.
+    waiting: Vec<Arc<Item>>,
+    /// Topics whose events wait for the next retry.
+    blocked: HashSet<String>,
+    /// Whether all events wait for the next retry.
+    is_paused: bool,
+    /// Why events wait.
+    obstacle: Option<String>,
+    suspects: Vec<Suspect>,
+    /// Time of the first rejection that is not resolved yet.
+    rejecting_since: Option<Instant>,
+    /// Number of events rejected since the last stored one, and the number at which the lane pauses.
+    streak: usize,
+    streak_max: usize,
+    /// Selects the suspect that is retested besides the oldest.
+    retest_count: usize,
+    limit: SizeLimit,
+    /// The limit at the last success. A limit that has not helped is forgotten.
+    proven_limit: SizeLimit,
+    backoff: Duration,
+    retry_at: Option<Instant>,
+}
+
+fn weight(item: &Item) -> usize {
+    OVERHEAD_BYTES + item.event.topic.len() + item.event.payload.len()
+}
+
+impl<O: Outcomes> Policy<O> {
+    pub fn new(target: Box<dyn Target>, outcomes: O, lane: usize, batch: Batch, evidence: Arc<Evidence>) -> Self {
+        Self {
+            target,
+            outcomes,
+            lane,
+            batch,
+            evidence,
+            waiting: Vec::new(),
+            blocked: HashSet::default(),
+            is_paused: false,
+            obstacle: None,
+            suspects: Vec::new(),
+            rejecting_since: None,
+            streak: 0,
+            streak_max: STREAK_MAX,
+            retest_count: 0,
+            limit: UNLIMITED,
+            proven_limit: UNLIMITED,
+            backoff: BACKOFF[0],
+            retry_at: None,
+        }
+    }
+
+    /// Returns when [`deliver`](Self::deliver) must be called again, even without new events.
+    pub fn retry_at(&self) -> Option<Instant> {
+        self.retry_at
+    }
+
+    /// Returns why events are held.
+    pub fn obstacle(&self) -> Option<String> {
+        let is_overdue = self.is_paused || self.rejecting_since.is_some_and(|since| since.elapsed() >= evidence::GRACE);
+        self.obstacle.clone().or_else(|| {
+            let reason = &self.suspects.last().filter(|_| is_overdue)?.failure.reason;
+            Some(format!("it rejects nearly all events, so they are held instead of dead-lettered: {reason}"))
+        })
+    }
+
+    /// Sends new events, after the held ones if their retry is due at `now`.
+    pub fn deliver(&mut self, items: &[Arc<Item>], now: Instant) {
+        let is_due = self.retry_at.take_if(|retry_at| *retry_at <= now).is_some();
+        if is_due {
+            self.resume();
+        }
+        // If the target has recovered, the suspects go first, which keeps their topics in order.
+        let has_recovered = (is_due || self.streak > 0) && self.retest();
+        if has_recovered {
+            self.resume();
+            self.waiting.extend(self.suspects.drain(..).map(|suspect| suspect.item));
+        }
+        if is_due || has_recovered {
+            let mut held = std::mem::take(&mut self.waiting);
+            held.sort_by_key(|item| item.position());
+            self.send(&held);
+        }
+        self.send(items);
+        self.judge();
+        if self.proven_limit.expires.is_some_and(|expires| expires <= now) {
+            self.proven_limit = UNLIMITED;
+        }
+        self.limit = self.proven_limit;
+        self.schedule_retry();
+    }
+
+    fn resume(&mut self) {
+        self.blocked.clear();
+        (self.is_paused, self.obstacle, self.streak_max) = (false, None, STREAK_MAX.max(2 * self.streak));
+    }
+
+    fn schedule_retry(&mut self) {
+        if self.waiting.is_empty() && self.suspects.is_empty() {
+            self.resume();
+            (self.retry_at, self.backoff) = (None, BACKOFF[0]);
+        } else if self.retry_at.is_none() {
+            self.outcomes.failed_attempt();
+            self.retry_at = Some(self.evidence.not_before().max(Instant::now() + self.backoff));
+            self.backoff = (2 * self.backoff).min(BACKOFF[1]);
+        }
+    }
+
+    /// Returns whether the lane may send now.
+    fn may_send(&mut self) -> bool {
+        if !self.is_paused && Instant::now() < self.evidence.not_before() {
+            (self.is_paused, self.obstacle) = (true, Some("waiting for its Retry-After".to_owned()));
+        }
+        !self.is_paused
+    }
+
+    /// Sends events in as many requests as the limits require, or holds them.
+    fn send(&mut self, mut items: &[Arc<Item>]) {
+        while !items.is_empty() {
+            if self.streak >= self.streak_max || !self.may_send() {
+                self.is_paused = true;
+                return self.waiting.extend_from_slice(items);
+            }
+            let (request, rest) = items.split_at(self.fitting(items));
+            items = rest;
+            if self.blocked.is_empty() {
+                self.request(request);
+            } else {
+                let (held, free): (Vec<_>, Vec<_>) =
+                    request.iter().cloned().partition(|item| self.blocked.contains(&item.event.topic));
+                self.waiting.extend(held);
+                if !free.is_empty() {
+                    self.request(&free);
+                }
+            }
+        }
+    }
+
+    /// Returns how many of the first events fit into one request: at least one.
+    fn fitting(&self, items: &[Arc<Item>]) -> usize {
+        let (mut payloads, mut weights) = (0, 0);
+        let fits = |item: &&Arc<Item>| {
+            (payloads, weights) = (payloads + item.event.payload.len(), weights + weight(item));
+            payloads <= self.batch.bytes && weights <= self.limit.bytes
+        };
+        self.target.fitting(&items[..items.iter().take(self.batch.events).take_while(fits).count()]).max(1)
+    }
+
+    fn request(&mut self, items: &[Arc<Item>]) {
+        match self.target.send(items) {
+            Response::Stored => self.store(items),
+            Response::Failed(failure) => match (items, failure.fault) {
+                ([item], _) => self.hold(item, failure),
+                (_, Fault::Target { .. }) => {
+                    self.waiting.extend_from_slice(items);
+                    self.block(&items[0], failure);
+                }
+                (_, fault) => self.split(items, fault),
+            },
+            Response::Each(results) => self.sort_out(items, results),
+        }
+    }
+
+    /// Handles a response with one result for each event.
+    fn sort_out(&mut self, items: &[Arc<Item>], results: Vec<Result<(), Failure>>) {
+        if results.iter().all(Result::is_ok) {
+            return self.store(items);
+        }
+        let (mut stored, mut invalid, mut to_split, mut split_fault) =
+            (Vec::new(), Vec::new(), Vec::new(), Fault::Content);
+        for (item, result) in items.iter().zip(results) {
+            let Err(failure) = result else {
+                stored.push(item.clone());
+                continue;
+            };
+            match failure.fault {
+                Fault::Event => invalid.push((item, failure)),
+                Fault::Size | Fault::Content if items.len() > 1 => {
+                    to_split.push(item.clone());
+                    split_fault = failure.fault;
+                }
+                _ => self.hold(item, failure),
+            }
+        }
+        // Events that the same response reports as stored show that the target works.
+        let is_proven = !stored.is_empty() && stored.len() >= self.evidence.price(invalid.len());
+        for (item, failure) in invalid {
+            if is_proven { self.outcomes.rejected(item, &failure.reason) } else { self.hold(item, failure) }
+        }
+        if !stored.is_empty() {
+            self.store(&stored);
+        }
+        if !to_split.is_empty() {
+            self.split(&to_split, split_fault);
+        }
+    }
+
+    fn store(&mut self, items: &[Arc<Item>]) {
+        self.outcomes.stored(items);
+        self.evidence.note_stored(self.lane, items.len());
+        (self.streak, self.streak_max, self.proven_limit) = (0, STREAK_MAX, self.limit);
+        if self.retry_at.is_none() {
+            self.backoff = BACKOFF[0];
+        }
+    }
+
+    /// Sends the halves of a request that failed because of its size or its content.
+    fn split(&mut self, items: &[Arc<Item>], fault: Fault) {
+        if matches!(fault, Fault::Size | Fault::Disconnected) {
+            let bytes = self.limit.bytes.min(items.iter().map(|item| weight(item)).sum::<usize>() / 2);
+            self.limit =
+                SizeLimit { bytes, expires: (fault == Fault::Disconnected).then(|| Instant::now() + GUESS_LIFETIME) };
+        }
+        if fault != Fault::Destination {
+            self.note_rejection();
+        }
+        let (first, second) = items.split_at(items.len() / 2);
+        self.send(first);
+        self.send(second);
+    }
+
+    /// Holds one event that was not stored.
+    fn hold(&mut self, item: &Arc<Item>, failure: Failure) {
+        if matches!(failure.fault, Fault::Target { .. } | Fault::Destination) {
+            self.waiting.push(item.clone());
+            self.block(item, failure);
+        } else {
+            self.note_rejection();
+            self.streak += 1;
+            self.suspects.push(Suspect { item: item.clone(), failure, is_condemned: false });
+        }
+    }
+
+    /// Stops the lane, or the event's topic, until the next retry.
+    fn block(&mut self, item: &Item, failure: Failure) {
+        if let Fault::Target { retry_after } = failure.fault {
+            self.evidence.postpone(retry_after.unwrap_or_default());
+            (self.is_paused, self.obstacle) = (true, Some(failure.reason));
+        } else {
+            self.blocked.insert(item.event.topic.clone());
+            self.obstacle.get_or_insert(failure.reason);
+        }
+    }
+
+    fn note_rejection(&mut self) {
+        if self.rejecting_since.is_none() {
+            self.rejecting_since = Some(Instant::now());
+            self.evidence.note_first_rejection(self.lane);
+        }
+    }
+
+    /// Sends a suspect alone. Returns whether it was stored, or `None` if the target is unavailable.
+    fn resend(&mut self, suspect: &mut Suspect) -> Option<bool> {
+        if !self.may_send() || self.blocked.contains(&suspect.item.event.topic) {
+            return None;
+        }
+        let alone = std::slice::from_ref(&suspect.item);
+        let failure = match self.target.send(alone) {
+            Response::Stored => None,
+            Response::Failed(failure) => Some(failure),
+            Response::Each(results) => results.into_iter().find_map(Result::err),
+        };
+        match failure {
+            None => {
+                self.store(alone);
+                Some(true)
+            }
+            Some(failure) if matches!(failure.fault, Fault::Target { .. } | Fault::Destination) => {
+                self.block(&suspect.item, failure);
+                None
+            }
+            Some(failure) => {
+                suspect.failure = failure;
+                Some(false)
+            }
+        }
+    }
+
+    /// Returns whether the target now stores a suspect. The oldest may really be invalid, so the others are tried in turn.
+    fn retest(&mut self) -> bool {
+        let mut suspects = std::mem::take(&mut self.suspects);
+        self.retest_count += 1;
+        let other = (suspects.len() > 1).then(|| 1 + self.retest_count % (suspects.len() - 1));
+        let mut candidates = (!suspects.is_empty()).then_some(0).into_iter().chain(other);
+        let stored = candidates.find(|index| self.resend(&mut suspects[*index]) == Some(true));
+        if let Some(index) = stored {
+            suspects.remove(index);
+        }
+        self.suspects = suspects;
+        stored.is_some()
+    }
+
+    /// Dead-letters the suspects if the target is known to work, and rejects them once more.
+    fn judge(&mut self) {
+        let Some(since) = self.rejecting_since else { return };
+        let count = self.suspects.iter().filter(|suspect| !suspect.is_condemned).count();
+        self.evidence.note_suspects(self.lane, count);
+        if count > 0 && (self.evidence.spend(self.lane, count, since) || self.are_isolated(since)) {
+            self.evidence.note_suspects(self.lane, 0);
+            self.suspects.iter_mut().for_each(|suspect| suspect.is_condemned = true);
+        }
+        // A pause without an obstacle is due to the streak, and does not stop the confirmation.
+        let was_paused = self.is_paused;
+        self.is_paused &= self.obstacle.is_some();
+        for mut suspect in std::mem::take(&mut self.suspects) {
+            match suspect.is_condemned.then(|| self.resend(&mut suspect)).flatten() {
+                Some(true) => {}
+                Some(false) => {
+                    self.outcomes.rejected(&suspect.item, &suspect.failure.reason);
+                    self.backoff = BACKOFF[0];
+                }
+                None => self.suspects.push(suspect),
+            }
+        }
+        self.is_paused |= was_paused;
+        if self.suspects.is_empty() {
+            self.rejecting_since = None;
+        }
+    }
+
+    /// Returns whether the suspects are a few invalid events on a quiet bridge, where no other event can show that the target works.
+    fn are_isolated(&mut self, since: Instant) -> bool {
+        if since.elapsed() < evidence::GRACE || !self.evidence.are_few() || !self.may_send() {
+            return false;
+        }
+        // If the target has not blamed the events, it must at least accept a request without any.
+        let is_unclear =
+            self.suspects.iter().any(|suspect| matches!(suspect.failure.fault, Fault::Unclear | Fault::Disconnected));
+        if is_unclear && self.target.send(&[]) != Response::Stored {
+            return false;
+        }
+        self.evidence.note_unexplained(self.lane);
+        true
+    }
+}

@@ -1,0 +1,234 @@
+//! Events as rows of a PostgreSQL table, each inserted once.
+//!
+//! A batch is one transaction with one `COPY`. If one of its events is in the table already, because the engine delivered it again, the
+//! batch is written with `INSERT ... ON CONFLICT DO NOTHING` instead. No state outlives a transaction, so PgBouncer can run each one on
+//! a different connection.
+
+mod table;
+
+use std::error::Error as _;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::ClientConfig;
+use tokio::runtime::{Builder, Runtime};
+use tokio::time::timeout;
+use tokio_postgres::binary_copy::BinaryCopyInWriter;
+use tokio_postgres::config::SslMode as Encryption;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Client, Config, Error};
+use tokio_postgres_rustls::MakeRustlsConnect;
+
+use self::table::{Table, Value};
+use super::classify::{self, SqlError};
+use super::{Failure, Fault, Response, Target, read_secret, tls};
+use crate::config::{PostgresTarget, SslMode};
+use crate::item::Item;
+
+/// Timeout for connecting to one host, including TLS and authentication.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub struct Postgres {
+    config: Arc<PostgresTarget>,
+    runtime: Runtime,
+    session: Option<Session>,
+}
+
+struct Session {
+    client: Client,
+    /// Performs the client's I/O. It is polled only during a batch, and dropping it closes the socket.
+    connection: Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>,
+    /// The table's definition at the last successful batch.
+    table: Option<Table>,
+}
+
+impl Postgres {
+    pub fn new(config: &Arc<PostgresTarget>) -> Result<Self, String> {
+        let runtime = Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| format!("cannot create the client's runtime: {error}"))?;
+        Ok(Self { config: config.clone(), runtime, session: None })
+    }
+}
+
+impl Target for Postgres {
+    fn send(&mut self, items: &[Arc<Item>]) -> Response {
+        let Self { config, runtime, session } = self;
+        let result = runtime.block_on(async {
+            let mut current = match session.take() {
+                Some(session) => session,
+                None => connect(config).await?,
+            };
+            let written = timeout(Duration::from_millis(config.timeout_ms), write(&current.client, &mut current.table, config, items));
+            let result = tokio::select! {
+                biased;
+                written = written => written.map_err(|_| format!("no response within {} ms", config.timeout_ms))?,
+                closed = &mut current.connection => {
+                    return Err(closed.err().map_or_else(|| "the server closed the connection".to_owned(), |error| describe(&error)));
+                }
+            };
+            // After a failover, a new connection reaches the new primary.
+            if !result.as_ref().is_err_and(|failure| failure.fault == Fault::UNAVAILABLE) {
+                *session = Some(current);
+            }
+            Ok(result)
+        });
+        match result {
+            Ok(Ok(())) => Response::Stored,
+            Ok(Err(failure)) => Response::Failed(failure),
+            Err(reason) => Response::unavailable(reason),
+        }
+    }
+}
+
+/// Reads the password and certificates. The modes are libpq's: <https://www.postgresql.org/docs/current/libpq-ssl.html>.
+pub fn options(config: &PostgresTarget) -> Result<(Config, ClientConfig), String> {
+    let mut options = config.url.options.clone();
+    options.application_name("eventstream-gateway");
+    if options.get_connect_timeout().is_none() {
+        options.connect_timeout(CONNECT_TIMEOUT);
+    }
+    if let Some(path) = &config.password_file {
+        options.password(read_secret(path)?);
+    }
+    let (encryption, tls) = match (config.url.ssl_mode, config.tls_files()) {
+        (mode, Some(files)) => (Encryption::Require, tls::verified(&files, mode != Some(SslMode::VerifyCa))?),
+        (Some(SslMode::Require), None) => (Encryption::Require, tls::unverified()?),
+        (Some(SslMode::Prefer), None) => (Encryption::Prefer, tls::unverified()?),
+        (_, None) => (Encryption::Disable, tls::unverified()?),
+    };
+    options.ssl_mode(encryption);
+    Ok((options, tls))
+}
+
+async fn connect(config: &PostgresTarget) -> Result<Session, String> {
+    let (options, tls) = options(config)?;
+    // The client's own timeout covers only the TCP handshake.
+    let limit = *options.get_connect_timeout().unwrap_or(&CONNECT_TIMEOUT) * options.get_hosts().len().max(1) as u32;
+    let connected = timeout(limit, options.connect(MakeRustlsConnect::new(tls))).await;
+    let connected = connected.map_err(|_| format!("cannot connect: no response within {} s", limit.as_secs()))?;
+    let (client, connection) = connected.map_err(|error| describe(&error))?;
+    Ok(Session { client, connection: Box::pin(connection), table: None })
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Method {
+    Copy,
+    Insert,
+}
+
+async fn write(
+    client: &Client,
+    known: &mut Option<Table>,
+    config: &PostgresTarget,
+    items: &[Arc<Item>],
+) -> Result<(), Failure> {
+    let unavailable = |error: Error| Fault::UNAVAILABLE.because(describe(&error));
+    let inspect = async || {
+        Table::inspect(client, &config.table).await.map_err(unavailable)?.map_err(|fix| Fault::UNAVAILABLE.because(fix))
+    };
+    // The server gives up first. Otherwise every attempt on a locked table would leave a waiting backend behind.
+    let begin = format!(
+        "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {}",
+        config.timeout_ms - config.timeout_ms / 10
+    );
+    let mut table = match known.take() {
+        Some(table) => table,
+        None => inspect().await?,
+    };
+    let mut method = Method::Copy;
+    loop {
+        client.batch_execute(&begin).await.map_err(unavailable)?;
+        let mut result = match method {
+            Method::Copy => copy(client, &table, items).await,
+            Method::Insert => insert(client, &table, items).await,
+        };
+        if result.is_err() {
+            client.batch_execute("ROLLBACK").await.map_err(unavailable)?;
+        }
+        // Binary COPY carries no types, so a changed column would silently get the wrong bytes. The write holds a lock that blocks
+        // ALTER TABLE, so this is the definition that the rows were written to.
+        let current = inspect().await?;
+        if current != table {
+            if result.is_ok() {
+                client.batch_execute("ROLLBACK").await.map_err(unavailable)?;
+            }
+            table = current;
+            continue;
+        }
+        if result.is_ok() {
+            result = client.batch_execute("COMMIT").await;
+        }
+        // COPY is not supported on tables with row-level security.
+        let needs_insert = |error: &Error| {
+            matches!(error.code(), Some(&SqlState::UNIQUE_VIOLATION | &SqlState::FEATURE_NOT_SUPPORTED))
+        };
+        if method == Method::Copy && result.as_ref().is_err_and(needs_insert) {
+            method = Method::Insert;
+            continue;
+        }
+        let result = result.map_err(|error| failure(&error, &table, method));
+        *known = Some(table);
+        return result;
+    }
+}
+
+async fn copy(client: &Client, table: &Table, items: &[Arc<Item>]) -> Result<(), Error> {
+    let command = format!("COPY {} ({}) FROM STDIN BINARY", table.name, table.column_list());
+    let types: Vec<Type> = table.columns.iter().map(|column| column.kind.clone()).collect();
+    let mut writer = pin!(BinaryCopyInWriter::new(client.copy_in(&command).await?, &types));
+    for item in items {
+        writer.as_mut().write_raw(table.columns.iter().map(|column| Value(item, column.source))).await?;
+    }
+    writer.finish().await.map(drop)
+}
+
+async fn insert(client: &Client, table: &Table, items: &[Arc<Item>]) -> Result<(), Error> {
+    // Without a conflict target, a conflict on any other key would drop the event. Naming the target requires the SELECT privilege,
+    // so it is named only when necessary: https://www.postgresql.org/docs/current/sql-insert.html#SQL-ON-CONFLICT
+    let conflict = if table.has_other_keys(client).await? { format!("({})", table.key_list()) } else { String::new() };
+    let arrays: Vec<Vec<Value<'_>>> =
+        table.columns.iter().map(|column| items.iter().map(|item| Value(item, column.source)).collect()).collect();
+    let parameters: Vec<_> = arrays
+        .iter()
+        .zip(&table.columns)
+        .map(|(array, column)| (array as &(dyn ToSql + Sync), column.array_type()))
+        .collect();
+    let places: Vec<String> = (1..=arrays.len()).map(|number| format!("${number}")).collect();
+    let (name, columns, places) = (&table.name, table.column_list(), places.join(", "));
+    let command =
+        format!("INSERT INTO {name} ({columns}) SELECT * FROM unnest({places}) ON CONFLICT {conflict} DO NOTHING");
+    client.execute_typed(&command, &parameters).await.map(drop)
+}
+
+fn failure(error: &Error, table: &Table, method: Method) -> Failure {
+    let Some(details) = error.as_db_error() else { return Fault::UNAVAILABLE.because(describe(error)) };
+    let fault = classify::postgres(SqlError {
+        state: details.code().code(),
+        routine: details.routine().unwrap_or_default(),
+        is_of_unfilled_column: details
+            .column()
+            .is_some_and(|name| table.columns.iter().all(|column| column.name != name)),
+    });
+    let mut reason = describe(error);
+    if method == Method::Insert && fault == Fault::UNAVAILABLE && *details.code() == SqlState::INSUFFICIENT_PRIVILEGE {
+        reason += &format!(
+            "; with several unique keys, the user needs GRANT SELECT ({}) ON {}",
+            table.key_list(),
+            table.name
+        );
+    }
+    fault.because(reason)
+}
+
+/// Returns the server's message, or the cause of a connection error.
+fn describe(error: &Error) -> String {
+    match (error.as_db_error(), error.source()) {
+        (Some(details), _) => {
+            format!("{}{}", details.message(), details.hint().map(|hint| format!(" ({hint})")).unwrap_or_default())
+        }
+        (None, Some(source)) => format!("{error}: {source}"),
+        (None, None) => error.to_string(),
+    }
+}

@@ -1,0 +1,263 @@
+//! The table's definition, and an event's values in its columns.
+
+use std::collections::BTreeMap;
+
+use bytes::BytesMut;
+use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
+use tokio_postgres::{Client, Error, Row};
+
+use crate::item::Item;
+use crate::target::documents;
+use crate::target::text::text;
+
+/// From 1970 to 2000, where PostgreSQL's time begins.
+const EPOCH_US: i64 = 946_684_800_000_000;
+
+/// Columns that a table may have, with the types that each may be of. The first four name an event, and have to be there.
+const COLUMNS: [(&str, Source, &[Type]); 11] = [
+    ("log", Source::Log, TEXTS),
+    ("stream", Source::Stream, TEXTS),
+    ("epoch", Source::Epoch, &[Type::INT8]),
+    ("offset", Source::Offset, &[Type::INT8]),
+    ("topic", Source::Topic, TEXTS),
+    ("payload", Source::Payload, &[Type::BYTEA, Type::TEXT, Type::VARCHAR, Type::JSON, Type::JSONB]),
+    ("id", Source::Id, &[Type::BYTEA, Type::TEXT, Type::VARCHAR, Type::UUID]),
+    ("received", Source::Received, &[Type::TIMESTAMPTZ]),
+    ("sent", Source::Sent, &[Type::TIMESTAMPTZ]),
+    ("class", Source::Class, TEXTS),
+    ("priority", Source::Priority, &[Type::INT2, Type::INT4, Type::INT8]),
+];
+const KEY_COLUMNS: usize = 4;
+const TEXTS: &[Type] = &[Type::TEXT, Type::VARCHAR];
+
+/// Where a column's value comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    Log,
+    Stream,
+    Epoch,
+    Offset,
+    Topic,
+    Payload,
+    Id,
+    Received,
+    Sent,
+    Class,
+    Priority,
+}
+
+/// A value of an event, written as its column's type asks for.
+#[derive(Debug)]
+pub struct Value<'a>(pub &'a Item, pub Source);
+
+impl ToSql for Value<'_> {
+    fn to_sql(&self, ty: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
+        let Self(item, source) = self;
+        let event = &item.event;
+        let time = |ns: u64| ((ns / 1000) as i64 - EPOCH_US).to_be_bytes();
+        match source {
+            Source::Log => out.extend_from_slice(item.log.as_bytes()),
+            Source::Stream => out.extend_from_slice(item.stream.as_bytes()),
+            Source::Epoch => out.extend_from_slice(&i64::from(event.epoch).to_be_bytes()),
+            Source::Offset => out.extend_from_slice(&item.offset().to_be_bytes()),
+            Source::Topic => out.extend_from_slice(event.topic.as_bytes()),
+            Source::Payload if *ty == Type::BYTEA => out.extend_from_slice(&event.payload),
+            Source::Payload => {
+                if *ty == Type::JSONB {
+                    out.extend_from_slice(&[1]); // the version of the type's binary form
+                }
+                out.extend_from_slice(text(&event.payload).as_bytes());
+            }
+            Source::Id => match event.id {
+                None => return Ok(IsNull::Yes),
+                Some(id) if [Type::TEXT, Type::VARCHAR].contains(ty) => {
+                    out.extend_from_slice(documents::hex(&id).as_bytes());
+                }
+                Some(id) => out.extend_from_slice(&id),
+            },
+            Source::Received => out.extend_from_slice(&time(event.received_time_ns)),
+            Source::Sent => match event.sent_time_ns {
+                None => return Ok(IsNull::Yes),
+                Some(sent) => out.extend_from_slice(&time(sent)),
+            },
+            Source::Class => out.extend_from_slice(event.class.as_str().as_bytes()),
+            Source::Priority => {
+                let number = (event.priority as i64).to_be_bytes();
+                let bytes = if *ty == Type::INT2 {
+                    2
+                } else if *ty == Type::INT4 {
+                    4
+                } else {
+                    8
+                };
+                out.extend_from_slice(&number[number.len() - bytes..]);
+            }
+        }
+        Ok(IsNull::No)
+    }
+
+    /// Which types a column may be of is checked when the table is looked at.
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+
+    to_sql_checked!();
+}
+
+#[derive(PartialEq, Eq)]
+pub struct Table {
+    /// The quoted name.
+    pub name: String,
+    /// The columns that the gateway fills, in the order of [`COLUMNS`].
+    pub columns: Vec<Column>,
+    /// The columns of the unique key that identifies an event.
+    key: Vec<String>,
+    /// The object id of that key's index.
+    key_index: u32,
+}
+
+#[derive(PartialEq, Eq)]
+pub struct Column {
+    pub name: &'static str,
+    pub source: Source,
+    pub kind: Type,
+}
+
+impl Column {
+    pub fn array_type(&self) -> Type {
+        match self.kind {
+            Type::BYTEA => Type::BYTEA_ARRAY,
+            Type::INT2 => Type::INT2_ARRAY,
+            Type::INT4 => Type::INT4_ARRAY,
+            Type::INT8 => Type::INT8_ARRAY,
+            Type::JSON => Type::JSON_ARRAY,
+            Type::JSONB => Type::JSONB_ARRAY,
+            Type::TIMESTAMPTZ => Type::TIMESTAMPTZ_ARRAY,
+            Type::UUID => Type::UUID_ARRAY,
+            _ => Type::TEXT_ARRAY,
+        }
+    }
+}
+
+impl Table {
+    /// Reads the table's definition. The inner error explains why the table cannot be used, and how to fix it.
+    pub async fn inspect(client: &Client, name: &str) -> Result<Result<Self, String>, Error> {
+        // Each column, with the unique indexes that ON CONFLICT can use: https://www.postgresql.org/docs/current/catalog-pg-index.html
+        let query = "SELECT attname::text, atttypid, format_type(atttypid, atttypmod), ARRAY(SELECT indexrelid FROM pg_index \
+                     WHERE indrelid = attrelid AND indisunique AND indisvalid AND indimmediate AND indpred IS NULL \
+                     AND indexprs IS NULL AND attnum = ANY((indkey::int2[])[0:indnkeyatts - 1])) \
+                     FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
+        Ok(Self::of(name, &client.query_typed(query, &[(&quoted_table(name), Type::TEXT)]).await?))
+    }
+
+    fn of(table: &str, rows: &[Row]) -> Result<Self, String> {
+        if rows.is_empty() {
+            return Err(format!("there is no table {table}; docs/bridges.md has the command that creates it"));
+        }
+        let mut columns = Vec::new();
+        for (index, (name, source, allowed)) in COLUMNS.into_iter().enumerate() {
+            let Some(row) = rows.iter().find(|row| row.get::<_, &str>(0) == name) else {
+                if index < KEY_COLUMNS {
+                    return Err(format!("table {table} has no column {name}, which is part of an event's key"));
+                }
+                continue;
+            };
+            let Some(kind) = Type::from_oid(row.get(1)).filter(|kind| allowed.contains(kind)) else {
+                let wanted: Vec<&str> = allowed.iter().map(Type::name).collect();
+                let (wanted, is) = (wanted.join(", "), row.get::<_, &str>(2));
+                return Err(format!("column {name} of table {table} is of type {is}; it has to be one of {wanted}"));
+            };
+            columns.push(Column { name, source, kind });
+        }
+        let mut keys = BTreeMap::<u32, Vec<String>>::new();
+        for row in rows {
+            row.get::<_, Vec<u32>>(3).into_iter().for_each(|index| keys.entry(index).or_default().push(row.get(0)));
+        }
+        let name = quoted_table(table);
+        let Some((key_index, key)) = keys.into_iter().find(|(_, key)| deduplicates(key)) else {
+            let fix = format!("ALTER TABLE {name} ADD UNIQUE (log, stream, epoch, \"offset\")");
+            return Err(format!(
+                "table {table} has no unique key that deduplicates events. Add one, with `received` if the table is partitioned by it, \
+                 and drop keys that different events can share: {fix}"
+            ));
+        };
+        Ok(Self { name, columns, key, key_index })
+    }
+
+    /// Returns whether the table or a partition has a unique or exclusion constraint besides the event's key.
+    pub async fn has_other_keys(&self, client: &Client) -> Result<bool, Error> {
+        let query = "SELECT EXISTS (SELECT FROM pg_index WHERE (indisunique OR indisexclusion) \
+                     AND indrelid IN (SELECT to_regclass($1) UNION SELECT relid FROM pg_partition_tree(to_regclass($1))) \
+                     AND indexrelid NOT IN (SELECT $2 UNION SELECT relid::oid FROM pg_partition_tree($2)))";
+        Ok(client.query_typed_one(query, &[(&self.name, Type::TEXT), (&self.key_index, Type::OID)]).await?.get(0))
+    }
+
+    pub fn column_list(&self) -> String {
+        quoted_list(self.columns.iter().map(|column| column.name))
+    }
+
+    pub fn key_list(&self) -> String {
+        quoted_list(self.key.iter().map(String::as_str))
+    }
+}
+
+/// Returns whether a unique key differs between events, and is equal for two copies of one event.
+fn deduplicates(key: &[String]) -> bool {
+    // NULLs are never equal, and a column that the gateway does not fill may get a new default each time.
+    let is_stable =
+        |name: &String| COLUMNS.iter().any(|column| column.0 == name && !matches!(column.1, Source::Id | Source::Sent));
+    COLUMNS[..KEY_COLUMNS].iter().all(|column| key.iter().any(|name| name == column.0)) && key.iter().all(is_stable)
+}
+
+fn quoted_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    names.map(|name| format!("\"{name}\"")).collect::<Vec<_>>().join(", ")
+}
+
+/// A table's name, perhaps behind that of its schema.
+fn quoted_table(table: &str) -> String {
+    table.split('.').map(|part| format!("\"{}\"", part.replace('"', "\"\""))).collect::<Vec<_>>().join(".")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::item::tests::item;
+
+    fn bytes(source: Source, ty: &Type) -> Vec<u8> {
+        let (item, mut out) = (item(7, "a/b", b"{}"), BytesMut::new());
+        assert!(matches!(Value(&item, source).to_sql(ty, &mut out), Ok(IsNull::No)));
+        out.to_vec()
+    }
+
+    #[test]
+    fn values_have_the_form_of_their_columns_type() {
+        assert_eq!(bytes(Source::Payload, &Type::JSONB), b"\x01{}");
+        assert_eq!(bytes(Source::Payload, &Type::BYTEA), b"{}");
+        assert_eq!(bytes(Source::Id, &Type::UUID), [0xab; 16]);
+        assert_eq!(bytes(Source::Id, &Type::TEXT), "ab".repeat(16).as_bytes());
+        assert_eq!(bytes(Source::Priority, &Type::INT2), [0, 2]);
+        assert_eq!(bytes(Source::Offset, &Type::INT8), 7u64.to_be_bytes());
+        let since_2000 = 1_700_000_000_123_456 - EPOCH_US;
+        assert_eq!(bytes(Source::Received, &Type::TIMESTAMPTZ), since_2000.to_be_bytes());
+    }
+
+    #[test]
+    fn a_key_must_contain_the_events_key_and_only_stable_columns() {
+        for (key, is_valid) in [
+            ("offset epoch stream log", true),
+            ("log stream epoch offset received", true),
+            ("log stream offset", false),
+            ("topic received", false),
+            ("log stream epoch offset sent", false),
+            ("log stream epoch offset inserted_at", false),
+        ] {
+            assert_eq!(deduplicates(&key.split(' ').map(str::to_owned).collect::<Vec<_>>()), is_valid, "{key}");
+        }
+    }
+
+    #[test]
+    fn names_of_tables_are_quoted() {
+        assert_eq!(quoted_table("events"), r#""events""#);
+        assert_eq!(quoted_table("Log.a\"b"), r#""Log"."a""b""#);
+    }
+}

@@ -1,0 +1,111 @@
+//! TLS settings for targets, whose client libraries can only verify the name of the host that they connect to.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+
+use super::read_text;
+use crate::config::TlsFiles;
+
+#[allow(deprecated)] // For the reason, see the client's TLS module.
+pub fn provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
+/// Returns the CA certificates in a file, or those that the system trusts.
+pub fn authorities(ca_file: Option<&Path>) -> Result<Vec<CertificateDer<'static>>, String> {
+    let Some(path) = ca_file else {
+        let system = rustls_native_certs::load_native_certs().certs;
+        return if system.is_empty() { Err("this system trusts no CA: set ca_file".to_owned()) } else { Ok(system) };
+    };
+    let invalid = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(read_text(path)?.as_bytes()).collect();
+    let found = found.map_err(|error| invalid(&error))?;
+    for certificate in &found {
+        RootCertStore::empty().add(certificate.clone()).map_err(|error| invalid(&error))?;
+    }
+    if found.is_empty() { Err(invalid(&"the file has no certificate in PEM format")) } else { Ok(found) }
+}
+
+/// Verifies the server's certificate chain and, if `verifies_name`, that it is for `server_name` or else the host.
+pub fn verified(files: &TlsFiles, verifies_name: bool) -> Result<ClientConfig, String> {
+    let mut config = files.settings().client_config().map_err(|error| error.to_string())?;
+    if files.server_name.is_some() || !verifies_name {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(authorities(files.ca_file.as_deref())?);
+        let name = files.server_name.clone().map(ServerName::try_from).transpose();
+        let name = name.map_err(|error| format!("tls.server_name: {error}"))?;
+        config.dangerous().set_certificate_verifier(Arc::new(Verifier {
+            roots: Some(roots),
+            name,
+            provider: provider(),
+        }));
+    }
+    Ok(config)
+}
+
+/// Encrypts without authenticating the server, as PostgreSQL's `sslmode=require` does.
+pub fn unverified() -> Result<ClientConfig, String> {
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let verifier = Arc::new(Verifier { roots: None, name: None, provider: provider() });
+    let builder = builder.map_err(|error| error.to_string())?;
+    Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
+}
+
+/// Checks the chain if it has `roots`, and the name if it has a `name`.
+#[derive(Debug)]
+struct Verifier {
+    roots: Option<RootCertStore>,
+    name: Option<ServerName<'static>>,
+    provider: Arc<CryptoProvider>,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _host: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let certificate = ParsedCertificate::try_from(certificate)?;
+        if let Some(roots) = &self.roots {
+            let algorithms = self.provider.signature_verification_algorithms.all;
+            verify_server_cert_signed_by_trust_anchor(&certificate, roots, intermediates, now, algorithms)?;
+        }
+        if let Some(name) = &self.name {
+            verify_server_name(&certificate, name)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, certificate, signature, &self.provider.signature_verification_algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signature, &self.provider.signature_verification_algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.provider.signature_verification_algorithms.supported_schemes()
+    }
+}

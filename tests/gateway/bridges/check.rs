@@ -1,0 +1,60 @@
+//! `--check-config`.
+
+use eventstream_tests::bridge::check_with;
+use eventstream_tests::certificates::Authority;
+
+/// Returns the exit code and the output for one bridge.
+fn checked(target: &str, flags: &[&str]) -> (Option<i32>, String) {
+    let config =
+        format!("engine: {{address: '127.0.0.1:1'}}\nbridges:\n- name: a\n  filter: a\n  target: {{{target}}}\n");
+    let (status, output) = check_with(&[&["bridge"], flags].concat(), config.as_bytes());
+    (status.code(), output)
+}
+
+#[test]
+fn a_missing_file_is_a_warning_and_with_strict_an_error() {
+    let authority = Authority::new();
+    let missing = authority.folder().join("missing").display().to_string();
+    for target in [
+        format!("postgres: {{url: 'postgresql://u@127.0.0.1:1/d', table: t, password_file: {missing}}}"),
+        format!("nats: {{url: 'nats://127.0.0.1:1', credentials_file: {missing}}}"),
+        format!("kafka: {{brokers: '127.0.0.1:1', tls: {{ca_file: {missing}}}}}"),
+        format!("http: {{url: 'https://127.0.0.1:1', ca_file: {missing}}}"),
+    ] {
+        for (flags, expected) in [(&[][..], 0), (&["--strict"], 2)] {
+            let (code, output) = checked(&target, flags);
+            assert!(code == Some(expected) && output.contains(&missing), "{target}: {output}");
+        }
+    }
+    let (signed, other) = (authority.sign("a.test"), authority.sign("b.test"));
+    for (key, expected) in
+        [(signed.key.to_str().unwrap(), [0, 0]), (&missing, [0, 2]), (other.key.to_str().unwrap(), [2, 2])]
+    {
+        let tls = format!("{{certificate_file: {}, key_file: {key}}}", signed.certificate.display());
+        let config = format!("engine: {{address: '127.0.0.1:1'}}\nlisten: {{tls: {tls}}}\n");
+        let codes = [&["serve"][..], &["serve", "--strict"]].map(|words| check_with(words, config.as_bytes()).0.code());
+        assert_eq!(codes, expected.map(Some), "{key}");
+    }
+}
+
+#[test]
+fn errors_that_need_no_server_are_found_and_show_no_password() {
+    let authority = Authority::new();
+    let key = authority.sign("a.test").key.display().to_string();
+    for (target, expected) in [
+        (&*format!("http: {{url: 'https://127.0.0.1:1', ca_file: {key}}}"), "no certificate"),
+        ("http: {url: 'http://127.0.0.1:1', format: loki, labels: {host-name: a}}", "host-name"),
+        ("http: {url: 'http://127.0.0.1:1', format: elasticsearch, index: Logs}", "index"),
+        ("http: {url: 'u:secret@127.0.0.1:1'}", "http://"),
+        ("http: {url: 'http://u:secret@127.0.0.1:99999'}", "url"),
+        ("http: {url: 'http://127.0.0.1:1', headers: {authorization: \"secret\\n\"}}", "headers.authorization"),
+        ("kafka: {brokers: '127.0.0.1:1', settings: {sasl.pasword: secret}}", "sasl.pasword"),
+        ("kafka: {brokers: '127.0.0.1:1', settings: {acks: 1}}", "acks"),
+        ("nats: {url: 'nats://127.0.0.1:1', subject: 'a.>'}", "wildcards"),
+        ("nats: {url: 'nats://127.0.0.1:1', tls: {server_name: 'a b'}}", "server_name"),
+        ("postgres: {url: 'postgresql://u:secret@127.0.0.1:1/d?sslmode=disable', table: t, tls: {}}", "sslmode"),
+    ] {
+        let (code, output) = checked(target, &[]);
+        assert!(code == Some(2) && output.contains(expected) && !output.contains("secret"), "{target}: {output}");
+    }
+}

@@ -1,0 +1,114 @@
+//! HTTP behavior that the conformance suite's mocks do not show.
+
+use std::io::{BufRead as _, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use eventstream_tests::bridge::{Gateway, engine, group, publish, wait_until};
+use eventstream_tests::certificates::Authority;
+use eventstream_tests::data_folder::DataFolder;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
+
+/// Serves one connection at a time. Returns the port.
+fn listen(mut serve: impl FnMut(TcpStream) -> Option<()> + Send + 'static) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| _ = serve(stream)));
+    port
+}
+
+/// Serves one request. `status` gets the head in lower case and the length of the body, which is not read after a 413.
+fn respond(stream: impl Read + Write, status: impl FnOnce(&str, u64) -> &'static str) -> Option<()> {
+    let (mut reader, mut head) = (BufReader::new(stream), String::new());
+    while !head.ends_with("\r\n\r\n") {
+        reader.read_line(&mut head).ok().filter(|count| *count > 0)?;
+    }
+    let head = head.to_lowercase();
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok())?;
+    let status = status(&head, length);
+    if !status.starts_with("413") {
+        std::io::copy(&mut reader.by_ref().take(length), &mut std::io::sink()).ok()?;
+    }
+    reader
+        .get_mut()
+        .write_all(format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: 0\r\n\r\n").as_bytes())
+        .ok()
+}
+
+#[test]
+fn a_413_before_the_body_splits_the_batch() {
+    let port = listen(|stream| respond(stream, |_, length| if length > 1 << 20 { "413 Too Large" } else { "200 OK" }));
+    let folder = DataFolder::new();
+    let engine = engine(&folder);
+    publish(&engine, (0..80).map(|_| "x".repeat(100_000)));
+    let options = "lanes: 1\n  batch: {events: 80, bytes: 8000000, wait_ms: 60000}";
+    let gateway = Gateway::start(&engine, options, &format!("http: {{url: 'http://127.0.0.1:{port}'}}"));
+    wait_until("all events", || gateway.metric("events_delivered_total") == 80);
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn server_name_configured_headers_and_retry_after_are_honored() {
+    let authority = Authority::new();
+    let signed = authority.sign("logs.test");
+    let (certificate, key) =
+        (CertificateDer::from_pem_file(signed.certificate), PrivateKeyDer::from_pem_file(signed.key));
+    let tls =
+        ServerConfig::builder_with_provider(authority.trusted().client_config().unwrap().crypto_provider().clone());
+    let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let tls = Arc::new(tls.with_single_cert(vec![certificate.unwrap()], key.unwrap()).unwrap());
+    let requests = Arc::<Mutex<Vec<(Instant, String)>>>::default();
+    let seen = requests.clone();
+    let port = listen(move |stream| {
+        respond(StreamOwned::new(ServerConnection::new(tls.clone()).unwrap(), stream), |head, _| {
+            let mut seen = seen.lock().unwrap();
+            seen.push((Instant::now(), head.to_owned()));
+            if seen.len() == 1 { "429 Too Many Requests\r\nretry-after: 1" } else { "200 OK" }
+        })
+    });
+    let folder = DataFolder::new();
+    let engine = engine(&folder);
+    publish(&engine, std::iter::once("1".to_owned()));
+    let start = |name: &str| {
+        let tls = format!("ca_file: {}, server_name: {name}", authority.file().display());
+        Gateway::start(
+            &engine,
+            "",
+            &format!("http: {{url: 'https://127.0.0.1:{port}', {tls}, headers: {{Content-Type: a/b}}}}"),
+        )
+    };
+    let gateway = start("other.test");
+    wait_until("the certificate error", || gateway.readiness().contains("not valid for name"));
+    gateway.kill();
+    let gateway = start("logs.test");
+    wait_until("the event", || gateway.metric("events_delivered_total") == 1);
+    let requests = requests.lock().unwrap().clone();
+    assert!(requests[1].0 - requests[0].0 >= Duration::from_secs(1));
+    let head = &requests[1].1;
+    assert_eq!(head.lines().filter(|line| line.starts_with("content-type")).collect::<Vec<_>>(), ["content-type: a/b"]);
+    assert!(head.contains(&format!("host: 127.0.0.1:{port}\r\n")), "{head}");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn any_number_of_redeliveries_makes_no_dead_letter() {
+    let folder = DataFolder::new();
+    let engine = engine(&folder);
+    publish(&engine, std::iter::once("1".to_owned()));
+    let address = format!("127.0.0.1:{}", engine.tcp_port());
+    // The subscription of a bridge. Each member leaves without an ack, which counts as a failed delivery.
+    let subscription =
+        eventstream_client::Subscription::new("orders/#").group("archive").start(eventstream_client::Start::Earliest);
+    for _ in 0..260 {
+        let mut member = eventstream_client::Subscriber::new(&address, subscription.clone().max_deliveries(0)).unwrap();
+        assert!(member.next_within(Duration::from_secs(60)).unwrap().is_some());
+    }
+    let port = listen(|stream| respond(stream, |_, _| "200 OK"));
+    let gateway = Gateway::start(&engine, "", &format!("http: {{url: 'http://127.0.0.1:{port}'}}"));
+    wait_until("the event", || gateway.metric("events_delivered_total") == 1 && group(&engine)["lag"] == 0);
+    assert_eq!(engine.ask(&["dlq", "list"]), "");
+    engine.drain().assert_balanced();
+}

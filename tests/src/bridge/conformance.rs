@@ -1,0 +1,148 @@
+//! The conformance suite: the failures that every target must survive. To test a new target, implement [`Target`] and call [`run`].
+
+use std::collections::HashMap;
+
+use super::{Gateway, dead_letters, group, publish_to, wait_until};
+use crate::data_folder::DataFolder;
+use crate::engine_process::{Engine, Setup};
+
+/// Topics of the suite's events: `orders/0` and so on.
+pub const TOPICS: usize = 4;
+/// The target must reject a payload of [`POISON_BYTES`], and accept those up to this size.
+pub const PAYLOAD_BYTES_MAX: usize = 16 << 10;
+pub const POISON_BYTES: usize = 70_000;
+/// A target that limits requests should do so at this size. The oversized batch has about three times as much in each lane.
+pub const REQUEST_BYTES_MAX: usize = 128 << 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// The target cannot be reached.
+    Down,
+    /// The target is overloaded or full.
+    Throttled,
+    /// Something that an operator must fix makes every write fail.
+    Misconfigured,
+    /// Requests are limited in size. A target whose limit is always in force, or that has none, ignores this.
+    SmallRequests,
+}
+
+pub trait Target {
+    /// Returns the YAML of the bridge's `target`.
+    fn config(&self) -> String;
+
+    fn set(&mut self, condition: Condition, is_on: bool);
+
+    /// Returns the stored payloads with all copies, in the order of their arrival within each topic.
+    fn stored(&mut self) -> Vec<String>;
+
+    /// Returns false if the target may reorder events that it has rejected once, or has no order.
+    fn keeps_order(&self) -> bool {
+        true
+    }
+}
+
+struct Suite<'a> {
+    target: &'a mut dyn Target,
+    engine: Engine,
+    gateway: Gateway,
+    /// Valid events so far. Each payload starts with its number.
+    event_count: usize,
+    /// Events that the current engine process has received.
+    published_count: u64,
+}
+
+/// Runs all scenarios, one after the other.
+pub fn run(target: &mut dyn Target) {
+    let folder = DataFolder::new();
+    let setup = Setup::default().same_tcp_port().config(&folder.storage("fsync: every"));
+    let (engine, config) = (setup.start(), target.config());
+    let start = |engine: &Engine| Gateway::start(engine, "lanes: 2", &config);
+    let mut suite = Suite { gateway: start(&engine), target, engine, event_count: 0, published_count: 0 };
+    suite.publish(40, 0, None);
+    suite.settle("no failure");
+
+    for condition in [Condition::Throttled, Condition::Misconfigured] {
+        suite.fail(condition);
+        suite.target.set(condition, false);
+        suite.settle(&format!("{condition:?}"));
+    }
+
+    suite.fail(Condition::Down);
+    let ended = suite.engine.drain();
+    ended.assert_balanced();
+    assert_eq!(ended.processed(), std::mem::take(&mut suite.published_count));
+    suite.engine = setup.start();
+    wait_until("the redelivery", || group(&suite.engine)["in_flight"] == 40);
+    suite.target.set(Condition::Down, false);
+    suite.settle("outage with an engine restart");
+
+    suite.target.set(Condition::SmallRequests, true);
+    suite.publish(200, 4000, None);
+    suite.settle("oversized batch");
+    suite.target.set(Condition::SmallRequests, false);
+
+    suite.fail(Condition::Down);
+    suite.gateway.kill();
+    wait_until("an empty group", || group(&suite.engine)["members"] == 0);
+    suite.target.set(Condition::Down, false);
+    suite.gateway = start(&suite.engine);
+    suite.settle("gateway restart");
+    assert_eq!(suite.engine.ask(&["dlq", "list"]), "");
+
+    suite.publish(40, 0, Some(20));
+    suite.settle("poison event");
+    assert_eq!(dead_letters(&suite.engine).lines().count(), 1);
+    let counts = ["read", "delivered", "rejected"].map(|name| suite.gateway.metric(&format!("events_{name}_total")));
+    assert_eq!(counts, [81, 80, 1]);
+
+    assert!(suite.gateway.stop().status.success());
+    let ended = suite.engine.drain();
+    ended.assert_balanced();
+    assert_eq!(ended.processed(), suite.published_count);
+}
+
+impl Suite<'_> {
+    fn publish(&mut self, count: usize, padding_bytes: usize, poison_index: Option<usize>) {
+        let event = |number| {
+            (format!("orders/{}", number % TOPICS), format!("{number} {}", "x".repeat(padding_bytes)).into_bytes())
+        };
+        let mut events: Vec<_> = (self.event_count..self.event_count + count).map(event).collect();
+        if let Some(index) = poison_index {
+            events.insert(index, ("orders/0".to_owned(), vec![b'p'; POISON_BYTES]));
+        }
+        self.event_count += count;
+        self.published_count += events.len() as u64;
+        publish_to(&self.engine, events);
+    }
+
+    /// Publishes while the target fails. The events must wait, and the gateway must report it.
+    fn fail(&mut self, condition: Condition) {
+        self.target.set(condition, true);
+        self.publish(40, 0, None);
+        wait_until(&format!("the report of {condition:?}"), || {
+            self.gateway.metric("held_events") == 40 && self.gateway.readiness().contains("the target fails")
+        });
+        assert_eq!(self.gateway.metric("events_rejected_total"), 0, "{condition:?}");
+    }
+
+    /// Waits until the bridge is idle and ready. The target must then have every valid event exactly once.
+    fn settle(&mut self, scenario: &str) {
+        wait_until(&format!("the recovery from {scenario}"), || {
+            self.target_has_all()
+                && self.gateway.metric("held_events") == 0
+                && self.gateway.readiness() == "ready\n"
+                && group(&self.engine)["lag"] == 0
+        });
+        let number = |payload: &String| payload.split(' ').next().unwrap().parse().unwrap();
+        let mut numbers: Vec<usize> = self.target.stored().iter().map(number).collect();
+        let mut last = HashMap::new();
+        let is_ordered = numbers.iter().all(|number| last.insert(number % TOPICS, *number) < Some(*number));
+        assert!(is_ordered || !self.target.keeps_order(), "{scenario}: {numbers:?}");
+        numbers.sort_unstable();
+        assert_eq!(numbers, (0..self.event_count).collect::<Vec<_>>(), "{scenario}");
+    }
+
+    fn target_has_all(&mut self) -> bool {
+        self.target.stored().len() >= self.event_count
+    }
+}

@@ -1,0 +1,150 @@
+//! Mocks of the HTTP targets, which respond as the documentation and source cited below describe.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex};
+
+use serde_json::{Value, json};
+
+use super::conformance::{Condition, PAYLOAD_BYTES_MAX, REQUEST_BYTES_MAX, Target};
+use super::relay::Relay;
+use super::web::{Answered, Server};
+
+/// Responds to a request's body, and stores what it accepts.
+type Handler = fn(&mut State, &str) -> (u16, String);
+
+#[derive(Default)]
+struct State {
+    condition: Option<Condition>,
+    payloads: Vec<String>,
+    /// The keys by which the target deduplicates.
+    keys: HashSet<String>,
+}
+
+pub struct Mock {
+    options: String,
+    relay: Relay,
+    state: Arc<Mutex<State>>,
+}
+
+fn parsed(body: &str) -> Vec<Value> {
+    body.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+fn payload(line: &Value) -> String {
+    line["payload"].as_str().unwrap().to_owned()
+}
+
+impl Mock {
+    fn start(options: &str, handler: Handler) -> Self {
+        let (server, state) = (Server::new(), Arc::<Mutex<State>>::default());
+        let (relay, shared) = (Relay::to(server.port()), state.clone());
+        server.listen(move |request| {
+            let mut state = shared.lock().unwrap();
+            let is_throttled = state.condition == Some(Condition::Throttled);
+            let (status, body) = if is_throttled { (429, String::new()) } else { handler(&mut state, &request.body) };
+            Answered { status, body }
+        });
+        Self { options: options.to_owned(), relay, state }
+    }
+
+    /// A server that stores all of a request or none of it, with the statuses of RFC 9110.
+    pub fn lines() -> Self {
+        Self::start("format: lines", |state, body| {
+            let payloads: Vec<String> = parsed(body).iter().map(payload).collect();
+            let status = if body.len() > REQUEST_BYTES_MAX {
+                413
+            } else if state.condition == Some(Condition::Misconfigured)
+                || payloads.iter().any(|text| text.len() > PAYLOAD_BYTES_MAX)
+            {
+                400
+            } else {
+                state.payloads.extend(payloads);
+                200
+            };
+            (status, String::new())
+        })
+    }
+
+    /// <https://grafana.com/docs/loki/latest/operations/request-validation-rate-limits/>, and `pkg/distributor/distributor.go`: a push
+    /// with an invalid line stores the others.
+    pub fn loki() -> Self {
+        Self::start("format: loki", |state, body| {
+            if state.condition == Some(Condition::Misconfigured) {
+                return (260, "ingestion blocked for user fake".to_owned());
+            } else if body.len() > REQUEST_BYTES_MAX {
+                return (
+                    500,
+                    "rpc error: code = ResourceExhausted desc = grpc: received message larger than max".to_owned(),
+                );
+            }
+            let mut response = (204, String::new());
+            for stream in parsed(body)[0]["streams"].as_array().unwrap() {
+                for entry in stream["values"].as_array().unwrap() {
+                    let line = entry[1].as_str().unwrap();
+                    if line.len() > PAYLOAD_BYTES_MAX {
+                        response = (400, format!("Max entry size '{PAYLOAD_BYTES_MAX}' bytes exceeded"));
+                    } else if state.keys.insert(format!("{}{entry}", stream["stream"])) {
+                        state.payloads.push(line.to_owned());
+                    }
+                }
+            }
+            response
+        })
+    }
+
+    /// `app/vlinsert/insertutil/line_reader.go`: a long line is skipped, and the status is 200. The other errors are a reverse proxy's.
+    pub fn victorialogs() -> Self {
+        Self::start(&format!("format: victorialogs, max_line_bytes: {PAYLOAD_BYTES_MAX}"), |state, body| {
+            if state.condition == Some(Condition::Misconfigured) {
+                return (401, String::new());
+            } else if body.len() > REQUEST_BYTES_MAX {
+                return (413, String::new());
+            }
+            let lines = body.lines().filter(|line| line.len() < PAYLOAD_BYTES_MAX);
+            state.payloads.extend(lines.map(|line| payload(&parsed(line)[0])));
+            (200, String::new())
+        })
+    }
+
+    /// <https://docs.opensearch.org/latest/api-reference/document-apis/bulk/>: the status is 200, and each document has its own.
+    pub fn elasticsearch() -> Self {
+        Self::start("format: elasticsearch", |state, body| {
+            if body.is_empty() || body.len() > REQUEST_BYTES_MAX {
+                return (if body.is_empty() { 400 } else { 413 }, String::new());
+            }
+            let create = |lines: &[Value]| {
+                let (status, kind) = if state.condition == Some(Condition::Misconfigured) {
+                    (403, "cluster_block_exception")
+                } else if payload(&lines[1]).len() > PAYLOAD_BYTES_MAX {
+                    (400, "illegal_argument_exception")
+                } else if !state.keys.insert(lines[0].to_string()) {
+                    (409, "version_conflict_engine_exception")
+                } else {
+                    state.payloads.push(payload(&lines[1]));
+                    return json!({"create": {"status": 201}});
+                };
+                json!({"create": {"status": status, "error": {"type": kind, "reason": ""}}})
+            };
+            let items: Vec<Value> = parsed(body).chunks(2).map(create).collect();
+            let errors = items.iter().any(|item| item["create"]["status"] != 201);
+            (200, json!({"errors": errors, "items": items}).to_string())
+        })
+    }
+}
+
+impl Target for Mock {
+    fn config(&self) -> String {
+        format!("http: {{url: 'http://127.0.0.1:{}', {}}}", self.relay.port, self.options)
+    }
+
+    fn set(&mut self, condition: Condition, is_on: bool) {
+        match condition {
+            Condition::Down => self.relay.set_cut(is_on),
+            _ => self.state.lock().unwrap().condition = is_on.then_some(condition),
+        }
+    }
+
+    fn stored(&mut self) -> Vec<String> {
+        self.state.lock().unwrap().payloads.clone()
+    }
+}

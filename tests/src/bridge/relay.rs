@@ -1,0 +1,41 @@
+//! A TCP relay on loopback that a test can cut, to take a server away without restarting it.
+
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
+
+pub struct Relay {
+    pub port: u16,
+    /// The open sockets, or `None` while the relay is cut.
+    sockets: Arc<Mutex<Option<Vec<TcpStream>>>>,
+}
+
+impl Relay {
+    pub fn to(server_port: u16) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let relay =
+            Self { port: listener.local_addr().unwrap().port(), sockets: Arc::new(Mutex::new(Some(Vec::new()))) };
+        let sockets = relay.sockets.clone();
+        std::thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let Some(sockets) = &mut *sockets.lock().unwrap() else { continue };
+                let Ok(server) = TcpStream::connect(("127.0.0.1", server_port)) else { continue };
+                for (from, to) in [(&client, &server), (&server, &client)] {
+                    let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+                    to.set_nodelay(true).unwrap();
+                    std::thread::spawn(move || {
+                        let _ = std::io::copy(&mut from, &mut to);
+                        let _ = to.shutdown(Shutdown::Both);
+                    });
+                }
+                sockets.extend([client, server]);
+            }
+        });
+        relay
+    }
+
+    /// While the relay is cut, it closes all connections, old and new.
+    pub fn set_cut(&self, is_cut: bool) {
+        let old = std::mem::replace(&mut *self.sockets.lock().unwrap(), (!is_cut).then(Vec::new));
+        old.into_iter().flatten().for_each(|socket| drop(socket.shutdown(Shutdown::Both)));
+    }
+}

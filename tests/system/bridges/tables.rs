@@ -1,0 +1,141 @@
+//! Tables and connection settings with which PostgreSQL could lose, change or block events. All cases share one server.
+
+use eventstream_tests::bridge::{Gateway, engine, publish_to, wait_until};
+use eventstream_tests::certificates::Authority;
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::engine_process::Engine;
+use eventstream_tests::skipped;
+
+use super::postgres_server::{PgBouncer, Postgres};
+
+const COLUMNS: &str =
+    "log text, stream text, epoch bigint, \"offset\" bigint, topic text, payload text, received timestamptz";
+const KEY: &str = "log, stream, epoch, \"offset\"";
+
+struct Rig {
+    database: Postgres,
+    engine: Engine,
+}
+
+impl Rig {
+    /// Starts a bridge with a new group, which reads all events from the start.
+    fn bridge(&self, url: &str, options: &str) -> Gateway {
+        let group = format!("lanes: 1\n  group: g{}", fastrand::u64(..));
+        Gateway::start(&self.engine, &group, &format!("postgres: {{url: '{url}', {options}}}"))
+    }
+
+    fn table(&self, name: &str, definition: &str) -> Gateway {
+        self.database.ask(&format!("CREATE TABLE {name} {definition}"));
+        self.bridge(&self.database.url(), &format!("table: {name}"))
+    }
+}
+
+fn wait_for_counts(gateway: &Gateway, delivered: u64, rejected: u64) {
+    let counts = || ["events_delivered_total", "events_rejected_total"].map(|name| gateway.metric(name));
+    wait_until(&format!("{delivered} delivered and {rejected} rejected"), || counts() == [delivered, rejected]);
+}
+
+fn wait_for_reason(gateway: &Gateway, reason: &str) {
+    wait_until(reason, || gateway.readiness().contains(reason));
+}
+
+#[test]
+fn postgres_stores_what_the_gateway_calls_delivered() {
+    let (pooler, database) = match Postgres::start().and_then(|database| Ok((PgBouncer::start(&database)?, database))) {
+        Ok(servers) => servers,
+        Err(reason) => return skipped("postgres_stores_what_the_gateway_calls_delivered", &reason),
+    };
+    let folder = DataFolder::new();
+    let rig = Rig { database, engine: engine(&folder) };
+    let events = [("orders/a", &b"1\0"[..]), ("orders/b", b"\"L\xfcfter\""), ("orders/b", b"1")];
+    publish_to(&rig.engine, events.map(|(topic, payload)| (topic.to_owned(), payload.to_vec())));
+
+    a_wrong_key_stops_the_bridge_until_it_is_fixed(&rig);
+    a_conflict_on_another_key_is_a_dead_letter(&rig);
+    a_missing_partition_holds_only_its_topic(&rig);
+    a_trigger_rejects_one_event(&rig);
+    repeated_events_need_only_the_insert_privilege(&rig, pooler.port);
+    sslmode_and_server_name_are_honored(&rig);
+    a_changed_column_type_is_noticed(&rig);
+    let ended = rig.engine.drain();
+    ended.assert_balanced();
+    assert_eq!(ended.processed(), 4);
+}
+
+fn a_wrong_key_stops_the_bridge_until_it_is_fixed(rig: &Rig) {
+    let gateway =
+        rig.table("keyed", &format!("({COLUMNS}, owner int NOT NULL, CONSTRAINT wrong UNIQUE (topic, received))"));
+    wait_for_reason(&gateway, "ADD UNIQUE");
+    rig.database.ask(&format!("ALTER TABLE keyed DROP CONSTRAINT wrong, ADD UNIQUE ({KEY})"));
+    wait_for_reason(&gateway, "owner");
+    rig.database.ask("ALTER TABLE keyed ALTER owner SET DEFAULT 1");
+    wait_for_counts(&gateway, 3, 0);
+    assert_eq!(rig.database.ask("SELECT payload FROM keyed ORDER BY \"offset\""), "1\n\"Lüfter\"\n1");
+}
+
+fn a_conflict_on_another_key_is_a_dead_letter(rig: &Rig) {
+    wait_for_counts(&rig.table("twice", &format!("({COLUMNS}, UNIQUE (payload), UNIQUE ({KEY}))")), 2, 1);
+}
+
+fn a_missing_partition_holds_only_its_topic(rig: &Rig) {
+    let partition = |name| format!("CREATE TABLE part_{name} PARTITION OF parts FOR VALUES IN ('orders/{name}')");
+    let definition =
+        format!("({COLUMNS}, UNIQUE ({KEY}, topic, received)) PARTITION BY LIST (topic); {}", partition("b"));
+    let gateway = rig.table("parts", &definition);
+    wait_for_reason(&gateway, "no partition");
+    wait_for_counts(&gateway, 2, 0);
+    rig.database.ask(&partition("a"));
+    wait_for_counts(&gateway, 3, 0);
+    wait_for_counts(&rig.bridge(&rig.database.url(), "table: parts"), 3, 0);
+    assert_eq!(rig.database.count("parts"), 3);
+}
+
+fn a_trigger_rejects_one_event(rig: &Rig) {
+    let definition = format!(
+        "({COLUMNS}, UNIQUE ({KEY})); CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''no''; END'; \
+         CREATE TRIGGER refuse BEFORE INSERT ON guarded FOR EACH ROW WHEN (NEW.topic = 'orders/a') EXECUTE FUNCTION refuse()"
+    );
+    wait_for_counts(&rig.table("guarded", &definition), 2, 1);
+}
+
+fn repeated_events_need_only_the_insert_privilege(rig: &Rig, pooler_port: u16) {
+    rig.database.ask(&format!(
+        "CREATE TABLE typed (log text, stream varchar(20), epoch bigint, \"offset\" bigint, payload jsonb, id uuid, sent timestamptz, \
+         class text, priority smallint, UNIQUE ({KEY})); \
+         CREATE USER writer; GRANT INSERT ON typed TO writer; REVOKE TEMP ON DATABASE postgres FROM PUBLIC"
+    ));
+    let contents = || rig.database.ask("SELECT * FROM typed ORDER BY \"offset\"");
+    let url = format!("postgresql://writer@127.0.0.1:{pooler_port}/postgres");
+    wait_for_counts(&rig.bridge(&url, "table: typed"), 3, 0);
+    let copied = contents();
+    rig.database.ask("DELETE FROM typed WHERE \"offset\" > 0");
+    wait_for_counts(&rig.bridge(&url, "table: typed"), 3, 0);
+    assert_eq!(contents(), copied);
+}
+
+fn sslmode_and_server_name_are_honored(rig: &Rig) {
+    let (authority, stranger) = (Authority::new(), Authority::new());
+    let bridge = |mode: &str, tls: &str| {
+        rig.bridge(&format!("{}?sslmode={mode}", rig.database.url()), &format!("table: keyed{tls}"))
+    };
+    let trusting =
+        |authority: &Authority, more: &str| format!(", tls: {{ca_file: {}{more}}}", authority.file().display());
+    wait_for_reason(&bridge("require", ""), "server does not support TLS");
+    rig.database.enable_tls(&authority.sign("database.test"));
+    wait_for_counts(&bridge("require", ""), 3, 0);
+    wait_for_counts(&bridge("verify-ca", &trusting(&authority, "")), 3, 0);
+    wait_for_counts(&bridge("verify-full", &trusting(&authority, ", server_name: database.test")), 3, 0);
+    wait_for_reason(&bridge("verify-ca", &trusting(&stranger, "")), "invalid peer certificate");
+    wait_for_reason(&bridge("verify-full", &trusting(&authority, "")), "not valid for name");
+    wait_for_reason(&bridge("verify-full", &trusting(&authority, ", server_name: other.test")), "not valid for name");
+}
+
+fn a_changed_column_type_is_noticed(rig: &Rig) {
+    let gateway =
+        rig.table("changed", &format!("({}, UNIQUE ({KEY}))", COLUMNS.replace("payload text", "payload jsonb")));
+    wait_for_counts(&gateway, 3, 0);
+    rig.database.ask("ALTER TABLE changed ALTER payload TYPE text");
+    publish_to(&rig.engine, [("orders/a".to_owned(), b"[2]".to_vec())]);
+    wait_for_counts(&gateway, 4, 0);
+    assert_eq!(rig.database.ask("SELECT payload FROM changed WHERE \"offset\" = 3"), "[2]");
+}
