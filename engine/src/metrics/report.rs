@@ -241,7 +241,7 @@ pub struct ClusterReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterTrouble {
-    /// `waiting`, `failed`, `stalled`, `not_member` or `no_leader`.
+    /// `waiting`, `failed`, `stalled`, `not_member`, `no_leader` or `corrupt`.
     pub reason: String,
     /// The cause, for people.
     pub message: String,

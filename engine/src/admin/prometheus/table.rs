@@ -328,7 +328,7 @@ const METRICS: &[Metric] = &[
         "1 while this node cannot serve the replicated stream for this reason, otherwise 0.",
         |all, out| {
             for trouble in all.report.cluster.iter().map(|cluster| cluster.trouble.as_ref()) {
-                for reason in ["waiting", "failed", "stalled", "not_member", "no_leader"] {
+                for reason in ["waiting", "failed", "stalled", "not_member", "no_leader", "corrupt"] {
                     out.add(&[reason], u8::from(trouble.is_some_and(|trouble| trouble.reason == reason)));
                 }
             }
