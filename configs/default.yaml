@@ -373,6 +373,11 @@ dedup:
   # up to 3 classes
   classes: [transactional]
 
+  # Where a client's id must be unique. global: among all events. topic: among those of its topic, so that a user cannot suppress events
+  # of topics that it may not publish to. null: global, with a warning if there are users. Inputs keep their own scope.
+  # null | global | topic
+  scope: null
+
 # For ids made of an 8-byte producer number and an 8-byte sequence: counts missing, late and repeated sequences.
 gap_tracking:
   # Off by default: ids made in another way would be counted as gaps.
@@ -662,6 +667,11 @@ admin:
   # TCP port.
   # 0..=65535 (port, 0: any free one)
   port: 8080
+
+  # Names under which a reverse proxy serves this port. On loopback, without users and TLS, the engine refuses requests whose Host header
+  # is not localhost, an IP address or one of these.
+  # up to 64 host names
+  hosts: []
 
   # TLS for this port. The keys are those of the section `tls` above.
   tls:

@@ -80,6 +80,9 @@ enum Command {
         /// Check the file, and start nothing.
         #[arg(long)]
         check_config: bool,
+        /// With --check-config: a missing certificate or key is an error, not a warning.
+        #[arg(long, requires = "check_config")]
+        strict: bool,
     },
     /// Prints a completion script for a shell.
     Completions {
@@ -103,7 +106,7 @@ const STOP_WITHIN: Duration = Duration::from_secs(10);
 fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Bridge { config, check_config } => bridge(&config, check_config),
-        Command::Serve { config, check_config } => serve(&config, check_config),
+        Command::Serve { config, check_config, strict } => serve(&config, check_config, strict),
         Command::Completions { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "eventstream-gateway", &mut std::io::stdout());
             Ok(())
@@ -132,9 +135,15 @@ fn bridge(path: &Path, is_check: bool) -> Result<(), (u8, String)> {
 }
 
 /// The same for clients over HTTP.
-fn serve(path: &Path, is_check: bool) -> Result<(), (u8, String)> {
+fn serve(path: &Path, is_check: bool, is_strict: bool) -> Result<(), (u8, String)> {
     let config = ServeConfig::load(path).map_err(|error| (INVALID, error))?;
     if is_check {
+        let in_file = |error: String| (INVALID, format!("{}: {error}", path.display()));
+        let warnings = config.check_files().map_err(in_file)?;
+        if is_strict && !warnings.is_empty() {
+            return Err(in_file(warnings.join("; ")));
+        }
+        warnings.iter().for_each(|warning| eprintln!("warning: {}: {warning}", path.display()));
         println!("{}: valid", path.display());
         return Ok(());
     }

@@ -33,7 +33,8 @@ impl Session {
     pub fn receive(&mut self, data: &[u8]) -> Result<(), Error> {
         self.0.receive(data).map_err(|failure| match failure {
             Failure::Final(error) => error,
-            Failure::Broken(reason) => Error::Socket(reason),
+            // A subscriber would reconnect to find out whether a denial is final. A session cannot.
+            Failure::Broken(reason) => self.0.take_denial().unwrap_or(Error::Socket(reason)),
         })
     }
 

@@ -52,6 +52,8 @@ struct Connection {
     features: Vec<String>,
     /// Whether it resumed where an earlier one had ended.
     is_resumed: bool,
+    /// The engine's reason for closing it, if that concerns the client's identity or permissions.
+    denial: Option<Error>,
 }
 
 #[derive(Debug)]
@@ -106,6 +108,10 @@ impl Subscribing {
 
     pub fn streams(&self) -> &(Option<String>, Vec<String>) {
         &self.streams
+    }
+
+    pub fn take_denial(&mut self) -> Option<Error> {
+        self.connection.denial.take()
     }
 
     pub fn log(&self) -> Option<Arc<str>> {
@@ -361,6 +367,7 @@ impl Subscribing {
 
     fn refused(&mut self, error: &Map<String, Value>) -> Result<(), Failure> {
         let (code, message) = wire::code_and_message(error);
+        self.connection.denial = Error::of_denial(&code, &message);
         let Connection { is_greeted, has_authenticated, .. } = self.connection;
         if let Some(failure) = Failure::of_access(&code, &message, is_greeted && has_authenticated) {
             return Err(failure);

@@ -7,9 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::thread;
 use std::time::Duration;
 
-use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use eventstream_tls::provider;
+use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
 use crate::error::tls::failure;
@@ -90,9 +89,8 @@ impl Tls {
         let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
         let builder = builder.with_root_certificates(self.roots()?);
         let Some((certificate, key)) = &self.client else { return Ok(builder.with_no_client_auth()) };
-        let chain = certificates(certificate)?;
-        let read = PrivateKeyDer::from_pem_file(key);
-        let read = read.map_err(|error| format!("{}: no private key can be read: {error}", key.display()))?;
+        let chain = eventstream_tls::certificates(certificate).map_err(in_file(certificate))?;
+        let read = eventstream_tls::key(key).map_err(in_file(key))?;
         builder.with_client_auth_cert(chain, read).map_err(|error| match error {
             rustls::Error::InconsistentKeys(_) => {
                 format!("{} is not the key of the certificate in {}", key.display(), certificate.display())
@@ -111,10 +109,7 @@ impl Tls {
                 false => Ok(roots),
             };
         };
-        for authority in certificates(path)? {
-            roots.add(authority).map_err(|error| format!("{}: {error}", path.display()))?;
-        }
-        Ok(roots)
+        eventstream_tls::authorities(path).map_err(in_file(path))
     }
 
     /// Says hello to an engine over a connection of its own. Returns whether it answers within `patience`: one that is paused does not.
@@ -160,18 +155,8 @@ impl Tls {
     }
 }
 
-/// `ring` needs only a C compiler. rustls calls it deprecated for its lack of post-quantum key exchange, which the alternative has, at the
-/// price of a far longer build with more tools.
-#[allow(deprecated)]
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
-}
-
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let wrong = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
-    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let list = read.map_err(|error| wrong(&format!("no certificate can be read: {error}")))?;
-    if list.is_empty() { Err(wrong(&"has no certificate in PEM form")) } else { Ok(list) }
+fn in_file(path: &Path) -> impl Fn(String) -> String {
+    move |why| format!("{}: {why}", path.display())
 }
 
 /// An encrypted connection. One thread may read while another writes: neither holds the session while it waits for the socket.

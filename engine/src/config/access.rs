@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::document::Value;
+use super::document::{Value, shown};
 use super::limit::range;
 use super::millis;
 use super::reader::Section;
@@ -69,6 +69,19 @@ impl Access {
     pub const fn is_on(&self) -> bool {
         self.users_file.is_some()
     }
+}
+
+/// Reads `admin.hosts`.
+pub(super) fn read_hosts(s: &mut Section<'_, '_>) -> Vec<String> {
+    let hosts = s.list("hosts", 64, "host names", |item| {
+        let name = item.text()?;
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        if name.is_empty() || !name.bytes().all(is_allowed) {
+            item.error(format!("`{}` is not a host name such as engine.example, without scheme or port", shown(name)));
+        }
+        Some(name.to_owned())
+    });
+    hosts.unwrap_or_default()
 }
 
 /// A port that clients beyond this host reach, where they need no identity.

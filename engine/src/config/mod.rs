@@ -70,12 +70,12 @@ pub use subscriptions::Subscriptions;
 pub use tls::Tls;
 pub use topics::{TOPICS_MAX, Topic, WINDOWS_MAX};
 pub use tracing::Tracing;
-pub(crate) use users::AdminRight;
+pub(crate) use users::{AdminRight, check_durable_name};
 pub use users::{TokenHash, User, check_name, hex_of, load_users, parse_users};
 pub(crate) use words::Word;
 pub use words::{
-    AdminAction, ChecksumPolicy, Class, FsyncPolicy, Gro, Idle, InputFormat, LayoutMode, LogFormat, LogLevel, Priority,
-    TlsVersion, TopicOrder, XdpMode, XdpRequire,
+    AdminAction, ChecksumPolicy, Class, DedupScope, FsyncPolicy, Gro, Idle, InputFormat, LayoutMode, LogFormat,
+    LogLevel, Priority, TlsVersion, TopicOrder, XdpMode, XdpRequire,
 };
 
 /// Everything that can be configured. `configs/default.yaml` explains every key, its unit, range and default.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
+use super::access::read_hosts;
 use super::document::shown;
 use super::limit::{Limit, range};
 use super::millis;
@@ -181,13 +182,21 @@ pub struct Admin {
     pub address: IpAddr,
     /// TCP port of the HTTP server. 0 selects any free port.
     pub port: u16,
+    /// Host names that a port on loopback without users accepts, besides `localhost` and IP addresses.
+    pub hosts: Vec<String>,
     /// With a certificate, the port takes TLS clients only.
     pub tls: Tls,
 }
 
 impl Default for Admin {
     fn default() -> Self {
-        Self { enabled: true, address: IpAddr::V4(Ipv4Addr::LOCALHOST), port: 8080, tls: Tls::default() }
+        Self {
+            enabled: true,
+            address: IpAddr::V4(Ipv4Addr::LOCALHOST),
+            port: 8080,
+            hosts: Vec::new(),
+            tls: Tls::default(),
+        }
     }
 }
 
@@ -198,6 +207,7 @@ impl Admin {
             enabled: s.boolean("enabled", d.enabled),
             address: s.address("address", d.address),
             port: s.integer("port", range(0, 65_535, "port, 0: any free one"), d.port),
+            hosts: read_hosts(s),
             tls: s.section("tls", Tls::read),
         }
     }

@@ -4,10 +4,13 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use super::document::Value;
 use super::limit::{Limit, power_of_two, range};
 use super::millis;
 use super::reader::{Section, word};
 use super::words::Class;
+use super::words::DedupScope;
+use crate::dedup::Scope;
 
 /// Capacities of the queues between pipeline stages, in events.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -147,11 +150,18 @@ pub struct Dedup {
     pub capacity: u32,
     /// Classes whose events are deduplicated; a topic may say otherwise for itself.
     pub classes: Vec<Class>,
+    /// Scope of clients' ids. `None`: global, with a warning if there are users.
+    pub scope: Option<DedupScope>,
 }
 
 impl Default for Dedup {
     fn default() -> Self {
-        Self { window: Duration::from_millis(60_000), capacity: 1 << 20, classes: vec![Class::Transactional] }
+        Self {
+            window: Duration::from_millis(60_000),
+            capacity: 1 << 20,
+            classes: vec![Class::Transactional],
+            scope: None,
+        }
     }
 }
 
@@ -161,12 +171,29 @@ impl Dedup {
         Class::ALL.map(|class| self.classes.contains(&class))
     }
 
+    /// Returns the scope in effect.
+    pub(crate) fn id_scope(&self) -> Scope {
+        match self.scope {
+            None | Some(DedupScope::Global) => Scope::Global,
+            Some(DedupScope::Topic) => Scope::Topic,
+        }
+    }
+
     pub(super) fn read(s: &mut Section<'_, '_>) -> Self {
         let d = Self::default();
         Self {
             window: s.millis("window_ms", range(1, 86_400_000, "ms"), d.window),
             capacity: s.integer("capacity", power_of_two(1024, 1 << 28, "ids"), d.capacity),
             classes: read_classes(s).unwrap_or(d.classes),
+            scope: s.value(
+                "scope",
+                None,
+                || "null | global | topic".to_owned(),
+                |value| match value {
+                    Value::Null => Ok(None),
+                    other => word(other).map(Some),
+                },
+            ),
         }
     }
 }

@@ -39,6 +39,12 @@ pub struct User {
     pub publish: Vec<TopicFilter>,
     /// Filters for the topics that the user may subscribe to. An empty list allows none.
     pub subscribe: Vec<TopicFilter>,
+    /// Names of durable subscriptions and groups that only the users who list them may use. A final `*` matches any ending.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub durable_names: Vec<String>,
+    /// Maximum number of durable subscriptions and groups that the user may create. `None`: no more than remain free.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_durable_names: Option<u32>,
     /// The highest priority that its events may have; a higher one is lowered to it.
     pub max_priority: Priority,
     /// `None`: as many as it likes.
@@ -158,6 +164,9 @@ fn read_user(s: &mut Section<'_, '_>, at: Position) -> Option<User> {
         certificate,
         publish: filters(s, "publish"),
         subscribe: filters(s, "subscribe"),
+        durable_names: durable_names(s),
+        max_durable_names: Some(s.integer("max_durable_names", range(0, 65_536, "names"), u32::MAX))
+            .filter(|most| *most != u32::MAX),
         max_priority: s.word("max_priority", Priority::Critical),
         events_per_s: unlimited(s.integer("events_per_s", range(0, 1_000_000_000, "events a second, 0: no limit"), 0)),
         bytes_per_s: unlimited(s.integer("bytes_per_s", range(0, 1 << 40, "bytes a second, 0: no limit"), 0)),
@@ -180,6 +189,25 @@ pub fn check_name(name: &str) -> Result<(), String> {
     } else {
         Err(format!("`{}` is no name: 1 to {NAME_BYTES_MAX} letters, digits, `_`, `.`, `-` or `@`", shown(name)))
     }
+}
+
+/// Checks an entry of `durable_names`.
+pub(crate) fn check_durable_name(pattern: &str) -> Result<(), String> {
+    let name = pattern.strip_suffix('*').unwrap_or(pattern);
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    if !pattern.is_empty() && name.len() <= NAME_BYTES_MAX && name.bytes().all(is_allowed) {
+        return Ok(());
+    }
+    let rule = format!("1 to {NAME_BYTES_MAX} letters, digits, `_`, `.` or `-`, and optionally a final `*`");
+    Err(format!("`{}` is not a durable name: {rule}", shown(pattern)))
+}
+
+fn durable_names(s: &mut Section<'_, '_>) -> Vec<String> {
+    let read = s.list("durable_names", FILTERS_MAX, "names", |item| {
+        let pattern = item.text()?;
+        check_durable_name(pattern).map(|()| pattern.to_owned()).map_err(|why| item.error(why)).ok()
+    });
+    read.unwrap_or_default()
 }
 
 fn token_hash(text: &str) -> Result<TokenHash, String> {
@@ -254,6 +282,10 @@ mod tests {
             (
                 "users:\n- {name: a, certificate: a, admin: [all]}\n",
                 "value `all` is not one of health | metrics | report | control",
+            ),
+            (
+                "users:\n- {name: a, certificate: a, durable_names: ['a*b']}\n",
+                "durable_names[0]: `a*b` is not a durable name",
             ),
             ("users:\n- {name: a, certificate: a, pubish: []}\n", "users[0].pubish: unknown key; known here: name,"),
             (

@@ -21,6 +21,13 @@ impl Config {
             warnings.extend(self.open_ports().into_iter().map(open));
         }
         warnings.extend(self.readable_tokens());
+        if self.access.is_on() && self.dedup.scope.is_none() {
+            warnings.push(format!(
+                "{} is set and dedup.scope is not: a user can make other users' events count as duplicates by publishing their ids \
+                 first. Set dedup.scope: topic, or dedup.scope: global if users trust each other",
+                self.places.of("access.users_file")
+            ));
+        }
         if self.cluster.is_on() && self.cluster.nodes.len() == 2 {
             let place = self.places.of("cluster.nodes");
             warnings.push(format!("{place} has two nodes: replicated topics stop when either is lost. Add a third"));

@@ -74,6 +74,16 @@ impl Word for Priority {
 }
 
 words! {
+    /// The set of events among which a client's id must be unique.
+    DedupScope {
+        /// All events, whatever their topics.
+        Global = "global",
+        /// The events of one topic.
+        Topic = "topic",
+    }
+}
+
+words! {
     /// Whether a topic's later events may overtake one that waits for a retry.
     TopicOrder {
         /// Later events overtake it.

@@ -16,6 +16,7 @@ use eventstream_cluster::transport::{Forwarded, ForwardedEvents};
 use eventstream_cluster::{Claim, EventId, Role};
 
 use super::batch::Statuses;
+use super::id_scope::IdScope;
 use super::link::{Lane, NodeLink};
 use super::promise::Answers;
 use crate::acks::{Ack, AckStatus, Ended, FORWARDED};
@@ -41,6 +42,7 @@ pub struct AdmissionSpec {
     pub forwarded: Receiver<ForwardedEvents>,
     pub pool: FramePool,
     pub parser: Parser,
+    pub scope: IdScope,
     /// To the lane's worker.
     pub ring: spsc::Producer<Event>,
     /// From the worker, and from the agent that writes dead letters.
@@ -80,10 +82,11 @@ struct Open {
 }
 
 impl Open {
-    fn id(&self, event: usize) -> Option<EventId> {
+    fn id(&self, event: usize, scope: &IdScope) -> Option<EventId> {
         let (frame, events) = (self.frames.get(event)?, &self.forwarded.as_ref()?.events);
         let body = events.get(frame.offset as usize..(frame.offset + frame.length) as usize)?;
-        FrameView::new(body, frame.shape).id()
+        let view = FrameView::new(body, frame.shape);
+        Some(scope.key(view.id()?, view.topic_bytes()))
     }
 
     fn at(&self, stage: Stage) -> impl Iterator<Item = usize> {
@@ -195,7 +198,7 @@ impl Admission {
         let (Some(batch), Some(handle)) = (self.open.get_mut(at), self.spec.node.get()) else { return };
         let mut claiming = Claiming { batch: self.first + at as u64, events: Vec::new(), ids: Vec::new() };
         for event in batch.at(Stage::Unclaimed).collect::<Vec<_>>() {
-            match batch.id(event) {
+            match batch.id(event, &self.spec.scope) {
                 Some(id) => {
                     claiming.events.push(event as u32);
                     claiming.ids.push(id);
@@ -265,7 +268,7 @@ impl Admission {
     /// Lets a batch go back to its node. What is at the worker ends there.
     fn give_up(&mut self, at: usize) {
         let Some(batch) = self.open.get_mut(at) else { return };
-        let claimed = batch.at(Stage::Admitted).filter_map(|event| batch.id(event)).collect();
+        let claimed = batch.at(Stage::Admitted).filter_map(|event| batch.id(event, &self.spec.scope)).collect();
         self.releases.push((batch.term, claimed));
         let waiting: Vec<usize> = batch.at(Stage::Unclaimed).chain(batch.at(Stage::Admitted)).collect();
         waiting.iter().for_each(|event| batch.end(*event, AckStatus::RETURNED));

@@ -18,6 +18,7 @@
 mod admission;
 mod batch;
 mod forwarding;
+mod id_scope;
 mod link;
 mod names;
 mod operator;
@@ -27,6 +28,7 @@ mod proposer;
 pub use admission::{Admission, AdmissionSpec};
 pub use batch::BATCH_BYTES;
 pub use forwarding::{Forwarding, ForwardingSpec};
+pub use id_scope::{IdScope, ScopedRecords};
 pub use link::{Lane, NodeLink, Topics};
 pub use operator::{ClusterNodeReport, ClusterOverview};
 pub use proposer::{ENTRY_BYTES_MIN, Proposer};

@@ -15,6 +15,15 @@ pub trait Permissions: Debug + Send + Sync {
     /// Returns whether the user may read every topic that `filter` matches.
     fn may_subscribe(&self, filter: &TopicFilter) -> bool;
 
+    /// Returns whether the user was removed while the client was connected.
+    fn is_removed(&self) -> bool;
+
+    /// Returns whether the user may use a durable subscription or group of this name.
+    fn may_use_name(&self, name: &str) -> bool;
+
+    /// Returns how many durable subscriptions and groups the user may create. `None`: no more than remain free.
+    fn max_durable_names(&self) -> Option<u32>;
+
     /// Lists the filters that the user may subscribe to, for error messages.
     fn readable(&self) -> String;
 }

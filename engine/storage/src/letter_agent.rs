@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use eventstream_core::acks::{AckSender, is_replay};
 use eventstream_core::clock::{Nanos, unix_now};
 use eventstream_core::counters::{Counter, Counters, DeadLetterReason};
-use eventstream_core::dedup::{ClaimToken, DedupTable, EventId};
+use eventstream_core::dedup::{ClaimToken, DedupTable, EventId, Scope};
 use eventstream_core::fault::{self, Stage};
 use eventstream_core::frame::LENGTH_BYTES;
 use eventstream_core::memory::{Event, Frames, Releaser, off_data_path};
@@ -194,7 +194,8 @@ impl LetterAgent {
                 }
                 let was_claimed = was.is_some_and(|(was, _)| was.queue == LetterQueue::Failed);
                 if let (LetterQueue::Shed, true, Some(claims)) = (queue, was_claimed, claims) {
-                    release_claim(claims, frames.view(event).id(), self.now);
+                    let view = frames.view(event);
+                    release_claim(claims, view.id(), view.topic_bytes(), self.now);
                 }
             }
             // Its own eviction. A configuration that would let that happen is refused.
@@ -272,7 +273,7 @@ impl LetterAgent {
         let now = self.now;
         let release = |letter: &super::format::RecordView<'_>| {
             if let Some(claims) = claims {
-                release_claim(claims, letter.event().id(), now);
+                release_claim(claims, letter.event().id(), letter.event().topic_bytes(), now);
             }
         };
         // What was shed had not been claimed.
@@ -420,21 +421,21 @@ impl Agent for LetterAgent {
 }
 
 /// Lets the id of a letter that failed be claimed anew: the letter goes, or is one of those that were shed from now on.
-fn release_claim(claims: &DedupTable, id: Option<[u8; 16]>, now: Nanos) {
-    if let Some(id) = id {
-        claims.release_dead_lettered(EventId(id), now);
+fn release_claim(claims: &DedupTable, id: Option<[u8; 16]>, topic: &[u8], now: Nanos) {
+    for key in id.into_iter().flat_map(|id| Scope::all_keys(id, topic)) {
+        claims.release_dead_lettered(key, now);
     }
 }
 
 /// Throws letters away, and lets their ids be claimed anew. Returns how many there were.
 fn purge(
     letters: &mut Letters,
-    which: &[(Position, Option<EventId>)],
+    which: &[(Position, Option<[EventId; 2]>)],
     claims: Option<&DedupTable>,
     now: Nanos,
 ) -> Result<u64, String> {
     let mut purged = 0;
-    for (position, id) in which {
+    for (position, keys) in which {
         let mut removed = letters.remove(*position, false, unix_now());
         if removed == Err(Refused::Full) {
             letters.write(now).and_then(|()| letters.sync(now)).map_err(|error| error.to_string())?;
@@ -442,8 +443,8 @@ fn purge(
         }
         if removed.map_err(|_| format!("purged {purged} letters, then the disk failed; try again"))? {
             purged += 1;
-            if let (Some(claims), Some(id)) = (claims, id) {
-                claims.release_dead_lettered(*id, now);
+            if let (Some(claims), Some(keys)) = (claims, keys) {
+                keys.iter().for_each(|key| _ = claims.release_dead_lettered(*key, now));
             }
         }
     }

@@ -6,7 +6,7 @@
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-use eventstream_core::dedup::EventId;
+use eventstream_core::dedup::{EventId, Scope};
 use eventstream_core::runtime::waker::Waker;
 
 use super::format::{LetterQueue, RecordView, reason_of_letter};
@@ -21,7 +21,7 @@ const PURGED_AT_ONCE: usize = 1024;
 
 pub(super) struct Purge {
     pub queue: LetterQueue,
-    pub letters: Vec<(Position, Option<EventId>)>,
+    pub letters: Vec<(Position, Option<[EventId; 2]>)>,
 }
 
 pub(super) enum LetterCommand {
@@ -116,7 +116,8 @@ impl LetterControl {
     pub fn purge(&self, wanted: Option<LetterQueue>, filter: &LetterFilter) -> Result<u64, String> {
         let mut found: Vec<Purge> = Vec::new();
         self.visit(wanted, filter, |queue, letter| {
-            let one = (Position { epoch: letter.epoch, offset: letter.offset }, letter.event().id().map(EventId));
+            let keys = letter.event().id().map(|id| Scope::all_keys(id, letter.event().topic_bytes()));
+            let one = (Position { epoch: letter.epoch, offset: letter.offset }, keys);
             match found.last_mut() {
                 Some(purge) if purge.queue == queue && purge.letters.len() < PURGED_AT_ONCE => purge.letters.push(one),
                 _ => found.push(Purge { queue, letters: vec![one] }),

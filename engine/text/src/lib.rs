@@ -5,8 +5,9 @@
 //! - **Lines** end with LF or CR LF.
 //! - **Code pages** are never guessed. A caller that has no text without one says where it stands; a user may name the encoding.
 //!
-//! The engine and the gateway also share the writer for the [`prometheus`] text format.
+//! The engine and the gateway also share the writer for the [`prometheus`] text format, and the check of the [`host`] header.
 
+pub mod host;
 pub mod prometheus;
 
 use std::borrow::Cow;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use eventstream_client::{Endpoint, Error};
+use eventstream_tls::{FileError, Identity};
 use serde::Deserialize;
 use tokio_rustls::rustls::ClientConfig;
 
@@ -120,6 +121,18 @@ impl EngineAddress {
     }
 }
 
+impl Certificate {
+    /// Reads and checks the files, as the engine does with its own.
+    pub fn load(&self) -> Result<Identity, String> {
+        Identity::load(&self.certificate_file, &self.key_file).map_err(|error| match error {
+            FileError::Certificate(why) => {
+                format!("listen.tls.certificate_file: {}: {why}", self.certificate_file.display())
+            }
+            FileError::Key(why) => format!("listen.tls.key_file: {}: {why}", self.key_file.display()),
+        })
+    }
+}
+
 impl Limits {
     /// The most events that one token may have without an answer.
     pub const OUTSTANDING: usize = 16_384;
@@ -137,6 +150,30 @@ impl Limits {
 impl ServeConfig {
     pub fn load(path: &Path) -> Result<Self, String> {
         load(path, Self::parse)
+    }
+
+    /// Checks the files that the configuration names. Returns a warning for each that this host lacks or this user may not read.
+    pub fn check_files(&self) -> Result<Vec<String>, String> {
+        let mut warnings = Vec::new();
+        let mut is_readable = |key: &str, path: &Path| {
+            let opened = std::fs::File::open(path);
+            opened.map_err(|error| warnings.push(format!("{key}: {}: cannot be read: {error}", path.display()))).is_ok()
+        };
+        if let Some(files @ Certificate { certificate_file, key_file }) = &self.listen.tls {
+            let has_certificate = is_readable("listen.tls.certificate_file", certificate_file);
+            if is_readable("listen.tls.key_file", key_file) && has_certificate {
+                files.load()?;
+            } else if has_certificate {
+                let checked = eventstream_tls::certificates(certificate_file)
+                    .and_then(|chain| eventstream_tls::check_time(&chain[0]));
+                checked.map_err(|why| format!("listen.tls.certificate_file: {}: {why}", certificate_file.display()))?;
+            }
+        }
+        let ca_file = self.engine.tls.as_ref().and_then(|tls| tls.ca_file.as_deref());
+        if ca_file.is_none_or(|path| is_readable("engine.tls.ca_file", path)) {
+            self.engine.encryption().map_err(|error| format!("engine.tls: {error}"))?;
+        }
+        Ok(warnings)
     }
 
     fn parse(text: &str) -> Result<Self, String> {

@@ -14,6 +14,7 @@ use axum::response::{IntoResponse as _, Response};
 use eventstream_client::{Position, Start};
 use futures_util::stream;
 use serde::Deserialize;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::Gateway;
@@ -21,7 +22,7 @@ use super::caller::Caller;
 use super::engine::feeds::Topics;
 use super::parameters::{Parameters, check_text};
 use super::problem::Problem;
-use super::source::{Source, Wanted, first_valid, position};
+use super::source::{Source, Wanted, position};
 use super::text;
 
 /// Proxies end connections on which nothing moves, often after a minute.
@@ -46,6 +47,7 @@ struct Events {
     first: Option<Bytes>,
     end: Option<Instant>,
     gateway: Arc<Gateway>,
+    _slot: OwnedSemaphorePermit,
 }
 
 pub async fn subscribe(
@@ -56,6 +58,8 @@ pub async fn subscribe(
 ) -> Result<Response, Problem> {
     let EventsParameters { filter, start, stream, classes, for_ms } = parameters;
     let wanted = Wanted { filter, start, stream, classes };
+    gateway.engine.authenticate(&caller).await?;
+    let slot = gateway.subscription_slot()?;
     let mut first = b": subscribed\n\n".to_vec();
     let source = match wanted.is_logged() {
         true => logged(&gateway, &caller, &wanted, last_event_id(&headers)?, &mut first).await?,
@@ -66,7 +70,7 @@ pub async fn subscribe(
         }
     };
     let end = for_ms.and_then(|for_ms| Instant::now().checked_add(Duration::from_millis(for_ms)));
-    let events = Events { source, first: Some(first.into()), end, gateway };
+    let events = Events { source, first: Some(first.into()), end, gateway, _slot: slot };
     let body = stream::unfold(events, |mut events| async move {
         let blocks = events.next().await?;
         Some((Ok::<_, Infallible>(blocks), events))
@@ -99,7 +103,7 @@ async fn logged(
     let upstream = match gateway.engine.subscribe(caller, next).await {
         Ok(upstream) => upstream,
         Err(error) => {
-            let Some(valid) = first_valid(&error) else { return Err(error.into()) };
+            let Some(valid) = error.first_valid else { return Err(error) };
             text::append_truncated(first);
             gateway.engine.subscribe(caller, subscription.start(at(valid))).await?
         }

@@ -1,14 +1,22 @@
 //! The same over gRPC: publishing and subscribing as streams, health, and reflection.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use axum::Router;
-use axum::http::StatusCode;
+use axum::body::{Body, Bytes};
+use axum::extract::State;
+use axum::http::{HeaderName, StatusCode};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::routing::any_service;
 use eventstream_client::{Acknowledgement, Delivery, Error, Event, Gap, Message, Priority};
-use futures_util::stream::{BoxStream, unfold};
+use futures_util::StreamExt as _;
+use futures_util::stream::{BoxStream, poll_fn, unfold};
+use prost::encoding::{DecodeContext, decode_key, skip_field};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tonic::{Code, Extensions, Request, Response, Status, Streaming};
+use tokio::time::timeout;
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use self::proto::event_stream_server::{EventStream, EventStreamServer};
 use self::proto::subscribe_request::Request as Said;
@@ -17,10 +25,13 @@ use self::proto::{
     Answer, Outcome, PublishRequest, PublishResponse, SubscribeRequest, SubscribeResponse, Subscription,
 };
 use super::Gateway;
+use super::body::{Encoding, Held, Limit, UNCOUNTED_BYTES, WITHIN};
 use super::caller::Caller;
 use super::engine::upstream::Upstream;
 use super::engine::{self, Engine};
 use super::lines::NewEvent;
+use super::memory::Share;
+use super::messages::{Messages, Reader};
 use super::problem::Problem;
 use super::source::Wanted;
 
@@ -35,6 +46,11 @@ mod proto {
 const REQUESTS_MAX: usize = 64;
 /// Payloads in one answer to a subscriber, so that it stays far below the 4 MiB that clients take.
 const ANSWER_BYTES: usize = 64 << 10;
+/// Of a request to the health and reflection services, which need no token.
+const OPEN_MESSAGE_BYTES_MAX: usize = 4 << 10;
+/// Time to read the acks that a subscriber sent before its call ended.
+const LAST_ACKS_WITHIN: Duration = Duration::from_millis(200);
+const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 struct Service(Arc<Gateway>);
 
@@ -48,15 +64,59 @@ pub async fn add_to(router: Router, gateway: Arc<Gateway>) -> Result<Router, Str
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let wrong = |error: tonic_reflection::server::Error| format!("the description of the service: {error}");
-    let service = EventStreamServer::new(Service(gateway.clone()));
+    let service =
+        any_service(EventStreamServer::new(Service(gateway.clone()))).layer(from_fn_with_state(gateway, admit));
+    let reflection = describe().build_v1().map_err(wrong)?.max_decoding_message_size(OPEN_MESSAGE_BYTES_MAX);
+    let alpha = describe().build_v1alpha().map_err(wrong)?.max_decoding_message_size(OPEN_MESSAGE_BYTES_MAX);
     Ok(router
-        .route_service("/eventstream.v1.EventStream/{method}", service)
-        .route_service("/grpc.health.v1.Health/{method}", health_server)
-        .route_service("/grpc.reflection.v1.ServerReflection/{method}", describe().build_v1().map_err(wrong)?)
+        .route("/eventstream.v1.EventStream/{method}", service)
         .route_service(
-            "/grpc.reflection.v1alpha.ServerReflection/{method}",
-            describe().build_v1alpha().map_err(wrong)?,
-        ))
+            "/grpc.health.v1.Health/{method}",
+            health_server.max_decoding_message_size(OPEN_MESSAGE_BYTES_MAX),
+        )
+        .route_service("/grpc.reflection.v1.ServerReflection/{method}", reflection)
+        .route_service("/grpc.reflection.v1alpha.ServerReflection/{method}", alpha))
+}
+
+/// An authenticated call, among the extensions of its request. tonic gets an empty body.
+#[derive(Clone)]
+struct Admitted(Arc<Mutex<Option<(Caller, Reader)>>>);
+
+/// Authenticates a call before any of its messages is read.
+async fn admit(
+    State(gateway): State<Arc<Gateway>>,
+    request: axum::extract::Request,
+    next: Next,
+) -> axum::response::Response {
+    let (mut parts, body) = request.into_parts();
+    let checked = async {
+        let encoding = Encoding::of(&parts.headers, &GRPC_ENCODING)?;
+        let caller = Caller::new(&parts.headers, parts.extensions.get().copied())?;
+        gateway.engine.authenticate(&caller).await?;
+        Ok::<_, Problem>((caller, encoding))
+    };
+    let (caller, encoding) = match checked.await {
+        Ok(checked) => checked,
+        Err(problem) => return Status::from(problem).into_http(),
+    };
+    let limit = Limit("limits.body_bytes", gateway.limits.body_bytes);
+    let reader = Reader { body, memory: gateway.memory.of(&caller), limit, encoding };
+    parts.headers.remove(GRPC_ENCODING);
+    parts.extensions.insert(Admitted(Arc::new(Mutex::new(Some((caller, reader))))));
+    next.run(axum::extract::Request::from_parts(parts, Body::empty())).await
+}
+
+fn admitted<T>(request: Request<T>) -> Result<(Caller, Reader), Status> {
+    let take = |Admitted(call): &Admitted| call.lock().unwrap_or_else(PoisonError::into_inner).take();
+    request.extensions().get().and_then(take).ok_or_else(|| Status::internal("the call was not authenticated"))
+}
+
+fn decode<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Problem> {
+    M::decode(bytes).map_err(|error| Problem::invalid(error.to_string()))
+}
+
+fn stopping() -> Problem {
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, "stopping", "the gateway is shutting down; call again")
 }
 
 impl From<Problem> for Status {
@@ -66,17 +126,19 @@ impl From<Problem> for Status {
             StatusCode::FORBIDDEN => Code::PermissionDenied,
             StatusCode::CONFLICT => Code::FailedPrecondition,
             StatusCode::NOT_FOUND => Code::NotFound,
-            StatusCode::TOO_MANY_REQUESTS => Code::ResourceExhausted,
+            StatusCode::REQUEST_TIMEOUT => Code::DeadlineExceeded,
+            StatusCode::UNSUPPORTED_MEDIA_TYPE => Code::Unimplemented,
+            StatusCode::PAYLOAD_TOO_LARGE | StatusCode::TOO_MANY_REQUESTS => Code::ResourceExhausted,
             StatusCode::SERVICE_UNAVAILABLE => Code::Unavailable,
             StatusCode::INTERNAL_SERVER_ERROR => Code::Internal,
             _ => Code::InvalidArgument,
         };
-        Self::new(code, problem.message)
+        let mut status = Self::new(code, problem.message);
+        if let Ok(value) = problem.code.parse() {
+            status.metadata_mut().insert("eventstream-code", value);
+        }
+        status
     }
-}
-
-fn caller(metadata: &tonic::metadata::MetadataMap, extensions: &Extensions) -> Result<Caller, Status> {
-    Ok(Caller::new(metadata.as_ref(), extensions.get().copied())?)
 }
 
 type Answers = Result<PublishResponse, Status>;
@@ -90,17 +152,21 @@ impl EventStream for Service {
         &self,
         request: Request<Streaming<PublishRequest>>,
     ) -> Result<Response<Self::PublishStream>, Status> {
-        let caller = caller(request.metadata(), request.extensions())?;
+        let (caller, reader) = admitted(request)?;
         let (answers, waiting) = mpsc::channel::<JoinHandle<Answers>>(REQUESTS_MAX);
         let gateway = self.0.clone();
-        let mut requests = request.into_inner();
+        let mut requests = reader.messages(0);
         tokio::spawn(async move {
             loop {
-                let submitted = match requests.message().await {
-                    Ok(Some(request)) => submit(&gateway, &caller, request).await,
-                    Ok(None) => return,
-                    Err(status) => Err(status),
+                let request = tokio::select! {
+                    biased;
+                    () = gateway.stopped() => Err(stopping()),
+                    request = requests.next() => match request {
+                        Some(request) => request,
+                        None => return,
+                    },
                 };
+                let submitted = async { submit(&gateway, &caller, request?).await }.await;
                 let is_over = submitted.is_err();
                 // Each goes on to the end also when the caller does not wait for it: until then its events have their places.
                 let answer = tokio::spawn(async move { submitted?.answers().await });
@@ -123,40 +189,58 @@ impl EventStream for Service {
         &self,
         request: Request<Streaming<SubscribeRequest>>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
-        let caller = caller(request.metadata(), request.extensions())?;
-        let mut requests = request.into_inner();
-        let first = requests.message().await?.and_then(|request| request.request);
-        let Some(Said::Subscription(wanted)) = first else {
-            return Err(Status::invalid_argument("the first request has to have a subscription"));
+        let (caller, reader) = admitted(request)?;
+        let slot = self.0.subscription_slot()?;
+        let mut requests = reader.messages(UNCOUNTED_BYTES);
+        let first =
+            timeout(WITHIN, requests.next()).await.map_err(|_| Problem::too_slow("the subscription", WITHIN))?;
+        let first = first.map(|held| decode::<SubscribeRequest>(held?.bytes)).transpose()?;
+        let Some(Said::Subscription(wanted)) = first.and_then(|request| request.request) else {
+            return Err(Problem::invalid("the first request has to have a subscription").into());
         };
         let upstream = subscribe(&self.0.engine, &caller, wanted).await?;
-        let subscriber = Subscriber { upstream, requests: Some(requests), next: None, gateway: self.0.clone() };
-        let responses = unfold(Some(subscriber), |subscriber| async move {
-            let mut subscriber = subscriber?;
-            let response = subscriber.next().await.transpose()?;
-            let rest = response.is_ok().then_some(subscriber);
-            Some((response, rest))
+        let subscriber = Subscriber { upstream, requests: requests.fuse(), next: None };
+        let (sender, mut responses) = mpsc::channel(1);
+        let gateway = self.0.clone();
+        // In a task of its own, so that acks reach the engine while the caller does not read, and after it has cancelled the call.
+        tokio::spawn(async move {
+            let ended = subscriber.serve(&sender, &gateway).await;
+            drop(slot);
+            if let Err(problem) = ended {
+                let _ = sender.send(Err(problem.into())).await;
+            }
         });
-        Ok(Response::new(Box::pin(responses)))
+        Ok(Response::new(Box::pin(poll_fn(move |context| responses.poll_recv(context)))))
     }
 }
 
 /// Events of one request, and their share of the memory for requests.
 struct Submitted {
     submission: engine::Submission,
-    _share: tokio::sync::OwnedSemaphorePermit,
+    _share: Share,
 }
 
-async fn submit(gateway: &Gateway, caller: &Caller, request: PublishRequest) -> Result<Submitted, Status> {
-    let limits = &gateway.limits;
-    let events = request.events;
-    if events.is_empty() || events.len() > limits.events {
-        let message = format!("{} events in a request; there are 1 to limits.events, {}", events.len(), limits.events);
-        return Err(Status::invalid_argument(message));
+/// Counts the events in an encoded request. Decoded, an empty one would take fifty times its two bytes.
+fn count_events(mut bytes: &[u8]) -> usize {
+    let mut count = 0;
+    while let Ok((tag, wire_type)) = decode_key(&mut bytes)
+        && skip_field(wire_type, tag, &mut bytes, DecodeContext::default()).is_ok()
+    {
+        count += usize::from(tag == 1);
+        if bytes.is_empty() {
+            break;
+        }
     }
-    let bytes = events.iter().map(|event| event.topic.len() + event.payload.len()).sum::<usize>();
-    let share = gateway.memory.clone().acquire_many_owned(bytes.min(limits.buffered_bytes) as u32).await;
-    let share = share.map_err(|_| Status::unavailable("the gateway stops"))?;
+    count
+}
+
+async fn submit(gateway: &Gateway, caller: &Caller, Held { bytes, share }: Held) -> Result<Submitted, Status> {
+    let (limits, count) = (&gateway.limits, count_events(&bytes));
+    let events = if count > limits.events { Vec::new() } else { decode::<PublishRequest>(bytes)?.events };
+    if events.is_empty() {
+        let message = format!("{count} events in a request; there are 1 to limits.events, {}", limits.events);
+        return Err(Problem::invalid(message).into());
+    }
     let read = events.iter().enumerate().map(|(number, event)| {
         let at = |problem: Problem| Problem { message: format!("events[{number}]: {}", problem.message), ..problem };
         let id = match event.id.len() {
@@ -231,27 +315,63 @@ async fn subscribe(engine: &Engine, caller: &Caller, wanted: Subscription) -> Re
     if wanted.max_deliveries > 0 {
         subscription = subscription.max_deliveries(wanted.max_deliveries);
     }
-    Ok(engine.subscribe(caller, subscription).await?)
+    engine.subscribe(caller, subscription).await
 }
+
+type Responses = mpsc::Sender<Result<SubscribeResponse, Status>>;
 
 struct Subscriber {
     upstream: Upstream,
-    /// None: the caller has said all it wanted to say.
-    requests: Option<Streaming<SubscribeRequest>>,
+    requests: futures_util::stream::Fuse<Messages>,
     /// A delivery that did not fit into the last response.
     next: Option<Delivery>,
-    gateway: Arc<Gateway>,
 }
 
 impl Subscriber {
-    async fn next(&mut self) -> Result<Option<SubscribeResponse>, Status> {
-        let first = match self.next.take() {
-            Some(delivery) => delivery,
-            None => match self.wait().await? {
-                Some(delivery) => delivery,
-                None => return Ok(None),
-            },
+    /// Delivers events until the call ends, then hands the last acks to the engine.
+    async fn serve(mut self, responses: &Responses, gateway: &Gateway) -> Result<(), Problem> {
+        let ended = tokio::select! {
+            problem = self.deliver(responses) => Err(problem),
+            () = responses.closed() => Ok(()),
+            () = gateway.stopped() => Err(stopping()),
         };
+        let last_acks = async {
+            while let Some(Ok(request)) = self.requests.next().await
+                && self.obey(request).await.is_ok()
+            {}
+        };
+        let _ = timeout(LAST_ACKS_WITHIN, last_acks).await;
+        self.upstream.finish().await;
+        ended
+    }
+
+    /// Returns why it cannot continue.
+    async fn deliver(&mut self, responses: &Responses) -> Problem {
+        loop {
+            let Self { upstream, requests, next } = self;
+            let delivery = async {
+                let slot = responses.reserve().await.ok();
+                match next.take() {
+                    Some(delivery) => (slot, Ok(delivery)),
+                    None => (slot, upstream.next().await),
+                }
+            };
+            let step = tokio::select! {
+                (slot, delivery) = delivery => delivery.map(|first| {
+                    if let Some(slot) = slot {
+                        slot.send(Ok(self.response(first)));
+                    }
+                }),
+                Some(request) = requests.next() => async { self.obey(request?).await }.await,
+            };
+            if let Err(problem) = step {
+                return problem;
+            }
+        }
+    }
+
+    /// Returns a response with `first` and the deliveries that are ready after it.
+    fn response(&mut self, first: Delivery) -> SubscribeResponse {
         let (mut response, mut bytes) = (SubscribeResponse::default(), 0);
         let mut delivery = Some(first);
         while let Some(one) = delivery {
@@ -271,37 +391,19 @@ impl Subscriber {
             }
             delivery = if bytes < ANSWER_BYTES { self.upstream.ready() } else { None };
         }
-        Ok(Some(response))
+        response
     }
 
-    /// The next delivery, while the caller may say what became of others. None: the gateway stops.
-    async fn wait(&mut self) -> Result<Option<Delivery>, Status> {
-        loop {
-            let request = async {
-                match &mut self.requests {
-                    Some(requests) => requests.message().await,
-                    None => std::future::pending().await,
-                }
-            };
-            let request = tokio::select! {
-                delivery = self.upstream.next() => return Ok(Some(delivery.map_err(Problem::from)?)),
-                request = request => request?,
-                () = self.gateway.stopped() => return Ok(None),
-            };
-            let Some(request) = request else {
-                self.requests = None;
-                continue;
-            };
-            let session = self.upstream.session();
-            let obeyed = match request.request {
-                Some(Said::Done(done)) => session.done(&done.offsets),
-                Some(Said::Working(working)) => session.working(&working.offsets),
-                Some(Said::Reject(rejection)) => session.reject(rejection.offset, &rejection.reason),
-                Some(Said::Subscription(_)) => Err(Error::Usage("there is one subscription in a call".to_owned())),
-                None => Err(Error::Usage("a request has to have one of its fields".to_owned())),
-            };
-            obeyed.map_err(Problem::from)?;
-        }
+    async fn obey(&mut self, request: Held) -> Result<(), Problem> {
+        let said = decode::<SubscribeRequest>(request.bytes)?.request;
+        let acknowledged = self.upstream.acknowledge(|session| match said {
+            Some(Said::Done(done)) => session.done(&done.offsets),
+            Some(Said::Working(working)) => session.working(&working.offsets),
+            Some(Said::Reject(rejection)) => session.reject(rejection.offset, &rejection.reason),
+            Some(Said::Subscription(_)) => Err(Error::Usage("there is one subscription in a call".to_owned())),
+            None => Err(Error::Usage("a request has to have one of its fields".to_owned())),
+        });
+        acknowledged.await
     }
 }
 

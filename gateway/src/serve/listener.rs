@@ -3,31 +3,26 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
 use axum::http::Request;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::sync::{Semaphore, watch};
 use tower::Service as _;
 
 use super::caller::Peer;
-use super::engine::upstream;
-use crate::config::Certificate;
+use super::connection::{Connection, Socket};
+use super::engine::connector::{self, Stream};
+use super::tls::Tls;
 
 /// For TLS, and for the head of each request. A connection without a request ends after it, too.
 const HEAD_WITHIN: Duration = Duration::from_secs(30);
@@ -49,9 +44,6 @@ pub struct Listening {
     pub connections_max: usize,
 }
 
-/// A caller's share of the connections. Among the extensions of its requests, for those that keep the connection for themselves.
-pub type Place = Arc<OwnedSemaphorePermit>;
-
 /// Asks for as many open files as it takes. Many systems give a program 1024 unless it asks.
 pub fn raise_limit_of_files(connections: u64) {
     let wanted = connections + OTHER_FILES;
@@ -60,55 +52,6 @@ pub fn raise_limit_of_files(connections: u64) {
     if current.is_some_and(|current| current < reached) {
         let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(reached), maximum });
     }
-}
-
-/// The gateway's certificate. A renewed one is used without a restart.
-pub struct Tls {
-    files: Certificate,
-    current: RwLock<TlsAcceptor>,
-    /// The files could not be read last time.
-    is_failing: AtomicBool,
-}
-
-impl Tls {
-    pub fn new(files: Certificate) -> Result<Self, String> {
-        let current = RwLock::new(acceptor(&files)?);
-        Ok(Self { files, current, is_failing: AtomicBool::new(false) })
-    }
-
-    /// Reads the files again.
-    pub fn renew(&self) {
-        let read = acceptor(&self.files);
-        let was_failing = self.is_failing.swap(read.is_err(), Ordering::Relaxed);
-        match read {
-            Ok(acceptor) => *self.current.write().unwrap_or_else(PoisonError::into_inner) = acceptor,
-            Err(error) if !was_failing => {
-                tracing::error!(%error, "cannot read the certificate again; the last one stays in use")
-            }
-            Err(_) => {}
-        }
-    }
-
-    fn acceptor(&self) -> TlsAcceptor {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-}
-
-/// `ring` as everywhere: see the client's own TLS.
-#[allow(deprecated)]
-fn acceptor(files: &Certificate) -> Result<TlsAcceptor, String> {
-    let Certificate { certificate_file, key_file } = files;
-    let wrong =
-        |path: &std::path::Path, error: &dyn std::fmt::Display| format!("listen.tls: {}: {error}", path.display());
-    let chain = CertificateDer::pem_file_iter(certificate_file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let chain = chain.map_err(|error| wrong(certificate_file, &error))?;
-    let key = PrivateKeyDer::from_pem_file(key_file).map_err(|error| wrong(key_file, &error))?;
-    let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
-    let config = builder.with_no_client_auth().with_single_cert(chain, key);
-    let mut config = config.map_err(|error| wrong(certificate_file, &error))?;
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
 /// Returns when the gateway is to stop.
@@ -149,15 +92,14 @@ impl Listening {
             let tls = self.tls.as_ref().map(|tls| tls.acceptor());
             let is_stopping = is_stopping.clone();
             tokio::spawn(async move {
-                let from = (address.ip(), Arc::new(place));
+                let connection = Connection::new(place);
                 let served = async {
-                    upstream::prepare(&stream)?;
-                    let Some(tls) = tls else {
-                        converse(&builder, stream, from, router, is_stopping).await;
-                        return Ok(());
+                    connector::prepare(&stream)?;
+                    let stream: Box<dyn Stream> = match tls {
+                        Some(tls) => Box::new(tokio::time::timeout(HEAD_WITHIN, tls.accept(stream)).await??),
+                        None => Box::new(stream),
                     };
-                    let stream = tokio::time::timeout(HEAD_WITHIN, tls.accept(stream)).await??;
-                    converse(&builder, stream, from, router, is_stopping).await;
+                    converse(&builder, stream, (address.ip(), connection), router, is_stopping).await;
                     Ok::<_, io::Error>(())
                 };
                 if let Err(error) = served.await {
@@ -196,27 +138,69 @@ fn refuse(mut stream: TcpStream, lingering: &Arc<Semaphore>) {
 
 async fn converse(
     builder: &Builder<TokioExecutor>,
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    (address, place): (IpAddr, Place),
+    stream: Box<dyn Stream>,
+    (address, connection): (IpAddr, Arc<Connection>),
     router: Router,
     is_stopping: watch::Receiver<bool>,
 ) {
-    let service = service_fn(move |mut request: Request<Incoming>| {
+    let service = service_fn(|mut request: Request<Incoming>| {
+        connection.note_request();
         request.extensions_mut().insert(Peer(address));
-        request.extensions_mut().insert(place.clone());
-        let mut router = router.clone();
-        async move { Ok::<_, Infallible>(router.call(request.map(Body::new)).await.unwrap_or_else(|never| match never {})) }
+        request.extensions_mut().insert(connection.clone());
+        let (mut router, connection, has_body) = (router.clone(), connection.clone(), !request.is_end_stream());
+        async move {
+            let response = router.call(request.map(Body::new)).await.unwrap_or_else(|never| match never {});
+            connection.set_unread_input(has_body && !response.status().is_success());
+            Ok::<_, Infallible>(response)
+        }
     });
-    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
-    tokio::pin!(connection);
+    let serving =
+        builder.serve_connection_with_upgrades(TokioIo::new(Socket::new(stream, connection.clone())), service);
+    tokio::pin!(serving);
+    // hyper has no timeout until it knows the protocol, and none for an HTTP/2 connection that only answers pings.
+    let silent = async {
+        tokio::time::sleep(HEAD_WITHIN).await;
+        if connection.has_request() {
+            std::future::pending::<()>().await;
+        }
+    };
+    let closing = async {
+        tokio::select! {
+            () = silent => {}
+            () = stopped(is_stopping) => {}
+        }
+    };
     let ended = tokio::select! {
-        ended = connection.as_mut() => ended,
-        () = stopped(is_stopping) => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
+        ended = serving.as_mut() => ended,
+        () = closing => {
+            serving.as_mut().graceful_shutdown();
+            match tokio::time::timeout(LINGER, serving.as_mut()).await {
+                Ok(ended) => ended,
+                Err(_) if connection.has_request() => serving.await,
+                Err(_) => Ok(()),
+            }
         }
     };
     if let Err(error) = ended {
         tracing::debug!(%address, %error, "a caller's connection broke");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_without_a_request_is_closed() {
+        let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+        for sent in [&b""[..], &preface[..5], preface, b"GET / HTTP/1.1\r\n"] {
+            let (mut client, server) = tokio::io::duplex(BUFFER_BYTES);
+            client.write_all(sent).await.unwrap();
+            let connection = Connection::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
+            let (builder, (_stop, is_stopping)) = (builder(), watch::channel(false));
+            let from = (IpAddr::from([127, 0, 0, 1]), connection);
+            let served = converse(&builder, Box::new(server), from, Router::new(), is_stopping);
+            assert!(tokio::time::timeout(HEAD_WITHIN + 2 * LINGER, served).await.is_ok(), "{sent:?}");
+        }
     }
 }

@@ -13,7 +13,10 @@
 //! text        events as text
 //! engine      the engine, as callers with their own tokens reach it
 //! parameters  what stands in the address
+//! memory      limits.buffered_bytes, and each token's part of it
 //! body        what is sent, within limits
+//! messages    the same for the messages of a gRPC call
+//! connection  one caller's socket, and the memory of its WebSocket
 //! lines       a line of JSON for each event
 //! publish     requests with events
 //! source      what a subscription delivers, as text
@@ -21,6 +24,7 @@
 //! socket      subscriptions by WebSocket, with names that the engine keeps
 //! grpc        the same as streams
 //! origin      which pages may use the gateway from a browser
+//! tls         the gateway's certificate
 //! listener    connections of callers
 //! watching    metrics and readiness
 //! ```
@@ -29,11 +33,14 @@
 
 mod body;
 mod caller;
+mod connection;
 mod engine;
 mod events;
 mod grpc;
 mod lines;
 mod listener;
+mod memory;
+mod messages;
 mod origin;
 mod parameters;
 mod problem;
@@ -41,6 +48,7 @@ mod publish;
 mod socket;
 mod source;
 mod text;
+mod tls;
 mod watching;
 
 use std::path::Path;
@@ -53,11 +61,13 @@ use axum::http::{Method, StatusCode, Uri};
 use axum::middleware::from_fn_with_state;
 use axum::routing::{MethodRouter, get, post};
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use self::engine::Engine;
-use self::listener::{Listening, Tls};
+use self::listener::Listening;
+use self::memory::Memory;
 use self::problem::Problem;
+use self::tls::Tls;
 use self::watching::Answers;
 use crate::config::{Limits, ServeConfig};
 
@@ -72,15 +82,22 @@ struct Gateway {
     /// Only this machine's own callers can reach it.
     is_local: bool,
     /// For the bodies of requests that are not answered yet.
-    memory: Arc<Semaphore>,
+    memory: Memory,
     /// Of callers' connections.
     places: Arc<Semaphore>,
+    /// For subscriptions, of which one HTTP/2 connection can have many.
+    subscriptions: Arc<Semaphore>,
     answers: Answers,
     engine_addresses: Vec<String>,
     is_stopping: watch::Receiver<bool>,
 }
 
 impl Gateway {
+    fn subscription_slot(&self) -> Result<OwnedSemaphorePermit, Problem> {
+        let slot = self.subscriptions.clone().try_acquire_owned();
+        slot.map_err(|_| Problem::busy("there are as many subscriptions as limits.connections allows"))
+    }
+
     /// Returns when subscriptions have to end.
     async fn stopped(&self) {
         listener::stopped(self.is_stopping.clone()).await;
@@ -110,8 +127,9 @@ pub async fn run(path: &Path, config: ServeConfig, end: impl Future<Output = ()>
         limits,
         origins,
         is_local: address.ip().is_loopback(),
-        memory: Arc::new(Semaphore::new(limits.buffered_bytes)),
+        memory: Memory::new(&limits),
         places: Arc::new(Semaphore::new(limits.connections)),
+        subscriptions: Arc::new(Semaphore::new(limits.connections)),
         answers: Answers::default(),
         engine_addresses,
         is_stopping: is_stopping.clone(),
@@ -125,7 +143,7 @@ pub async fn run(path: &Path, config: ServeConfig, end: impl Future<Output = ()>
     let listening = Listening {
         listener,
         tls: tls.clone(),
-        router: router(gateway).await?,
+        router: router(gateway.clone()).await?,
         places,
         connections_max: limits.connections,
     };
@@ -139,6 +157,7 @@ pub async fn run(path: &Path, config: ServeConfig, end: impl Future<Output = ()>
             () = &mut end => break,
             _ = tidies.tick() => {
                 engine.tidy();
+                gateway.memory.tidy();
                 tls.iter().for_each(|tls| tls.renew());
             }
         }

@@ -5,7 +5,6 @@
 //! no rule: simple requests and WebSockets. And a gateway on loopback answers only to names of this machine, since a page's own name can be made to
 //! lead here.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
@@ -23,7 +22,9 @@ use super::problem::Problem;
 pub async fn guard(State(gateway): State<Arc<Gateway>>, request: Request, next: Next) -> Response {
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
     let host = host.or_else(|| request.uri().authority().map(|authority| authority.as_str())).unwrap_or_default();
-    if gateway.is_local && !is_of_this_machine(host) && !gateway.origins.iter().any(|origin| authority(origin) == host)
+    if gateway.is_local
+        && !eventstream_text::host::is_local(host)
+        && !gateway.origins.iter().any(|origin| authority(origin) == host)
     {
         let message = format!(
             "the gateway listens on loopback, where nobody calls it `{host}`; use 127.0.0.1, or add its address to origins"
@@ -47,7 +48,7 @@ pub async fn guard(State(gateway): State<Arc<Gateway>>, request: Request, next: 
         headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("GET, POST"));
         headers.insert(
             ACCESS_CONTROL_ALLOW_HEADERS,
-            HeaderValue::from_static("authorization, content-type, last-event-id"),
+            HeaderValue::from_static("authorization, content-encoding, content-type, last-event-id"),
         );
         headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("600"));
     }
@@ -57,32 +58,4 @@ pub async fn guard(State(gateway): State<Arc<Gateway>>, request: Request, next: 
 /// Host and port of an origin.
 fn authority(origin: &str) -> &str {
     origin.split_once("://").map_or("", |(_, authority)| authority)
-}
-
-fn is_of_this_machine(host: &str) -> bool {
-    let name = match host.strip_prefix('[') {
-        Some(rest) => rest.split(']').next().unwrap_or_default(),
-        None => host.split(':').next().unwrap_or_default(),
-    };
-    // HTTP/1.0 needs no host, and no browser speaks it.
-    name.is_empty() || name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_of_this_machine_are_addresses_or_localhost() {
-        for (host, is_known) in [
-            ("127.0.0.1:8090", true),
-            ("localhost", true),
-            ("[::1]:8090", true),
-            ("", true),
-            ("evil.example:8090", false),
-            ("127.0.0.1.evil.example", false),
-        ] {
-            assert_eq!(is_of_this_machine(host), is_known, "{host}");
-        }
-    }
 }

@@ -1,11 +1,15 @@
 //! Why a request failed, as the caller reads it: `{"error": {"code": ..., "message": ...}}`.
 
+use std::time::Duration;
+
 use axum::Json;
 use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use eventstream_client::Error;
 use serde::Serialize;
+
+const UNREACHABLE: &str = "engine_unreachable";
 
 /// Each message names the input, and the rule that it breaks.
 #[derive(Clone, Debug, Serialize)]
@@ -18,6 +22,9 @@ pub struct Problem {
     /// Of a body with a line for each event; the first is 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub line: Option<usize>,
+    /// The position at which the log continues, if a subscription asked for one that is gone.
+    #[serde(skip)]
+    pub first_valid: Option<(u32, u64)>,
 }
 
 #[derive(Serialize)]
@@ -27,7 +34,7 @@ pub struct Body<'a> {
 
 impl Problem {
     pub fn new(status: StatusCode, code: &str, message: impl Into<String>) -> Self {
-        Self { status, code: code.to_owned(), message: message.into(), line: None }
+        Self { status, code: code.to_owned(), message: message.into(), line: None, first_valid: None }
     }
 
     pub fn invalid(message: impl Into<String>) -> Self {
@@ -42,6 +49,19 @@ impl Problem {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "busy", message)
     }
 
+    pub fn too_slow(what: &str, within: Duration) -> Self {
+        let message = format!("{what} did not arrive within {} s", within.as_secs());
+        Self::new(StatusCode::REQUEST_TIMEOUT, "too_slow", message)
+    }
+
+    pub fn is_unauthenticated(&self) -> bool {
+        self.status == StatusCode::UNAUTHORIZED
+    }
+
+    pub fn is_unreachable(&self) -> bool {
+        self.code == UNREACHABLE
+    }
+
     pub fn at_line(self, line: usize) -> Self {
         Self { message: format!("line {line}: {}", self.message), line: Some(line), ..self }
     }
@@ -51,10 +71,13 @@ impl From<Error> for Problem {
     fn from(error: Error) -> Self {
         let (status, code) = match &error {
             Error::Usage(_) | Error::Unsupported(_) => (StatusCode::BAD_REQUEST, "invalid"),
+            Error::AccessRefused { code, .. } if code == "too_many_attempts" => {
+                (StatusCode::TOO_MANY_REQUESTS, code.as_str())
+            }
             Error::AccessRefused { code, .. } => (StatusCode::UNAUTHORIZED, code.as_str()),
             Error::PublishRefused { .. } => (StatusCode::BAD_REQUEST, "refused"),
             Error::SubscriptionRefused { code, .. } => (status_of_refusal(code), code.as_str()),
-            _ => (StatusCode::SERVICE_UNAVAILABLE, "engine_unreachable"),
+            _ => (StatusCode::SERVICE_UNAVAILABLE, UNREACHABLE),
         };
         let message = match &error {
             // Without the advice for programs that use the library.
@@ -64,7 +87,11 @@ impl From<Error> for Problem {
             Error::Unreachable(reason) | Error::Socket(reason) => format!("no connection to the engine: {reason}"),
             error => error.to_string(),
         };
-        Self::new(status, code, message)
+        let first_valid = match error {
+            Error::SubscriptionRefused { first_valid, .. } => first_valid,
+            _ => None,
+        };
+        Self { first_valid, ..Self::new(status, code, message) }
     }
 }
 

@@ -7,14 +7,14 @@ use std::time::Duration;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use eventstream_client::{Acknowledgement, Error, Message, Status};
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::Gateway;
-use super::body;
+use super::body::{Announced, Limit};
 use super::caller::Caller;
 use super::engine::Outcome;
 use super::lines::{self, NewEvent};
@@ -100,16 +100,19 @@ pub async fn event(
     State(gateway): State<Arc<Gateway>>,
     caller: Caller,
     Parameters(parameters): Parameters<EventParameters>,
+    headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
     let priority = lines::priority(parameters.priority.as_deref())?;
     let id = lines::id(parameters.id.as_deref())?;
     let topic = parameters.topic;
     NewEvent { topic: Cow::Borrowed(&topic), payload: Cow::Borrowed(b""), priority, id }.check(&gateway.limits)?;
-    let limit = ("limits.payload_bytes", gateway.limits.payload_bytes);
-    let held = body::read(body, &gateway.memory, limit).await?;
+    let body = Announced::check(&headers, body, Limit("limits.payload_bytes", gateway.limits.payload_bytes))?;
+    gateway.engine.authenticate(&caller).await?;
+    let held = body.read(gateway.memory.of(&caller)).await?;
     let engine = gateway.engine.clone();
     let outcomes = finish(async move {
+        let _share = held.share;
         let event = NewEvent { topic: topic.into(), payload: Cow::Borrowed(&held.bytes), priority, id };
         engine.submit(&caller, &[event.message()]).await?.outcomes().await
     });
@@ -132,11 +135,19 @@ pub async fn event(
 }
 
 /// `POST /v1/events/lines`: a line of JSON for each event.
-pub async fn lines(State(gateway): State<Arc<Gateway>>, caller: Caller, body: Body) -> Result<Response, Problem> {
+pub async fn lines(
+    State(gateway): State<Arc<Gateway>>,
+    caller: Caller,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Problem> {
     let limits = gateway.limits;
-    let held = body::read(body, &gateway.memory, ("limits.body_bytes", limits.body_bytes)).await?;
+    let body = Announced::check(&headers, body, Limit("limits.body_bytes", limits.body_bytes))?;
+    gateway.engine.authenticate(&caller).await?;
+    let held = body.read(gateway.memory.of(&caller)).await?;
     let engine = gateway.engine.clone();
     let outcomes = finish(async move {
+        let _share = held.share;
         let events = lines::parse(&held.bytes, &limits)?;
         let messages: Vec<Message<'_>> = events.iter().map(NewEvent::message).collect();
         engine.submit(&caller, &messages).await?.outcomes().await

@@ -12,11 +12,13 @@ use axum::response::Response;
 use futures_util::SinkExt as _;
 use serde::Deserialize;
 use serde_json::json;
+use tokio::time::timeout;
 
 use super::Gateway;
+use super::body::WITHIN;
 use super::caller::{Caller, SUBPROTOCOL};
+use super::connection::Connection;
 use super::engine::feeds::Topics;
-use super::listener::Place;
 use super::parameters::{Parameters, check_text};
 use super::problem::{Body, Problem};
 use super::source::{Source, Wanted};
@@ -26,6 +28,8 @@ use super::text;
 const PING: Duration = Duration::from_secs(20);
 /// Of a request. Ten thousand offsets have room in it.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
+/// Timeout for each step of the closing handshake.
+const CLOSE_WITHIN: Duration = Duration::from_secs(1);
 /// Kept by each connection while it waits.
 const BUFFER_BYTES: usize = 4 << 10;
 
@@ -57,7 +61,7 @@ enum Request {
 pub async fn subscribe(
     State(gateway): State<Arc<Gateway>>,
     caller: Caller,
-    Extension(place): Extension<Place>,
+    Extension(connection): Extension<Arc<Connection>>,
     Parameters(parameters): Parameters<SocketParameters>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, Problem> {
@@ -65,13 +69,15 @@ pub async fn subscribe(
         let message = format!("this address is for WebSockets: {}", rejected.body_text());
         Problem::new(StatusCode::UPGRADE_REQUIRED, "no_websocket", message)
     })?;
+    gateway.engine.authenticate(&caller).await?;
     let (source, greeting) = source(&gateway, &caller, parameters).await?;
-    let upgrade = upgrade.protocols([SUBPROTOCOL]).max_message_size(REQUEST_BYTES_MAX);
+    let request_bytes_max = REQUEST_BYTES_MAX.min(gateway.limits.body_bytes);
+    let upgrade =
+        upgrade.protocols([SUBPROTOCOL]).max_message_size(request_bytes_max).max_frame_size(request_bytes_max);
     let upgrade = upgrade.read_buffer_size(BUFFER_BYTES).write_buffer_size(BUFFER_BYTES);
     Ok(upgrade.on_upgrade(async move |socket| {
-        let _place = place;
-        // An error: the caller is gone.
-        let _ = converse(socket, source, greeting, &gateway).await;
+        connection.count_messages(gateway.memory.of(&caller));
+        Subscriber { socket, source, connection }.serve(greeting, &gateway).await;
     }))
 }
 
@@ -79,7 +85,9 @@ async fn source(gateway: &Gateway, caller: &Caller, parameters: SocketParameters
     let SocketParameters { filter, start, stream, classes, durable, group, .. } = parameters;
     let wanted = Wanted { filter, start, stream, classes };
     let is_kept = durable.is_some() || group.is_some();
-    if !is_kept && !wanted.is_logged() && !parameters.take_over && parameters.max_in_flight.is_none() {
+    let has_options = parameters.take_over
+        || parameters.max_in_flight.or(parameters.ack_wait_ms).or(parameters.max_deliveries).is_some();
+    if !is_kept && !wanted.is_logged() && !has_options {
         check_text("filter", &wanted.filter)?;
         let topics = Topics { classes: wanted.classes()?, filter: wanted.filter };
         let listener = gateway.engine.listen(caller, topics).await?;
@@ -107,57 +115,149 @@ async fn source(gateway: &Gateway, caller: &Caller, parameters: SocketParameters
     if let Some(count) = parameters.max_deliveries {
         subscription = subscription.max_deliveries(count);
     }
-    let mut upstream = gateway.engine.subscribe(caller, subscription).await?;
+    let upstream = gateway.engine.subscribe(caller, subscription).await?;
     let session = upstream.session();
     let stream = session.stream().map_or_else(|| wanted.stream().to_owned(), str::to_owned);
     let greeting = json!({"subscribed": {"log": session.log().as_deref(), "stream": stream}});
     Ok((Source::own(upstream, true), greeting.to_string()))
 }
 
-async fn converse(
-    mut socket: WebSocket,
-    mut source: Source,
-    greeting: String,
-    gateway: &Gateway,
-) -> Result<(), axum::Error> {
-    socket.send(Message::text(greeting)).await?;
-    let mut pings = tokio::time::interval(PING);
-    pings.reset();
-    loop {
-        tokio::select! {
-            blocks = source.next() => {
-                let Some(blocks) = blocks else {
-                    return close(socket, close_code::AGAIN, "the subscription has ended").await;
-                };
-                for line in text::lines(&blocks) {
-                    socket.feed(Message::text(line)).await?;
-                }
-                socket.flush().await?;
+struct Subscriber {
+    socket: WebSocket,
+    source: Source,
+    connection: Arc<Connection>,
+}
+
+/// Why a WebSocket closes.
+enum Ending {
+    /// The caller has sent a Close frame, or has disconnected.
+    ByCaller,
+    /// Writing has failed. Acks may still be waiting to be read.
+    Broken,
+    /// The gateway closes it with this code, after sending the problem if the caller does not know it yet.
+    ByGateway(u16, Option<Problem>),
+}
+
+/// Returns the close code for an HTTP status (RFC 6455, 7.4.1). Only 1013 invites the caller to try again.
+fn close_code_of(status: StatusCode) -> u16 {
+    match status {
+        StatusCode::PAYLOAD_TOO_LARGE => close_code::SIZE,
+        status if status.is_client_error() => close_code::POLICY,
+        _ => close_code::AGAIN,
+    }
+}
+
+impl From<Problem> for Ending {
+    fn from(problem: Problem) -> Self {
+        Self::ByGateway(close_code_of(problem.status), Some(problem))
+    }
+}
+
+impl Ending {
+    fn of_read_error(error: axum::Error) -> Self {
+        use tungstenite::error::{CapacityError, Error, ProtocolError};
+        match error.into_inner().downcast::<Error>().map(|error| *error) {
+            Ok(Error::Capacity(CapacityError::MessageTooLong { max_size, .. })) => {
+                let rule = format!("the lower of limits.body_bytes and {REQUEST_BYTES_MAX}");
+                Problem::too_large(format!("the message has more than {max_size} bytes, {rule}")).into()
             }
-            message = socket.recv() => {
-                let request = match message {
-                    None | Some(Ok(Message::Close(_))) => return Ok(()),
-                    Some(Err(error)) => return Err(error),
-                    Some(Ok(Message::Ping(_) | Message::Pong(_))) => continue,
-                    Some(Ok(message)) => message.into_data(),
-                };
-                if let Err(problem) = obey(&mut source, &request) {
-                    let text = serde_json::to_string(&Body { error: &problem }).unwrap_or_default();
-                    socket.send(Message::text(text)).await?;
-                    return close(socket, close_code::POLICY, "the request is wrong").await;
-                }
+            Ok(Error::Io(error)) if error.kind() == std::io::ErrorKind::OutOfMemory => {
+                Problem::busy(error.to_string()).into()
             }
-            _ = pings.tick() => socket.send(Message::Ping(Vec::new().into())).await?,
-            () = gateway.stopped() => return close(socket, close_code::AWAY, "the gateway stops").await,
+            Ok(Error::Protocol(ProtocolError::ResetWithoutClosingHandshake)) => Self::ByCaller,
+            Ok(error @ Error::Protocol(_)) => {
+                Self::ByGateway(close_code::PROTOCOL, Some(Problem::invalid(error.to_string())))
+            }
+            Ok(error @ Error::Utf8(_)) => {
+                Self::ByGateway(close_code::INVALID, Some(Problem::invalid(error.to_string())))
+            }
+            _ => Self::ByCaller,
         }
     }
 }
 
-async fn close(mut socket: WebSocket, code: u16, reason: &'static str) -> Result<(), axum::Error> {
-    socket.send(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await
+impl Subscriber {
+    async fn serve(mut self, greeting: String, gateway: &Gateway) {
+        let connection = self.connection.clone();
+        let late = async {
+            while !connection.is_message_late() {
+                tokio::time::sleep(PING).await;
+            }
+        };
+        let ending = tokio::select! {
+            Err(ending) = self.deliver(greeting) => ending,
+            () = late => Problem::too_slow("the message", WITHIN).into(),
+            () = gateway.stopped() => Ending::ByGateway(close_code::AWAY, None),
+        };
+        // From here on, an error means that the caller is gone.
+        let mut is_closed = matches!(ending, Ending::ByCaller);
+        if let Ending::ByGateway(code, problem) = ending {
+            let _ = timeout(CLOSE_WITHIN, self.close(code, problem)).await;
+        }
+        let last_acks = async {
+            while !is_closed && let Some(Ok(message)) = self.socket.recv().await {
+                is_closed = matches!(self.handle(message).await, Err(Ending::ByCaller));
+            }
+        };
+        let _ = timeout(CLOSE_WITHIN, last_acks).await;
+        connection.set_unread_input(!is_closed);
+        if let Source::Own { upstream, .. } = self.source {
+            upstream.finish().await;
+        }
+        // Sends the reply to the caller's Close frame, now that the engine has its acks.
+        let _ = timeout(CLOSE_WITHIN, self.socket.flush()).await;
+        connection.end_message();
+    }
+
+    async fn deliver(&mut self, greeting: String) -> Result<std::convert::Infallible, Ending> {
+        let broken = |_| Ending::Broken;
+        self.socket.send(Message::text(greeting)).await.map_err(broken)?;
+        let mut pings = tokio::time::interval(PING);
+        pings.reset();
+        loop {
+            tokio::select! {
+                blocks = self.source.next() => {
+                    let Some(blocks) = blocks else {
+                        return Err(Ending::ByGateway(self.source.ending().map_or(close_code::AGAIN, close_code_of), None));
+                    };
+                    for line in text::lines(&blocks) {
+                        self.socket.feed(Message::text(line)).await.map_err(broken)?;
+                    }
+                    self.socket.flush().await.map_err(broken)?;
+                }
+                message = self.socket.recv() => {
+                    let message = message.ok_or(Ending::ByCaller)?.map_err(Ending::of_read_error)?;
+                    self.handle(message).await?;
+                }
+                _ = pings.tick() => self.socket.send(Message::Ping(Vec::new().into())).await.map_err(broken)?,
+            }
+        }
+    }
+
+    async fn handle(&mut self, message: Message) -> Result<(), Ending> {
+        match message {
+            Message::Close(_) => return Err(Ending::ByCaller),
+            Message::Ping(payload) | Message::Pong(payload) => self.connection.end_control_frame(payload.len()),
+            message => {
+                self.connection.end_message();
+                obey(&mut self.source, &message.into_data()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn close(&mut self, code: u16, problem: Option<Problem>) -> Result<(), axum::Error> {
+        if let Some(problem) = &problem {
+            self.socket
+                .feed(Message::text(serde_json::to_string(&Body { error: problem }).unwrap_or_default()))
+                .await?;
+        }
+        let reason = if code == close_code::AWAY { "the gateway stops" } else { "the last message has the reason" };
+        self.socket.send(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await
+    }
 }
 
-fn obey(source: &mut Source, request: &[u8]) -> Result<(), Problem> {
+async fn obey(source: &mut Source, request: &[u8]) -> Result<(), Problem> {
     let request: Request = serde_json::from_slice(request).map_err(|error| {
         let expected = r#"a request is {"done": [OFFSET, ...]}, {"working": [OFFSET, ...]} or {"reject": {"offset": OFFSET, "reason": TEXT}}"#;
         Problem::invalid(format!("{error}; {expected}"))
@@ -165,10 +265,10 @@ fn obey(source: &mut Source, request: &[u8]) -> Result<(), Problem> {
     let Source::Own { upstream, .. } = source else {
         return Err(Problem::invalid("only events of durable and group subscriptions can be acknowledged"));
     };
-    let session = upstream.session();
-    Ok(match request {
+    let acknowledged = upstream.acknowledge(|session| match request {
         Request::Done(offsets) => session.done(&offsets),
         Request::Working(offsets) => session.working(&offsets),
         Request::Reject { offset, reason } => session.reject(offset, &reason),
-    }?)
+    });
+    acknowledged.await
 }

@@ -1,7 +1,8 @@
 //! What a subscription delivers, as blocks of text.
 
 use axum::body::Bytes;
-use eventstream_client::{Class, Error, Position, Start, Subscription};
+use axum::http::StatusCode;
+use eventstream_client::{Class, Position, Start, Subscription};
 
 use super::engine::feeds::Listener;
 use super::engine::upstream::Upstream;
@@ -20,29 +21,39 @@ pub enum Source {
     Own {
         upstream: Box<Upstream>,
         has_positions: bool,
-        is_over: bool,
+        /// The status of the error that closed the subscription.
+        ending: Option<StatusCode>,
     },
 }
 
 impl Source {
     pub fn own(upstream: Upstream, has_positions: bool) -> Self {
-        Self::Own { upstream: Box::new(upstream), has_positions, is_over: false }
+        Self::Own { upstream: Box::new(upstream), has_positions, ending: None }
+    }
+
+    /// Returns the status of the error that closed the subscription.
+    pub fn ending(&self) -> Option<StatusCode> {
+        match self {
+            Self::Shared(listener) => listener.ending,
+            Self::Own { ending, .. } => *ending,
+        }
     }
 
     /// The next blocks. None: it is over, and the last block said why, if there was a reason. A caller that waits for something else at the same
     /// time loses none.
     pub async fn next(&mut self) -> Option<Bytes> {
-        let (upstream, has_positions, is_over) = match self {
+        let (upstream, has_positions, ending) = match self {
             Self::Shared(listener) => return listener.next().await,
-            Self::Own { is_over: true, .. } => return None,
-            Self::Own { upstream, has_positions, is_over } => (upstream, *has_positions, is_over),
+            Self::Own { ending: Some(_), .. } => return None,
+            Self::Own { upstream, has_positions, ending } => (upstream, *has_positions, ending),
         };
         let mut blocks = Vec::new();
         match upstream.next().await {
             Ok(delivery) => text::append(&mut blocks, &delivery, has_positions),
-            Err(error) => {
-                text::append_problem(&mut blocks, &Problem::from(error));
-                *is_over = true;
+            Err(problem) => {
+                text::append_problem(&mut blocks, &problem);
+                *ending = Some(problem.status);
+                return Some(blocks.into());
             }
         }
         while blocks.len() < BLOCKS_BYTES
@@ -115,14 +126,6 @@ pub fn position(text: &str) -> Option<(u32, u64)> {
 fn time_ns(text: &str) -> Option<u64> {
     let time = humantime::parse_rfc3339(text).ok()?;
     u64::try_from(time.duration_since(std::time::UNIX_EPOCH).ok()?.as_nanos()).ok()
-}
-
-/// The position at which the engine's log goes on, if it refuses another because that is gone.
-pub fn first_valid(error: &Error) -> Option<(u32, u64)> {
-    match error {
-        Error::SubscriptionRefused { first_valid, .. } => *first_valid,
-        _ => None,
-    }
 }
 
 #[cfg(test)]

@@ -15,10 +15,13 @@ use axum::response::Response;
 use axum::routing::get;
 use eventstream_text::prometheus::Family;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use super::Gateway;
+use super::listener::Listening;
 
+const CONNECTIONS_MAX: usize = 128;
 const ENGINE_ANSWERS_WITHIN: Duration = Duration::from_secs(2);
 
 /// Answers by the first digit of their status.
@@ -48,7 +51,13 @@ pub async fn serve(address: SocketAddr, gateway: Arc<Gateway>) -> Result<SocketA
         .route("/livez", get(|| async { "alive\n" }))
         .route("/readyz", get(readiness))
         .with_state(gateway);
-    tokio::spawn(async move { axum::serve(listener, router).await });
+    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let listening = Listening { listener, tls: None, router, places, connections_max: CONNECTIONS_MAX };
+    tokio::spawn(async move {
+        // It serves until the process exits, also during a graceful shutdown.
+        let (_stop, is_stopping) = watch::channel(false);
+        listening.serve(is_stopping).await;
+    });
     Ok(bound)
 }
 
@@ -75,7 +84,7 @@ fn metrics(gateway: &Gateway) -> String {
         answers.sample([("status", &*format!("{class}xx"))], count.load(Ordering::Relaxed));
     }
     let connections = gateway.limits.connections - gateway.places.available_permits();
-    let buffered = gateway.limits.buffered_bytes - gateway.memory.available_permits();
+    let buffered = gateway.limits.buffered_bytes - gateway.memory.free_bytes();
     for (name, help, value) in [
         ("connections", "Callers that are connected.", connections),
         ("buffered_bytes", "Bodies of requests that are not answered yet.", buffered),

@@ -4,6 +4,7 @@ mod admin;
 mod certificates;
 mod defaults;
 mod host;
+mod isolation;
 mod limits;
 mod reload;
 mod strangers;

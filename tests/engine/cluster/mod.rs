@@ -2,6 +2,7 @@
 
 mod failovers;
 mod hosts;
+mod isolation;
 mod members;
 mod names;
 mod nodes;

@@ -6,6 +6,7 @@ use eventstream_tests::bridge::engine;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
+use eventstream_tests::users::Users;
 use futures_util::stream::{self, Stream, StreamExt as _};
 use serde_json::Value;
 use tokio::runtime::Runtime;
@@ -14,7 +15,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use super::lines;
+use super::limits::{begin, status};
+use super::{lines, wait_for_buffered};
 
 /// Some fields of `gateway/proto/eventstream.proto`, by their numbers there.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -169,6 +171,58 @@ fn a_wrong_event_ends_the_call_behind_the_answers_of_others() {
         );
     });
     assert_eq!(engine.drain().processed(), 1);
+}
+
+#[test]
+fn a_call_is_authenticated_before_its_first_message() {
+    let users = Users::new();
+    let engine = Setup::default().config(&users.section("")).start();
+    let gateway = Gateway::start(&engine, "");
+    Runtime::new().unwrap().block_on(async {
+        let refused = Client::connect(&gateway).await.publish(stream::pending()).await.unwrap_err();
+        assert_eq!(refused.code(), Code::Unauthenticated);
+        assert_eq!(refused.metadata().get("eventstream-code").unwrap(), "auth_required");
+    });
+}
+
+#[test]
+fn messages_have_the_limits_of_bodies() {
+    let engine = Setup::default().start();
+    let limits = "limits: {body_bytes: 5000000, buffered_bytes: 5000000, events: 5, connections: 8}";
+    let gateway = Gateway::start(&engine, &format!("status: {{address: '127.0.0.1:0'}}\n{limits}"));
+    // Only the prefix of a message, which announces 5,000,000 bytes.
+    let unfinished = begin(&gateway, "/eventstream.v1.EventStream/Publish", "", 100, &[0, 0, 0x4c, 0x4b, 0x40]);
+    wait_for_buffered(&gateway, |bytes| bytes == 5_000_000);
+    assert_eq!(status(begin(&gateway, "/v1/events?topic=a", "", 1, b"x")), 503);
+    drop(unfinished);
+    wait_for_buffered(&gateway, |bytes| bytes == 0);
+    Runtime::new().unwrap().block_on(async {
+        let mut client = Client::connect(&gateway).await;
+        for (count, payload_bytes, code) in [
+            (5, 900_000, Code::Ok),
+            (5, 1_000_000, Code::ResourceExhausted),
+            (1, 1_000_001, Code::ResourceExhausted),
+            (6, 0, Code::InvalidArgument),
+        ] {
+            let request =
+                PublishRequest { events: vec![NewEvent { topic: "a".into(), payload: vec![0; payload_bytes] }; count] };
+            // The second request has to wait for the memory of the first.
+            let mut answers = client.publish(stream::iter([request.clone(), request])).await.unwrap();
+            let both = async { answers.message().await.and(answers.message().await) }.await;
+            assert_eq!(both.map_or_else(|status| status.code(), |_| Code::Ok), code, "{count} of {payload_bytes}");
+        }
+        let mut calls: Vec<Result<Streaming<SubscribeResponse>, Status>> = Vec::new();
+        for _ in 0..9 {
+            let subscription = Some(Subscription { filter: "b".into(), ..Subscription::default() });
+            let requests = stream::iter([SubscribeRequest { subscription, done: None }]);
+            calls.push(client.call("eventstream.v1.EventStream/Subscribe", requests).await);
+        }
+        assert_eq!(calls.pop().unwrap().unwrap_err().code(), Code::Unavailable);
+        assert!(calls.iter().all(Result::is_ok));
+    });
+    let ended = engine.drain();
+    assert_eq!(ended.processed(), 10);
+    ended.assert_balanced();
 }
 
 /// Publishes this request again and again, with this many calls at the same time.

@@ -1,7 +1,9 @@
 //! The gateway between a real engine and clients that do not speak its protocol: what they publish, what they get, and what they may not.
 
+mod certificates;
 mod grpc;
 mod idle;
+mod limits;
 mod origins;
 mod rates;
 mod rights;
@@ -14,6 +16,20 @@ use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
 use serde_json::json;
+
+/// Waits until `eventstream_gateway_buffered_bytes` is as wanted.
+fn wait_for_buffered(gateway: &Gateway, is_wanted: impl Fn(usize) -> bool) {
+    let deadline = std::time::Instant::now() + eventstream_tests::client::PATIENCE;
+    loop {
+        let metrics = gateway.status("/metrics").body;
+        let bytes = metrics.lines().find_map(|line| line.strip_prefix("eventstream_gateway_buffered_bytes "));
+        if is_wanted(bytes.unwrap().parse().unwrap()) {
+            return;
+        }
+        assert!(std::time::Instant::now() < deadline, "{metrics}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
 
 /// Lines of JSON with these payloads, all of one topic.
 fn lines(payloads: impl Iterator<Item = String>) -> String {

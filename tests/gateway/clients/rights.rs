@@ -59,9 +59,36 @@ fn wrong_tokens_of_one_caller_lock_out_nobody() {
     assert_eq!(publish(&press), 200);
     let refused: Vec<u16> = (0..15).map(|number| publish(&format!("esc_{number}"))).collect();
     assert_eq!((&refused[..10], &refused[10..]), (&[401; 10][..], &[429; 5][..]));
+    let (head, _) = gateway.get("/v1/events?filter=a", &[("authorization", "Bearer esc_new")]);
+    assert!(head.contains(" 429 "), "the same cause has the same status on every route: {head}");
     assert_eq!(publish(&press), 200);
     let (head, _) = gateway.get("/v1/events?filter=a", &[("authorization", &format!("Bearer {press}"))]);
     assert!(head.contains(" 403 "), "the engine still answers new connections: {head}");
+}
+
+#[test]
+fn a_revoked_token_with_many_requests_in_flight_locks_out_nobody_at_its_address() {
+    let users = Users::new();
+    let bearer = |name: &str| format!("Bearer {}", users.add(name, &["--publish", "a", "--subscribe", "a"]));
+    let (revoked, other) = (bearer("revoked"), bearer("other"));
+    let engine = Setup::default().config(&users.section("max_auth_failures: 20")).start();
+    let gateway = Gateway::start(&engine, "");
+    let publish = |token: &str| gateway.post_with("/v1/events?topic=a", "", &[("authorization", token)]).status;
+    assert_eq!(publish(&revoked), 200);
+    users.run(&["remove", "revoked"]);
+    engine.ask(&["reload"]);
+    std::thread::scope(|scope| {
+        for number in 0..60 {
+            let (gateway, revoked) = (&gateway, &revoked);
+            scope.spawn(move || {
+                let (head, _) = gateway.get(&format!("/v1/events?filter=a/{number}"), &[("authorization", revoked)]);
+                assert!(head.contains(" 401 "), "{head}");
+                assert_eq!(publish(revoked), 401);
+            });
+        }
+    });
+    assert_eq!(publish(&other), 200);
+    engine.drain().assert_balanced();
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Subscriptions by WebSocket under a name, whose events are done when the caller says so.
 
+use std::io::Write as _;
 use std::net::TcpStream;
 
 use eventstream_tests::bridge::engine;
@@ -12,7 +13,7 @@ use tungstenite::client::IntoClientRequest as _;
 use tungstenite::handshake::HandshakeError;
 use tungstenite::{Message, WebSocket};
 
-use super::lines;
+use super::{lines, wait_for_buffered};
 
 struct Socket(WebSocket<TcpStream>);
 
@@ -126,4 +127,70 @@ fn a_caller_too_many_is_told() {
     assert!(head.contains(" 503 ") && head.contains("retry-after: 1"), "{head}");
     drop(socket);
     engine.wait_until("a free place", |_| gateway.get("/livez", &[]).0.contains(" 200 "));
+}
+
+#[test]
+fn acks_before_a_close_count_and_the_close_is_answered() {
+    let folder = DataFolder::new();
+    let engine = engine(&folder);
+    let gateway = Gateway::start(&engine, "");
+    assert_eq!(gateway.post("/v1/events/lines", &lines((0..500).map(|number| number.to_string()))).status, 200);
+    for number in 0..10 {
+        let mut socket = Socket::open(&gateway, "filter=orders/%23&durable=billing&start=earliest");
+        let (_, event) = (socket.next(), socket.next());
+        assert_eq!(event["payload"], number.to_string());
+        socket.0.write(Message::text(json!({"done": [event["offset"]]}).to_string())).unwrap();
+        socket.0.close(None).unwrap();
+        while socket.next().get("closed").is_none() {}
+        engine.wait_until("the name to be free", |_| {
+            engine.ask(&["subscriptions", "list", "--json"]).replace(' ', "").contains("\"members\":0")
+        });
+    }
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_subscriber_is_told_that_it_has_lost_its_user_or_its_permission() {
+    let (users, folder) = (Users::new(), DataFolder::new());
+    let [removed, narrowed] =
+        [("removed", "a"), ("narrowed", "b")].map(|(name, topic)| users.add(name, &["--subscribe", topic]));
+    let engine = Setup::default().config(&(users.section("") + &folder.storage(""))).start();
+    let gateway = Gateway::start(&engine, "");
+    let cases = [
+        (&removed, "filter=a", "auth_"),
+        (&removed, "filter=a&group=g", "auth_"),
+        (&narrowed, "filter=b", "not_allowed"),
+    ];
+    let sockets = cases.map(|(token, query, code)| (Socket::open_as(&gateway, query, Some(token)).unwrap(), code));
+    users.run(&["remove", "removed"]);
+    std::fs::write(users.file(), std::fs::read_to_string(users.file()).unwrap().replace("\"b\"", "\"c\"")).unwrap();
+    engine.ask(&["reload"]);
+    for (mut socket, code) in sockets {
+        let (_, last) = (socket.next(), socket.next());
+        assert!(last["error"]["code"].as_str().unwrap().starts_with(code), "{last}");
+        assert_eq!(socket.next()["closed"], 1008);
+    }
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn messages_count_against_the_limits_while_they_arrive() {
+    let engine = Setup::default().start();
+    let config = "status: {address: '127.0.0.1:0'}\nlimits: {body_bytes: 60000, buffered_bytes: 60000}";
+    let gateway = Gateway::start(&engine, config);
+    let begin = |length: u16, sent_bytes: usize| {
+        let mut socket = Socket::open(&gateway, "filter=a");
+        socket.next();
+        // A text frame with a mask of zeros.
+        let frame = [&[0x81, 0xfe][..], &length.to_be_bytes(), &[0; 4], &vec![b' '; sent_bytes]].concat();
+        socket.0.get_mut().write_all(&frame).unwrap();
+        socket
+    };
+    let ending = |mut socket: Socket| json!([socket.next()["error"]["code"], socket.next()["closed"]]);
+    assert_eq!(ending(begin(60_001, 0)), json!(["too_large", 1009]));
+    let unfinished = begin(60_000, 50_000);
+    wait_for_buffered(&gateway, |bytes| bytes > 45_000);
+    assert_eq!(ending(begin(60_000, 50_000)), json!(["busy", 1013]));
+    drop(unfinished);
+    wait_for_buffered(&gateway, |bytes| bytes == 0);
 }

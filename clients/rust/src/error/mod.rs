@@ -63,6 +63,18 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
+impl Error {
+    /// Returns the error for an engine's code, if that concerns the client's identity or permissions.
+    pub(crate) fn of_denial(code: &str, message: &str) -> Option<Self> {
+        let (code, message) = (code.to_owned(), message.to_owned());
+        match code.as_str() {
+            "auth_required" | "too_many_attempts" => Some(Self::AccessRefused { code, message }),
+            "not_allowed" => Some(Self::SubscriptionRefused { code, message, first_valid: None }),
+            _ => None,
+        }
+    }
+}
+
 fn advice(code: &str) -> &'static str {
     match code {
         "auth_failed" => "check the token: `eventstream user add` at the engine makes a new one",

@@ -9,6 +9,7 @@ use super::bucket::{Bucket, View};
 use super::id::EventId;
 use super::layout::{Meta, State, Word};
 use super::ring::Ring;
+use super::scope::Scope;
 use super::table::{DedupTable, Glance, Sole};
 use super::types::{ClaimState, ClaimToken, Outcome, PendingClaim, claim_state};
 use crate::memory::prefetch;
@@ -57,6 +58,7 @@ struct Aimed {
 pub struct Claimer {
     table: Arc<DedupTable>,
     ring: Ring,
+    scope: Scope,
     /// In a table that has this claimer alone.
     sole: Option<Sole>,
     batch: Box<[Aimed; BATCH]>,
@@ -69,7 +71,19 @@ impl Claimer {
     pub(super) fn new(table: Arc<DedupTable>, arena: u32, sole: Option<Sole>) -> Self {
         let ring = Ring::new(arena, &table);
         let batch = Box::new([Aimed::default(); BATCH]);
-        Self { table, ring, sole, batch, deferred: Vec::with_capacity(BATCH), _not_sync: PhantomData }
+        let scope = Scope::Global;
+        Self { table, ring, scope, sole, batch, deferred: Vec::with_capacity(BATCH), _not_sync: PhantomData }
+    }
+
+    /// Sets the scope of clients' ids. The caller applies it, with [`Scope::key`].
+    pub fn with_scope(self, scope: Scope) -> Self {
+        Scope::prepare();
+        Self { scope, ..self }
+    }
+
+    /// Returns the scope of clients' ids.
+    pub const fn scope(&self) -> Scope {
+        self.scope
     }
 
     pub fn table(&self) -> &Arc<DedupTable> {

@@ -26,6 +26,7 @@ mod gap;
 mod id;
 mod layout;
 mod ring;
+mod scope;
 mod table;
 mod types;
 
@@ -37,5 +38,6 @@ mod tests;
 pub use claimer::{Claim, Claimer};
 pub use gap::{GapTable, GapTotals, ProducerGaps};
 pub use id::EventId;
+pub use scope::Scope;
 pub use table::DedupTable;
 pub use types::{ClaimState, ClaimToken, DedupConfig, DedupError, DedupStats, Outcome, PendingClaim, Settled};

@@ -4,10 +4,12 @@
 //! ```text
 //!   connections   accepts clients, with or without TLS, and bounds what they may cost
 //!   authorize     the user that a request is from, and whether it has the right to it
+//!   hosts         checks the Host header where there are no users
 //! ```
 
 mod authorize;
 mod connections;
+mod hosts;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -47,6 +49,10 @@ pub async fn serve(address: SocketAddr, control: Control) -> Result<SocketAddr, 
         .merge(page::routes(control.clone()));
     let router = match control.access() {
         Some(access) => authorize::guarded(router, access.clone()),
+        // With TLS, the browser checks the name against the certificate.
+        None if bound.ip().to_canonical().is_loopback() && control.admin_tls().is_none() => {
+            hosts::guarded(router, control.admin_hosts())
+        }
         None => router,
     };
     let places = Places::new(control.access().is_some());

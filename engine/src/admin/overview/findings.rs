@@ -192,7 +192,8 @@ fn flooding_sender(overview: &Overview) -> Option<Finding> {
 
 fn hung_consumer(consumer: &Consumer) -> Option<Finding> {
     let Consumer { name, kind, members, late_members, lag, in_flight, stands_for_s, .. } = consumer;
-    let lag = lag.filter(|lag| *lag > 0)?;
+    // Events that a hanging member never acknowledges become dead letters, so its lag may fall to zero.
+    let lag = lag.filter(|lag| *lag > 0 || *late_members > 0)?;
     let behind = format!("{lag} events wait");
     if *members == 0 {
         let title = format!("Nobody reads the {kind} {name}");

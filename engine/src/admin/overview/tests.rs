@@ -146,6 +146,9 @@ fn a_consumer_hangs_when_it_holds_events_and_does_none() {
     assert!(run.after(1.0, |_| {}).findings.is_empty(), "it goes on");
     run.names[0].late_members = 1;
     assert_eq!(Run::titles(&run.after(1.0, |_| {})), ["A consumer hangs: group billing"]);
+    (run.names[0].lag, run.names[0].in_flight) = (Some(0), 0);
+    assert_eq!(Run::titles(&run.after(1.0, |_| {})), ["A consumer hangs: group billing"], "all are dead letters");
+    run.names[0].lag = Some(300);
     (run.names[0].members, run.names[0].late_members) = (0, 0);
     assert_eq!(Run::titles(&run.after(1.0, |_| {})), ["Nobody reads the group billing"]);
 }

@@ -160,6 +160,8 @@ fn entry(user: &User, indentation: &str, line_end: &str) -> String {
         certificate,
         publish,
         subscribe,
+        durable_names,
+        max_durable_names,
         max_priority,
         events_per_s,
         bytes_per_s,
@@ -174,6 +176,10 @@ fn entry(user: &User, indentation: &str, line_end: &str) -> String {
     lines.extend(certificate.as_ref().map(|name| format!("  certificate: {}", quoted(name))));
     lines.push(format!("  publish: {}", filters(publish)));
     lines.push(format!("  subscribe: {}", filters(subscribe)));
+    if !durable_names.is_empty() {
+        lines.push(format!("  durable_names: {}", list(durable_names.iter().map(|name| quoted(name)).collect())));
+    }
+    lines.extend(max_durable_names.map(|most| format!("  max_durable_names: {most}")));
     if *max_priority != Priority::Critical {
         lines.push(format!("  max_priority: {}", max_priority.as_str()));
     }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use crate::config::{AdminRight, Config, Priority, User, Word, check_name};
+use crate::config::{AdminRight, Config, Priority, User, Word, check_durable_name, check_name};
 use crate::server::access::Token;
 use crate::storage::TopicFilter;
 use edit::UsersFile;
@@ -74,6 +74,12 @@ pub struct NewUser {
     /// Topics that it may subscribe to. May be given several times.
     #[arg(long, value_name = "FILTER", value_parser = parse_filter)]
     subscribe: Vec<TopicFilter>,
+    /// Reserve this name of a durable subscription or group for the users who list it, such as billing or billing-*. May be given several times.
+    #[arg(long, value_name = "NAME", value_parser = |name: &str| check_durable_name(name).map(|()| name.to_owned()))]
+    durable_name: Vec<String>,
+    /// Durable subscriptions and groups that it may create. Default: no more than remain free.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=65_536))]
+    max_durable_names: Option<u32>,
     /// The highest priority of its events: batch, low, medium, high or critical. Higher ones are lowered to it.
     #[arg(long, value_name = "PRIORITY", default_value = "critical", value_parser = parse_word::<Priority>)]
     max_priority: Priority,
@@ -166,6 +172,8 @@ impl NewUser {
             certificate: self.certificate.as_deref().map(Into::into),
             publish: self.publish.clone(),
             subscribe: self.subscribe.clone(),
+            durable_names: self.durable_name.clone(),
+            max_durable_names: self.max_durable_names,
             max_priority: self.max_priority,
             events_per_s: self.events_per_s,
             bytes_per_s: self.bytes_per_s,
@@ -211,11 +219,15 @@ fn described(user: &User) -> String {
     for (rate, unit) in [(events_per_s, "events"), (bytes_per_s, "bytes")] {
         publishes += &rate.map(|rate| format!("; up to {rate} {unit} a second")).unwrap_or_default();
     }
+    let mut subscribes = filters(subscribe);
+    if !user.durable_names.is_empty() {
+        subscribes += &format!("; reserves the durable names {}", user.durable_names.join(", "));
+    }
+    subscribes += &user.max_durable_names.map(|most| format!("; up to {most} durable names")).unwrap_or_default();
     let admin = all(user.admin_words());
     format!(
-        "{name} (by {})\n  publish    {publishes}\n  subscribe  {}\n  admin      {admin}\n",
-        known_by.join(" and "),
-        filters(subscribe)
+        "{name} (by {})\n  publish    {publishes}\n  subscribe  {subscribes}\n  admin      {admin}\n",
+        known_by.join(" and ")
     )
 }
 

@@ -21,14 +21,15 @@ use super::observe::{DepthProbe, Edge};
 use super::pools::map_pool;
 use super::sources::AckRings;
 use crate::acks::{Ack, AckLink, AckSender, AckStatus, AcksWanted};
-use crate::config::Config;
+use crate::config::{Config, DedupScope};
 use crate::dispatch::{Link, LinkSpec, ReplicatedRoute, SpillPool};
 use crate::engine::EngineError;
 use crate::frame::{Class, Priority, Transport};
 use crate::memory::{Event, FramePool, Frames};
 use crate::queue::spsc;
 use crate::replication::{
-    Admission, AdmissionSpec, ENTRY_BYTES_MIN, Forwarding, ForwardingSpec, Lane, NAME, NodeLink, Proposer, Topics,
+    Admission, AdmissionSpec, ENTRY_BYTES_MIN, Forwarding, ForwardingSpec, IdScope, Lane, NAME, NodeLink, Proposer,
+    ScopedRecords, Topics,
 };
 use crate::runtime::clock::Nanos;
 use crate::runtime::threads::{self, ThreadWork};
@@ -213,6 +214,7 @@ impl Clustering {
             forwarded,
             pool: admission_pool,
             parser: parser.clone(),
+            scope: IdScope::new(config),
             ring,
             acks: to_admission,
             places: PLACES,
@@ -299,7 +301,7 @@ impl Clustering {
         };
         let nodes = config.cluster.nodes.iter().map(|node| (node.id, node.address.to_string())).collect();
         let own = config.cluster.node.unwrap_or_default();
-        Ok((runner, ClusterNode::start(options, (own, nodes), node, sender)?))
+        Ok((runner, ClusterNode::start(options, (own, nodes), IdScope::new(config), node, sender)?))
     }
 }
 
@@ -355,6 +357,10 @@ fn settings(config: &Config) -> BTreeMap<String, String> {
         ("limits.topic_bytes", limits.topic_bytes.to_string()),
     ]
     .into_iter()
+    // Left out while global, so that nodes of versions without the key still agree.
+    .chain(
+        config.dedup.scope.filter(|scope| *scope != DedupScope::Global).map(|scope| ("dedup.scope", scope.to_string())),
+    )
     .map(|(key, value)| (key.to_owned(), value))
     .collect()
 }
@@ -364,6 +370,7 @@ impl ClusterNode {
     fn start(
         options: DriverOptions,
         (node, nodes): (u64, BTreeMap<u64, String>),
+        scope: IdScope,
         link: NodeLink,
         forwarded: Sender<ForwardedEvents>,
     ) -> Result<Self, EngineError> {
@@ -376,7 +383,7 @@ impl ClusterNode {
         let run = move || {
             // All of the cluster's threads are started from here, and have no more rights.
             threads::begin(ThreadWork::Files);
-            run(options, founding, &link, &forwarded, &ended, &is_still_wanted);
+            run(options, founding, scope, &link, &forwarded, &ended, &is_still_wanted);
         };
         let thread = std::thread::Builder::new().name("cluster-start".into()).spawn(run).map_err(cannot)?;
         Ok(Self { is_wanted, ends, thread })
@@ -394,6 +401,7 @@ impl ClusterNode {
 fn run(
     options: DriverOptions,
     founding: FoundingOptions,
+    scope: IdScope,
     link: &NodeLink,
     forwarded: &Sender<ForwardedEvents>,
     ended: &Receiver<()>,
@@ -404,7 +412,7 @@ fn run(
     let start = || -> Result<_, Box<dyn Error>> {
         found(founding, &|| is_wanted.load(Ordering::Relaxed), &mut say)?;
         let epoch = read_identity(&FileDisk::new(&options.directory)?)?.epoch;
-        Ok(Driver::start(options, EventRecords { epoch })?)
+        Ok(Driver::start(options, ScopedRecords { records: EventRecords { epoch }, scope })?)
     };
     match start() {
         Ok((driver, events)) => {

@@ -8,7 +8,7 @@ use super::Context;
 use super::sources::AckRings;
 use crate::acks::{AckSender, AckStatus};
 use crate::config::{FsyncPolicy, Input, InputTopics};
-use crate::dedup::{Claimer, EventId, Outcome};
+use crate::dedup::{Claimer, EventId, Outcome, Scope};
 use crate::dispatch::{TopicTable, TopicTableCell, topic_word};
 use crate::engine::EngineError;
 use crate::frame::{Class, Parser, Priority, Transport};
@@ -432,7 +432,12 @@ impl Remembered<'_> {
         let id = record.event().id().filter(|_| self.is_recent && self.claiming.takes(record));
         let Some(id) = id else { return false };
         let claimer = &mut self.claimers[self.next];
-        let is_new = claimer.insert_at(EventId(id), self.now, outcome);
+        let (scope, topic) = (claimer.scope(), record.event().topic_bytes());
+        let is_new = claimer.insert_at(scope.key(id, || topic), self.now, outcome);
+        // A record does not say whether it came from a client or an input, whose ids have their own scope.
+        if scope != Scope::Global && self.claiming.inputs.iter().any(|input| input.may_have(topic)) {
+            claimer.insert_at(EventId(id), self.now, outcome);
+        }
         self.next = if self.next + 1 < self.claimers.len() { self.next + 1 } else { 0 };
         is_new
     }

@@ -183,6 +183,7 @@ fn claimers(context: &mut Context<'_>, claiming: [bool; 3]) -> Result<HashMap<St
     let (table, claimers) = DedupTable::new(config)
         .map_err(|error| EngineError(format!("cannot allocate the deduplication table: {error}")))?;
     context.observers.dedup = Some(table);
+    let claimers = claimers.into_iter().map(|claimer| claimer.with_scope(context.config.dedup.id_scope()));
     Ok(workers.into_iter().map(|worker| worker.name).zip(claimers).collect())
 }
 

@@ -124,6 +124,7 @@ pub(super) struct Shared {
     access: Option<Arc<AccessControl>>,
     /// Of the admin port, if that takes TLS clients.
     admin_tls: Option<TlsTasks>,
+    admin_hosts: Arc<[String]>,
     /// To the control thread.
     errands: Sender<Errand>,
     /// Whether there is an XDP program, whose maps some kernels show only to threads with rights.
@@ -241,6 +242,11 @@ impl Control {
         self.0.admin_tls.as_ref()
     }
 
+    /// Returns `admin.hosts`.
+    pub(crate) fn admin_hosts(&self) -> Arc<[String]> {
+        self.0.admin_hosts.clone()
+    }
+
     /// Durable subscriptions and groups, where one can subscribe.
     pub fn names(&self) -> Option<NameControl> {
         self.0.subscriptions.clone().map(NameControl::new)
@@ -289,6 +295,7 @@ impl Shared {
         let runner_reports = plan.runners.iter().zip(&built.runners).map(reporting::of_runner).collect();
         let runner_rounds = plan.runners.iter().zip(&built.runners).map(|(_, runner)| runner.rounds()).collect();
         let data_directory = config.storage.directory.clone();
+        let admin_hosts = config.admin.hosts.as_slice().into();
         let is_steered = nic.as_ref().is_some_and(|nic| nic.program.is_some());
         let guarded = Guarded {
             controller: Controller::new(&config.control),
@@ -330,6 +337,7 @@ impl Shared {
             subscriptions: built.subscriptions,
             access,
             admin_tls,
+            admin_hosts,
             errands,
             is_steered,
             cluster: built.cluster_link,

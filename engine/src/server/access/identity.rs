@@ -1,7 +1,10 @@
 //! One user's rights, as the data path asks for them.
 
+use std::sync::Arc;
+
 use eventstream_protocol::TopicFilter;
 
+use super::names::NameSet;
 use super::rate::Rate;
 use crate::config::{AdminAction, User};
 use crate::frame::Priority;
@@ -16,6 +19,11 @@ pub struct Identity {
     is_unlimited: bool,
     publish: Vec<TopicFilter>,
     subscribe: Vec<TopicFilter>,
+    durable_names: NameSet,
+    /// The `durable_names` of all users.
+    reserved_names: Arc<NameSet>,
+    max_durable_names: Option<u32>,
+    is_removed: bool,
     max_priority: Priority,
     events: Option<Rate>,
     bytes: Option<Rate>,
@@ -27,7 +35,22 @@ impl Identity {
     pub(crate) fn of(user: User) -> Self {
         let User { name, publish, subscribe, max_priority, events_per_s, bytes_per_s, admin, may_control, .. } = user;
         let (events, bytes) = (events_per_s.map(Rate::new), bytes_per_s.map(Rate::new));
-        Self { name, is_unlimited: false, publish, subscribe, max_priority, events, bytes, admin, may_control }
+        Self {
+            durable_names: NameSet::new(&user.durable_names),
+            max_durable_names: user.max_durable_names,
+            publish,
+            subscribe,
+            max_priority,
+            events,
+            bytes,
+            admin,
+            may_control,
+            ..Self::without_rights(&name)
+        }
+    }
+
+    pub(super) fn with_reserved_names(self, reserved_names: Arc<NameSet>) -> Self {
+        Self { reserved_names, ..self }
     }
 
     pub(crate) fn unlimited(name: &str) -> Self {
@@ -36,7 +59,7 @@ impl Identity {
 
     /// Of a client whose user has been removed.
     pub fn nobody() -> Self {
-        Self::without_rights("nobody")
+        Self { is_removed: true, ..Self::without_rights("nobody") }
     }
 
     fn without_rights(name: &str) -> Self {
@@ -45,6 +68,10 @@ impl Identity {
             is_unlimited: false,
             publish: Vec::new(),
             subscribe: Vec::new(),
+            durable_names: NameSet::default(),
+            reserved_names: Arc::default(),
+            max_durable_names: None,
+            is_removed: false,
             max_priority: Priority::Critical,
             events: None,
             bytes: None,
@@ -111,6 +138,18 @@ impl Permissions for Identity {
 
     fn may_subscribe(&self, filter: &TopicFilter) -> bool {
         self.is_unlimited || self.subscribe.iter().any(|own| own.covers(filter))
+    }
+
+    fn is_removed(&self) -> bool {
+        self.is_removed
+    }
+
+    fn may_use_name(&self, name: &str) -> bool {
+        !self.reserved_names.contains(name) || self.durable_names.contains(name)
+    }
+
+    fn max_durable_names(&self) -> Option<u32> {
+        self.max_durable_names
     }
 
     fn readable(&self) -> String {

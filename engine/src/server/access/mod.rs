@@ -12,6 +12,7 @@
 
 mod failures;
 mod identity;
+mod names;
 mod rate;
 mod token;
 
@@ -29,6 +30,7 @@ use crate::metrics::{Counter, CounterBlock, Counters};
 use crate::runtime::clock::Nanos;
 use failures::Failures;
 pub use identity::Identity;
+use names::NameSet;
 pub use token::{Token, hash_of};
 
 const LOG_TARGET: &str = "eventstream::access";
@@ -85,9 +87,10 @@ impl Directory {
 
     pub fn new(users: Vec<User>, access: &config::Access) -> Self {
         let (mut by_token, mut by_certificate) = (HashMap::new(), HashMap::new());
+        let reserved = Arc::new(NameSet::new(users.iter().flat_map(|user| &user.durable_names)));
         for user in users {
             let (token, certificate) = (user.token_sha256, user.certificate.clone());
-            let identity = Arc::new(Identity::of(user));
+            let identity = Arc::new(Identity::of(user).with_reserved_names(reserved.clone()));
             by_token.extend(token.map(|hash| (hash, identity.clone())));
             by_certificate.extend(certificate.map(|name| (name, identity)));
         }

@@ -1,26 +1,21 @@
 //! Reads certificates, and makes of them what a handshake needs. Runs at the start and for each reload, never for a client.
 
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
-use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::pem::{self, PemObject as _};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+pub use eventstream_tls::provider;
+use eventstream_tls::{EXPIRES_SOON, FileError, Identity, authorities};
+pub(super) use eventstream_tls::{certificates, check_time, key};
+use rustls::SupportedProtocolVersion;
+use rustls::pki_types::CertificateDer;
 use rustls::server::{ServerConfig, WebPkiClientVerifier};
 use rustls::version::{TLS12, TLS13};
-use rustls::{RootCertStore, SupportedProtocolVersion};
 use x509_parser::extensions::GeneralName;
 
 use crate::config::{Places, Tls, TlsVersion};
 
 const LOG_TARGET: &str = "eventstream::tls::certificates";
-
-/// The engine warns of a certificate that expires within this time.
-const EXPIRES_SOON: Duration = Duration::from_secs(14 * 86_400);
-/// Far above what a chain or a list of authorities takes.
-const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// What a handshake needs.
 pub struct Settings {
@@ -60,9 +55,10 @@ pub fn load(tls: &Tls, section: &'static str, places: &Places) -> Result<Setting
     let wrong = |key: &str, path: &Path, why: &str| {
         format!("{}: {}: {why}", places.of(&format!("{section}.{key}")), path.display())
     };
-    let chain = certificates(cert_file).map_err(|why| wrong("cert_file", cert_file, &why))?;
-    let expires = check_time(&chain[0]).map_err(|why| wrong("cert_file", cert_file, &why))?;
-    let key = key(key_file).map_err(|why| wrong("key_file", key_file, &why))?;
+    let Identity { chain, key, expires } = Identity::load(cert_file, key_file).map_err(|error| match error {
+        FileError::Certificate(why) => wrong("cert_file", cert_file, &why),
+        FileError::Key(why) => wrong("key_file", key_file, &why),
+    })?;
 
     let provider = provider();
     let versions: &[&SupportedProtocolVersion] = match tls.min_version {
@@ -75,22 +71,13 @@ pub fn load(tls: &Tls, section: &'static str, places: &Places) -> Result<Setting
         None => builder.with_no_client_auth(),
         Some(path) => {
             let wrong = |why: &str| wrong("client_ca_file", path, why);
-            let mut roots = RootCertStore::empty();
-            for authority in certificates(path).map_err(|why| wrong(&why))? {
-                roots
-                    .add(authority)
-                    .map_err(|error| wrong(&format!("is not the certificate of an authority: {error}")))?;
-            }
+            let roots = authorities(path).map_err(|why| wrong(&why))?;
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
             builder.with_client_cert_verifier(verifier.map_err(|error| wrong(&error.to_string()))?)
         }
     };
-    let server = builder.with_single_cert(chain, key).map_err(|error| match error {
-        rustls::Error::InconsistentKeys(_) => {
-            wrong("key_file", key_file, &format!("is not the key of the certificate in {section}.cert_file"))
-        }
-        error => wrong("cert_file", cert_file, &error.to_string()),
-    })?;
+    let server =
+        builder.with_single_cert(chain, key).map_err(|error| wrong("cert_file", cert_file, &error.to_string()))?;
     Ok(Settings {
         server: Arc::new(server),
         handshake_timeout: tls.handshake_timeout,
@@ -98,41 +85,6 @@ pub fn load(tls: &Tls, section: &'static str, places: &Places) -> Result<Setting
         expires,
         asks_clients: tls.client_ca_file.is_some(),
         section,
-    })
-}
-
-/// `ring` needs only a C compiler. rustls calls it deprecated for its lack of post-quantum key exchange, which the alternative has, at the
-/// price of a far longer build with more tools.
-#[allow(deprecated)]
-pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
-}
-
-fn read(path: &Path) -> Result<Vec<u8>, String> {
-    let size = fs::metadata(path).map_err(|error| format!("cannot be read: {error}"))?.len();
-    if size > FILE_BYTES_MAX {
-        return Err(format!("has {size} bytes, more than the {FILE_BYTES_MAX} that are read"));
-    }
-    fs::read(path).map_err(|error| format!("cannot be read: {error}"))
-}
-
-pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let read = CertificateDer::pem_slice_iter(&read(path)?).collect::<Result<Vec<_>, _>>();
-    match read {
-        Ok(list) if list.is_empty() => Err("has no certificate in PEM form (`-----BEGIN CERTIFICATE-----`)".to_owned()),
-        Ok(list) => Ok(list),
-        Err(error) => Err(format!("is not in PEM form: {error}")),
-    }
-}
-
-pub(super) fn key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    let bytes = read(path)?;
-    PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| match error {
-        pem::Error::NoItemsFound if String::from_utf8_lossy(&bytes).contains("BEGIN ENCRYPTED PRIVATE KEY") => {
-            "the key has a password, which the engine cannot ask for: store it without one, readable for the engine only".to_owned()
-        }
-        pem::Error::NoItemsFound => "has no private key in PEM form (`-----BEGIN PRIVATE KEY-----`)".to_owned(),
-        error => format!("is not in PEM form: {error}"),
     })
 }
 
@@ -149,22 +101,4 @@ pub fn names_in(certificate: &CertificateDer<'_>) -> Vec<String> {
         return names;
     }
     parsed.subject().iter_common_name().filter_map(|name| name.as_str().ok()).map(str::to_owned).collect()
-}
-
-/// When a certificate expires. One that no client would accept now is an error, so that a reload keeps the old one.
-pub(super) fn check_time(certificate: &CertificateDer<'_>) -> Result<SystemTime, String> {
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
-        .map_err(|error| format!("the first certificate cannot be read: {error}"))?;
-    let validity = parsed.validity();
-    let at = |time: x509_parser::time::ASN1Time| {
-        UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or_default())
-    };
-    let now = SystemTime::now();
-    if now > at(validity.not_after) {
-        return Err(format!("the certificate expired on {}", validity.not_after));
-    }
-    if now < at(validity.not_before) {
-        return Err(format!("the certificate is valid only from {} on", validity.not_before));
-    }
-    Ok(at(validity.not_after))
 }

@@ -113,7 +113,7 @@ impl DeliveryAgent {
 
     fn subscribe(&mut self, connection: ConnectionKey, asked: &Subscribe, takes_over: bool) -> Result<(), Refusal> {
         let Some(client) = self.clients.get(&connection) else { return Ok(()) };
-        check_rights(client, &asked.filter)?;
+        check_rights(client, &asked.filter, asked.kept.as_ref().map(|options| options.name.as_str()))?;
         let sub = asked.sub;
         if client.subs.contains_key(&sub) {
             return Err(Refusal::new(
@@ -181,12 +181,14 @@ impl DeliveryAgent {
         let Some(options) = &asked.kept else { return Ok(()) };
         let classes = asked.classes.unwrap_or(self.spec.logged);
         let key = (connection, asked.sub);
-        let joining = Joining { asked, options, classes, streams: &self.spec.streams };
+        let identity = self.clients.get(&connection).and_then(|client| client.identity.clone());
+        let user = identity.as_deref().filter(|identity| !identity.is_unlimited());
+        let joining = Joining { asked, options, classes, streams: &self.spec.streams, user };
         let mut joined = self.durable.join(key, &joining, self.now, &mut self.counters);
         if joined.as_ref().is_err_and(|refusal| refusal.code == IN_USE) {
             let holder = self.durable.holder(&joining).filter(|(holder, _)| *holder != connection);
             if self.vacate(holder, &options.name, takes_over) {
-                let joining = Joining { asked, options, classes, streams: &self.spec.streams };
+                let joining = Joining { asked, options, classes, streams: &self.spec.streams, user };
                 joined = self.durable.join(key, &joining, self.now, &mut self.counters);
             }
         }

@@ -15,19 +15,27 @@ use crate::subscribe::Permissions;
 
 /// The code with which a filter is refused that matches more than the client may read.
 const NOT_ALLOWED: &str = "not_allowed";
+/// The code with which the subscriptions of a removed user are closed.
+const AUTH_REQUIRED: &str = "auth_required";
 
-pub(super) fn check_rights(client: &Client, filter: &TopicFilter) -> Result<(), Refusal> {
-    match client.identity.as_ref().filter(|identity| !identity.may_subscribe(filter)) {
-        None => Ok(()),
-        Some(identity) => {
-            let message = format!(
-                "user `{}` may subscribe to {}, not to all of `{filter}`",
-                identity.name(),
-                identity.readable()
-            );
-            Err(Refusal::new(NOT_ALLOWED, message))
-        }
+/// Checks a subscription's filter, and its name if it is durable or of a group.
+pub(super) fn check_rights(client: &Client, filter: &TopicFilter, name: Option<&str>) -> Result<(), Refusal> {
+    let Some(identity) = &client.identity else { return Ok(()) };
+    if identity.is_removed() {
+        return Err(Refusal::new(AUTH_REQUIRED, "authentication failed: this client's user has been removed"));
     }
+    let user = identity.name();
+    if !identity.may_subscribe(filter) {
+        let message = format!("user `{user}` may subscribe to {}, not to all of `{filter}`", identity.readable());
+        return Err(Refusal::new(NOT_ALLOWED, message));
+    }
+    if let Some(name) = name.filter(|name| !identity.may_use_name(name)) {
+        let message = format!(
+            "the name `{name}` is reserved for other users; choose another, or add it to durable_names of user `{user}`"
+        );
+        return Err(Refusal::new(NOT_ALLOWED, message));
+    }
+    Ok(())
 }
 
 impl DeliveryAgent {
@@ -39,7 +47,7 @@ impl DeliveryAgent {
         let refused = client.subs.iter().find_map(|(sub, of)| {
             let of_fan_out = self.fan_outs.get(of.fan_out).map(|fan_out| &fan_out.kind.filter);
             let filter = of_fan_out.or_else(|| self.durable.filter_of((connection, *sub)))?;
-            Some((*sub, check_rights(client, filter).err()?))
+            Some((*sub, check_rights(client, filter, self.durable.joined_name((connection, *sub))).err()?))
         });
         let Some((sub, refusal)) = refused else { return };
         let subs: Vec<u32> = client.subs.keys().copied().collect();

@@ -18,6 +18,8 @@ use crate::subscribe::request::StartFrom;
 pub(super) struct Consumer {
     pub kind: NameKind,
     pub name: Arc<str>,
+    /// The user that created it, if that user has a quota.
+    pub owner: Option<String>,
     pub filter: TopicFilter,
     pub classes: [bool; 3],
     pub stream: String,
@@ -72,11 +74,12 @@ pub(super) fn start(joining: &Joining<'_>, index: usize, view: &Arc<View>) -> Re
 
 /// A consumer of a new name, from an offset on.
 pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64) -> Consumer {
-    let Joining { asked, options, classes, streams } = joining;
+    let Joining { asked, options, classes, streams, user } = joining;
     let is_shared = streams.find(&view.stream).is_some_and(|index| streams.is_replicated(index));
     Consumer {
         kind,
         name: options.name.as_str().into(),
+        owner: user.map(|user| user.name().to_owned()),
         filter: asked.filter.clone(),
         classes: *classes,
         stream: view.stream.clone(),
@@ -114,6 +117,7 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
     Ok(Consumer {
         kind,
         name,
+        owner: None,
         filter,
         classes,
         stream,

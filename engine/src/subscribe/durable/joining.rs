@@ -9,6 +9,7 @@ use crate::metrics::{Counter, Counters};
 use crate::runtime::clock::Nanos;
 use crate::storage::DEFAULT_STREAM;
 use crate::storage::log::Start;
+use crate::subscribe::Permissions;
 use crate::subscribe::frames::Refusal;
 use crate::subscribe::reading::Streams;
 use crate::subscribe::request::{ConsumerOptions, StartFrom, Subscribe};
@@ -19,6 +20,8 @@ pub struct Joining<'a> {
     pub options: &'a ConsumerOptions,
     pub classes: [bool; 3],
     pub streams: &'a Streams,
+    /// The user whose quota a new name counts against. `None`: the client has no limits.
+    pub user: Option<&'a dyn Permissions>,
 }
 
 /// A member has joined.
@@ -132,6 +135,7 @@ impl DurableConsumers {
                         format!("there are {most} names, as many as subscriptions.names allows; delete an unused one");
                     return Err(Refusal::new("too_many_names", message));
                 }
+                self.check_quota(joining.user).inspect_err(|_| counters.add(Counter::SUBSCRIPTION_NAMES_REFUSED, 1))?;
                 let next = start(joining, index, &view)?;
                 self.create(made(joining.kind(), joining, &view, next), now)?
             }

@@ -3,6 +3,7 @@
 //! ```text
 //!   joining    members that come: by which name, from which stream
 //!   consumer   one durable subscription or group: how it is made, restored and saved
+//!   owners     which user created which name, for quotas
 //!   pending    which records are done, which member has the others, who gets the next: no clock, no disk
 //!   agenda     which consumers have something to do
 //!   cycle      serves those once
@@ -24,6 +25,7 @@ mod convoy;
 mod cycle;
 mod delivery;
 mod joining;
+mod owners;
 mod pending;
 mod returning;
 mod shared;
@@ -80,6 +82,7 @@ pub struct DurableConsumers {
     save_due: Option<Nanos>,
     /// A name was deleted or refused, and may still be on disk.
     is_stale: bool,
+    have_owners_changed: bool,
     /// Numbers of dead letters whose records are open again, and to be saved as such.
     returned: Vec<u32>,
     /// The disk has failed, and that has been said.
@@ -110,7 +113,7 @@ pub struct Listed {
     pub members: usize,
     /// Delivered and not done.
     pub in_flight: u64,
-    /// Members that have timed out and get nothing new until they acknowledge something.
+    /// Members that have timed out and acknowledged nothing since. They get nothing new while other members work.
     #[serde(default)]
     pub late_members: usize,
 }
@@ -143,6 +146,7 @@ impl DurableConsumers {
             next_id: 0,
             save_due: None,
             is_stale: false,
+            have_owners_changed: false,
             returned: Vec::new(),
             is_failing: false,
             has_more: false,
@@ -155,6 +159,7 @@ impl DurableConsumers {
                 }
             }
         }
+        this.load_owners();
         this
     }
 
@@ -176,6 +181,7 @@ impl DurableConsumers {
     /// Makes a name. Unless it is on disk, a crash would let it begin later than it was told.
     fn create(&mut self, consumer: Consumer, now: Nanos) -> Result<u32, Refusal> {
         let (is_shared, new) = (consumer.is_shared, saved(&consumer));
+        self.have_owners_changed |= !is_shared && consumer.owner.is_some();
         let id = self.insert(consumer, now);
         let kept = match &self.store {
             Some(store) if !is_shared && !self.is_stale => store.add(&new),
@@ -216,6 +222,11 @@ impl DurableConsumers {
     /// What a member is sent.
     pub fn filter_of(&self, key: Key) -> Option<&TopicFilter> {
         self.members.get(&key).and_then(|id| self.consumers.get(id)).map(|consumer| &consumer.filter)
+    }
+
+    /// Returns the name that a member has joined.
+    pub fn joined_name(&self, key: Key) -> Option<&str> {
+        self.members.get(&key).and_then(|id| self.consumers.get(id)).map(|consumer| &*consumer.name)
     }
 
     /// These records are done. False: the subscription is not a consumer's.
@@ -286,6 +297,7 @@ impl DurableConsumers {
 
     /// Writes the names that this host keeps.
     fn save_own(&mut self) -> Result<(), StorageError> {
+        self.save_owners()?;
         let Some(store) = &self.store else { return Ok(()) };
         let mut own: Vec<&mut Consumer> = self.consumers.values_mut().filter(|consumer| !consumer.is_shared).collect();
         if !self.is_stale && !own.iter().any(|consumer| consumer.is_dirty) {
@@ -357,6 +369,7 @@ impl DurableConsumers {
             return Err(format!("{name} is in use by {members} connections; disconnect them first"));
         }
         let consumer = self.consumers.remove(&id).ok_or_else(gone)?;
+        self.have_owners_changed |= !consumer.is_shared && consumer.owner.is_some();
         match self.cluster.as_mut().filter(|_| consumer.is_shared) {
             Some(cluster) => cluster.delete(kind, name),
             None => self.is_stale = true,
@@ -366,6 +379,7 @@ impl DurableConsumers {
                 cluster.keep(kind, name);
             }
             // It may be gone from the disk all the same, so it is written again at once.
+            self.have_owners_changed |= !consumer.is_shared && consumer.owner.is_some();
             self.consumers.insert(id, Consumer { is_dirty: true, ..consumer });
             self.save_due = Some(0);
             return Err(format!("cannot write subscription positions: {error}"));

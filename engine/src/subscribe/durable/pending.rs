@@ -135,9 +135,9 @@ impl PendingDeliveries {
         &mut self.members
     }
 
-    /// Members that have timed out and get nothing new, because others work.
+    /// Members that have timed out and acknowledged nothing since.
     pub fn late_members(&self) -> usize {
-        (0..self.members.len()).filter(|index| !self.may_get(*index)).count()
+        self.members.iter().filter(|member| member.is_late).count()
     }
 
     fn index_of(&self, key: Key) -> Option<usize> {

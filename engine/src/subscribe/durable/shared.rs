@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::consumer::{Consumer, restored, saved};
+use super::owners::{owner_key, split_owners};
 use super::pending::Key;
 use super::store::{self, Saved};
 use super::{DurableConsumers, NameKind};
@@ -80,13 +81,13 @@ impl Cluster {
     }
 
     pub fn delete(&mut self, kind: NameKind, name: &str) {
-        self.deleted.push(key(kind, name));
+        self.deleted.extend([key(kind, name), owner_key(kind, name)]);
     }
 
     /// It could not be deleted.
     pub fn keep(&mut self, kind: NameKind, name: &str) {
-        let kept = key(kind, name);
-        self.deleted.retain(|deleted| *deleted != kept);
+        let kept = [key(kind, name), owner_key(kind, name)];
+        self.deleted.retain(|deleted| !kept.contains(deleted));
     }
 }
 
@@ -133,6 +134,7 @@ impl DurableConsumers {
         let loaded = cluster.positions.term().and_then(|_| cluster.positions.load());
         let gone = self.drop_shared(now);
         if let Some((term, positions)) = loaded {
+            let (owners, positions) = split_owners(positions);
             for (name, line) in positions {
                 let saved: Option<Saved> = line.strip_suffix(b"\n").and_then(store::decode);
                 match saved.ok_or(name).and_then(|saved| restored(saved, streams)) {
@@ -144,6 +146,7 @@ impl DurableConsumers {
                     }
                 }
             }
+            self.restore_owners(owners, true);
             if let Some(cluster) = &mut self.cluster {
                 cluster.term = Some(term);
             }
@@ -190,6 +193,8 @@ impl DurableConsumers {
         let Some(term) = cluster.term else { return Ok(()) };
         let dirty = || self.consumers.values().filter(|consumer| consumer.is_shared && consumer.is_dirty);
         let mut changed: Positions = dirty().map(|one| (key(one.kind, &one.name), kept(one))).collect();
+        // The cluster does not log an entry again that has not changed.
+        changed.extend(dirty().filter_map(|one| Some((owner_key(one.kind, &one.name), one.owner.clone()?.into()))));
         changed.extend(cluster.deleted.iter().map(|name| (name.clone(), Vec::new())));
         if changed.is_empty() {
             return Ok(());

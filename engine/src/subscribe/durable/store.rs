@@ -4,6 +4,7 @@
 //!   subscriptions/positions       a checksum and a JSON object to a line; the first says how many follow
 //!   subscriptions/positions.new   while it is written
 //!   subscriptions/added           lines of names made since, so that a new name costs one line and not all of them
+//!   subscriptions/owners          a line for each name that a user has created
 //!   subscriptions/damaged-N       what was there when a line could not be read
 //! ```
 //!
@@ -26,6 +27,7 @@ use crate::storage::disk::{Disk, make_directory};
 const FILE: &str = "positions";
 const NEW: &str = "positions.new";
 const ADDED: &str = "added";
+const OWNERS: &str = "owners";
 
 /// Whether a name is for one at a time, or for many.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -163,20 +165,12 @@ impl Store {
 
     /// Replaces everything that is kept by the lines of `names` names. When it returns, they are on disk.
     pub fn write<'l>(&self, names: usize, lines: impl IntoIterator<Item = &'l [u8]>) -> Result<(), StorageError> {
-        let (path, new) = (self.folder.join(FILE), self.folder.join(NEW));
+        let path = self.folder.join(FILE);
         let mut bytes = Vec::new();
         encode(&mut bytes, &Head { format: FORMAT, names });
         lines.into_iter().for_each(|line| bytes.extend_from_slice(line));
         let written = || {
-            match self.disk.remove(&new) {
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
-            let file = self.disk.create(&new)?;
-            file.pwrite_all(&bytes, 0)?;
-            file.fdatasync()?;
-            self.disk.rename(&new, &path)?;
-            self.disk.sync_directory(&self.folder)?;
+            self.replace(&path, &bytes)?;
             // Only now: until the rename is durable, new names are nowhere else. Left there, it would bring deleted ones back.
             match self.disk.remove(&self.folder.join(ADDED)) {
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
@@ -184,6 +178,33 @@ impl Store {
             }
         };
         written().map_err(StorageError::at(&path, "write"))
+    }
+
+    /// Replaces a file atomically and durably.
+    fn replace(&self, path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+        let new = self.folder.join(NEW);
+        match self.disk.remove(&new) {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let file = self.disk.create(&new)?;
+        file.pwrite_all(bytes, 0)?;
+        file.fdatasync()?;
+        self.disk.rename(&new, path)?;
+        self.disk.sync_directory(&self.folder)
+    }
+
+    /// Returns the keys of names with their users. Corrupt lines are skipped.
+    pub(super) fn read_owners(&self) -> Result<Vec<(String, String)>, StorageError> {
+        let files = self.disk.list(&self.folder).map_err(StorageError::at(&self.folder, "list"))?;
+        let bytes = if files.iter().any(|file| file == OWNERS) { self.read(OWNERS)? } else { Vec::new() };
+        Ok(bytes.split(|byte| *byte == b'\n').filter_map(decode).collect())
+    }
+
+    pub(super) fn write_owners<'u>(&self, owners: impl Iterator<Item = (String, &'u str)>) -> Result<(), StorageError> {
+        let (path, mut bytes) = (self.folder.join(OWNERS), Vec::new());
+        owners.for_each(|owner| encode(&mut bytes, &owner));
+        self.replace(&path, &bytes).map_err(StorageError::at(&path, "write"))
     }
 }
 

@@ -74,7 +74,7 @@ impl World {
         let asked = read(SUBSCRIBE, asked.as_bytes()).unwrap().unwrap();
         let Request::Subscribe(asked) = asked else { panic!("{asked:?}") };
         let kept = asked.kept.clone().unwrap();
-        let joining = Joining { asked: &asked, options: &kept, classes: CLASSES, streams: &self.streams };
+        let joining = Joining { asked: &asked, options: &kept, classes: CLASSES, streams: &self.streams, user: None };
         let joined = self.names.join((connection, asked.sub), &joining, self.now, &mut self.counters);
         joined.map_err(|refusal| refusal.code)?;
         self.clients.entry(connection).or_insert_with(|| {

@@ -2,24 +2,35 @@
 
 use super::{Worker, WorkerSpec};
 use crate::acks::REPLAY;
-use crate::dedup::{Claim, EventId};
+use crate::dedup::{Claim, EventId, Scope};
 use crate::dispatch::topic_word;
 use crate::frame::{FLAG_DEDUP, FLAG_ID};
+use crate::memory::{Event, Frames};
 use crate::runtime::clock::Nanos;
 use crate::worker::acks::First;
 use crate::worker::burst::{Burst, Verdict};
 use crate::worker::handler::Handler;
+
+/// Returns the key that an event claims. The id of an input's event already includes the input's scope.
+#[inline(always)]
+fn key_of(event: &Event, frames: &Frames, scope: Scope) -> Option<EventId> {
+    let view = frames.view(event);
+    let id = view.id()?;
+    let is_global = scope == Scope::Global || event.shape().has(FLAG_DEDUP);
+    Some(if is_global { EventId(id) } else { scope.key(id, || view.topic_bytes()) })
+}
 
 impl<H: Handler> Worker<H> {
     /// Claims the ids of the burst in one batch; events that lose get their verdict.
     pub(super) fn claim(&mut self, ring: usize, count: usize, now: Nanos) {
         let WorkerSpec { rings, frames, claimer: Some(claimer), .. } = &mut self.spec else { return };
         let Burst { verdicts, tokens, duplicates, may_ask, firsts, dead_lettered, .. } = &mut self.burst;
+        let scope = claimer.scope();
         let ids = rings[ring].peek(0..count).enumerate().filter_map(|(index, event)| {
             let is_wanted = event.topic() & topic_word::DEDUP != 0 || event.shape().has(FLAG_DEDUP);
             let deduplicated = is_wanted && event.shape().has(FLAG_ID);
-            let id = if deduplicated { frames.view(event).id() } else { None };
-            id.map(|id| (index as u32, EventId(id)))
+            let id = if deduplicated { key_of(event, frames, scope) } else { None };
+            id.map(|id| (index as u32, id))
         });
         claimer.claim_each(
             ids,
@@ -50,10 +61,11 @@ impl<H: Handler> Worker<H> {
     #[cold]
     fn retake(&mut self, ring: usize, now: Nanos) {
         let Self { spec: WorkerSpec { rings, frames, claimer: Some(claimer), .. }, burst, .. } = self else { return };
+        let scope = claimer.scope();
         let id_of = |index: u32| {
             let place = index as usize;
             let event = rings[ring].peek(place..place + 1).next()?;
-            Some((EventId(frames.view(event).id()?), event.connection() == REPLAY))
+            Some((key_of(event, frames, scope)?, event.connection() == REPLAY))
         };
         let mut duplicates = std::mem::take(&mut burst.dead_lettered);
         duplicates.retain(|index| {

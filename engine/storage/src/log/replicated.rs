@@ -66,13 +66,19 @@ impl Records for EventRecords {
     }
 
     fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(&EventId)) {
-        let mut rest = records;
-        while let Some((record, behind)) = Prefix::parse(rest).and_then(|prefix| rest.split_at_checked(prefix.bytes)) {
-            if let Some(id) = RecordView::parse(record).and_then(|record| record.event().id()) {
-                each(&id);
-            }
-            rest = behind;
-        }
+        Self::views(records).filter_map(|record| record.event().id()).for_each(|id| each(&id));
+    }
+}
+
+impl EventRecords {
+    /// Returns the records of an entry, in order.
+    pub fn views(mut records: &[u8]) -> impl Iterator<Item = RecordView<'_>> {
+        let next = move || {
+            let (record, behind) = records.split_at_checked(Prefix::parse(records)?.bytes)?;
+            records = behind;
+            Some(record)
+        };
+        std::iter::from_fn(next).filter_map(RecordView::parse)
     }
 }
 

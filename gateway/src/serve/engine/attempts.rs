@@ -1,149 +1,363 @@
-//! Tokens that the engine has not accepted yet.
+//! Authenticates callers before their requests cost anything, without getting the gateway locked out of the engine.
 //!
-//! After too many wrong tokens an engine refuses all new ones from their address for a minute, also right ones. For it, all callers have the
-//! gateway's address. So the gateway itself keeps wrong tokens below what the engine allows by default, and one caller's from being all of them.
+//! After `access.max_auth_failures` wrong tokens an engine refuses all tokens from that address for a minute, and for it all callers have
+//! the gateway's address. So the gateway keeps its failures below the default of 100:
+//!
+//! - Requests with the same token share one check, and its result is remembered.
+//! - Unknown tokens have a budget of failures, of which one network gets only a part. A check in flight counts against both.
+//! - Refused tokens are checked again now and then, because a reload may have added their user. They have a budget of their own, so a
+//!   caller that repeats a wrong token takes nothing from callers with new ones, even at the same address.
 
-use std::collections::{HashMap, HashSet};
-use std::net::IpAddr;
+use std::collections::{HashMap, VecDeque};
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use eventstream_client::Error;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use futures_util::future::BoxFuture;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::{Instant, timeout};
 
 use crate::serve::caller::{Caller, Token};
 use crate::serve::problem::Problem;
 
-/// Wrong tokens within a minute: half of the engine's `access.max_auth_failures`, since one that waits for events shows its token again.
-const WRONG_MAX: usize = 50;
-const WRONG_MAX_FROM_ONE_ADDRESS: u32 = 10;
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
-/// How long a caller waits while others' first tokens are checked.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Tokens to remember. An engine without users accepts any.
-const KNOWN_MAX: usize = 65_536;
+/// The time over which the engine counts failures.
+const WINDOW: Duration = Duration::from_secs(60);
+const FIRST_FAILURES_MAX: usize = 50;
+const FIRST_FAILURES_MAX_OF_ONE_NETWORK: usize = 10;
+const REPEATED_FAILURES_MAX: usize = 25;
+/// A token that was refused more often than this is checked only once in [`REFUSAL_HOLDS`].
+const QUICK_RETRIES: u32 = 3;
+const REFUSAL_HOLDS: Duration = Duration::from_secs(10);
+const REFUSAL_FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
+/// Subscriptions that show the same token at once. All of them fail if it has just been revoked.
+const CONCURRENT_USES_MAX: usize = 4;
+/// Maximum wait for the checks of other requests.
+const WAIT_MAX: Duration = Duration::from_secs(15);
+/// Memory for remembered tokens, and what each takes besides its text. An engine without users accepts any token.
+const KNOWN_BYTES_MAX: usize = 16 << 20;
+const KNOWN_OVERHEAD_BYTES: usize = 256;
 
-pub struct Attempts(Arc<Shared>);
+type Verdict = Result<(), Problem>;
+/// Asks the engine whether it serves clients with this token, or without any.
+type Check = Box<dyn Fn(Option<Token>) -> BoxFuture<'static, Verdict> + Send + Sync>;
 
-struct Shared {
-    room: Arc<Semaphore>,
+pub struct Attempts {
+    check: Check,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    known: HashSet<Token>,
-    wrong: HashMap<IpAddr, u32>,
+    known: HashMap<Option<Token>, Known>,
+    known_bytes: usize,
+    pending: HashMap<Option<Token>, Pending>,
+    /// Oldest first.
+    failures: VecDeque<(Instant, Budget)>,
 }
 
-/// One use of a token.
-pub struct Attempt {
-    shared: Arc<Shared>,
-    caller: Caller,
-    /// Of a token that is not known.
-    room: Option<OwnedSemaphorePermit>,
+/// The engine's last verdict on a token.
+struct Known {
+    verdict: Verdict,
+    checked: Instant,
+    refusal_count: u32,
+    uses: Arc<Semaphore>,
 }
 
-impl Default for Attempts {
-    fn default() -> Self {
-        Self(Arc::new(Shared { room: Arc::new(Semaphore::new(WRONG_MAX)), state: Mutex::default() }))
+/// A check in flight.
+struct Pending {
+    budget: Budget,
+    verdict: watch::Receiver<Option<Verdict>>,
+}
+
+/// The budget that a check counts against if it fails.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Budget {
+    First(IpAddr),
+    Repeated,
+    /// There is no token, so the engine counts nothing.
+    None,
+}
+
+enum Step {
+    Done(Verdict),
+    /// Wait for the check of this token.
+    Await(watch::Receiver<Option<Verdict>>),
+    /// Wait for the check of another token, which holds the rest of the budget.
+    Queue(watch::Receiver<Option<Verdict>>),
+}
+
+/// An IPv6 host usually has all addresses of a /64 network.
+fn network_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from(u128::from(address) & !0 << 64).into(),
+        address => address,
     }
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+fn busy() -> Problem {
+    Problem::busy("the engine is slow to check tokens; try again")
+}
+
+async fn verdict_of(mut check: watch::Receiver<Option<Verdict>>) -> Verdict {
+    let verdict = check.wait_for(Option::is_some).await.ok().and_then(|verdict| verdict.clone());
+    verdict.unwrap_or_else(|| Err(busy()))
 }
 
 impl Attempts {
-    pub async fn begin(&self, caller: &Caller) -> Result<Attempt, Problem> {
-        let shared = self.0.clone();
-        let attempt = |room| Attempt { shared: shared.clone(), caller: caller.clone(), room };
-        let Some(token) = &caller.token else { return Ok(attempt(None)) };
-        let wrong = {
-            let state = shared.lock();
-            if state.known.contains(token) {
-                drop(state);
-                return Ok(attempt(None));
+    pub fn new(check: Check) -> Arc<Self> {
+        Arc::new(Self { check, state: Mutex::default() })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether the engine serves this caller, by its last verdict if there is one.
+    pub async fn authenticate(self: &Arc<Self>, caller: &Caller) -> Verdict {
+        let mut deadline = None;
+        loop {
+            match self.step(caller) {
+                Step::Done(verdict) => return verdict,
+                Step::Await(check) => return verdict_of(check).await,
+                Step::Queue(other) => {
+                    let deadline = *deadline.get_or_insert_with(|| Instant::now() + WAIT_MAX);
+                    let _ = tokio::time::timeout_at(deadline, verdict_of(other)).await.map_err(|_| busy())?;
+                }
             }
-            state.wrong.get(&caller.address).copied().unwrap_or(0)
-        };
-        let refused = || {
-            let message = "there were too many wrong tokens; try again in a minute";
-            Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_attempts", message)
-        };
-        if wrong >= WRONG_MAX_FROM_ONE_ADDRESS {
-            return Err(refused());
         }
-        match tokio::time::timeout(PATIENCE, shared.room.clone().acquire_owned()).await {
-            Ok(Ok(room)) => Ok(attempt(Some(room))),
-            _ => Err(refused()),
+    }
+
+    fn step(self: &Arc<Self>, caller: &Caller) -> Step {
+        let (mut state, token) = (self.lock(), &caller.token);
+        let Some(known) = state.known.get_mut(token) else { return self.step_of_unknown(&mut state, caller) };
+        let (verdict, age) = (known.verdict.clone(), known.checked.elapsed());
+        if verdict.is_ok() {
+            if age >= WINDOW {
+                // In the background, so that a busy token never waits.
+                known.checked = Instant::now();
+                self.check_again(&mut state, token);
+            }
+            return Step::Done(verdict);
         }
+        if token.is_some() && known.refusal_count > QUICK_RETRIES && age < REFUSAL_HOLDS {
+            return Step::Done(verdict);
+        }
+        self.check_again(&mut state, token).map_or(Step::Done(verdict), Step::Await)
+    }
+
+    fn step_of_unknown(self: &Arc<Self>, state: &mut State, caller: &Caller) -> Step {
+        if let Some(pending) = state.pending.get(&caller.token) {
+            return Step::Await(pending.verdict.clone());
+        }
+        if caller.token.is_none() {
+            return Step::Await(self.start(state, None, Budget::None));
+        }
+        let own = Budget::First(network_of(caller.address));
+        let limits: [(&dyn Fn(Budget) -> bool, usize); 2] = [
+            (&|budget| budget == own, FIRST_FAILURES_MAX_OF_ONE_NETWORK),
+            (&|budget| matches!(budget, Budget::First(_)), FIRST_FAILURES_MAX),
+        ];
+        for (counts, most) in limits {
+            if state.used(counts) < most {
+                continue;
+            }
+            return match state.pending.values().find(|pending| counts(pending.budget)) {
+                Some(other) => Step::Queue(other.verdict.clone()),
+                None => {
+                    let message = "there were too many wrong tokens; try again in a minute";
+                    Step::Done(Err(Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_attempts", message)))
+                }
+            };
+        }
+        Step::Await(self.start(state, caller.token.clone(), own))
+    }
+
+    /// Joins or starts a check of a known token. `None`: the budget is used up.
+    fn check_again(
+        self: &Arc<Self>,
+        state: &mut State,
+        token: &Option<Token>,
+    ) -> Option<watch::Receiver<Option<Verdict>>> {
+        if let Some(pending) = state.pending.get(token) {
+            return Some(pending.verdict.clone());
+        }
+        let budget = if token.is_some() { Budget::Repeated } else { Budget::None };
+        let is_allowed = token.is_none() || state.used(&|other| other == budget) < REPEATED_FAILURES_MAX;
+        is_allowed.then(|| self.start(state, token.clone(), budget))
+    }
+
+    /// Starts a check in a task of its own, so that a failure counts even if its caller disconnects.
+    fn start(
+        self: &Arc<Self>,
+        state: &mut State,
+        token: Option<Token>,
+        budget: Budget,
+    ) -> watch::Receiver<Option<Verdict>> {
+        let (sender, receiver) = watch::channel(None);
+        state.pending.insert(token.clone(), Pending { budget, verdict: receiver.clone() });
+        let attempts = self.clone();
+        tokio::spawn(async move {
+            let verdict = (attempts.check)(token.clone()).await;
+            let mut state = attempts.lock();
+            state.pending.remove(&token);
+            state.record(token, &verdict, budget);
+            sender.send_replace(Some(verdict));
+        });
+        receiver
+    }
+
+    /// Returns the refusal, if the engine no longer accepts a token that it did.
+    pub async fn revocation(self: Arc<Self>, token: Option<Token>) -> Option<Problem> {
+        let check = {
+            let mut state = self.lock();
+            if let Some(refusal) = state.refusal(&token) {
+                return Some(refusal);
+            }
+            self.check_again(&mut state, &token)?
+        };
+        verdict_of(check).await.err().filter(Problem::is_unauthenticated)
+    }
+
+    /// Waits until one more connection may show the caller's token. Fails if the token was refused meanwhile.
+    pub async fn admit(&self, token: &Option<Token>) -> Result<Option<OwnedSemaphorePermit>, Problem> {
+        let uses = token.as_ref().and_then(|_| Some(self.lock().known.get(token)?.uses.clone()));
+        let Some(uses) = uses else { return Ok(None) };
+        let permit = timeout(WAIT_MAX, uses.acquire_owned()).await.map_err(|_| busy())?.ok();
+        self.lock().refusal(token).map_or(Ok(permit), Err)
+    }
+
+    /// Records why a connection with this token failed, if the token was the reason.
+    pub fn note(&self, token: &Option<Token>, problem: &Problem) {
+        let mut state = self.lock();
+        // Many requests share one connection, and so one failure.
+        if problem.is_unauthenticated() && state.refusal(token).is_none() {
+            state.record(token.clone(), &Err(problem.clone()), Budget::Repeated);
+        }
+    }
+
+    /// Forgets tokens that were refused long ago.
+    pub fn tidy(&self) {
+        let mut state = self.lock();
+        state.known.retain(|_, known| known.verdict.is_ok() || known.checked.elapsed() < REFUSAL_FORGOTTEN_AFTER);
+        state.known_bytes = state.known.keys().map(bytes_of).sum();
     }
 }
 
-impl Attempt {
-    /// Notes what the engine has said to the token, if anything.
-    pub fn end(self, refusal: Option<&Error>, is_accepted: bool) {
-        let Self { shared, caller: Caller { token: Some(token), address }, room } = self else { return };
-        let mut state = shared.lock();
-        if refusal.is_none() {
-            if is_accepted && room.is_some() {
-                if state.known.len() >= KNOWN_MAX {
-                    state.known.clear();
-                }
-                state.known.insert(token);
-            }
-            return;
+fn bytes_of(token: &Option<Token>) -> usize {
+    KNOWN_OVERHEAD_BYTES + token.as_ref().map_or(0, |token| token.as_str().len())
+}
+
+impl State {
+    /// Counts the recent failures and the checks in flight of some budgets.
+    fn used(&mut self, counts: &dyn Fn(Budget) -> bool) -> usize {
+        while self.failures.pop_front_if(|(at, _)| at.elapsed() >= WINDOW).is_some() {}
+        let failed = self.failures.iter().map(|(_, budget)| *budget);
+        failed.chain(self.pending.values().map(|pending| pending.budget)).filter(|budget| counts(*budget)).count()
+    }
+
+    fn refusal(&self, token: &Option<Token>) -> Option<Problem> {
+        self.known.get(token)?.verdict.clone().err()
+    }
+
+    fn record(&mut self, token: Option<Token>, verdict: &Verdict, budget: Budget) {
+        match verdict {
+            // An engine that cannot be reached says nothing about the token.
+            Err(problem) if !problem.is_unauthenticated() => return,
+            Err(_) if token.is_some() => self.failures.push_back((Instant::now(), budget)),
+            _ => {}
         }
-        state.known.remove(&token);
-        *state.wrong.entry(address).or_default() += 1;
-        drop(state);
-        tokio::spawn(async move {
-            tokio::time::sleep(FORGOTTEN_AFTER).await;
-            drop(room);
-            let mut state = shared.lock();
-            let left = state.wrong.get(&address).map_or(0, |count| count - 1);
-            match left {
-                0 => _ = state.wrong.remove(&address),
-                left => _ = state.wrong.insert(address, left),
+        if !self.known.contains_key(&token) {
+            if self.known_bytes >= KNOWN_BYTES_MAX {
+                self.known.clear();
+                self.known_bytes = 0;
             }
-        });
+            self.known_bytes += bytes_of(&token);
+        }
+        let checked = Instant::now();
+        let new = || Known {
+            verdict: Ok(()),
+            checked,
+            refusal_count: 0,
+            uses: Arc::new(Semaphore::new(CONCURRENT_USES_MAX)),
+        };
+        let known = self.known.entry(token).or_insert_with(new);
+        known.refusal_count = if verdict.is_ok() { 0 } else { known.refusal_count.saturating_add(1) };
+        (known.verdict, known.checked) = (verdict.clone(), checked);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
     use axum::http::HeaderMap;
+    use futures_util::future::join_all;
 
     use super::*;
     use crate::serve::caller::Peer;
 
-    fn caller(token: &str, address: u8) -> Caller {
+    /// An engine that takes a moment, and accepts tokens that start with `right`, or all after a reload.
+    #[derive(Default)]
+    struct Engine {
+        failure_count: AtomicUsize,
+        accepts_all: AtomicBool,
+    }
+
+    fn attempts() -> (Arc<Attempts>, Arc<Engine>) {
+        let engine = Arc::new(Engine::default());
+        let shared = engine.clone();
+        let attempts = Attempts::new(Box::new(move |token| {
+            let engine = shared.clone();
+            Box::pin(async move {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+                if token.unwrap().as_str().starts_with("right") || engine.accepts_all.load(Ordering::Relaxed) {
+                    return Ok(());
+                }
+                engine.failure_count.fetch_add(1, Ordering::Relaxed);
+                Err(Problem::new(StatusCode::UNAUTHORIZED, "auth_failed", ""))
+            })
+        }));
+        (attempts, engine)
+    }
+
+    async fn status(attempts: &Arc<Attempts>, token: String, address: String) -> u16 {
         let mut headers = HeaderMap::new();
         headers.insert("authorization", format!("Bearer {token}").parse().unwrap());
-        Caller::new(&headers, Some(Peer([10, 0, 0, address].into()))).unwrap()
+        let caller = Caller::new(&headers, Some(Peer(address.parse().unwrap()))).unwrap();
+        attempts.authenticate(&caller).await.map_or_else(|problem| problem.status.as_u16(), |()| 200)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn wrong_tokens_lock_out_neither_known_ones_nor_other_addresses() {
-        let attempts = Attempts::default();
-        let refusal = Error::AccessRefused { code: "auth_failed".into(), message: String::new() };
-        attempts.begin(&caller("right", 1)).await.unwrap().end(None, true);
-        for number in 0..WRONG_MAX_FROM_ONE_ADDRESS {
-            attempts.begin(&caller(&number.to_string(), 1)).await.unwrap().end(Some(&refusal), false);
+    async fn a_repeated_wrong_token_locks_out_nobody_and_works_once_its_user_is_added() {
+        let (attempts, engine) = attempts();
+        let ask = |token: String| status(&attempts, token, "10.0.0.1".into());
+        for _ in 0..50 {
+            assert_eq!(join_all((0..100).map(|_| ask("wrong".into()))).await, [401; 100]);
+            tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        assert!(attempts.begin(&caller("new", 1)).await.is_err(), "one address");
-        assert!(attempts.begin(&caller("right", 1)).await.is_ok(), "a known token");
-        for number in WRONG_MAX_FROM_ONE_ADDRESS..WRONG_MAX as u32 {
-            let address = 2 + (number / WRONG_MAX_FROM_ONE_ADDRESS) as u8;
-            attempts.begin(&caller(&number.to_string(), address)).await.unwrap().end(Some(&refusal), false);
+        assert!(engine.failure_count.load(Ordering::Relaxed) <= 10);
+        assert_eq!(join_all((0..100).map(|number| ask(format!("right{number}")))).await, [200; 100]);
+        engine.accepts_all.store(true, Ordering::Relaxed);
+        tokio::time::sleep(REFUSAL_HOLDS).await;
+        assert_eq!(ask("wrong".into()).await, 200);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_wrong_tokens_lock_out_neither_known_ones_nor_other_networks() {
+        let (attempts, engine) = attempts();
+        let ask = |token: &str, address: &str| status(&attempts, token.into(), address.into());
+        assert_eq!(ask("right", "fd00::1").await, 200);
+        join_all((0..200).map(|number| ask(&format!("wrong{number}"), &format!("fd00::{number}")))).await;
+        assert_eq!(engine.failure_count.load(Ordering::Relaxed), FIRST_FAILURES_MAX_OF_ONE_NETWORK);
+        assert_eq!(ask("right1", "fd00::1").await, 429);
+        assert_eq!((ask("right", "fd00::1").await, ask("right1", "10.0.0.1").await), (200, 200));
+        for _ in 0..10 {
+            join_all((0..200).map(|number| ask(&format!("wrong{number}"), &format!("10.0.0.{number}")))).await;
         }
-        assert!(attempts.begin(&caller("new", 99)).await.is_err(), "all addresses");
-        assert!(attempts.begin(&caller("right", 99)).await.is_ok(), "a known token");
-        tokio::time::sleep(FORGOTTEN_AFTER).await;
-        assert!(attempts.begin(&caller("new", 1)).await.is_ok(), "a minute later");
+        assert_eq!(engine.failure_count.load(Ordering::Relaxed), FIRST_FAILURES_MAX + REPEATED_FAILURES_MAX);
+        assert_eq!((ask("right", "10.0.1.1").await, ask("right2", "10.0.1.1").await), (200, 429));
+        tokio::time::sleep(WINDOW).await;
+        assert_eq!(ask("right2", "fd00::1").await, 200);
     }
 }

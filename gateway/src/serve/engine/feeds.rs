@@ -7,8 +7,9 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use axum::http::StatusCode;
 use bytes::Bytes;
-use eventstream_client::{Class, Delivery, Error, Subscription};
+use eventstream_client::{Class, Delivery, Subscription};
 use tokio::sync::OnceCell;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::broadcast::{Receiver, Sender};
@@ -52,12 +53,16 @@ struct Text {
     first: u64,
     count: u64,
     blocks: Bytes,
+    /// Set in the last text: the status of the error that closed the feed.
+    ending: Option<StatusCode>,
 }
 
 /// One caller's place.
 pub struct Listener {
     receiver: Receiver<Text>,
     next: u64,
+    /// The status of the error that closed the feed.
+    pub ending: Option<StatusCode>,
 }
 
 impl Feeds {
@@ -75,7 +80,7 @@ impl Feeds {
 
 impl Engine {
     /// Joins the feed of these topics, or begins it.
-    pub async fn listen(self: &Arc<Self>, caller: &Caller, topics: Topics) -> Result<Listener, Error> {
+    pub async fn listen(self: &Arc<Self>, caller: &Caller, topics: Topics) -> Result<Listener, Problem> {
         let key = (caller.token.clone(), topics);
         loop {
             let cell = self.feeds.lock().entry(key.clone()).or_default().clone();
@@ -90,7 +95,7 @@ impl Engine {
                         engine.feeds.remove(&key, &cell);
                     }
                 });
-                Ok::<_, Error>(feed)
+                Ok::<_, Problem>(feed)
             });
             match begun.await {
                 Ok(feed) => match feed.listener() {
@@ -114,7 +119,7 @@ impl Feed {
     fn listener(&self) -> Option<Listener> {
         let state = self.lock();
         let receiver = state.sender.as_ref()?.subscribe();
-        Some(Listener { receiver, next: state.next })
+        Some(Listener { receiver, next: state.next, ending: None })
     }
 
     /// Until the connection to the engine ends, or nobody listens.
@@ -141,11 +146,12 @@ impl Feed {
                 count += u64::from(matches!(one, Delivery::Event(_)));
                 delivery = Ok(if blocks.len() < TEXT_BYTES { upstream.ready() } else { None });
             }
-            if let Err(error) = delivery {
-                text::append_problem(&mut blocks, &Problem::from(error));
+            if let Err(problem) = delivery {
+                text::append_problem(&mut blocks, &problem);
                 let mut state = self.lock();
-                state.send(blocks, count);
-                state.sender = None;
+                let last = Text { first: state.next, count, blocks: blocks.into(), ending: Some(problem.status) };
+                // An error: nobody listens.
+                let _ = state.sender.take().map(|sender| sender.send(last));
                 return;
             }
             self.lock().send(blocks, count);
@@ -166,7 +172,7 @@ impl State {
     fn send(&mut self, blocks: Vec<u8>, count: u64) {
         if let Some(sender) = self.sender.as_ref().filter(|_| !blocks.is_empty()) {
             // An error: nobody listens.
-            let _ = sender.send(Text { first: self.next, count, blocks: blocks.into() });
+            let _ = sender.send(Text { first: self.next, count, blocks: blocks.into(), ending: None });
         }
         self.next += count;
     }
@@ -175,7 +181,7 @@ impl State {
     fn skip(&mut self, missing: u64) {
         self.next += missing;
         if let Some(sender) = &self.sender {
-            let _ = sender.send(Text { first: self.next, count: 0, blocks: Bytes::new() });
+            let _ = sender.send(Text { first: self.next, count: 0, blocks: Bytes::new(), ending: None });
         }
     }
 }
@@ -190,7 +196,7 @@ impl Listener {
                 Err(RecvError::Closed) => return None,
             };
             let missing = text.first.saturating_sub(self.next);
-            self.next = text.first + text.count;
+            (self.next, self.ending) = (text.first + text.count, text.ending);
             if missing == 0 {
                 return Some(text.blocks);
             }
@@ -209,8 +215,11 @@ mod tests {
     #[tokio::test]
     async fn each_listener_gets_all_events_or_their_number() {
         let mut state = State { sender: Some(Sender::new(TEXTS)), next: 7 };
-        let listen =
-            |state: &State| Listener { receiver: state.sender.as_ref().unwrap().subscribe(), next: state.next };
+        let listen = |state: &State| Listener {
+            receiver: state.sender.as_ref().unwrap().subscribe(),
+            next: state.next,
+            ending: None,
+        };
         let (mut slow, mut quick) = (listen(&state), listen(&state));
         for number in 0..200_u64 {
             state.send(format!("data: {number}\n\n").into_bytes(), 1);

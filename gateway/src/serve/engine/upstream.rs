@@ -2,35 +2,26 @@
 //! does for it what it does for its own clients.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use eventstream_client::{Delivery, Error, Session, Subscription};
-use rustix::net::sockopt;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::ServerName;
+use futures_util::future::BoxFuture;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::timeout;
 
-use crate::config::EngineAddress;
+use super::attempts::Attempts;
+use super::connector::{Node, Stream};
 use crate::serve::caller::Token;
+use crate::serve::problem::Problem;
 
-/// For a subscription to be accepted, with connecting.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for each step of subscribing, and for sending acks.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for the engine to read the last acks and close the connection.
+const FINISH_WITHIN: Duration = Duration::from_secs(5);
 /// Kept by each subscription while it waits. One that is busy reads more at once.
 const READ_BYTES: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
-/// TCP keepalive, after which a peer whose machine is gone counts as such.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
-
-pub struct Connector {
-    /// With TLS, each with the name in its certificate.
-    addresses: Vec<(String, Option<ServerName<'static>>)>,
-    tls: Option<TlsConnector>,
-}
-
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 pub struct Upstream {
     session: Session,
@@ -38,79 +29,68 @@ pub struct Upstream {
     output: Vec<u8>,
     sent: usize,
     buffer: Vec<u8>,
+    token: Option<Token>,
+    attempts: Arc<Attempts>,
+    /// Finds out why the connection has failed. It is kept here, so that `next` can be cancelled.
+    failure: Option<BoxFuture<'static, Problem>>,
 }
 
-/// Makes small frames go out at once, and a connection end when its other side is gone.
-pub fn prepare(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
-    Ok(())
-}
-
-impl Connector {
-    pub fn new(engine: &EngineAddress) -> Result<Self, Error> {
-        let tls = engine.encryption()?.map(TlsConnector::from);
-        let named = |(address, name): (&str, &str)| {
-            let known = tls.as_ref().map(|_| ServerName::try_from(name.to_owned())).transpose();
-            let known =
-                known.map_err(|_| Error::Usage(format!("`{name}` is neither a host name nor an IP address")))?;
-            Ok::<_, Error>((address.to_owned(), known))
-        };
-        let addresses = engine.addresses().map(named).collect::<Result<_, _>>()?;
-        Ok(Self { addresses, tls })
-    }
-
-    async fn connect(&self, address: &str, name: Option<&ServerName<'static>>) -> io::Result<Box<dyn Stream>> {
-        let stream = TcpStream::connect(address).await?;
-        prepare(&stream)?;
-        match self.tls.as_ref().zip(name) {
-            Some((connector, name)) => Ok(Box::new(connector.connect(name.clone(), stream).await?)),
-            None => Ok(Box::new(stream)),
-        }
-    }
-
-    /// Returns when an engine has accepted the subscription. Of a cluster's nodes, only one may serve it.
-    pub async fn subscribe(&self, token: Option<&Token>, subscription: Subscription) -> Result<Upstream, Error> {
-        let mut last = Err(Error::Usage("there is no address".to_owned()));
-        for (address, name) in &self.addresses {
-            last = self.subscribe_at((address, name.as_ref()), token, subscription.clone()).await;
-            if !matches!(last, Err(Error::Socket(_))) {
-                break;
-            }
-        }
-        last
-    }
-
-    async fn subscribe_at(
-        &self,
-        (address, name): (&str, Option<&ServerName<'static>>),
-        token: Option<&Token>,
-        subscription: Subscription,
-    ) -> Result<Upstream, Error> {
-        let session = Session::new(subscription, token.map(Token::as_str))?;
-        let subscribed = async {
-            let stream = self.connect(address, name).await;
-            let stream = stream.map_err(|error| Error::Socket(format!("{address}: {error}")))?;
-            let mut upstream = Upstream { session, stream, output: Vec::new(), sent: 0, buffer: vec![0; READ_BYTES] };
-            while !upstream.session.is_granted() {
-                upstream.exchange().await?;
-            }
-            Ok(upstream)
-        };
-        let late = |_| Err(Error::Socket(format!("{address}: no answer within {PATIENCE:?}")));
-        tokio::time::timeout(PATIENCE, subscribed).await.unwrap_or_else(late)
-    }
+fn broken(error: io::Error) -> Error {
+    Error::Socket(error.to_string())
 }
 
 impl Upstream {
-    /// The next delivery. A caller that waits for something else at the same time loses none.
-    pub async fn next(&mut self) -> Result<Delivery, Error> {
+    /// Returns when the node has accepted the subscription.
+    pub async fn subscribe(
+        node: &Node,
+        attempts: &Arc<Attempts>,
+        token: &Option<Token>,
+        subscription: Subscription,
+    ) -> Result<Self, Problem> {
+        let session = Session::new(subscription, token.as_ref().map(Token::as_str))?;
+        let late = |_| Err(Error::Socket(format!("{}: no answer within {TIMEOUT:?}", node.address)));
+        let greeted = async {
+            let stream = node.connect().await.map_err(|error| Error::Socket(format!("{}: {error}", node.address)))?;
+            let (output, buffer, token, attempts) = (Vec::new(), vec![0; READ_BYTES], token.clone(), attempts.clone());
+            let mut upstream = Self { session, stream, output, sent: 0, buffer, token, attempts, failure: None };
+            upstream.exchange().await.map(|()| upstream)
+        };
+        let greeted = timeout(TIMEOUT, greeted).await.unwrap_or_else(late).map_err(Problem::from);
+        let mut upstream = greeted.inspect_err(|problem| attempts.note(token, problem))?;
+        // The token is sent only in response to the greeting.
+        let _turn = attempts.admit(token).await?;
+        let granted = async {
+            while !upstream.session.is_granted() {
+                upstream.exchange().await?;
+            }
+            Ok(())
+        };
+        let granted = timeout(TIMEOUT, granted).await.unwrap_or_else(|late| Err(broken(late.into())));
+        granted.map_err(Problem::from).inspect_err(|problem| attempts.note(token, problem))?;
+        Ok(upstream)
+    }
+
+    /// The next delivery. A caller that waits for something else at the same time loses none. After an error the subscription is over.
+    pub async fn next(&mut self) -> Result<Delivery, Problem> {
         loop {
+            if let Some(failure) = &mut self.failure {
+                return Err(failure.await);
+            }
             if let Some(delivery) = self.session.next_delivery() {
                 return Ok(delivery);
             }
-            self.exchange().await?;
+            match self.exchange().await.map_err(Problem::from) {
+                Ok(()) => {}
+                // The engine cannot name its reason in the middle of a frame, or to a client that does not read.
+                Err(problem) if problem.is_unreachable() => {
+                    let revocation = self.attempts.clone().revocation(self.token.clone());
+                    self.failure = Some(Box::pin(async { revocation.await.unwrap_or(problem) }));
+                }
+                Err(problem) => {
+                    self.attempts.note(&self.token, &problem);
+                    return Err(problem);
+                }
+            }
         }
     }
 
@@ -119,21 +99,47 @@ impl Upstream {
         self.session.next_delivery()
     }
 
-    /// To say what became of events. The next call of [`next`](Self::next) sends it.
-    pub fn session(&mut self) -> &mut Session {
-        &mut self.session
+    pub fn session(&self) -> &Session {
+        &self.session
+    }
+
+    /// Tells the engine what became of events.
+    pub async fn acknowledge(&mut self, ack: impl FnOnce(&mut Session) -> Result<(), Error>) -> Result<(), Problem> {
+        ack(&mut self.session)?;
+        // If the connection is broken, `next` reports why.
+        let _ = timeout(TIMEOUT, self.send()).await.map_err(|late| broken(late.into()))?;
+        Ok(())
+    }
+
+    /// Closes the connection once the engine has read all acks. Closing a socket with unread events would reset it, and discard them.
+    pub async fn finish(mut self) {
+        let finished = async {
+            self.send().await?;
+            self.stream.shutdown().await?;
+            tokio::io::copy(&mut self.stream, &mut tokio::io::sink()).await
+        };
+        // Events whose acks are lost are delivered again.
+        let _ = timeout(FINISH_WITHIN, finished).await;
+    }
+
+    async fn send(&mut self) -> io::Result<()> {
+        self.output.extend(self.session.take_output());
+        while self.sent < self.output.len() {
+            match self.stream.write(&self.output[self.sent..]).await {
+                Ok(count) => self.sent += count,
+                Err(error) => {
+                    (self.output, self.sent) = (Vec::new(), 0);
+                    return Err(error);
+                }
+            }
+        }
+        (self.output, self.sent) = (Vec::new(), 0);
+        self.stream.flush().await
     }
 
     /// Sends what there is to send, and reads once.
     async fn exchange(&mut self) -> Result<(), Error> {
-        let broken = |error: io::Error| Error::Socket(error.to_string());
-        self.output.extend(self.session.take_output());
-        while self.sent < self.output.len() {
-            self.sent += self.stream.write(&self.output[self.sent..]).await.map_err(broken)?;
-        }
-        self.output = Vec::new();
-        self.sent = 0;
-        self.stream.flush().await.map_err(broken)?;
+        self.send().await.map_err(broken)?;
         let count = self.stream.read(&mut self.buffer).await.map_err(broken)?;
         if count == 0 {
             return Err(Error::Socket("the engine closed the connection".to_owned()));

@@ -64,8 +64,11 @@ pub fn run(options: &DoctorOptions) -> Result<ExitCode, String> {
 /// What the engine would refuse or warn of when it starts.
 fn layout(config: &Config, plan: &Result<Plan, String>) -> Vec<Check> {
     let in_vain = config.warnings().into_iter().map(|warning| {
-        let costs = "what the setting was to bring";
-        Check::advice("configuration", warning, costs).mended_by("remove the key, or set storage.directory")
+        let (costs, remedy) = match warning.contains("has no effect") {
+            true => ("what the setting was to bring", "remove the key, or set storage.directory"),
+            false => ("the protection that the warning describes", "change the configuration as the warning says"),
+        };
+        Check::advice("configuration", warning, costs).mended_by(remedy)
     });
     let mut checks: Vec<Check> = in_vain.collect();
     match plan {

@@ -1,0 +1,93 @@
+//! Applies `dedup.scope` to replicated events.
+//!
+//! Admission and the raft thread must derive the same key from an event, and a record does not say whether it came from a client or an
+//! input. So here the topic decides: all topics of an input with ids share one scope, and every other topic has its own.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use eventstream_cluster::{EventId, Records};
+
+use crate::config::{Config, TopicPattern};
+use crate::dedup::Scope;
+use crate::storage::EventRecords;
+
+/// Derives the keys under which this node remembers the ids of replicated events.
+#[derive(Clone)]
+pub struct IdScope {
+    scope: Scope,
+    /// Inputs with ids at startup: the pattern, and its parts around the sender's address.
+    inputs: Arc<[(TopicPattern, Vec<String>)]>,
+}
+
+impl IdScope {
+    pub fn new(config: &Config) -> Self {
+        let inputs = config.inputs.iter().filter(|input| input.id.is_some());
+        let inputs = inputs.map(|input| (input.topic.clone(), input.topic.around_source(input.port(), &input.name)));
+        Self { scope: config.dedup.id_scope(), inputs: inputs.collect() }
+    }
+
+    pub fn key(&self, id: [u8; 16], topic: &[u8]) -> EventId {
+        let shared_topic = || {
+            let input = self.inputs.iter().find(|(_, parts)| expands_to(parts, topic));
+            input.map_or(topic, |(pattern, _)| pattern.as_str().as_bytes())
+        };
+        self.scope.key(id, shared_topic).0
+    }
+}
+
+/// Returns whether `topic` consists of `parts`, joined by an IP address.
+fn expands_to(parts: &[String], topic: &[u8]) -> bool {
+    let Some((first, others)) = parts.split_first() else { return false };
+    let Some(rest) = topic.strip_prefix(first.as_bytes()) else { return false };
+    let spare_bytes = rest.len().saturating_sub(others.iter().map(String::len).sum());
+    let Some(source_bytes) = spare_bytes.checked_div(others.len()) else { return rest.is_empty() };
+    let source = &rest[..source_bytes];
+    let end = others.iter().try_fold(rest, |rest, part| rest.strip_prefix(source)?.strip_prefix(part.as_bytes()));
+    end.is_some_and(<[u8]>::is_empty) && str::from_utf8(source).is_ok_and(|source| source.parse::<IpAddr>().is_ok())
+}
+
+/// Records whose ids the node sees as keys of their scope.
+pub struct ScopedRecords {
+    pub records: EventRecords,
+    pub scope: IdScope,
+}
+
+impl Records for ScopedRecords {
+    fn place(&self, records: &mut [u8], first: u64, time_ns: u64) {
+        self.records.place(records, first, time_ns);
+    }
+
+    fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(&EventId)) {
+        for record in EventRecords::views(records) {
+            let event = record.event();
+            if let Some(id) = event.id() {
+                each(&self.scope.key(id, event.topic_bytes()));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_topics_of_an_input_share_a_scope() {
+        let scope = |name: &str| {
+            let inputs = "[{udp_port: 7, format: datagram, topic: 'feed/{source}', id: payload}]";
+            IdScope::new(&Config::parse(&format!("dedup: {{scope: {name}}}\ninputs: {inputs}"), "").unwrap())
+        };
+        let (global, by_topic) = (scope("global"), scope("topic"));
+        for (one, other, is_shared) in [
+            ("a", "a", true),
+            ("a", "b", false),
+            ("feed/10.0.0.1", "feed/fd00::1", true),
+            ("feed/10.0.0.1", "feed/mine", false),
+            ("feed/", "feed/10.0.0.1", false),
+        ] {
+            let is_same = |scope: &IdScope| scope.key([1; 16], one.as_bytes()) == scope.key([1; 16], other.as_bytes());
+            assert_eq!((is_same(&global), is_same(&by_topic)), (true, is_shared), "{one}, {other}");
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Quotas: which user created which durable subscription or group.
+//!
+//! Owners are stored beside the positions and not in them, because older versions discard a position that has an unknown field. Those of
+//! this host's names are in the file `subscriptions/owners`, which is written with the positions. The cluster keeps the others in its log.
+//! A name whose owner is not known counts against no quota.
+
+use super::DurableConsumers;
+use super::shared::Positions;
+use super::store::NameKind;
+use crate::storage::StorageError;
+use crate::subscribe::Permissions;
+use crate::subscribe::frames::Refusal;
+
+const KEY_PREFIX: &str = "owner ";
+
+/// Returns the key under which the owner of a name is stored.
+pub(super) fn owner_key(kind: NameKind, name: &str) -> String {
+    format!("{KEY_PREFIX}{} {name}", kind.as_str())
+}
+
+/// Splits the cluster's entries into owners and positions.
+pub(super) fn split_owners(entries: Positions) -> (Vec<(String, String)>, Positions) {
+    let (owners, positions): (Positions, _) = entries.into_iter().partition(|(key, _)| key.starts_with(KEY_PREFIX));
+    (owners.into_iter().filter_map(|(key, user)| Some((key, String::from_utf8(user).ok()?))).collect(), positions)
+}
+
+impl DurableConsumers {
+    /// Refuses a new name if its user has used up its quota.
+    pub(super) fn check_quota(&self, user: Option<&dyn Permissions>) -> Result<(), Refusal> {
+        let Some(user) = user else { return Ok(()) };
+        let owned = self.consumers.values().filter(|consumer| consumer.owner.as_deref() == Some(user.name())).count();
+        let free = self.names_max.saturating_sub(self.consumers.len());
+        let limit = match user.max_durable_names() {
+            Some(most) if owned >= most as usize => "its max_durable_names allows no more",
+            None if owned >= free => "the rest of subscriptions.names is left for other users",
+            _ => return Ok(()),
+        };
+        let message = format!(
+            "user `{}` has created {owned} durable subscriptions and groups, and {limit}; delete an unused one, or raise the user's \
+             max_durable_names",
+            user.name()
+        );
+        Err(Refusal::new("too_many_names", message))
+    }
+
+    /// Assigns stored owners to the names of this host, or to those of the cluster.
+    pub(super) fn restore_owners(&mut self, owners: Vec<(String, String)>, is_shared: bool) {
+        let mut owners: std::collections::HashMap<_, _> = owners.into_iter().collect();
+        for consumer in self.consumers.values_mut().filter(|consumer| consumer.is_shared == is_shared) {
+            consumer.owner = owners.remove(&owner_key(consumer.kind, &consumer.name));
+        }
+    }
+
+    /// Reads the owners of this host's names.
+    pub(super) fn load_owners(&mut self) {
+        match self.store.as_ref().map(|store| store.read_owners()) {
+            Some(Ok(owners)) => self.restore_owners(owners, false),
+            Some(Err(error)) => {
+                tracing::error!(%error, "cannot read the owners of durable subscriptions; they count against no user's quota")
+            }
+            None => {}
+        }
+    }
+
+    /// Writes the owners of this host's names, if they have changed.
+    pub(super) fn save_owners(&mut self) -> Result<(), StorageError> {
+        let Some(store) = self.store.as_ref().filter(|_| self.have_owners_changed) else { return Ok(()) };
+        let own = self.consumers.values().filter(|consumer| !consumer.is_shared);
+        store.write_owners(own.filter_map(|one| Some((owner_key(one.kind, &one.name), one.owner.as_deref()?))))?;
+        self.have_owners_changed = false;
+        Ok(())
+    }
+}

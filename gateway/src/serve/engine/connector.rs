@@ -1,0 +1,130 @@
+//! Opens connections to the engine, and checks tokens over them.
+
+use std::io;
+use std::time::Duration;
+
+use eventstream_client::wire::{self, Header};
+use eventstream_client::{Error, Priority};
+use eventstream_protocol::{HEADER_BYTES, VERSION, control};
+use rustix::net::sockopt;
+use serde_json::{Value, json};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
+
+use crate::config::EngineAddress;
+use crate::serve::caller::Token;
+
+/// Timeout for checking a token at one address, including the connection.
+const CHECK_WITHIN: Duration = Duration::from_secs(10);
+/// The longest request that an engine reads from an unauthenticated client. Its responses are shorter.
+const CONTROL_BYTES_MAX: usize = 4096;
+/// TCP keepalive, after which a peer whose machine is gone counts as such.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+
+pub struct Connector {
+    pub nodes: Vec<Node>,
+}
+
+/// An engine, or one node of a cluster.
+pub struct Node {
+    pub address: String,
+    /// With the name in its certificate.
+    tls: Option<(TlsConnector, ServerName<'static>)>,
+}
+
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+/// Makes small frames go out at once, and a connection end when its other side is gone.
+pub fn prepare(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
+    Ok(())
+}
+
+impl Connector {
+    pub fn new(engine: &EngineAddress) -> Result<Self, Error> {
+        let tls = engine.encryption()?.map(TlsConnector::from);
+        let node = |(address, name): (&str, &str)| {
+            let known = tls.as_ref().map(|_| ServerName::try_from(name.to_owned())).transpose();
+            let known =
+                known.map_err(|_| Error::Usage(format!("`{name}` is neither a host name nor an IP address")))?;
+            Ok::<_, Error>(Node { address: address.to_owned(), tls: tls.clone().zip(known) })
+        };
+        Ok(Self { nodes: engine.addresses().map(node).collect::<Result<_, _>>()? })
+    }
+
+    /// Asks the first engine that responds whether it serves a client with this token.
+    pub async fn check(&self, token: Option<&Token>) -> Result<(), Error> {
+        let mut last = Error::Usage("there is no address".to_owned());
+        for node in &self.nodes {
+            let checked = tokio::time::timeout(CHECK_WITHIN, node.check(token)).await;
+            match checked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+                Ok(verdict) => return verdict,
+                Err(error) => last = Error::Socket(format!("{}: {error}", node.address)),
+            }
+        }
+        Err(last)
+    }
+}
+
+impl Node {
+    pub async fn connect(&self) -> io::Result<Box<dyn Stream>> {
+        let stream = TcpStream::connect(&self.address).await?;
+        prepare(&stream)?;
+        match &self.tls {
+            Some((connector, name)) => Ok(Box::new(connector.connect(name.clone(), stream).await?)),
+            None => Ok(Box::new(stream)),
+        }
+    }
+
+    /// Greets the engine and authenticates, as docs/protocol.md describes. Returns the engine's verdict.
+    async fn check(&self, token: Option<&Token>) -> io::Result<Result<(), Error>> {
+        let refused =
+            |code: &str, message: &str| Ok(Err(Error::AccessRefused { code: code.into(), message: message.into() }));
+        let mut stream = self.connect().await?;
+        let hello = json!({"version": VERSION, "client": "eventstream-gateway"}).to_string();
+        let mut response = request(&mut stream, control::HELLO, &hello).await?;
+        let has_users = response["features"].as_array().is_some_and(|features| features.contains(&json!("auth")));
+        if let Some(token) = token.filter(|_| has_users) {
+            let auth = json!({"token": token.as_str()}).to_string();
+            if auth.len() > CONTROL_BYTES_MAX {
+                return refused("auth_failed", "the token is longer than any that the engine accepts");
+            }
+            response = request(&mut stream, control::AUTH, &auth).await?;
+        }
+        let message = response["message"].as_str().unwrap_or_default();
+        match response["code"].as_str() {
+            Some(code @ ("auth_required" | "auth_failed" | "too_many_attempts")) => refused(code, message),
+            Some(code) => Err(io::Error::other(format!("the engine refuses the connection ({code}): {message}"))),
+            // An engine tells its limits only to clients that it serves.
+            None if response["max_frame"].is_null() => {
+                refused("auth_required", "this engine needs a token: send the header `Authorization: Bearer TOKEN`")
+            }
+            None => Ok(Ok(())),
+        }
+    }
+}
+
+/// Sends a control frame, and returns the payload of the response.
+async fn request(stream: &mut Box<dyn Stream>, topic: &str, payload: &str) -> io::Result<Value> {
+    let (mut frame, header) =
+        (Vec::new(), Header { priority: Priority::Critical, id: None, sent_time_ns: None, flags: 0 });
+    wire::encode(&mut frame, &header, topic, payload.as_bytes()).map_err(io::Error::other)?;
+    stream.write_all(&frame).await?;
+    stream.flush().await?;
+    let not_an_engine =
+        || io::Error::other("the response is not that of an engine; check engine.address and engine.tls");
+    let length = stream.read_u32().await? as usize;
+    if !(HEADER_BYTES..=CONTROL_BYTES_MAX).contains(&length) {
+        return Err(not_an_engine());
+    }
+    frame.resize(length, 0);
+    stream.read_exact(&mut frame).await?;
+    let payload = frame.get(HEADER_BYTES + usize::from(u16::from_be_bytes([frame[1], frame[2]]))..);
+    payload.and_then(|payload| serde_json::from_slice(payload).ok()).ok_or_else(not_an_engine)
+}

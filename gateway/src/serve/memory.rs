@@ -1,0 +1,107 @@
+//! `limits.buffered_bytes`: the memory for requests that are arriving or not answered yet.
+//!
+//! One token gets at most half of it, so that a user with stalled uploads cannot keep the others from publishing.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::caller::{Caller, Token};
+use super::problem::Problem;
+use crate::config::Limits;
+
+pub struct Memory {
+    all: Arc<Semaphore>,
+    token_bytes_max: usize,
+    by_token: Mutex<HashMap<Token, Arc<Semaphore>>>,
+}
+
+/// The memory that one caller may use: that of its token, if it has one, and that of all callers.
+#[derive(Clone)]
+pub struct Allowance([Option<Arc<Semaphore>>; 2]);
+
+/// A part of an allowance, which is returned when this is dropped.
+pub struct Share {
+    allowance: Allowance,
+    permits: [Option<OwnedSemaphorePermit>; 2],
+    uncounted_bytes: usize,
+}
+
+impl Memory {
+    pub fn new(limits: &Limits) -> Self {
+        let token_bytes_max = (limits.buffered_bytes / 2).max(limits.body_bytes).max(limits.payload_bytes);
+        Self { all: Arc::new(Semaphore::new(limits.buffered_bytes)), token_bytes_max, by_token: Mutex::default() }
+    }
+
+    pub fn free_bytes(&self) -> usize {
+        self.all.available_permits()
+    }
+
+    /// Returns the allowance of an authenticated caller.
+    pub fn of(&self, caller: &Caller) -> Allowance {
+        let new = || Arc::new(Semaphore::new(self.token_bytes_max));
+        let own = caller.token.clone().map(|token| self.lock().entry(token).or_insert_with(new).clone());
+        Allowance([own, Some(self.all.clone())])
+    }
+
+    /// Forgets tokens that have no request.
+    pub fn tidy(&self) {
+        self.lock().retain(|_, own| Arc::strong_count(own) > 1);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<Token, Arc<Semaphore>>> {
+        self.by_token.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn exhausted() -> Problem {
+    Problem::busy("other requests fill limits.buffered_bytes, or the half of it that one token may use")
+}
+
+fn missing(permit: &Option<OwnedSemaphorePermit>, bytes: usize) -> u32 {
+    let held = permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+    u32::try_from(bytes.saturating_sub(held)).unwrap_or(u32::MAX)
+}
+
+fn add(permit: &mut Option<OwnedSemaphorePermit>, more: OwnedSemaphorePermit) {
+    match permit {
+        Some(permit) => permit.merge(more),
+        None => *permit = Some(more),
+    }
+}
+
+impl Share {
+    /// Returns an empty share, whose first `uncounted_bytes` take nothing from the allowance.
+    pub fn new(allowance: Allowance, uncounted_bytes: usize) -> Self {
+        Self { allowance, permits: [None, None], uncounted_bytes }
+    }
+
+    /// Grows to `bytes` in total, if there is memory now.
+    pub fn cover(&mut self, bytes: usize) -> Result<(), Problem> {
+        for (pool, permit) in self.allowance.0.iter().zip(&mut self.permits) {
+            if let (Some(pool), count @ 1..) = (pool, missing(permit, bytes.saturating_sub(self.uncounted_bytes))) {
+                add(permit, pool.clone().try_acquire_many_owned(count).map_err(|_| exhausted())?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Grows to `bytes` in total, and waits for memory up to `timeout`.
+    pub async fn reserve(&mut self, bytes: usize, timeout: Duration) -> Result<(), Problem> {
+        let reserved = async {
+            for (pool, permit) in self.allowance.0.iter().zip(&mut self.permits) {
+                if let (Some(pool), count @ 1..) = (pool, missing(permit, bytes.saturating_sub(self.uncounted_bytes))) {
+                    add(permit, pool.clone().acquire_many_owned(count).await.map_err(|_| exhausted())?);
+                }
+            }
+            Ok(())
+        };
+        tokio::time::timeout(timeout, reserved).await.map_err(|_| exhausted())?
+    }
+
+    pub fn release(&mut self) {
+        self.permits = [None, None];
+    }
+}

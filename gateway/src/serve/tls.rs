@@ -1,0 +1,70 @@
+//! The gateway's certificate. A renewed one is used without a restart, unless clients would refuse it.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
+
+use eventstream_tls::{EXPIRES_SOON, Identity, provider};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
+
+use crate::config::Certificate;
+
+pub struct Tls {
+    files: Certificate,
+    current: Mutex<Current>,
+}
+
+struct Current {
+    acceptor: TlsAcceptor,
+    /// The last error or warning, which is not logged again.
+    logged: Option<String>,
+}
+
+impl Tls {
+    pub fn new(files: Certificate) -> Result<Self, String> {
+        let (acceptor, _) = acceptor(&files)?;
+        Ok(Self { files, current: Mutex::new(Current { acceptor, logged: None }) })
+    }
+
+    /// Reads the files again.
+    pub fn renew(&self) {
+        let read = acceptor(&self.files);
+        let mut current = self.lock();
+        let logged = current.logged.take();
+        match read {
+            Ok((acceptor, expires)) => {
+                current.acceptor = acceptor;
+                let left = expires.duration_since(SystemTime::now()).unwrap_or_default();
+                let days = left.as_secs() / 86_400;
+                current.logged = (left < EXPIRES_SOON)
+                    .then(|| format!("listen.tls.certificate_file expires in {days} days, and clients will refuse it: replace the file"));
+                if let Some(warning) = current.logged.as_ref().filter(|_| current.logged != logged) {
+                    tracing::warn!("{warning}");
+                }
+            }
+            Err(error) => {
+                if logged.as_ref() != Some(&error) {
+                    tracing::error!(%error, "cannot use the certificate files; the last good certificate stays in use");
+                }
+                current.logged = Some(error);
+            }
+        }
+    }
+
+    pub fn acceptor(&self) -> TlsAcceptor {
+        self.lock().acceptor.clone()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Current> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn acceptor(files: &Certificate) -> Result<(TlsAcceptor, SystemTime), String> {
+    let Identity { chain, key, expires } = files.load()?;
+    let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let config = builder.and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key));
+    let mut config = config.map_err(|error| format!("listen.tls: {error}"))?;
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok((TlsAcceptor::from(Arc::new(config)), expires))
+}

@@ -1,0 +1,117 @@
+//! Users cannot suppress each other's events, or take each other's durable names.
+
+use std::io::{Read as _, Write as _};
+use std::net::UdpSocket;
+
+use eventstream_client::{Message, Subscription};
+use eventstream_tests::client::{PATIENCE, connect};
+use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::engine_process::{Engine, Setup, count};
+use eventstream_tests::ports;
+use eventstream_tests::users::Users;
+
+use super::{code, endpoint, publisher, subscriber};
+
+const WARNING: &str = "dedup.scope is not";
+
+#[test]
+fn with_topic_scope_an_id_counts_only_in_its_topic_also_after_a_restart() {
+    let users = Users::new();
+    let (shop, viewer) = (users.add("shop", &["--publish", "orders/#"]), users.add("viewer", &["--publish", "mine"]));
+    let is_duplicate = |engine: &Engine, token: &str, topic: &str, id: u8| {
+        let publisher = publisher(&endpoint(engine, token));
+        let receipt = publisher.publish(Message::new(topic, "").id([id; 16])).unwrap();
+        receipt.wait_for(PATIENCE).unwrap().unwrap().is_duplicate
+    };
+    for (scope, is_shared) in [("null", true), ("global", true), ("topic", false)] {
+        let folder = DataFolder::new();
+        let config = users.section("") + &folder.storage("") + &format!("dedup: {{scope: {scope}}}\n");
+        let setup = Setup::default().config(&config);
+        let engine = setup.start();
+        assert!(!is_duplicate(&engine, &viewer, "mine", 1) && !is_duplicate(&engine, &viewer, "mine", 2));
+        assert_eq!(is_duplicate(&engine, &shop, "orders/new", 1), is_shared, "{scope}");
+        assert!(is_duplicate(&engine, &shop, "orders/new", 1), "{scope}");
+        match scope {
+            "null" => assert!(engine.heard(WARNING, PATIENCE).is_some()),
+            _ => assert!(!engine.log().concat().contains(WARNING)),
+        }
+        engine.drain().assert_balanced();
+        if !is_shared {
+            let engine = setup.start();
+            assert!(is_duplicate(&engine, &shop, "orders/new", 1) && !is_duplicate(&engine, &shop, "orders/new", 2));
+            engine.drain().assert_balanced();
+        }
+    }
+}
+
+#[test]
+fn with_topic_scope_the_senders_of_an_input_still_share_its_ids() {
+    let (folder, port) = (DataFolder::new(), ports::reserved());
+    let input = format!("inputs: [{{udp_port: {port}, format: datagram, topic: 'feed/{{source}}', id: payload}}]\n");
+    let setup = Setup::default().config(&(folder.storage("") + "dedup: {scope: topic}\n" + &input));
+    for sources in [&["127.0.0.1:0", "127.0.0.2:0"][..], &["127.0.0.3:0"]] {
+        let engine = setup.start();
+        for source in sources {
+            UdpSocket::bind(source).unwrap().send_to(b"tick", ("127.0.0.1", port)).unwrap();
+        }
+        engine.wait_until("the duplicate", |status| count(status, "/events/duplicate") == 1);
+        let ended = engine.drain();
+        assert_eq!(ended.processed(), sources.len() as u64 - 1);
+        ended.assert_balanced();
+    }
+}
+
+#[test]
+fn a_user_has_a_quota_of_durable_names_that_outlasts_a_restart() {
+    let (users, folder) = (Users::new(), DataFolder::new());
+    let greedy = users.add("greedy", &["--subscribe", "a"]);
+    let limited = users.add("limited", &["--subscribe", "a", "--max-durable-names", "1"]);
+    let setup = Setup::default().config(&(users.section("") + &folder.storage("") + "subscriptions: {names: 6}\n"));
+    let join = |engine: &Engine, token: &str, name: &str| {
+        subscriber(&endpoint(engine, token), Subscription::new("a").group(name)).map(drop)
+    };
+    let engine = setup.start();
+    ["g1", "g2", "g3"].iter().for_each(|name| join(&engine, &greedy, name).unwrap());
+    assert_eq!(code(join(&engine, &greedy, "g4")), "too_many_names");
+    join(&engine, &limited, "l1").unwrap();
+    engine.drain().assert_balanced();
+
+    let engine = setup.start();
+    assert_eq!([&greedy, &limited].map(|token| code(join(&engine, token, "new"))), ["too_many_names"; 2]);
+    engine.ask(&["subscriptions", "delete", "l1"]);
+    join(&engine, &limited, "new").unwrap();
+    join(&engine, &limited, "g1").expect("joining creates no name");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_listed_name_is_for_the_users_who_list_it() {
+    let (users, folder) = (Users::new(), DataFolder::new());
+    let viewer = users.add("viewer", &["--subscribe", "a"]);
+    let billing = users.add("billing", &["--subscribe", "a", "--durable-name", "billing-*"]);
+    let engine = Setup::default().config(&(users.section("") + &folder.storage(""))).start();
+    let subscribe = |token: &str, subscription| subscriber(&endpoint(&engine, token), subscription);
+    let named = |name: &str| Subscription::new("a").durable(name);
+    let _held = subscribe(&billing, named("billing-1")).unwrap();
+    for wanted in [named("billing-1").take_over(), named("billing-2"), Subscription::new("a").group("billing-")] {
+        assert_eq!(code(subscribe(&viewer, wanted)), "not_allowed");
+    }
+
+    let mut open = subscribe(&viewer, named("audit")).unwrap();
+    users.add("auditor", &["--subscribe", "a", "--durable-name", "audit"]);
+    engine.ask(&["reload"]);
+    assert_eq!(code(open.next_within(PATIENCE)), "not_allowed");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn the_admin_port_without_users_answers_only_to_known_hosts() {
+    let engine = Setup::default().admin("hosts: [engine.example]").with_http().start();
+    for (host, status) in [("localhost:1", 200), ("[::1]", 200), ("Engine.example:443", 200), ("other.example", 403)] {
+        let (mut client, mut response) = (connect(engine.http_port()), String::new());
+        client.write_all(format!("GET /report HTTP/1.0\r\nHost: {host}\r\n\r\n").as_bytes()).unwrap();
+        client.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.0 {status} ")), "{host}: {response}");
+    }
+    engine.drain().assert_balanced();
+}

@@ -1,0 +1,35 @@
+//! The scope of ids and the quotas of users hold for replicated topics, under any leader.
+
+use eventstream_client::{Endpoint, Error, Message, Options, Publisher, Subscriber, Subscription};
+use eventstream_tests::client::PATIENCE;
+use eventstream_tests::users::Users;
+
+use super::nodes::Cluster;
+
+#[test]
+fn a_new_leader_knows_the_ids_of_each_topic_and_the_owner_of_each_name() {
+    let users = Users::new();
+    let token = users.add("shop", &["--publish", "orders/#", "--subscribe", "orders/#", "--max-durable-names", "1"]);
+    let cluster = Cluster::with(3, (users.section("") + "dedup: {scope: topic}\n").leak());
+    let addresses = [0, 1, 2].map(|node| format!("127.0.0.1:{}", cluster.engine(node).tcp_port()));
+    let endpoint = Endpoint::new(addresses.join(",")).token(&token);
+    let publisher = Publisher::connect(&endpoint, Options::default()).unwrap();
+    let is_duplicate = |topic: &str| {
+        let receipt = publisher.publish(Message::new(topic, "").id([1; 16])).unwrap();
+        receipt.wait_for(PATIENCE).unwrap().unwrap().is_duplicate
+    };
+    let join =
+        |name| Subscriber::connect(&endpoint, Subscription::new("orders/#").group(name), Some(PATIENCE)).map(drop);
+    is_duplicate("orders/a");
+    join("first").unwrap();
+
+    cluster.let_lead((cluster.leader() + 1) % 3);
+    assert_eq!(["orders/a", "orders/b", "orders/b"].map(is_duplicate), [true, false, true]);
+    let refused = join("second");
+    assert!(
+        matches!(&refused, Err(Error::SubscriptionRefused { code, .. }) if code == "too_many_names"),
+        "{refused:?}"
+    );
+    drop(publisher);
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
