@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::ErrorKind;
 
 use crate::config::{Config, NamedFile, ServeConfig, TlsFiles};
-use crate::{serve, target};
+use crate::target;
 
 #[derive(Default)]
 pub struct Findings {
@@ -34,17 +34,13 @@ impl Findings {
         findings
     }
 
-    pub fn of_serve(config: ServeConfig) -> Self {
+    pub fn of_serve(config: &ServeConfig) -> Self {
         let mut findings = Self::default();
         findings.check_address(&config.engine.address);
-        findings.check_tls("engine", config.engine.tls.as_ref());
-        if let Some(tls) = config.listen.tls
-            && findings.has_files(
-                "listen",
-                [("tls.certificate_file", &*tls.certificate_file), ("tls.key_file", &*tls.key_file)],
-            )
-        {
-            findings.errors.extend(serve::Tls::new(tls).err());
+        findings.check("engine", config.engine.tls.as_ref().map(TlsFiles::check_server_name).transpose());
+        match config.check_files() {
+            Ok(warnings) => findings.warnings.extend(warnings),
+            Err(error) => findings.errors.push(error),
         }
         findings
     }

@@ -156,7 +156,7 @@ fn bridge(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
 fn serve(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     let config = ServeConfig::load(path).map_err(|error| (INVALID, error))?;
     if check.check_config {
-        return report(path, Findings::of_serve(config), check, "valid");
+        return report(path, Findings::of_serve(&config), check, "valid");
     }
     start_log(&config.log);
     let runtime = tokio::runtime::Runtime::new().map_err(|error| (FAILED, format!("cannot start threads: {error}")))?;

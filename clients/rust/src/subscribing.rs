@@ -54,6 +54,8 @@ struct Connection {
     /// The engine's features, as it lists them.
     features: Vec<String>,
     heartbeats: Heartbeats,
+    /// The engine's reason for closing it, if that concerns the client's identity or permissions.
+    denial: Option<Error>,
 }
 
 #[derive(Debug)]
@@ -114,6 +116,10 @@ impl Subscribing {
 
     pub fn streams(&self) -> &(Option<String>, Vec<String>) {
         &self.streams
+    }
+
+    pub fn take_denial(&mut self) -> Option<Error> {
+        self.connection.denial.take()
     }
 
     pub fn log(&self) -> Option<Arc<str>> {
@@ -377,6 +383,7 @@ impl Subscribing {
 
     fn refused(&mut self, error: &Map<String, Value>) -> Result<(), Failure> {
         let (code, message) = wire::code_and_message(error);
+        self.connection.denial = Error::of_denial(&code, &message);
         let Connection { is_greeted, has_authenticated, .. } = self.connection;
         if let Some(failure) = Failure::of_access(&code, &message, is_greeted && has_authenticated) {
             return Err(failure);

@@ -100,6 +100,16 @@ words! {
 }
 
 words! {
+    /// The set of events among which a client's id must be unique.
+    DedupScope {
+        /// All events, whatever their topics.
+        Global = "global",
+        /// The events of one topic.
+        Topic = "topic",
+    }
+}
+
+words! {
     /// Whether a topic's later events may overtake one that waits for a retry.
     TopicOrder {
         /// Later events overtake it.

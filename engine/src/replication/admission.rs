@@ -17,6 +17,7 @@ use eventstream_cluster::transport::{Forwarded, ForwardedEvents};
 use eventstream_cluster::{Claim, EventId, Role};
 
 use super::batch::{EXPIRED, Statuses};
+use super::id_scope::IdScope;
 use super::link::{Lane, NodeLink};
 use super::promise::Answers;
 use crate::acks::{Ack, AckStatus, Ended, FORWARDED};
@@ -42,6 +43,7 @@ pub struct AdmissionSpec {
     pub forwarded: Receiver<ForwardedEvents>,
     pub pool: FramePool,
     pub parser: Parser,
+    pub scope: IdScope,
     /// To the lane's worker.
     pub ring: spsc::Producer<Event>,
     /// From the worker, and from the agent that writes dead letters.
@@ -68,10 +70,11 @@ struct Open {
 }
 
 impl Open {
-    fn id(&self, event: usize) -> Option<EventId> {
+    fn id(&self, event: usize, scope: &IdScope) -> Option<EventId> {
         let (frame, events) = (self.frames.get(event)?, &self.forwarded.as_ref()?.events);
         let body = events.get(frame.offset as usize..(frame.offset + frame.length) as usize)?;
-        FrameView::new(body, frame.shape).id()
+        let view = FrameView::new(body, frame.shape);
+        Some(scope.key(view.id()?, view.topic_bytes()))
     }
 
     fn end(&mut self, event: usize, status: AckStatus) {
@@ -181,7 +184,9 @@ impl Admission {
     fn claim(&mut self, at: usize) {
         let (Some(batch), Some(handle)) = (self.open.get_mut(at), self.spec.node.get()) else { return };
         let mut claiming = Claiming { batch: self.first + at as u64, events: Vec::new(), ids: Vec::new() };
-        for (event, id) in batch.progress.at(Stage::Unclaimed).filter_map(|event| Some((event, batch.id(event)?))) {
+        for (event, id) in
+            batch.progress.at(Stage::Unclaimed).filter_map(|event| Some((event, batch.id(event, &self.spec.scope)?)))
+        {
             claiming.events.push(event as u32);
             claiming.ids.push(id);
         }
@@ -246,7 +251,8 @@ impl Admission {
     /// Lets a batch go back to its node. What is at the worker ends there.
     fn give_up(&mut self, at: usize) {
         let Some(batch) = self.open.get_mut(at) else { return };
-        let claimed = batch.progress.at(Stage::Admitted).filter_map(|event| batch.id(event)).collect();
+        let claimed =
+            batch.progress.at(Stage::Admitted).filter_map(|event| batch.id(event, &self.spec.scope)).collect();
         self.releases.push((batch.progress.term(), claimed));
         let waiting: Vec<usize> =
             batch.progress.at(Stage::Unclaimed).chain(batch.progress.at(Stage::Admitted)).collect();

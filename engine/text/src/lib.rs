@@ -6,9 +6,10 @@
 //! - **Code pages** are never guessed. A caller that has no text without one says where it stands; a user may name the encoding.
 //!
 //! The engine and the gateway also share the [`yaml`] reader, [`units`], the warning about a `*` in a [`topic`], [`escape`] for
-//! terminals, the writer for the [`prometheus`] text format, and the [`http`] helpers.
+//! terminals, the writer for the [`prometheus`] text format, the [`http`] helpers, and the check of the [`host`] header.
 
 pub mod escape;
+pub mod host;
 pub mod http;
 pub mod prometheus;
 pub mod topic;

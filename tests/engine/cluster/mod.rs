@@ -4,6 +4,7 @@ mod clients;
 mod disks;
 mod failovers;
 mod hosts;
+mod isolation;
 mod members;
 mod names;
 mod nodes;
