@@ -8,7 +8,7 @@ use super::words::TopicOrder;
 use super::{Class, Config, Storage, Topic};
 
 /// Keys, and groups of keys, whose changes need no restart: they are read from snapshots that can be swapped.
-const LIVE: [&str; 13] = [
+const LIVE: &[&str] = &[
     "topics",
     "inputs",
     "udp.allow",

@@ -48,6 +48,7 @@ fn expands_to(parts: &[String], topic: &[u8]) -> bool {
 }
 
 /// Records whose ids the node sees as keys of their scope.
+#[derive(Clone)]
 pub struct ScopedRecords {
     pub records: EventRecords,
     pub scope: IdScope,
