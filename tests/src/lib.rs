@@ -19,6 +19,7 @@ pub mod handler;
 pub mod held;
 pub mod http;
 pub mod local;
+pub mod mounted;
 pub mod nats;
 pub mod pipeline;
 pub mod ports;

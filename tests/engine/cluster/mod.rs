@@ -1,5 +1,6 @@
 //! Events of replicated topics are on all nodes, once and in the same order, whatever happens to some of them.
 
+mod chaos;
 mod clients;
 mod disks;
 mod failovers;

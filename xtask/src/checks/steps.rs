@@ -20,6 +20,8 @@ const FUZZ_SECONDS: u32 = 20;
 const CLUSTERS: &str = "1000";
 const CLUSTERS_FULL: &str = "10000";
 
+const CHAOS_TESTS: &str = "cluster::chaos::";
+
 /// Modules of the `system` tests. The step `servers` runs all others.
 const BROWSER_TESTS: [&str; 2] = ["admin_page::", "live_page::"];
 const PACKAGE_TESTS: [&str; 3] = ["package::", "kubernetes::", "releases::"];
@@ -73,6 +75,7 @@ pub const TEST: &[Step] = &[
 
 pub const VERIFY: &[Step] = &[
     step("simulator", "the replicated stream under faults", &[], simulator),
+    step("chaos", "a cluster of real processes under random faults", &[], chaos),
     step("ebpf", "the committed XDP programs against their sources", &[Purpose::Ebpf], ebpf_objects),
     step("models", "the lock-free code under loom and shuttle", &[], models),
     step(
@@ -127,7 +130,7 @@ fn all_tests(context: &Context) -> Result<Outcome> {
     // Nothing is left to do here, unless the lints were skipped.
     build(context, &["--examples"])?;
     // The driver tests are marked as ignored, which `cargo test` would report as skips. The step `vm` runs them.
-    let skips = &["drivers::"];
+    let skips = &["drivers::", CHAOS_TESTS];
     Selection { filters: context.filter.as_deref().as_slice(), skips, ..selection(context, &["--tests"]) }.run()
 }
 
@@ -146,6 +149,14 @@ fn embedding(_: &Context) -> Result<Outcome> {
 fn simulator(context: &Context) -> Result<Outcome> {
     let environment = &[("SEEDS", if context.is_full { CLUSTERS_FULL } else { CLUSTERS })];
     Selection { filters: &["simulator::tests::seeds"], environment, ..selection(context, &["--lib"]) }.run_with_cargo()
+}
+
+/// Runs without nextest, whose timeout 30 seeds would exceed.
+fn chaos(context: &Context) -> Result<Outcome> {
+    const TARGETS: &[&str] = &["--test", "engine"];
+    build(context, TARGETS)?;
+    let environment = &[("CHAOS_SEEDS", if context.is_full { "30" } else { "1" })];
+    Selection { filters: &[CHAOS_TESTS], environment, ..selection(context, TARGETS) }.run_with_cargo()
 }
 
 /// Another compiler produces other bytes, which proves nothing. Its objects then have to pass the same tests.
