@@ -34,7 +34,7 @@ fn commands_reach_the_engine_without_its_variables_and_despite_a_typo() {
     assert!(run(&["reload"]).status.success());
     for typo in ["dedupe: {}", "dedup: {window_ms: 5"] {
         engine.rewrite_config(typo);
-        for command in [&["status"][..], &["subscriptions", "list"], &["dlq", "stats"]] {
+        for command in [&["status"][..], &["subscriptions", "list"], &["state", "get"]] {
             let output = run(command);
             let warnings = text(&output.stderr);
             assert!(output.status.success() && warnings.matches("warning").count() == 1, "{command:?}: {warnings}");
