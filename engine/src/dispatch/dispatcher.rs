@@ -3,9 +3,9 @@
 //! - **Thread**: its runner's. **In**: one MPSC queue. **Out**: one ring for each worker, the dead letter link.
 //! - **Overload**: it never blocks. Events that would pin more than the worker's share of a pool's slots are copied to the spill pool
 //!   of their class. When that pool or the worker's ring is full, datagram events [wait](super::bursts), or are dead-lettered with
-//!   `link_full` if they cannot. TCP agents learn
-//!   which classes hold their share of slots or credits, and read no more events of those; events already on their way stay
-//!   in their slots. For a stalled worker TCP agents do not wait: its events are dead-lettered, too.
+//!   `link_full` if they cannot. TCP agents learn which classes hold their share of slots or credits, and read no more events of
+//!   those; events already on their way stay in their slots. For a stalled worker TCP agents do not wait: its
+//!   events are dead-lettered, too.
 //! - **Invariant**: every event taken is dispatched, dead-lettered or lost, and counted as exactly one of them.
 
 use std::sync::Arc;

@@ -43,7 +43,7 @@ impl DatagramSources {
             let is_replicated = replicated.as_ref().is_some_and(|replicated| replicated.have(topic));
             if is_replicated { Lane::Replicated } else { Lane::Class(class) }
         };
-        intake.with_backpressure(signals, Box::new(lane_of))
+        intake.with_backpressure(signals, Box::new(lane_of), source.role != Role::Udp)
     }
 
     /// Connects the dispatcher's side.

@@ -152,7 +152,10 @@ impl Intake {
     /// Goes on with payloads that had to wait for slots.
     #[cold]
     pub(super) fn resume_split(&mut self) -> usize {
-        self.split.take().map_or(0, |split| self.split_on(split))
+        let events = self.split.take().map_or(0, |split| self.split_on(split));
+        // The next datagram may be another input's, which must not wait for this one's lane.
+        self.take_congested_lane();
+        events
     }
 
     /// Copies payloads into slots and makes events of them, as far as there are slots and room in the queue. Returns their number.

@@ -18,7 +18,8 @@ pub type LaneOf = Box<dyn Fn(u32, Shape, &[u8]) -> Lane + Send>;
 pub(super) struct Throttle {
     signals: Arc<Backpressure>,
     lane_of: LaneOf,
-    queue_depth: mpsc::Depth<Event>,
+    /// Only an RX ring limits its read-ahead. A socket's buffer is separate from the pool.
+    queue_depth: Option<mpsc::Depth<Event>>,
     /// The lane of the last input datagram, if any lane was congested at that time.
     last_lane: Option<Lane>,
 }
@@ -37,14 +38,16 @@ impl Throttle {
     }
 
     pub(super) fn is_far_ahead(&self) -> bool {
-        !self.signals.congested().is_empty() && self.queue_depth.len() >= READ_AHEAD_EVENTS
+        let depth = self.queue_depth.as_ref().filter(|_| !self.signals.congested().is_empty());
+        depth.is_some_and(|depth| depth.len() >= READ_AHEAD_EVENTS)
     }
 }
 
 impl Intake {
     /// Connects a datagram source to its dispatcher's backpressure.
-    pub fn with_backpressure(mut self, signals: Arc<Backpressure>, lane_of: LaneOf) -> Self {
-        self.throttle = Some(Throttle { signals, lane_of, queue_depth: self.queue.depth(), last_lane: None });
+    pub fn with_backpressure(mut self, signals: Arc<Backpressure>, lane_of: LaneOf, is_rx_ring: bool) -> Self {
+        let queue_depth = is_rx_ring.then(|| self.queue.depth());
+        self.throttle = Some(Throttle { signals, lane_of, queue_depth, last_lane: None });
         self
     }
 
