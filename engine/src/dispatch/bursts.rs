@@ -63,7 +63,7 @@ impl Source {
     }
 
     /// Decides whether the source has a burst or an overload.
-    fn evaluate(&mut self, blocking_max_ns: Nanos, is_drain_due: bool, elapsed_ns: Nanos, now: Nanos) {
+    fn evaluate(&mut self, blocking_max_ns: Nanos, is_drain_due: bool, elapsed_ns: Nanos, now: Nanos) -> Backlog {
         if self.is_waiting() {
             self.burst_until = now + BURST_END_NS;
         }
@@ -85,11 +85,11 @@ impl Source {
         } else if now.saturating_sub(self.overloaded_at) >= OVERLOAD_END_NS {
             self.is_overloaded = false;
         }
-        self.signals.set_backlog(match (self.is_overloaded, is_burst) {
+        match (self.is_overloaded, is_burst) {
             (true, _) => Backlog::Overloaded,
             (false, true) => Backlog::Waiting,
             (false, false) => Backlog::Absorbed,
-        });
+        }
     }
 }
 
@@ -105,6 +105,8 @@ pub(super) struct Bursts {
     was_blocked: bool,
     evaluated_at: Nanos,
     draining_since: Option<Nanos>,
+    /// A stall is reported a little longer than it lasts, so that the control thread does not take its last losses for overload.
+    stalled_until: Nanos,
 }
 
 impl Bursts {
@@ -160,12 +162,17 @@ impl Bursts {
         }
     }
 
-    pub fn housekeeping(&mut self, state: State, now: Nanos) {
+    pub fn housekeeping(&mut self, state: State, links: &[Link], now: Nanos) {
+        if links.iter().any(Link::is_stuck) {
+            self.stalled_until = now + OVERLOAD_END_NS;
+        }
+        let least = if now < self.stalled_until { Backlog::Stalled } else { Backlog::Absorbed };
         let elapsed_ns = now.saturating_sub(std::mem::replace(&mut self.evaluated_at, now)).min(TICK_MAX_NS);
         let is_drain_due =
             state == State::Draining && now >= *self.draining_since.get_or_insert(now) + self.limits.drain_ns;
         for source in &mut self.sources {
-            source.evaluate(self.limits.blocking_ns, is_drain_due, elapsed_ns, now);
+            let backlog = source.evaluate(self.limits.blocking_ns, is_drain_due, elapsed_ns, now);
+            source.signals.set_backlog(backlog.max(least));
         }
         self.was_blocked = self.sources.iter().any(|source| source.blocked_ns > 0);
     }

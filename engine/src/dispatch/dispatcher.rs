@@ -460,7 +460,7 @@ impl Agent for Dispatcher {
         }
         self.now = now;
         let router = &mut self.router;
-        router.bursts.housekeeping(router.state.get(), now);
+        router.bursts.housekeeping(router.state.get(), &router.links, now);
         router.bursts.publish_gauge();
         router.spill.iter_mut().for_each(SpillPool::housekeeping);
         router.replicated.iter_mut().for_each(|lane| lane.spill.housekeeping());

@@ -103,7 +103,12 @@ impl Link {
 
     /// Returns whether the ring has events and its worker is completing them, so that waiting will free capacity.
     pub(super) fn is_draining(&self) -> bool {
-        self.spec.producer.occupied() > 0 && self.idle_ns <= self.spec.stall_ns
+        self.spec.producer.occupied() > 0 && !self.is_stuck()
+    }
+
+    /// Returns whether the worker has stalled, or has waited as long for the event log.
+    pub(super) fn is_stuck(&self) -> bool {
+        self.idle_ns > self.spec.stall_ns
     }
 
     /// Returns whether half of the capacity for datagram events is in use.

@@ -76,6 +76,7 @@ fn a_stalled_worker_is_dead_lettered_but_a_suspended_process_is_not() {
         settle_without(&mut pipeline, &["batch-0"]);
     }
     assert_eq!((link_full(&pipeline), pipeline.ledger().events.processed.realtime), (BURST - PIN_LIMIT - COPIES, 1));
+    assert_eq!(pipeline.backpressure(0).backlog(), Backlog::Stalled);
     assert!(pipeline.backpressure(0).congested().is_empty());
     pipeline.finish();
 }

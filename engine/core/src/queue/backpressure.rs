@@ -17,6 +17,8 @@ pub enum Backlog {
     Absorbed,
     /// Datagrams wait for a worker that is making progress.
     Waiting,
+    /// A worker makes no progress. Shedding the events of other workers would not help it.
+    Stalled,
     /// Datagrams can no longer wait.
     Overloaded,
 }
@@ -44,6 +46,7 @@ impl Backpressure {
         match self.backlog.load(Ordering::Relaxed) {
             0 => Backlog::Absorbed,
             1 => Backlog::Waiting,
+            2 => Backlog::Stalled,
             _ => Backlog::Overloaded,
         }
     }

@@ -5,7 +5,7 @@
 //! whatever the load. A state that an operator has set stays until the operator ends it.
 //!
 //! A burst fills queues and pools and raises latency just as an overload does. So these three inputs lead to a harsher state at once only
-//! if datagrams can no longer wait, never while they are waiting, and otherwise after the burst time.
+//! if datagrams can no longer wait, never while they are waiting, and otherwise after the burst time. A stalled worker leads to none.
 
 use crate::config::{Control, Threshold, Thresholds};
 use crate::queue::Backlog;
@@ -123,14 +123,16 @@ impl Controller {
         self.evaluate_backlog(inputs, Backlog::Overloaded, now)
     }
 
-    /// Returns the inputs that may lead to a harsher state: during a burst, only the loss.
+    /// Returns the inputs that may lead to a harsher state: during a burst only the loss, and during a stall none.
     fn discount_burst(&mut self, inputs: &Inputs, backlog: Backlog, now: Nanos) -> Inputs {
         let is_exceeded = entered(inputs, &self.emergency).is_some()
             || (self.state == State::Running && entered(inputs, &self.dropping).is_some());
-        self.exceeded_since = (is_exceeded && backlog != Backlog::Waiting).then(|| self.exceeded_since.unwrap_or(now));
+        self.exceeded_since = (is_exceeded && backlog == Backlog::Absorbed).then(|| self.exceeded_since.unwrap_or(now));
         let is_sustained = self.exceeded_since.is_some_and(|since| now.saturating_sub(since) >= self.burst_ns);
         if is_sustained || backlog == Backlog::Overloaded {
             *inputs
+        } else if backlog == Backlog::Stalled {
+            Inputs::default()
         } else {
             Inputs { loss_per_million: inputs.loss_per_million, ..Inputs::default() }
         }
@@ -255,7 +257,9 @@ mod tests {
             }
             controller.state()
         };
-        use Backlog::{Absorbed, Overloaded, Waiting};
+        use Backlog::{Absorbed, Overloaded, Stalled, Waiting};
+        let losing = Inputs { loss_per_million: 100_000, ..depth(99) };
+        assert_eq!(state_after(&[(1, Stalled), (100, Stalled)], losing), State::Running);
         assert_eq!(state_after(&[(1, Waiting), (100, Waiting)], depth(99)), State::Running);
         assert_eq!(
             state_after(&[(1, Absorbed), (4, Waiting), (5, Absorbed), (9, Absorbed)], depth(99)),
@@ -263,7 +267,7 @@ mod tests {
         );
         assert_eq!(state_after(&[(1, Absorbed), (6, Absorbed)], depth(80)), State::Dropping);
         assert_eq!(state_after(&[(1, Waiting), (1, Overloaded)], depth(99)), State::Emergency);
-        assert_eq!(state_after(&[(1, Waiting)], Inputs { loss_per_million: 100_000, ..depth(99) }), State::Dropping);
+        assert_eq!(state_after(&[(1, Waiting)], losing), State::Dropping);
     }
 
     #[test]
