@@ -40,8 +40,8 @@ pub const GATEWAY: Product = Product {
         "gateway/kafka.yaml",
         "gateway/nats.yaml",
         "gateway/postgres.yaml",
-        "prometheus/gateway-alerts.yaml",
         "gateway/serve.yaml",
+        "prometheus/gateway-alerts.yaml",
     ],
     files: &[("usr/lib/systemd/system/eventstream-gateway-serve.service", "eventstream-gateway-serve.service")],
 };

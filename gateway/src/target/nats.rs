@@ -12,7 +12,7 @@ use async_nats::{ConnectOptions, Event, HeaderMap, header};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::{Failure, Fault, Response, Target, classify, documents, read_secret, tls};
+use super::{Failure, Fault, Response, Target, classify, documents, read_secret};
 use crate::config::NatsTarget;
 use crate::item::Item;
 use crate::template::{Names, Naming};
@@ -90,7 +90,11 @@ pub fn options(config: &NatsTarget) -> Result<ConnectOptions, String> {
         options = options.credentials(&read_secret(path)?).map_err(|error| format!("{}: {error}", path.display()))?;
     }
     if let Some(files) = &config.tls {
-        options = options.tls_client_config(tls::verified(files, true)?).require_tls(true);
+        let tls = files.settings().client_config().map_err(|error| error.to_string())?;
+        options = options.tls_client_config(tls).require_tls(true);
+        if let Some(name) = &files.server_name {
+            options = options.tls_server_name(name);
+        }
     }
     Ok(options)
 }

@@ -1,4 +1,4 @@
-//! TLS settings for targets, whose client libraries can only verify the name of the host that they connect to.
+//! CA certificates for targets, and the levels of verification that PostgreSQL's `sslmode` selects.
 
 use std::path::Path;
 use std::sync::Arc;

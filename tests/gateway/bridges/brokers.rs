@@ -8,7 +8,6 @@ use std::io::{BufRead as _, BufReader, Lines, Write as _};
 use std::process::{Child, ChildStdout, Stdio};
 
 use eventstream_support::process::bound_to_us;
-use eventstream_tests::bridge::TOPICS;
 use eventstream_tests::child;
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
@@ -46,9 +45,9 @@ pub struct Brokers {
 
 impl Brokers {
     /// Runs the calling test again in a child, where this call serves and does not return.
-    pub fn start() -> Self {
+    pub fn start(topics: u64) -> Self {
         if std::env::var_os(CHILD).is_some() {
-            serve();
+            serve(topics);
         }
         let mut command = bound_to_us(std::env::current_exe().unwrap());
         command.args(child::this_test()).env(CHILD, "1");
@@ -101,9 +100,9 @@ fn await_ready(output: &mut Lines<BufReader<ChildStdout>>) -> String {
     output.find_map(|line| Some(line.unwrap().split_once(READY)?.1.to_owned())).expect("the brokers have ended")
 }
 
-fn serve() -> ! {
+fn serve(topics: u64) -> ! {
     let cluster = MockCluster::new(BROKERS).unwrap();
-    for topic in 0..TOPICS {
+    for topic in 0..topics {
         cluster.create_topic(&format!("orders.{topic}"), PARTITIONS, BROKERS).unwrap();
     }
     let ready = || println!("{READY}{}", cluster.bootstrap_servers());

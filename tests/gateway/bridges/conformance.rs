@@ -70,6 +70,6 @@ impl Target for Kafka {
 
 #[test]
 fn kafka_conforms() {
-    let brokers = Brokers::start();
+    let brokers = Brokers::start(TOPICS as u64);
     run(&mut Kafka { consumer: brokers.consumer(TOPICS as u64), brokers, payloads: Vec::new() });
 }

@@ -81,7 +81,7 @@ impl Reader {
 #[test]
 fn kafka_has_every_event_in_order_whatever_fails() {
     let Load { events, kills } = Load::chosen();
-    let mut brokers = Brokers::start();
+    let mut brokers = Brokers::start(TOPICS);
     let reader = Reader::start(&brokers);
     let folder = DataFolder::new();
     let engine = engine(&folder);

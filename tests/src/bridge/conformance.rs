@@ -1,6 +1,7 @@
 //! The conformance suite: the failures that every target must survive. To test a new target, implement [`Target`] and call [`run`].
 
 use std::collections::HashMap;
+use std::ops::Range;
 
 use super::{Gateway, dead_letters, group, publish_to, wait_until};
 use crate::data_folder::DataFolder;
@@ -49,6 +50,8 @@ struct Suite<'a> {
     event_count: usize,
     /// Events that the current engine process has received.
     published_count: u64,
+    /// Events that may overtake each other, because the gateway tries later ones while the target rejects earlier ones.
+    unordered: Range<usize>,
 }
 
 /// Runs all scenarios, one after the other.
@@ -57,15 +60,19 @@ pub fn run(target: &mut dyn Target) {
     let setup = Setup::default().same_tcp_port().config(&folder.storage("fsync: every"));
     let (engine, config) = (setup.start(), target.config());
     let start = |engine: &Engine| Gateway::start(engine, "lanes: 2", &config);
-    let mut suite = Suite { gateway: start(&engine), target, engine, event_count: 0, published_count: 0 };
+    let mut suite =
+        Suite { gateway: start(&engine), target, engine, event_count: 0, published_count: 0, unordered: 0..0 };
     suite.publish(40, 0, None);
     suite.settle("no failure");
 
-    for condition in [Condition::Throttled, Condition::Misconfigured] {
-        suite.fail(condition);
-        suite.target.set(condition, false);
-        suite.settle(&format!("{condition:?}"));
-    }
+    suite.fail(Condition::Throttled);
+    suite.target.set(Condition::Throttled, false);
+    suite.settle("throttling");
+
+    suite.fail(Condition::Misconfigured);
+    suite.unordered = suite.event_count - 40..suite.event_count;
+    suite.target.set(Condition::Misconfigured, false);
+    suite.settle("misconfiguration");
 
     suite.fail(Condition::Down);
     let ended = suite.engine.drain();
@@ -136,7 +143,8 @@ impl Suite<'_> {
         let number = |payload: &String| payload.split(' ').next().unwrap().parse().unwrap();
         let mut numbers: Vec<usize> = self.target.stored().iter().map(number).collect();
         let mut last = HashMap::new();
-        let is_ordered = numbers.iter().all(|number| last.insert(number % TOPICS, *number) < Some(*number));
+        let mut ordered = numbers.iter().filter(|number| !self.unordered.contains(*number));
+        let is_ordered = ordered.all(|number| last.insert(number % TOPICS, *number) < Some(*number));
         assert!(is_ordered || !self.target.keeps_order(), "{scenario}: {numbers:?}");
         numbers.sort_unstable();
         assert_eq!(numbers, (0..self.event_count).collect::<Vec<_>>(), "{scenario}");
