@@ -205,7 +205,7 @@ fn settings_in_vain_are_named() {
 #[test]
 fn tokens_that_cross_a_network_without_tls_are_warned_of() {
     let warnings = |text: &str| parse(text).expect("valid").warnings();
-    let users = "access: {users_file: /u.yaml}\n";
+    let users = "access: {users_file: /u.yaml}\ndedup: {scope: topic}\n";
     let tls = "{cert_file: /c.pem, key_file: /k.pem}";
     let open = format!("listen: {{tcp_address: '::'}}\nadmin: {{address: 10.0.0.1}}\n{users}");
     let found = warnings(&open);

@@ -43,7 +43,7 @@ fn read(path: &Path) -> Result<String, String> {
     let is_binary = decoded.is_err() && bytes.first() == Some(&DER_SEQUENCE);
     let text = decoded.unwrap_or_else(|_| String::from_utf8_lossy(&bytes));
     if is_binary && !text.contains("-----BEGIN") {
-        return Err("is binary (DER or PKCS #12), not PEM: convert it with `openssl x509 -inform der`, `openssl pkey -inform der` or \
+        return Err("is binary (DER or PKCS12), not PEM: convert it with `openssl x509 -inform der`, `openssl pkey -inform der` or \
                     `openssl pkcs12 -nodes`"
             .to_owned());
     }
@@ -57,7 +57,7 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String>
     match CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(list) if !list.is_empty() => Ok(list),
         Ok(_) if text.contains("BEGIN PKCS7") => {
-            Err("is a PKCS #7 bundle: convert it with `openssl pkcs7 -print_certs`".to_owned())
+            Err("is a PKCS7 bundle: convert it with `openssl pkcs7 -print_certs`".to_owned())
         }
         Ok(_) => Err("has no certificate in PEM form (`-----BEGIN CERTIFICATE-----`)".to_owned()),
         Err(error) => Err(format!("is not in PEM form: {error}")),

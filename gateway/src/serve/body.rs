@@ -76,7 +76,11 @@ struct Buffer {
     share: Share,
     limit: Limit,
     /// Why the last write was refused.
-    refusal: Option<Problem>,
+    refusal: Option<Box<Problem>>,
+}
+
+fn not_gzip(error: &io::Error) -> Problem {
+    Problem::invalid(format!("the body is not valid gzip: {error}"))
 }
 
 impl Buffer {
@@ -99,14 +103,14 @@ impl Buffer {
     }
 
     fn explain(&mut self, error: &io::Error) -> Problem {
-        self.refusal.take().unwrap_or_else(|| Problem::invalid(format!("the body is not valid gzip: {error}")))
+        self.refusal.take().map_or_else(|| not_gzip(error), |problem| *problem)
     }
 }
 
 impl Write for Buffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if let Err(problem) = self.admit(bytes.len()) {
-            self.refusal = Some(problem);
+            self.refusal = Some(Box::new(problem));
             return Err(io::ErrorKind::OutOfMemory.into());
         }
         self.rest.write(bytes)
@@ -150,7 +154,7 @@ impl Collector {
             Pieces::Plain(buffer) => buffer,
             Pieces::Gzip { mut decoder, .. } => {
                 decoder.try_finish().map_err(|error| decoder.get_mut().explain(&error))?;
-                decoder.finish().map_err(|error| Problem::invalid(format!("the body is not valid gzip: {error}")))?
+                decoder.finish().map_err(|error| not_gzip(&error))?
             }
         };
         Ok(Held { bytes: if rest.is_empty() { first } else { rest.into() }, share })

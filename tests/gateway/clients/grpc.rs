@@ -208,7 +208,7 @@ fn messages_have_the_limits_of_bodies() {
                 PublishRequest { events: vec![NewEvent { topic: "a".into(), payload: vec![0; payload_bytes] }; count] };
             // The second request has to wait for the memory of the first.
             let mut answers = client.publish(stream::iter([request.clone(), request])).await.unwrap();
-            let both = async { answers.message().await.and(answers.message().await) }.await;
+            let both = answers.message().await.and(answers.message().await);
             assert_eq!(both.map_or_else(|status| status.code(), |_| Code::Ok), code, "{count} of {payload_bytes}");
         }
         let mut calls: Vec<Result<Streaming<SubscribeResponse>, Status>> = Vec::new();

@@ -90,7 +90,7 @@ enum Step {
 /// An IPv6 host usually has all addresses of a /64 network.
 fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from(u128::from(address) & !0 << 64).into(),
+        IpAddr::V6(address) => Ipv6Addr::from(u128::from(address) & (!0 << 64)).into(),
         address => address,
     }
 }
