@@ -67,7 +67,7 @@ fn mount_of<'a>(line: &'a str, controllers: &str) -> Option<(&'a str, PathBuf)> 
         _ => false,
     };
     let mut fields = mount.split(' ').skip(3);
-    Some((fields.next()?, fields.next()?.into())).filter(|_| is_wanted)
+    is_wanted.then_some((fields.next()?, fields.next()?.into()))
 }
 
 /// Checks a CPU quota. Once that is used up, the kernel stops all threads for the rest of its period, which is 100 ms by default.

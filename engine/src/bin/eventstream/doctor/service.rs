@@ -51,7 +51,7 @@ impl Service {
         Self(assignments)
     }
 
-    fn values<'s>(&'s self, key: &str) -> Vec<&'s str> {
+    fn values(&self, key: &str) -> Vec<&str> {
         self.0.iter().filter(|(other, _)| other == key).map(|(_, value)| value.as_str()).collect()
     }
 
