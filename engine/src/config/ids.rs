@@ -149,8 +149,9 @@ fn read_group(s: &mut Section<'_, '_>) -> (InputId, IdOptions) {
     if id == InputId::Payload && (s.has("at") || s.has("bytes")) {
         s.error("payload", "give either `payload: true` or a field with `at` and `bytes`, not both");
     }
+    let scope = s.word("scope", IdScope::Topic);
     let options = IdOptions {
-        scope: Some(s.word("scope", IdScope::Topic)).filter(|_| s.has("scope")),
+        scope: s.has("scope").then_some(scope),
         sequence: s.word("sequence", SequenceFormat::Auto),
         reset: s.boolean("reset", false),
     };
