@@ -107,12 +107,17 @@ fn threaded_napi_is_restored_after_a_rename() {
         let engine = setup().interface(old).start();
         assert!(is_threaded(old));
 
-        // The name returns while the interface is still down, when veth refuses the setting.
+        // The engine notices the rename while the interface is down, when veth refuses the setting.
         rename(old, new);
+        assert_logged(&engine, "no longer exists under this name");
+        up(new);
         assert_logged(&engine, "the interface is gone");
+        assert!(!is_threaded(new), "after the engine has released the interface");
         rename(new, old);
         up(old);
-        engine.wait_until("native XDP", |report| report["queues"][0]["mode"] == "xdp-native-copy");
+        engine.wait_until("native XDP with NAPI threads", |report| {
+            report["queues"][0]["mode"] == "xdp-native-copy" && is_threaded(old)
+        });
 
         rename(old, new);
         up(new);
@@ -122,6 +127,7 @@ fn threaded_napi_is_restored_after_a_rename() {
         let engine = setup().interface(new).start();
         assert!(is_threaded(new));
         rename(new, old);
+        assert_logged(&engine, "no longer exists under this name");
         up(old);
         engine.kill();
         wait_until_not_threaded(old);

@@ -181,6 +181,7 @@ fn a_steered_payload_can_be_located() {
         assert_eq!(payload, UdpPacket::new(OWN_V4, payload.len()).payload, "{name}");
         assert_eq!(packet.u16_be(datagram.udp_at), Some(4_242), "{name}");
         let source: &[u8] = if datagram.is_v6 { &OWN_V6[..15] } else { &[198, 18, 0] };
-        assert_eq!(&packet[datagram.source_at..][..source.len()], source, "{name}");
+        // The cases named "from" replace the usual source address.
+        assert!(name.starts_with("from ") || packet[datagram.source_at..].starts_with(source), "{name}");
     }
 }

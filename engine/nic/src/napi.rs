@@ -98,21 +98,12 @@ impl NapiThreads {
         }
     }
 
-    /// Restores the interface's original setting. Some drivers, such as veth, refuse that while the interface is down.
+    /// Restores the interface's original setting. Some drivers, such as veth, refuse that while the interface is down or has no XDP program.
     pub fn restore(&self) -> io::Result<()> {
         match read_switch(&self.switch) {
             Ok(now) if now != self.before => self.switch.write_all_at(self.before.as_bytes(), 0),
             // Reading fails once the interface has been deleted.
             _ => Ok(()),
-        }
-    }
-
-    /// Stops the shell that restores the setting after a kill. While it runs, it keeps the XDP program attached.
-    pub fn stop_guard(&mut self) {
-        if let Some(mut guard) = self.guard.take() {
-            // Fails only for one that has ended.
-            let _ = guard.kill();
-            let _ = guard.wait();
         }
     }
 
@@ -141,7 +132,11 @@ impl Drop for NapiThreads {
                 "cannot restore the interface's NAPI setting; when it is up, write {} to /sys/class/net/NAME/threaded", self.before
             );
         }
-        self.stop_guard();
+        if let Some(mut guard) = self.guard.take() {
+            // Fails only for one that has ended.
+            let _ = guard.kill();
+            let _ = guard.wait();
+        }
     }
 }
 

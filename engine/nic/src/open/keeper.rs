@@ -16,6 +16,7 @@ use eventstream_core::memory::PoolMemory;
 use super::{NicSetup, QueueMode, bind, hooks, mode};
 use crate::addresses::NetWatch;
 use crate::interface::{Hook, Interface};
+use crate::link_status::LinkStatus;
 use crate::options::{Mode, XdpOptions};
 use crate::program::{SteerProgram, clear_way};
 use crate::renewal::Renewal;
@@ -176,6 +177,12 @@ impl NicSetup {
 
     /// Compares the interface with what it should be, and repairs what it can.
     pub fn keep(&mut self) -> Kept {
+        self.keep_with(|| true)
+    }
+
+    /// Like [`keep`](Self::keep), but calls `restore` before it releases the interface, to undo settings that need the attached program.
+    /// If that returns false for a renamed interface that is down, the release waits until the interface is up.
+    pub fn keep_with(&mut self, restore: impl FnOnce() -> bool) -> Kept {
         let now = Instant::now();
         self.keeper.note_rounds(now);
         if now < self.keeper.next_look || self.keeper.queues.is_empty() {
@@ -190,6 +197,11 @@ impl NicSetup {
         if (self.keeper.is_serving() || has_gone_since)
             && let Some(fault) = self.keeper.fault(program, &self.interface, found.as_ref())
         {
+            let is_renamed_and_down =
+                fault == GONE && LinkStatus::at(self.interface.index).is_ok_and(|link| !link.is_up);
+            if !restore() && is_renamed_and_down {
+                return Kept::default();
+            }
             tracing::warn!(
                 target: LOG_TARGET, interface = %self.interface.name,
                 "{fault}: the kernel socket takes its datagrams until AF_XDP can again"

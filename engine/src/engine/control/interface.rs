@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Guarded, Shared, program};
-use crate::nic::{LinkStatus, NapiThreads, Switch};
+use crate::nic::{NapiThreads, Switch};
 
 const LOG_TARGET: &str = "eventstream::engine::shared::interface";
 
@@ -47,17 +47,14 @@ impl Shared {
                 "cannot tell the XDP program the host's new addresses; it steers by the old ones"
             );
         }
-        if nic.keep().is_back {
+        let restore_napi = || {
+            guarded.napi.take_if(|napi| napi.restore().is_ok());
+            guarded.napi.is_none()
+        };
+        if nic.keep_with(restore_napi).is_back {
             guarded.has_other_napi = !guarded.config.layout.napi_cpus.is_empty();
         }
         if !nic.program.as_ref().is_some_and(|program| program.is_attached()) {
-            // The engine has released the interface, for example after a rename. The guard of the NAPI threads still holds the program.
-            match &mut guarded.napi {
-                Some(napi) if napi.restore().is_ok() => guarded.napi = None,
-                // The program cannot be attached again while the guard holds it. The setting is restored after that, below.
-                Some(napi) if LinkStatus::named(&nic.interface.name).is_ok() => napi.stop_guard(),
-                _ => {}
-            }
             return;
         }
         // Some drivers, veth's among them, refuse the switch while the interface is down, which it mostly is when it returns.
