@@ -103,7 +103,8 @@ impl Results {
             text += difference;
             text += "the logs differ although no disk is corrupt: keep all data directories, and compare them with `eventstream log export`\n";
         } else if is_equal {
-            text += "the logs are equal\n";
+            let ids: Vec<String> = nodes.iter().map(|node| node.member.node.to_string()).collect();
+            text += &format!("the logs are equal on node {}\n", ids.join(", "));
         }
         (text, is_equal && self.difference.is_none())
     }

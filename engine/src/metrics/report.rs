@@ -217,7 +217,7 @@ pub struct ClusterReport {
     /// Corruption in this node's log that it has found and could not repair so far.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub corruption: Vec<String>,
-    /// Why this node takes no part any more.
+    /// Why this node takes no part, or does not vote. A disk fault clears once the node has recovered from it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
 }

@@ -175,11 +175,11 @@ fn a_log_that_lost_its_synced_tail_knows_it_until_it_has_an_entry_of_a_later_ter
     });
 }
 
-/// Writes entries 2 to 41 in several segments, of which all but the last have an index.
+/// Writes entries 2 to 45 in several segments, of which all but the last have an index.
 fn with_indexes(place: Place<'_>) -> Log {
     make(place);
     let mut log = open(place).unwrap().0;
-    for index in 2..42 {
+    for index in 2..46 {
         let before = log.tip();
         log.append(vec![entry(index, 1)], index - 1);
         log.note_applied(&State { tip: before, ..State::default() });
@@ -197,7 +197,7 @@ fn flipped_bits_and_shortened_or_missing_segments_are_repaired() {
             copy.clone_from_disk(&*place());
             spoil(&mut copy);
             let archive = Archive::survey(&copy).unwrap();
-            assert!(!archive.check(&copy, 0..=40, |_, _| true).unwrap().is_empty(), "{what}");
+            assert!(!archive.check(&copy, 0..=44, |_, _| true).unwrap().is_empty(), "{what}");
             archive.create_missing(&mut copy).unwrap();
             for extent in archive.extents() {
                 let repairs = archive.repair(&mut copy, extent.number, &mut |range| Ok(vec![entry(*range.start(), 1)]));
@@ -205,7 +205,7 @@ fn flipped_bits_and_shortened_or_missing_segments_are_repaired() {
             }
             let log = open(&|| Box::new(copy.clone())).unwrap().0;
             assert_eq!((log.tip(), log.is_catching_up()), (tip, false), "{what}");
-            assert!(entries(&log).into_iter().eq((2..42).map(|index| entry(index, 1))), "{what}");
+            assert!(entries(&log).into_iter().eq((2..46).map(|index| entry(index, 1))), "{what}");
         };
         for file in [&files[0], &files[2], files.last().unwrap()] {
             // Not in the last entry, which no other proves to be committed.
@@ -235,7 +235,7 @@ fn retention_works_on_a_full_disk_and_keeps_the_window() {
     assert_eq!(left_after(Retention { bytes: 3000, age_ns: None }, 500), 3);
     assert_eq!(left_after(Retention { bytes: u64::MAX, age_ns: Some(1000) }, 2000), 1);
     disk.fill(false);
-    assert_eq!(open(place).unwrap().0.tip().index, 41);
+    assert_eq!(open(place).unwrap().0.tip().index, 45);
 }
 
 #[test]

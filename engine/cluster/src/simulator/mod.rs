@@ -7,6 +7,7 @@
 //! records   the events that clients send
 //! disk      loses, tears, fills, fails and flips
 //! truth     what is committed, and what must hold of it
+//! checks    compares each node with the truth
 //! machine   a node with its disk and its clock
 //! clients   senders that repeat what is not answered
 //! feeds     events that wait at any node, and their admission at the leader
@@ -17,6 +18,7 @@
 //! healing   the second part
 //! ```
 
+mod checks;
 mod clients;
 mod disk;
 mod faults;

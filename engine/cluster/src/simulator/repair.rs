@@ -8,6 +8,9 @@ impl World<'_> {
     pub fn repair(&mut self, at: usize) -> bool {
         let mut disk = self.machines[at].disk.clone();
         let Ok(archive) = Archive::survey(&disk) else { return false };
+        if archive.create_missing(&mut disk).is_err() {
+            return true;
+        }
         let mut fetch = |range: std::ops::RangeInclusive<u64>| {
             let mut unavailable = Unavailable::Everywhere;
             for machine in self.machines.iter().filter(|machine| machine.id != at as u64 + 1) {

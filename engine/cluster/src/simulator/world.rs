@@ -107,7 +107,7 @@ pub struct World<'p> {
     pub leaving: Option<u64>,
     /// When a change of members was proposed last.
     pub changed_at: u64,
-    is_traced: bool,
+    pub is_traced: bool,
     options: NodeOptions,
     violation: Option<Violation>,
     events: BinaryHeap<Reverse<Scheduled>>,
@@ -472,49 +472,5 @@ impl<'p> World<'p> {
             self.after(delay, Event::JobDone { machine: at, start });
         }
         output.messages.into_iter().for_each(|message| self.send(message));
-    }
-
-    fn check_applied(&mut self, at: usize) -> Result<(), Violation> {
-        let machine = &mut self.machines[at];
-        let Some(node) = &machine.node else { return Ok(()) };
-        let (id, applied) = (machine.id, node.state().tip.index);
-        if node.log().is_catching_up() && !machine.is_flipped {
-            return Err(format!("node {id} takes a whole disk for damaged: it has lost entries"));
-        }
-        if node.is_leader() && self.truth.check_leader(id, node.term())? && self.is_traced {
-            println!("{:>9} node {id} leads in term {}", self.time, node.term());
-        }
-        if machine.checked == applied {
-            return Ok(());
-        }
-        machine.checked = applied;
-        let known = self.truth.state.tip.index;
-        if applied > known {
-            let mut entries = Vec::new();
-            node.log()
-                .walk(known + 1, applied, |head, payload, _| {
-                    entries.push(head.to_entry(payload));
-                    true
-                })
-                .map_err(|error| error.to_string())?;
-            entries.iter().try_for_each(|entry| self.truth.add(entry))?;
-        }
-        self.truth.check(id, node.state())
-    }
-
-    /// Invariant 3: what is answered is durable on a majority.
-    fn check_majority(&mut self, index: u64, term: u64) {
-        if index < self.truth.last_change + 20 && self.truth.last_change > 0 {
-            // Nodes may have different members in mind for a while.
-            return;
-        }
-        let voters = self.truth.state.members.iter().filter(|(_, member)| member.votes).map(|(id, _)| *id);
-        let durable: Vec<bool> = voters
-            .map(|id| self.machines[id as usize - 1].durable)
-            .map(|tip| tip.index >= index && tip.term >= term)
-            .collect();
-        if 2 * durable.iter().filter(|durable| **durable).count() <= durable.len() {
-            self.violated(format!("entry {index} of term {term} was answered and is not durable on a majority"));
-        }
     }
 }
