@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use eventstream::frame::Priority;
 use eventstream_support::debian::Suite;
 use eventstream_support::process::{bound_to_us, capture, terminate, workspace_root};
+use eventstream_tests::certificates::Authority;
 use eventstream_tests::client::{PATIENCE, publish};
 use eventstream_tests::consumer::Consumer;
 use eventstream_tests::data_folder::DataFolder;
@@ -52,6 +53,24 @@ fn start(folder: &DataFolder) -> Engine {
     engine
 }
 
+/// Returns the metrics of both nodes of a cluster with TLS.
+fn cluster_metrics() -> String {
+    let authority = Authority::new();
+    let tls = authority.sign("127.0.0.1").section(&format!("ca_file: {}", authority.file().display()));
+    let nodes = [1, 2].map(|id| format!("{{id: {id}, address: '127.0.0.1:{}'}}", ports::reserved())).join(", ");
+    let folders = [DataFolder::new(), DataFolder::new()];
+    let engines = [1, 2].map(|node| {
+        let cluster = format!("cluster: {{topics: [a], node: {node}, nodes: [{nodes}], {}}}\n", tls.trim_end());
+        Setup::default().with_http().config(&(folders[node - 1].storage("fsync: every") + &cluster)).start()
+    });
+    let served = std::cell::RefCell::new(String::new());
+    engines[0].wait_until("a leader", |_| {
+        served.replace(engines.iter().map(metrics).collect());
+        served.borrow().contains("eventstream_cluster_member_lag_entries{")
+    });
+    served.into_inner()
+}
+
 #[test]
 fn each_alert_fires_when_it_should() {
     let programs = match programs() {
@@ -73,7 +92,7 @@ fn each_alert_fires_when_it_should() {
 fn the_engine_has_every_metric_that_an_alert_names() {
     let folder = DataFolder::new();
     let engine = start(&folder);
-    let served = metrics(&engine);
+    let served = metrics(&engine) + &cluster_metrics();
     let rules = fs::read_to_string(workspace_root().join(ALERTS)).unwrap();
     let words = rules.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
     let named: BTreeSet<&str> = words.filter(|word| word.starts_with("eventstream_")).collect();

@@ -70,8 +70,8 @@ class Positions:
         """Returns the keys to add to `$esc/subscribe`, or to replace there."""
         known = {stream.name: stream.next for stream in self._current if stream.next is not None}
         if not self._is_tagged:
-            starts = ({"epoch": at[0], "offset": at[1], "stream": name or _DEFAULT} for name, at in known.items())
-            return {"start": start for start in starts}
+            starts = [{"epoch": at[0], "offset": at[1], "stream": name or _DEFAULT} for name, at in known.items()]
+            return {"start": starts[0]} if starts else {}
         if self._start and self._parked:
             # The start is a position in another log.
             return {"resume": known, "start": "earliest", "stream": self._start.stream}
