@@ -112,8 +112,8 @@ fn a_reload_says_what_came_of_it() {
     assert_eq!(reload(&config), (0, "configuration reloaded\n".to_owned()));
     let changed = format!("{config}workers: {{realtime: 2}}\n");
     for _ in 0..2 {
-        let wanted = "configuration reloaded only in part; these changes need a restart: workers.realtime\n";
-        assert_eq!(reload(&changed), (1, wanted.to_owned()), "until there was one");
+        let wanted = "configuration reloaded; these changes need a restart: workers.realtime\n";
+        assert_eq!(reload(&changed), (0, wanted.to_owned()), "until there was one");
     }
     let without_topics: String =
         config.lines().filter(|line| !line.starts_with("topics")).map(|line| format!("{line}\n")).collect();

@@ -63,7 +63,7 @@ impl Reloads {
         };
         Ok(match restart.as_slice() {
             [] => "configuration reloaded".to_owned(),
-            keys => format!("configuration reloaded only in part; {NEEDS_RESTART}{}", keys.join(", ")),
+            keys => format!("configuration reloaded; {NEEDS_RESTART}{}", keys.join(", ")),
         })
     }
 }

@@ -3,21 +3,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
+pub use eventstream_tls::provider;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::pem::PemObject as _;
+use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
-use super::read_text;
 use crate::config::TlsFiles;
-
-#[allow(deprecated)] // For the reason, see the client's TLS module.
-pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
-}
 
 /// Returns the CA certificates in a file, or those that the system trusts.
 pub fn authorities(ca_file: Option<&Path>) -> Result<Vec<CertificateDer<'static>>, String> {
@@ -25,13 +19,8 @@ pub fn authorities(ca_file: Option<&Path>) -> Result<Vec<CertificateDer<'static>
         let system = rustls_native_certs::load_native_certs().certs;
         return if system.is_empty() { Err("this system trusts no CA: set ca_file".to_owned()) } else { Ok(system) };
     };
-    let invalid = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(read_text(path)?.as_bytes()).collect();
-    let found = found.map_err(|error| invalid(&error))?;
-    for certificate in &found {
-        RootCertStore::empty().add(certificate.clone()).map_err(|error| invalid(&error))?;
-    }
-    if found.is_empty() { Err(invalid(&"the file has no certificate in PEM format")) } else { Ok(found) }
+    let found = eventstream_tls::authorities(path).and_then(|_| eventstream_tls::certificates(path));
+    found.map_err(|why| format!("{}: {why}", path.display()))
 }
 
 /// Verifies the server's certificate chain and, if `verifies_name`, that it is for `server_name` or else the host.

@@ -73,7 +73,7 @@ fn a_file_with_a_mistake_is_refused_by_its_line_and_changes_nothing() {
 
     // Leaving out the line does not open the engine to everybody.
     engine.rewrite_config("");
-    let reloaded = engine.command(&["reload"]).output().unwrap();
+    let reloaded = engine.command(&["reload", "--strict"]).output().unwrap();
     assert_eq!(reloaded.status.code(), Some(1));
     let said = String::from_utf8(reloaded.stdout).unwrap();
     assert!(said.contains("need a restart: access.users_file"), "{said}");

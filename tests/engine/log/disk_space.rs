@@ -8,10 +8,9 @@ use eventstream::frame::Priority;
 use eventstream_tests::client::{PATIENCE, connect, event};
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::{Ended, Engine, Setup, count};
+use eventstream_tests::mounted::Mounted;
 use eventstream_tests::{binaries, skipped};
 use serde_json::{Value, json};
-
-use super::full_disk::Mounted;
 
 const DISK_MIB: u64 = 16;
 const EVENTS_PER_MIB: u64 = 32;

@@ -1,15 +1,13 @@
 //! A disk on which there is no room, until there is some.
 
-use std::fs::{self, File};
-use std::io::Write as _;
+use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
 use std::sync::atomic::AtomicBool;
 
-use eventstream_support::process::capture;
 use eventstream_tests::client::PATIENCE;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::{Setup, sum};
+use eventstream_tests::mounted::Mounted;
 use eventstream_tests::publisher::{Acknowledged, Publisher};
 use eventstream_tests::skipped;
 
@@ -17,39 +15,8 @@ use super::{Realtime, TOPICS, assert_each_once, config, times_logged};
 
 const DISK_BYTES: usize = 48 << 20;
 /// What the log has room for at first: less than is published.
-const FREE_BYTES: usize = 6 << 20;
+const FREE_BYTES: u64 = 6 << 20;
 const EVENTS_EACH: u64 = 15_000;
-
-/// A file system in memory at a folder. Dropped, it is taken away.
-pub(super) struct Mounted(PathBuf);
-
-impl Mounted {
-    pub(super) fn at(path: PathBuf, bytes: usize) -> Result<Self, String> {
-        fs::create_dir_all(&path).expect("the folder is ours");
-        let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"]).arg(&path);
-        capture(&mut mount).map_err(|error| error.to_string())?;
-        Ok(Self(path))
-    }
-
-    /// A file that leaves so little room.
-    fn fill(&self) -> PathBuf {
-        let path = self.0.join("ballast");
-        File::create(&path)
-            .and_then(|mut file| file.write_all(&vec![1; DISK_BYTES - FREE_BYTES]))
-            .expect("there is room");
-        path
-    }
-}
-
-impl Drop for Mounted {
-    fn drop(&mut self) {
-        // Even where somebody still has a file of it open.
-        if let Err(error) = capture(Command::new("umount").arg("--lazy").arg(&self.0)) {
-            eprintln!("{error}");
-        }
-    }
-}
 
 #[test]
 fn on_a_full_disk_publishers_wait_and_go_on_when_there_is_room() {
@@ -58,7 +25,7 @@ fn on_a_full_disk_publishers_wait_and_go_on_when_there_is_room() {
         Ok(mounted) => mounted,
         Err(why) => return skipped("on_a_full_disk_publishers_wait_and_go_on_when_there_is_room", &why),
     };
-    let ballast = mounted.fill();
+    let ballast = mounted.fill(FREE_BYTES);
     let config = config(&folder, "fsync: always");
     let engine = Setup::default().config(&config).start();
     let (port, never) = (engine.tcp_port(), AtomicBool::new(false));

@@ -59,7 +59,7 @@ fn a_reload_takes_renewed_certificates_and_keeps_connections() {
     drop(connected);
 
     engine.rewrite_config("");
-    let reloaded = engine.command(&["reload"]).output().unwrap();
+    let reloaded = engine.command(&["reload", "--strict"]).output().unwrap();
     assert_eq!(reloaded.status.code(), Some(1));
     let said = String::from_utf8(reloaded.stdout).unwrap();
     assert!(said.contains("need a restart: tls.cert_file, tls.key_file"), "{said}");

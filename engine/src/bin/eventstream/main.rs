@@ -98,12 +98,15 @@ enum Command {
     },
     /// Makes a running engine reload its configuration file, and waits for the result.
     ///
-    /// Exit codes: 0, all changes are applied. 1, the listed changes need a restart, and the others are applied. 2, the engine refused
-    /// the file and keeps its configuration.
+    /// Exit codes: 0, the changes are applied, except for those that are listed as needing a restart. 1, with --strict, there are such
+    /// changes. 2, the engine refused the file and keeps its configuration.
     Reload {
         /// The running engine's configuration file, needed if it sets control.socket.
         #[arg(long)]
         config: Option<PathBuf>,
+        /// Exit with code 1 if a change needs a restart.
+        #[arg(long)]
+        strict: bool,
     },
     /// Reads, checks, exports or imports the event log in a data directory that no engine is using.
     Log {
@@ -146,11 +149,10 @@ fn main() -> ExitCode {
         Command::Status { json, config } => status::run(json, config.as_deref()),
         Command::Top(options) => top::run(&options),
         Command::State { action, config } => state::run(&action, config.as_deref()),
-        Command::Reload { config } => ask(&Request::Reload, config.as_deref()).and_then(|answer| {
+        Command::Reload { config, strict } => ask(&Request::Reload, config.as_deref()).and_then(|answer| {
             let answer = answer.as_str().unwrap_or_default();
             print(answer)?;
-            // `systemctl reload` shows only the exit code.
-            Ok(ExitCode::from(u8::from(ReloadRequest::needs_restart(answer))))
+            Ok(ExitCode::from(u8::from(strict && ReloadRequest::needs_restart(answer))))
         }),
         Command::Log { command } => command.run().map(code),
         Command::Subscriptions { command } => command.run(ask).map(|()| ExitCode::SUCCESS),
