@@ -4,12 +4,11 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
-use std::process::Command;
 
 use eventstream::frame::Priority;
-use eventstream_support::process::capture;
 use eventstream_tests::acks::{Reader, asking, wire_id};
 use eventstream_tests::client::connect;
+use eventstream_tests::mounted::Mounted;
 use eventstream_tests::publisher::DURABLE;
 use eventstream_tests::skipped;
 use serde_json::Value;
@@ -96,26 +95,13 @@ fn a_node_that_lost_its_tail_elects_no_node_that_lacks_it() {
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }
 
-/// A small file system in place of a directory, with its files. Dropped, it is unmounted.
-struct SmallDisk(PathBuf);
-
-impl SmallDisk {
-    fn over(path: PathBuf) -> Result<Self, String> {
-        let read = |file: fs::DirEntry| (file.path(), fs::read(file.path()).unwrap());
-        let files: Vec<_> = fs::read_dir(&path).unwrap().flatten().map(read).collect();
-        let mounted = capture(Command::new("mount").args(["-t", "tmpfs", "-o", "size=9m", "tmpfs"]).arg(&path));
-        mounted.map_err(|error| error.to_string())?;
-        files.into_iter().for_each(|(path, bytes)| fs::write(path, bytes).unwrap());
-        Ok(Self(path))
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        if let Err(error) = capture(Command::new("umount").arg("--lazy").arg(&self.0)) {
-            eprintln!("{error}");
-        }
-    }
+/// Moves a directory's files to a small disk that is mounted over it.
+fn small_disk_over(path: PathBuf) -> Result<Mounted, String> {
+    let read = |file: fs::DirEntry| (file.path(), fs::read(file.path()).unwrap());
+    let files: Vec<_> = fs::read_dir(&path).unwrap().flatten().map(read).collect();
+    let mounted = Mounted::at(path, 9 << 20)?;
+    files.into_iter().for_each(|(path, bytes)| fs::write(path, bytes).unwrap());
+    Ok(mounted)
 }
 
 #[test]
@@ -123,7 +109,7 @@ fn a_full_disk_heals_when_a_reload_lowers_the_retention() {
     const EVENTS: usize = 10_000;
     let mut cluster = Cluster::with(1, "dedup: {window_ms: 1000}\n");
     cluster.drain_one(0).assert_balanced();
-    let _disk = match SmallDisk::over(cluster.directory(0).join("cluster")) {
+    let _disk = match small_disk_over(cluster.directory(0).join("cluster")) {
         Ok(disk) => disk,
         Err(why) => return skipped("a_full_disk_heals_when_a_reload_lowers_the_retention", &why),
     };
