@@ -17,7 +17,6 @@ use crate::disk::{Disk as _, FileDisk};
 use crate::format::{IDENTITY_FILE, Identity, State, first_term};
 use crate::founding::{self, random_number};
 use crate::log::{Log, LogOptions, OpenError};
-use crate::node::apply_to_state;
 
 /// A recovery writes a few small entries, needs no ids, and deletes nothing.
 const OPTIONS: LogOptions =
@@ -71,7 +70,7 @@ impl Survivor {
         let (log, commit) = Log::open(&mut disk, reader, OPTIONS, random_number())?;
         let mut state = log.state_before_window(commit);
         log.walk(state.tip.index + 1, log.tip().index, |head, payload, _| {
-            apply_to_state(&mut state, head.kind, payload);
+            state.apply(head.kind, payload);
             state.tip = head.tip;
             true
         })?;

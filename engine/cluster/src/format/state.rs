@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, ConfState};
 
-use super::Tip;
 use super::fields::{Fields, put_text, put_u32, put_u64, seal, unseal};
+use super::{Kind, Tip};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
@@ -39,6 +39,19 @@ impl State {
     pub fn conf_state(&self) -> ConfState {
         let of = |votes| self.members.iter().filter(move |(_, member)| member.votes == votes).map(|(id, _)| *id);
         ConfState { voters: of(true).collect(), learners: of(false).collect(), ..ConfState::default() }
+    }
+
+    /// Applies an entry, except for its tip.
+    pub fn apply(&mut self, kind: Kind, payload: &[u8]) {
+        match kind {
+            Kind::Members => {
+                if let Some(change) = decode_change(payload) {
+                    self.change_members(&change);
+                }
+            }
+            Kind::Position => self.change_position(payload),
+            Kind::Empty | Kind::Events => {}
+        }
     }
 
     /// Applies a change of members, whose context says where a new one is.

@@ -9,7 +9,6 @@ use crate::disk::{Disk, read_all};
 use crate::format::{
     HEADER_BYTES, Head, Index, SYNCED_FILE, SegmentHeader, SegmentName, Stamp, State, Synced, Tip, epoch_of,
 };
-use crate::node::apply_to_state;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Strictness {
@@ -190,7 +189,7 @@ impl Survey {
         while until.is_none_or(|until| segment.last.index < until) {
             if let Some((head, payload)) = scan.next()?.filter(|(head, _)| follows(&segment.last, head)) {
                 if self.is_tolerant() {
-                    apply_to_state(&mut self.state, head.kind, payload);
+                    self.state.apply(head.kind, payload);
                 }
                 self.add_entry(segment, &head);
                 continue;

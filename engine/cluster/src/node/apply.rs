@@ -3,21 +3,8 @@
 use raft::eraftpb::Entry;
 
 use super::{Node, Records};
-use crate::format::{Kind, Stamp, State, decode_change};
+use crate::format::{Kind, Stamp, decode_change};
 use crate::mend::{Mend, in_place};
-
-/// What an entry does to the state that nodes share.
-pub fn apply_to_state(state: &mut State, kind: Kind, payload: &[u8]) {
-    match kind {
-        Kind::Members => {
-            if let Some(change) = decode_change(payload) {
-                state.change_members(&change);
-            }
-        }
-        Kind::Position => state.change_position(payload),
-        Kind::Empty | Kind::Events => {}
-    }
-}
 
 impl<R: Records> Node<R> {
     pub(super) fn apply(&mut self, committed: Vec<Entry>) {
@@ -29,7 +16,7 @@ impl<R: Records> Node<R> {
     fn apply_one(&mut self, entry: &Entry) {
         let Some(tip) = self.raft.store().tip_at(entry.index) else { return };
         let Stamp { kind, .. } = Stamp::of(entry);
-        apply_to_state(&mut self.state, kind, &entry.data);
+        self.state.apply(kind, &entry.data);
         self.state.tip = tip;
         if kind == Kind::Events {
             let Self { records, ids, lead, .. } = self;

@@ -13,7 +13,6 @@ mod ready;
 mod tests;
 mod view;
 
-pub use apply::apply_to_state;
 pub use lead::{Change, Claim, Place, Refused};
 pub use view::Role;
 
@@ -152,7 +151,7 @@ impl<R: Records> Node<R> {
         let first = state.tip.index + 1;
         let mut states = Vec::new();
         let replayed = log.walk(first, commit, |head, payload, _| {
-            apply::apply_to_state(&mut state, head.kind, payload);
+            state.apply(head.kind, payload);
             state.tip = head.tip;
             if head.events > 0 {
                 records.for_each_id(payload, &mut |id| ids.insert(*id, head.tip.time_ns));

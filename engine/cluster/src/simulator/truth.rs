@@ -7,7 +7,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use super::records;
 use crate::format::{Kind, Stamp, State, Tip};
 use crate::ids::EventId;
-use crate::node::{Place, apply_to_state};
+use crate::node::Place;
 
 /// A broken invariant.
 pub type Violation = String;
@@ -103,7 +103,7 @@ impl Truth {
         if stamp.kind == Kind::Members {
             self.last_change = entry.index;
         }
-        apply_to_state(&mut self.state, stamp.kind, &entry.data);
+        self.state.apply(stamp.kind, &entry.data);
         self.state.tip = tip;
         self.applied.push(tip);
         Ok(())
