@@ -203,7 +203,7 @@ fn members_that_stop_in_turn_delay_few_events_and_lose_none() {
 fn the_only_member_stays_late_while_its_events_become_dead_letters() {
     let folder = DataFolder::new();
     let engine = start(&folder, "");
-    let _hung = Consumer::subscribed(engine.tcp_port(), &group(&json!({"ack_wait_ms": 100, "max_deliveries": 1})));
+    let _hung = Consumer::subscribed(engine.tcp_port(), group(&json!({"ack_wait_ms": 100, "max_deliveries": 1})));
     connect(engine.tcp_port()).write_all(&event(Priority::Medium, "jobs/1", b"")).unwrap();
     engine.wait_until("a late member without lag", |_| {
         let listed: Value = serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();
