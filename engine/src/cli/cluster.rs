@@ -241,7 +241,7 @@ mod tests {
     #[test]
     fn the_status_warns_of_two_voters() {
         let warns = |voters: u64| {
-            let mut nodes: Vec<_> = (1..=3).map(|id| node(id)).collect();
+            let mut nodes: Vec<_> = (1..=3).map(node).collect();
             nodes.iter_mut().for_each(|node| node.member.votes = node.member.node <= voters);
             table(&ClusterOverview { nodes, ..ClusterOverview::default() }).contains("two nodes vote")
         };

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Counter, CounterBlock, DeadLetterReason, InputStream, LostReason, MalformedReason, NO_QUORUM};
+use super::{Counter, CounterBlock, DeadLetterReason, InputFlow, LostReason, MalformedReason, NO_QUORUM};
 use crate::frame::Class;
 
 /// Counts by reason; reasons that never occurred are left out.
@@ -223,66 +223,6 @@ pub struct Stages {
     pub dead_letter_queues: u64,
 }
 
-/// What has come in for one input.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct InputFlow {
-    /// Name of the input, such as `udp-514`.
-    pub name: String,
-    /// Format of the input: `datagram` or `lines`.
-    pub format: String,
-    /// Topic pattern of the input, with its placeholders unexpanded.
-    pub topic: String,
-    /// Absent for TCP, where there are none.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub datagrams: Option<InputDatagrams>,
-    /// Events accepted from the input.
-    pub events: u64,
-    /// Absent unless the input's id is tracked as a sequence number.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub sequence: Option<InputSequence>,
-    /// Messages of a TCP input that were too long or truncated.
-    pub lines_refused: u64,
-    /// Bytes and connections of a TCP input. Absent for UDP.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub stream: Option<InputStream>,
-}
-
-/// Sequence gaps and resets of an input's feed. All inputs of one feed report the same occurrences.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct InputSequence {
-    /// Runs of missing sequence numbers.
-    pub gaps: u64,
-    /// Sequence numbers that were skipped, and that no input of the feed delivered within one second.
-    pub missing: u64,
-    /// Times that a sender started its sequence over.
-    pub resets: u64,
-    /// Messages and gaps that could not be tracked. If this is not zero, `missing` is a lower bound.
-    pub untracked: u64,
-}
-
-impl std::ops::AddAssign for InputSequence {
-    fn add_assign(&mut self, more: Self) {
-        self.gaps += more.gaps;
-        self.missing += more.missing;
-        self.resets += more.resets;
-        self.untracked += more.untracked;
-    }
-}
-
-/// Datagrams of one input. They are part of those in [`Datagrams`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct InputDatagrams {
-    /// Datagrams received for the input, through XDP or a kernel socket.
-    pub received: u64,
-    /// Datagrams that were valid.
-    pub parsed: u64,
-    /// Datagrams rejected as invalid.
-    pub malformed: u64,
-}
-
 /// All tables of one run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -465,14 +405,7 @@ impl Ledger {
             .filter(|(_, left, right)| left != right)
             .map(|(name, left, right)| format!("{name}: {left} is not {right}"))
             .collect();
-        for InputFlow { name, datagrams, .. } in &self.inputs {
-            let Some(InputDatagrams { received, parsed, malformed }) = *datagrams else { continue };
-            if received != parsed + malformed {
-                let sides = format!("{received} is not {}", parsed + malformed);
-                self.imbalances.push(format!("datagrams of input {name} = parsed + malformed: {sides}"));
-            }
-        }
-        self.imbalances.extend(self.inputs.iter().filter_map(|input| input.stream?.imbalance(&input.name)));
+        self.imbalances.extend(self.inputs.iter().filter_map(InputFlow::imbalance));
         if self.events.in_flight > 0 {
             self.imbalances.push(format!("{} events are still in flight", self.events.in_flight));
         }

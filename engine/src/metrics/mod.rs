@@ -2,7 +2,7 @@
 //!
 //! The control thread builds both from the counters that the data threads publish.
 
-mod input_stream;
+mod inputs;
 mod latency;
 mod ledger;
 mod report;
@@ -11,11 +11,10 @@ mod report;
 pub use eventstream_core::counters::{Counter, CounterBlock, Counters, Histogram};
 pub use eventstream_core::counters::{DeadLetterReason, LatencySummary, LostReason, MalformedReason, NO_QUORUM};
 pub use eventstream_storage::DiskTrouble;
-pub use input_stream::InputStream;
+pub use inputs::{InputDatagrams, InputFlow, InputSequence, InputStream};
 pub use latency::{Latencies, Rx, Span, Spans};
 pub use ledger::{
-    Acks, ByReason, Datagrams, DeadLetters, Events, InputDatagrams, InputFlow, InputSequence, KernelDrops, Ledger,
-    Processed, Subscriptions, TcpFrames, Totals,
+    Acks, ByReason, Datagrams, DeadLetters, Events, KernelDrops, Ledger, Processed, Subscriptions, TcpFrames, Totals,
 };
 pub use report::{
     ClusterMember, ClusterReport, ClusterTrouble, DedupLevels, FrameLevels, IngestReport, InterfaceReport,

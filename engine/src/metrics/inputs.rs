@@ -1,0 +1,104 @@
+//! The ledger's counts for each input.
+
+use serde::{Deserialize, Serialize};
+
+/// Counts of one input.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct InputFlow {
+    /// Name of the input, such as `udp-514`.
+    pub name: String,
+    /// Format of the input: `datagram` or `lines`.
+    pub format: String,
+    /// Topic pattern of the input, with its placeholders unexpanded.
+    pub topic: String,
+    /// Absent for TCP, where there are none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub datagrams: Option<InputDatagrams>,
+    /// Events accepted from the input.
+    pub events: u64,
+    /// Absent unless the input's id is tracked as a sequence number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<InputSequence>,
+    /// Messages of a TCP input that were too long or truncated.
+    pub lines_refused: u64,
+    /// Bytes and connections of a TCP input. Absent for UDP.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stream: Option<InputStream>,
+}
+
+impl InputFlow {
+    /// Describes the input's equation if it does not hold.
+    pub(super) fn imbalance(&self) -> Option<String> {
+        let (unit, terms, left, right) = match (self.datagrams, self.stream) {
+            (Some(counts), _) => ("datagrams", "parsed + malformed", counts.received, counts.parsed + counts.malformed),
+            (None, Some(counts)) => {
+                ("bytes", "events + framing + refused + buffered", counts.received_bytes, counts.accounted_bytes())
+            }
+            (None, None) => return None,
+        };
+        (left != right).then(|| format!("{unit} of input {} = {terms}: {left} is not {right}", self.name))
+    }
+}
+
+/// Sequence gaps and resets of an input's feed. All inputs of one feed report the same occurrences.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct InputSequence {
+    /// Runs of missing sequence numbers.
+    pub gaps: u64,
+    /// Sequence numbers that were skipped, and that no input of the feed delivered within one second.
+    pub missing: u64,
+    /// Times that a sender started its sequence over.
+    pub resets: u64,
+    /// Messages and gaps that could not be tracked. If this is not zero, `missing` is a lower bound.
+    pub untracked: u64,
+}
+
+impl std::ops::AddAssign for InputSequence {
+    fn add_assign(&mut self, more: Self) {
+        self.gaps += more.gaps;
+        self.missing += more.missing;
+        self.resets += more.resets;
+        self.untracked += more.untracked;
+    }
+}
+
+/// Datagrams of one input. They are part of those in [`Datagrams`](super::Datagrams).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct InputDatagrams {
+    /// Datagrams received for the input, through XDP or a kernel socket.
+    pub received: u64,
+    /// Datagrams that were valid.
+    pub parsed: u64,
+    /// Datagrams rejected as invalid.
+    pub malformed: u64,
+}
+
+/// Bytes and connections of one TCP input. Bytes are counted after decryption, and without PROXY headers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct InputStream {
+    /// Bytes read from all connections.
+    pub received_bytes: u64,
+    /// Bytes in the payloads of accepted events.
+    pub event_bytes: u64,
+    /// Bytes of delimiters, octet counts and empty lines.
+    pub framing_bytes: u64,
+    /// Bytes of refused messages and refused connections.
+    pub refused_bytes: u64,
+    /// Bytes that wait for the rest of their message, or for capacity in the pipeline.
+    pub buffered_bytes: u64,
+    /// Connections refused because of their address, their handshake, their framing or a limit.
+    pub connections_refused: u64,
+    /// Connections that their sender did not close normally. The sender may have lost messages that were in flight.
+    pub connections_interrupted: u64,
+}
+
+impl InputStream {
+    /// Returns the sum that must equal `received_bytes`.
+    pub(crate) fn accounted_bytes(&self) -> u64 {
+        self.event_bytes + self.framing_bytes + self.refused_bytes + self.buffered_bytes
+    }
+}
