@@ -14,6 +14,8 @@ use super::link::NodeLink;
 use crate::memory::off_data_path;
 use crate::metrics::{ClusterReport, ClusterTrouble};
 
+const LOG_TARGET: &str = "eventstream::cluster::health";
+
 /// Time without progress after which a node counts as stalled. Raft ticks at least every 1.2 s.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 
@@ -47,9 +49,9 @@ impl Health {
         if self.is_stalled.swap(is_stalled, Ordering::Relaxed) != is_stalled {
             off_data_path(|| match is_stalled {
                 true => {
-                    tracing::warn!(applied, last = status.last, "the replicated log makes no progress on this node")
+                    tracing::warn!(target: LOG_TARGET, applied, last = status.last, "the replicated log makes no progress on this node")
                 }
-                false => tracing::info!("the replicated log is no longer stalled on this node"),
+                false => tracing::info!(target: LOG_TARGET, "the replicated log is no longer stalled on this node"),
             });
         }
     }

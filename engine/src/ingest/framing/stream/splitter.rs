@@ -170,14 +170,16 @@ impl Splitter {
         let rest = &bytes[nul + 1..];
         rest.is_empty()
             || has_priority(rest)
+            || is_priority_prefix(rest)
+            // GELF sends JSON objects, which never contain a NUL.
+            || (bytes[0] == b'{' && rest[0] == b'{')
             || (line_end.is_none() && (rest.ends_with(b"\0") || bytes.len() >= DELIMITED_BYTES_MAX))
     }
 
     /// Returns whether the last bytes of a stream are the start of an octet count rather than a line.
     fn is_truncated_count(&self, bytes: &[u8]) -> bool {
         match octet_count(bytes).map(|payload| &bytes[payload.start..]) {
-            Some([b'<', digits @ ..]) => digits.len() <= 3 && digits.iter().all(u8::is_ascii_digit),
-            Some(rest) => self.was_counted && rest.is_empty(),
+            Some(rest) => is_priority_prefix(rest) || (self.was_counted && rest.is_empty()),
             None => self.was_counted && is_count_prefix(bytes),
         }
     }
@@ -252,6 +254,10 @@ fn has_priority(bytes: &[u8]) -> bool {
         }
         _ => false,
     }
+}
+
+fn is_priority_prefix(bytes: &[u8]) -> bool {
+    matches!(bytes, [b'<', digits @ ..] if digits.len() <= 3 && digits.iter().all(u8::is_ascii_digit))
 }
 
 /// Returns the bytes before the second line that starts a syslog message.

@@ -181,7 +181,10 @@ fn a_truncated_message_is_refused() {
         assert_split(Framing::Auto, &format!("4 <1>a{tail}"), &["<1>a"], 1);
         assert_split(Framing::OctetCount, &format!("1 a\r\n{tail}"), &["a"], 1);
     }
-    assert_split(Framing::Auto, "<1>a\0<1>b", &["<1>a"], 1);
+    for tail in ["<", "<1", "<1>b"] {
+        assert_split(Framing::Auto, &format!("<1>a\0{tail}"), &["<1>a"], 1);
+    }
+    assert_split(Framing::Auto, "{}\0{\"a", &["{}"], 1);
     for ending in [Ending::Reset, Ending::Stop] {
         let (messages, flow) = transfer(Framing::Auto, &[b"one\ntwo"], ending, 1_000);
         assert_eq!((texts(&messages), flow.lines_refused), (vec!["one"], 1));
