@@ -64,7 +64,7 @@ fn log_commands_do_not_import_into_the_replicated_stream() {
     for (arguments, code, words) in [
         (&["import", "--stream", "replicated"][..], 2, "only the cluster appends to stream replicated"),
         (&["import", "--stream", "other"], 0, "is not replicated"),
-        (&["export"], 0, "leaving out: replicated"),
+        (&["export"], 0, "leaving out: other, replicated"),
     ] {
         let (ended, text) = outcome(cluster.log_command(0, arguments));
         assert!(ended == Some(code) && text.contains(words), "{arguments:?}: {ended:?}, {text}");
