@@ -211,3 +211,20 @@ fn a_sender_over_the_connection_limit_is_counted_and_not_read() {
     ended.assert_balanced();
     assert_eq!((stream(&ended.report, "received_bytes"), stream(&ended.report, "connections_refused")), (6, 1));
 }
+
+/// A connection uses up its budget while it has buffered frames, and the sender's window fills in the meantime.
+#[test]
+fn senders_that_fill_their_windows_are_read_to_the_end() {
+    const SENDERS: u64 = 10;
+    const LINES: usize = 300;
+    let [port] = free_ports();
+    let engine = Setup::default().config(&config(port, "")).start();
+    let lines = [&[b'x'; 9_999][..], b"\n"].concat().repeat(LINES);
+    for sender in 1..=SENDERS {
+        let mut socket = send(3, port, b"");
+        socket.set_write_timeout(Some(PATIENCE)).unwrap();
+        socket.write_all(&lines).unwrap();
+        super::wait_for_events(&engine, &format!("tcp-{port}"), sender * LINES as u64);
+    }
+    engine.drain().assert_balanced();
+}

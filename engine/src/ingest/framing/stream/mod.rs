@@ -57,8 +57,9 @@ pub(crate) struct Lines {
     end: End,
     /// `read` holds no complete message.
     needs_bytes: bool,
-    /// The last read emptied the socket.
+    /// The last `receive` emptied the socket.
     is_dry: bool,
+    has_received: bool,
     /// After [`Self::stop`], the number of bytes that may still be read.
     left_bytes: Option<usize>,
     /// Number and payload size of the messages that have become frames, but not yet events.
@@ -81,6 +82,7 @@ impl Lines {
             end: End::Open,
             needs_bytes: true,
             is_dry: false,
+            has_received: false,
             left_bytes: None,
             pending_count: 0,
             pending_bytes: 0,
@@ -119,6 +121,8 @@ impl Lines {
 
     /// Reads frames, like a non-blocking `recv`. A connection that fails ends like one that is closed.
     pub(crate) fn receive(&mut self, socket: &OwnedFd, into: &mut [u8], flags: RecvFlags) -> Result<usize, Errno> {
+        // Bytes may have arrived since the last call, and epoll reports them only once.
+        self.is_dry = false;
         loop {
             let frames = self.frames.filled();
             if !frames.is_empty() {
@@ -178,6 +182,7 @@ impl Lines {
         self.totals().received_bytes.fetch_add(count as u64, Relaxed);
         self.left_bytes = self.left_bytes.map(|left| left - count);
         self.is_dry = count < want;
+        self.has_received |= count > 0;
         match received {
             Ok(0) if self.relay.as_ref().is_none_or(|relay| relay.is_closed_normally()) => self.end = End::Closed,
             Ok(1..) | Err(Errno::INTR) if want > 0 => {}
@@ -191,7 +196,8 @@ impl Lines {
     #[cold]
     fn interrupt(&mut self) {
         self.end = End::Interrupted;
-        self.totals().connections_interrupted.fetch_add(1, Relaxed);
+        // Health checks connect, send nothing, and often reset.
+        self.totals().connections_interrupted.fetch_add(self.has_received.into(), Relaxed);
     }
 
     /// Turns the messages that were read into frames, until the frame buffer is full.

@@ -193,6 +193,19 @@ fn a_truncated_message_is_refused() {
 }
 
 #[test]
+fn bytes_that_arrive_while_frames_are_buffered_are_not_forgotten() {
+    let config = Config::parse("inputs: [{tcp_port: 601, format: lines, topic: t}]", "test").unwrap();
+    let mut lines = Lines::new(InputEntry::unpublished(&config.inputs[0]), Peer::NONE, None, None);
+    let (mut client, server) = UnixStream::pair().unwrap();
+    let server = OwnedFd::from(server);
+    client.write_all(b"first\n").unwrap();
+    lines.receive(&server, &mut [0], RecvFlags::empty()).unwrap();
+    client.write_all(b"second\n").unwrap();
+    lines.receive(&server, &mut [0; 100], RecvFlags::empty()).unwrap();
+    assert!(lines.has_more());
+}
+
+#[test]
 fn a_connection_in_another_protocol_is_refused() {
     for (framing, stream) in [
         (Framing::Auto, &b"\x16\x03\x01\x02\x00\x01\nabc\n"[..]),
