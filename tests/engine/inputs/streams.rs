@@ -165,6 +165,9 @@ fn a_reload_turns_tls_on_renews_certificates_and_closes_connections_that_are_no_
     assert_closed(revoked.sock);
     kept.write_all(b"still here\n").and_then(|()| kept.flush()).unwrap();
     assert_event(&mut subscriber, "127.0.0.3", "still here");
+    engine.rewrite_config(&config(port, &tls_keys(&server, &format!("client_ca_file: {}", new_ca.file().display()))));
+    engine.ask(&["reload"]);
+    assert_closed(kept.sock);
     drop(subscriber);
     engine.drain().assert_balanced();
 }

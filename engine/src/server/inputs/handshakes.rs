@@ -82,9 +82,16 @@ impl HandshakeThread {
         Ok(certificates)
     }
 
-    /// Uses these certificates for new connections.
+    /// Uses these certificates from now on.
     pub fn apply(&self, certificates: InputCertificates) {
-        let tls = |(port, settings)| (port, Arc::new(InputTls::new(settings, self.counters.clone())));
+        let current = self.handshakes.0.tls_by_port.load_full();
+        let tls = |(port, settings)| match current.get(&port) {
+            Some(tls) => {
+                tls.reload(settings);
+                (port, tls.clone())
+            }
+            None => (port, Arc::new(InputTls::new(settings, self.counters.clone()))),
+        };
         self.handshakes.0.tls_by_port.store(Arc::new(certificates.0.into_iter().map(tls).collect()));
     }
 

@@ -184,8 +184,9 @@ pub(super) async fn serve_client<S: Server>(
     }
     drop(evicted);
     shared.count(Counter::TLS_HANDSHAKES);
+    let handle = to.relay_handle().inspect(|handle| handle.set_negotiated(&client.tls));
     let relay = match hand_over(&client, &to) {
-        Ok(engine) => Relay::new(client, engine, to.relay_handle()),
+        Ok(engine) => Relay::new(client, engine, handle),
         Err(why) => return refuse(&why),
     };
     // A drain waits for the handshakes of inputs until their servers are dropped.

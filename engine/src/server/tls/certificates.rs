@@ -1,14 +1,17 @@
 //! Reads certificates, and makes of them what a handshake needs. Runs at the start and for each reload, never for a client.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 pub use eventstream_tls::provider;
 use eventstream_tls::{EXPIRES_SOON, FileError, Identity, authorities};
 pub(super) use eventstream_tls::{certificates, check_time, key};
+use rustls::ProtocolVersion;
 use rustls::SupportedProtocolVersion;
 use rustls::pki_types::CertificateDer;
+use rustls::pki_types::UnixTime;
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ServerConfig, WebPkiClientVerifier};
 use rustls::version::{TLS12, TLS13};
 use x509_parser::extensions::GeneralName;
@@ -24,16 +27,37 @@ pub struct Settings {
     pub max_handshakes: usize,
     /// When the engine's certificate expires.
     expires: SystemTime,
-    asks_clients: bool,
+    /// Checks client certificates, if they are required.
+    verifier: Option<Arc<dyn ClientCertVerifier>>,
+    min_version: TlsVersion,
     /// The section of the configuration that they are from.
     pub section: String,
 }
 
+/// The results of a handshake on which its acceptance depends.
+#[derive(Debug)]
+pub struct Negotiated {
+    pub version: Option<ProtocolVersion>,
+    /// The client's certificate chain. Empty if it sent none.
+    pub chain: Vec<CertificateDer<'static>>,
+}
+
 impl Settings {
+    /// Returns whether a new handshake with these results would succeed.
+    pub fn accepts(&self, Negotiated { version, chain }: &Negotiated) -> bool {
+        let is_trusted = |verifier: &Arc<dyn ClientCertVerifier>| {
+            chain
+                .split_first()
+                .is_some_and(|(own, rest)| verifier.verify_client_cert(own, rest, UnixTime::now()).is_ok())
+        };
+        (self.min_version == TlsVersion::V12 || *version == Some(ProtocolVersion::TLSv1_3))
+            && self.verifier.as_ref().is_none_or(is_trusted)
+    }
+
     pub fn announce(&self) {
         let left = self.expires.duration_since(SystemTime::now()).unwrap_or_default();
         let days = left.as_secs() / 86_400;
-        let client_certificates = if self.asks_clients { "required" } else { "not asked for" };
+        let client_certificates = if self.verifier.is_some() { "required" } else { "not asked for" };
         let section = self.section.as_str();
         let clients = match section {
             "tls" => "TCP clients".to_owned(),
@@ -71,14 +95,16 @@ pub fn load(tls: &Tls, section: &str, places: &Places) -> Result<Settings, Strin
     };
     let builder = ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(versions);
     let builder = builder.map_err(|error| error.to_string())?;
-    let builder = match &tls.client_ca_file {
+    let verifier = |path: &PathBuf| {
+        let wrong = |why: &str| wrong("client_ca_file", path, why);
+        let roots = authorities(path).map_err(|why| wrong(&why))?;
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
+        verifier.map_err(|error| wrong(&error.to_string()))
+    };
+    let verifier = tls.client_ca_file.as_ref().map(verifier).transpose()?;
+    let builder = match &verifier {
         None => builder.with_no_client_auth(),
-        Some(path) => {
-            let wrong = |why: &str| wrong("client_ca_file", path, why);
-            let roots = authorities(path).map_err(|why| wrong(&why))?;
-            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
-            builder.with_client_cert_verifier(verifier.map_err(|error| wrong(&error.to_string()))?)
-        }
+        Some(verifier) => builder.with_client_cert_verifier(verifier.clone()),
     };
     let server =
         builder.with_single_cert(chain, key).map_err(|error| wrong("cert_file", cert_file, &error.to_string()))?;
@@ -87,7 +113,8 @@ pub fn load(tls: &Tls, section: &str, places: &Places) -> Result<Settings, Strin
         handshake_timeout: tls.handshake_timeout,
         max_handshakes: tls.max_handshakes as usize,
         expires,
-        asks_clients: tls.client_ca_file.is_some(),
+        verifier,
+        min_version: tls.min_version,
         section: section.to_owned(),
     })
 }

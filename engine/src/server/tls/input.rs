@@ -2,38 +2,70 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use super::accept::{Server, UnfinishedHandshakes, serve_client};
+use super::certificates::Negotiated;
 use super::{Prepared, Shared, Stage};
 use crate::ingest::framing::stream::Relayed;
 use crate::metrics::Counters;
 
-/// The TLS settings and unfinished handshakes of one input.
+/// The TLS settings and connections of one input.
 pub(crate) struct InputTls {
     shared: Arc<Shared>,
     unfinished: UnfinishedHandshakes,
+    relays: Mutex<Vec<Weak<RelayState>>>,
 }
 
 impl InputTls {
-    pub fn new(mut settings: Prepared, counters: Arc<Mutex<Counters>>) -> Self {
-        // Senders never read. If one closes its socket with an unread session ticket in it, its kernel resets the connection and
-        // discards the messages that it has not sent yet.
-        let server = Arc::make_mut(&mut settings.0.server);
-        server.send_tls13_tickets = 0;
-        Self { shared: Shared::with_counters(settings, counters), unfinished: UnfinishedHandshakes::default() }
+    pub fn new(settings: Prepared, counters: Arc<Mutex<Counters>>) -> Self {
+        let shared = Shared::with_counters(without_tickets(settings), counters);
+        Self { shared, unfinished: UnfinishedHandshakes::default(), relays: Mutex::default() }
+    }
+
+    /// Uses these settings from now on, and stops the connections that they would not accept.
+    pub fn reload(&self, settings: Prepared) {
+        self.shared.reload(without_tickets(settings));
+        let settings = self.shared.settings.load();
+        let relays: Vec<_> = self.relays().iter().filter_map(Weak::upgrade).collect();
+        // A handshake in progress has the old settings, and cannot be judged yet. Its sender has sent no messages.
+        let is_refused = |relay: &Arc<RelayState>| !relay.negotiated.get().is_some_and(|done| settings.accepts(done));
+        relays.into_iter().filter(is_refused).for_each(|relay| RelayHandle(relay).stop());
+    }
+
+    fn relays(&self) -> MutexGuard<'_, Vec<Weak<RelayState>>> {
+        self.relays.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Performs the handshake, gives the connection to the server that `to` returns, and relays it until it closes.
     pub async fn serve<S: Server>(&self, socket: TcpStream, address: SocketAddr, to: impl FnOnce(RelayHandle) -> S) {
         let (stage, watched) = watch::channel(Stage::Serving);
-        let to = to(RelayHandle(Arc::new(RelayState { stage, is_closed_normally: AtomicBool::new(false) })));
+        let relay = Arc::new(RelayState { stage, negotiated: OnceLock::new(), is_closed_normally: false.into() });
+        self.add(&relay);
         let evicted = self.unfinished.add(&self.shared);
-        serve_client(socket, address, self.shared.clone(), to, watched, evicted).await;
+        serve_client(socket, address, self.shared.clone(), to(RelayHandle(relay)), watched, evicted).await;
     }
+
+    fn add(&self, relay: &Arc<RelayState>) {
+        let mut relays = self.relays();
+        // Only when the list would grow, so that the cost per connection is constant.
+        if relays.len() == relays.capacity() {
+            relays.retain(|relay| relay.strong_count() > 0);
+            let count = relays.len();
+            relays.reserve(count);
+        }
+        relays.push(Arc::downgrade(relay));
+    }
+}
+
+/// Senders never read. If one closes its socket with an unread session ticket in it, its kernel resets the connection and discards the
+/// messages that it has not sent yet.
+fn without_tickets(mut settings: Prepared) -> Prepared {
+    Arc::make_mut(&mut settings.0.server).send_tls13_tickets = 0;
+    settings
 }
 
 /// Connects the relay of one sender with the agent that reads it.
@@ -43,10 +75,17 @@ pub struct RelayHandle(Arc<RelayState>);
 #[derive(Debug)]
 struct RelayState {
     stage: watch::Sender<Stage>,
+    negotiated: OnceLock<Negotiated>,
     is_closed_normally: AtomicBool,
 }
 
 impl RelayHandle {
+    /// Records the results of the handshake, for later reloads.
+    pub(super) fn set_negotiated(&self, tls: &rustls::ServerConnection) {
+        let chain = tls.peer_certificates().unwrap_or_default().to_vec();
+        self.0.negotiated.get_or_init(|| Negotiated { version: tls.protocol_version(), chain });
+    }
+
     /// Records that the sender has sent `close_notify`, without which its last line may be truncated.
     pub(super) fn set_closed_normally(&self) {
         // Release: paired with the Acquire in `is_closed_normally`.

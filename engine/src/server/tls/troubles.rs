@@ -97,6 +97,10 @@ fn reason(refused: &Refused, section: &str) -> String {
             CertificateError::UnknownIssuer => {
                 format!("its certificate is of no authority in {section}.client_ca_file")
             }
+            CertificateError::Other(error) if error.to_string().contains("UnsupportedCertVersion") => {
+                "its certificate is X.509 version 1; issue it again with an extension, such as subjectAltName"
+                    .to_owned()
+            }
             error => format!("its certificate is not accepted: {error}"),
         },
         Refused::Handshake(Error::AlertReceived(alert)) => match alert {
