@@ -169,3 +169,23 @@ fn people_read_a_list_and_a_wrong_configuration_is_refused_as_by_run() {
     let said = String::from_utf8(refused.stderr).unwrap();
     assert!(refused.status.code() == Some(2) && said.contains("udp_prot"), "{said}");
 }
+
+#[test]
+fn a_configuration_that_cannot_start_on_this_host_is_a_problem() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let input = |keys: &str| format!("inputs: [{{format: lines, topic: t, {keys}}}]");
+    for (check, config) in [
+        ("ports", input("tcp_port: 6010, address: 203.0.113.77")),
+        ("multicast", input("udp_port: 6010, multicast_groups: [239.1.1.1], multicast_interface: missing0")),
+        ("files", input("tcp_port: 6010, tls: {cert_file: /missing.pem, key_file: /missing.key}")),
+        ("files", "access: {users_file: /missing.yaml}".to_owned()),
+    ] {
+        fs::write(file.path(), &config).unwrap();
+        let findings = Findings::of(doctor().arg("--config").arg(file.path()));
+        assert_eq!(
+            (findings.code, findings.finding(check).map(|found| found.0)),
+            (Some(1), Some("problem")),
+            "{config}"
+        );
+    }
+}

@@ -27,6 +27,8 @@ use crate::server::access::Directory;
 use crate::server::tls::{Prepared, TlsTasks, TlsThreads};
 use crate::topology::{Machine, Nic, Plan, PlanError};
 use crate::worker::{CountingHandler, HandlerFactory};
+#[doc(hidden)]
+pub use build::multicast::check_multicast;
 use build::sources;
 pub use build::sources::Ports;
 pub use control::{Control, ReloadError};

@@ -6,7 +6,7 @@ mod dead_letters;
 pub(super) mod disk_space;
 pub(super) mod inputs;
 mod logging;
-mod multicast;
+pub(super) mod multicast;
 pub(super) mod observe;
 mod pools;
 mod queues;

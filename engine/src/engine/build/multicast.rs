@@ -77,6 +77,12 @@ pub(super) fn steered(config: &Config) -> Vec<SteeredChannel> {
     wanted(config, config.listen.udp_port).into_iter().filter_map(|wanted| wanted.steered).collect()
 }
 
+/// Returns an error for each multicast group whose interface this host does not have.
+pub fn check_multicast(config: &Config) -> Vec<String> {
+    let error = |Wanted { key, owner, .. }| key.1.resolve().err().map(|error| failure(&owner, &key, &error));
+    wanted(config, config.listen.udp_port).into_iter().filter_map(error).collect()
+}
+
 /// Returns the key by which agents know a channel's socket.
 fn agent_key((channel, on): &Key) -> Multicast {
     let interface = if let JoinOn::Named(name) = on { Some(name.as_str()) } else { None };

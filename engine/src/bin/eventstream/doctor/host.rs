@@ -1,9 +1,11 @@
 //! Kernel, rights, ports, limits, memory and clock.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::io::ErrorKind;
+use std::net::{SocketAddr, UdpSocket};
 
 use eventstream::config::Config;
+use eventstream::engine::{check_files, check_multicast};
 use eventstream::nic::{PortKind, holder_of, missing_rights};
 use eventstream::runtime::clock::{self, Clock};
 use eventstream::runtime::descriptors;
@@ -24,6 +26,7 @@ const XDP_DROP_IN: [&str; 3] = ["CAP_BPF", "CAP_PERFMON", "CAP_NET_RAW"];
 pub fn checks(config: &Config, plan: &Result<Plan, String>, service: Option<&Service>) -> Vec<Check> {
     let mut checks = vec![kernel(config)];
     checks.extend(ports(config));
+    checks.extend(startup_errors(config));
     checks.push(open_files(config, service.map_or_else(descriptors::hard_limit, Service::open_files)));
     if let Ok(plan) = plan {
         let limits = service.map_or_else(|| Limits::of(None), Service::limits);
@@ -160,6 +163,22 @@ fn ports(config: &Config) -> Vec<Check> {
         checks.push(Check::ok("ports", format!("no other program has {}", numbers.join(", "))));
     }
     checks
+}
+
+/// Checks what else a start needs from this host: addresses, multicast interfaces, certificates and users.
+fn startup_errors(config: &Config) -> Vec<Check> {
+    let is_foreign = |address: &SocketAddr| {
+        let bound = UdpSocket::bind((address.ip(), 0));
+        !address.ip().is_unspecified() && bound.is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+    };
+    let foreign = all_ports(config).into_iter().filter(|(_, address, _)| is_foreign(address));
+    let addresses =
+        foreign.map(|(_, address, key)| ("ports", format!("{key}: this host has no address {}", address.ip())));
+    let groups = check_multicast(config).into_iter().take(1).map(|error| ("multicast", error));
+    let files = check_files(config).err().map(|error| ("files", error));
+    let problem =
+        |(check, found)| Check::problem(check, found, "the engine does not start").mended_by("correct that setting");
+    addresses.chain(groups).chain(files).map(problem).collect()
 }
 
 fn open_files(config: &Config, limit: u64) -> Check {

@@ -85,7 +85,7 @@ fn layout(config: &Config, plan: &Result<Plan, String>) -> Vec<Check> {
     let in_vain = config.warnings().into_iter().map(|warning| {
         let (costs, remedy) = match warning.contains("has no effect") {
             true => ("what the setting was to bring", "remove the key, or set storage.directory"),
-            false => ("the protection that the warning describes", "change the configuration as the warning says"),
+            false => ("see the warning", "change the configuration as the warning says"),
         };
         Check::advice("configuration", warning, costs).mended_by(remedy)
     });
