@@ -181,7 +181,7 @@ tcp:
   max_priority: critical
 
 # TLS for the TCP port of `listen`: with a certificate it takes TLS clients only. A reload reads the files again, and open connections
-# go on; if a file is wrong, the engine keeps what it has. Inputs over TCP stay without TLS.
+# go on; if a file is wrong, the engine keeps what it has. A TCP input has its own `tls`.
 tls:
   # The engine's certificate in PEM form, followed by those between it and its authority. null: no TLS.
   # null or an absolute path

@@ -117,7 +117,7 @@ impl Export {
         };
         let mut reader = view.reader(start, self.topic.clone()).map_err(|truncated| {
             let Position { epoch, offset } = truncated.first_valid;
-            format!("the log no longer has that record; the first valid offset is {offset} in epoch {epoch}")
+            format!("the log has no record at that position; the nearest valid offset is {offset} in epoch {epoch}")
         })?;
         let is_terminal = std::io::stdout().is_terminal();
         let mut gaps = 0;

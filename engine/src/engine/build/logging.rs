@@ -75,7 +75,7 @@ impl Logging {
             |error| {
                 tracing::warn!(
                     target: LOG_TARGET, %error,
-                    "the event log has no identity; `eventstream-gateway` cannot bridge it"
+                    "the event log has no identity; `eventstream-gateway` cannot bridge it until the cause is fixed and the engine restarts"
                 );
                 None
             },
