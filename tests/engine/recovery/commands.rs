@@ -59,7 +59,7 @@ fn exported_records_import_unchanged() {
     assert_eq!(part, exported.out.lines().skip(40).take(5).map(|line| line.to_owned() + "\n").collect::<String>());
     assert_eq!(run("log export --topic a/2", &first).out.lines().count(), 16);
     let beyond = run("log export --from 51", &first);
-    assert!(beyond.code == 2 && beyond.err.contains("first valid offset is 50"), "{}", beyond.err);
+    assert!(beyond.code == 2 && beyond.err.contains("nearest valid offset is 50"), "{}", beyond.err);
 }
 
 #[test]
