@@ -48,7 +48,11 @@ fn metrics(engine: &Engine) -> String {
 
 /// An engine that has a value for each metric that an alert names.
 fn start(folder: &DataFolder) -> Engine {
-    let engine = Setup::default().with_http().config(&folder.storage("fsync: every")).start();
+    let [udp, tcp] = ports::free_ports();
+    let inputs = format!(
+        "inputs: [{{udp_port: {udp}, format: datagram, topic: a, id: {{bytes: 4}}}}, {{tcp_port: {tcp}, format: lines, topic: b}}]\n"
+    );
+    let engine = Setup::default().with_http().config(&(folder.storage("fsync: every") + &inputs)).start();
     drop(Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "#", "group": "billing"})));
     engine
 }
