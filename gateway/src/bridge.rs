@@ -169,7 +169,8 @@ impl Running {
     }
 
     fn read(&self, subscriber: &mut Subscriber) -> Result<(), String> {
-        let stream = subscriber.stream().unwrap_or_else(|| "default".to_owned());
+        let stream_of = |subscriber: &Subscriber| subscriber.stream().unwrap_or_else(|| "default".to_owned());
+        let (mut current_log, mut stream) = (subscriber.log(), stream_of(subscriber));
         let (hasher, mut patience) = (RandomState::default(), AT_HAND);
         let mut by_lane = vec![Vec::new(); self.status.lanes.len()];
         let mut times: Vec<_> = by_lane.iter().map(|_| UniqueTimes::default()).collect();
@@ -178,6 +179,16 @@ impl Running {
             self.wait_for_room();
             self.status.lanes.iter().for_each(|lane| lane.forget_stored());
             let mut next = subscriber.next_within(patience).map_err(|error| error.to_string())?;
+            if subscriber.handle().is_subscribed() && subscriber.log() != current_log {
+                tracing::warn!(
+                    bridge = self.config.name,
+                    from = current_log.as_deref(),
+                    to = subscriber.log().as_deref(),
+                    "the engine has another event log, because it is another node or its data directory was replaced; \
+                     the bridge continues at the group's position in that log, or at `start` if there is none"
+                );
+                (current_log, stream) = (subscriber.log(), stream_of(subscriber));
+            }
             patience = if next.is_some() { AT_HAND } else { LOOK_EVERY };
             // The engine waits, too, until it hears that events are done.
             if next.is_none() && self.status.unsettled() >= self.config.in_flight() as u64 {
@@ -262,14 +273,14 @@ impl Outcomes for Reporter {
         items.iter().for_each(|item| item.mark_stored());
         self.status.held_bytes.fetch_sub(payload_bytes(items), Ordering::Relaxed);
         self.status.delivered.fetch_add(items.len() as u64, Ordering::Relaxed);
-        self.told(self.engine.done(&items.iter().map(|item| &item.event).collect::<Vec<_>>()));
+        by_log(&self.engine, items).for_each(|(engine, events)| self.told(engine.done(&events)));
     }
 
     fn rejected(&self, item: &Item, reason: &str) {
         item.mark_rejected();
         self.status.held_bytes.fetch_sub(item.event.payload.len() as u64, Ordering::Relaxed);
         self.status.note_rejected(item, reason);
-        self.told(self.engine.reject(&item.event, reason));
+        self.told(self.engine.for_log(item.log.clone()).reject(&item.event, reason));
     }
 
     fn failed_attempt(&self) {
@@ -286,14 +297,19 @@ impl Reporter {
     }
 }
 
+/// Splits events into runs from one log, each with a handle that applies their positions to that log only.
+fn by_log<'a>(engine: &Handle, items: &'a [Arc<Item>]) -> impl Iterator<Item = (Handle, Vec<&'a Event>)> {
+    let runs = items.chunk_by(|one, next| one.log == next.log);
+    runs.map(|run| (engine.for_log(run[0].log.clone()), run.iter().map(|item| &item.event).collect()))
+}
+
 /// Asks the engine for more time for what has been held since the last look.
 fn keep(status: &Status, engine: &Handle, stop: &Stop, every: Duration) {
     while !stop.wait(every) {
         for lane in &status.lanes {
             let held = lane.held_long();
-            let events: Vec<&Event> = held.iter().map(|item| &item.event).collect();
-            for some in events.chunks(ASKED_TOGETHER) {
-                if let Err(error) = engine.working(some) {
+            for (engine, events) in held.chunks(ASKED_TOGETHER).flat_map(|some| by_log(engine, some)) {
+                if let Err(error) = engine.working(&events) {
                     tracing::warn!(bridge = status.name, %error, "the engine was not asked for more time");
                     return;
                 }

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use foldhash::HashSet;
+use foldhash::{HashMap, HashSet};
 
 use crate::item::Item;
 
@@ -36,10 +36,10 @@ struct State {
     queued: VecDeque<Arc<Item>>,
     /// Events that the writer is sending, or holds for a retry.
     taken: Vec<Arc<Item>>,
-    /// Positions of the events stored since the reader's last read from its socket. The client filters out older ones.
-    just_stored: Vec<(u32, u64)>,
-    /// The highest position that was ever pushed. Only an event up to it can be a redelivery.
-    newest: Option<(u32, u64)>,
+    /// Logs and positions of the events stored since the reader's last read from its socket. The client filters out older ones.
+    just_stored: Vec<(Arc<str>, (u32, u64))>,
+    /// The highest position that was ever pushed, for each log. Only an event up to it can be a redelivery.
+    newest: HashMap<Arc<str>, Option<(u32, u64)>>,
     /// The next batch waits for no others.
     is_hurried: bool,
     is_closed: bool,
@@ -51,17 +51,23 @@ impl Lane {
     }
 
     /// Removes the events that the lane has already. The engine delivers them again after a restart or a timeout.
+    /// All `items` are from one log.
     pub fn remove_known(&self, items: &mut Vec<Arc<Item>>) {
+        let Some(log) = items.first().map(|item| item.log.clone()) else { return };
         let mut state = self.lock();
+        let newest = state.newest.entry(log.clone()).or_default();
         let mut are_new = true;
         for item in &*items {
-            are_new &= state.newest < Some(item.position());
-            state.newest = state.newest.max(Some(item.position()));
+            are_new &= *newest < Some(item.position());
+            *newest = (*newest).max(Some(item.position()));
         }
-        let Some(log) = items.first().filter(|_| !are_new).map(|item| item.log.clone()) else { return };
+        if are_new {
+            return;
+        }
         // A rejected event comes again when its dead letter is replayed.
         let held = state.queued.iter().chain(&state.taken).filter(|item| item.log == log && !item.is_rejected());
-        let mut known: HashSet<_> = held.map(|item| item.position()).chain(state.just_stored.iter().copied()).collect();
+        let stored = state.just_stored.iter().filter(|(from, _)| *from == log).map(|(_, position)| *position);
+        let mut known: HashSet<_> = held.map(|item| item.position()).chain(stored).collect();
         items.retain(|item| known.insert(item.position()));
     }
 
@@ -121,7 +127,7 @@ impl Lane {
         let State { taken, just_stored, .. } = &mut *self.lock();
         taken.retain(|item| {
             if item.is_settled() && !item.is_rejected() {
-                just_stored.push(item.position());
+                just_stored.push((item.log.clone(), item.position()));
             }
             !item.is_settled()
         });
@@ -183,6 +189,23 @@ mod tests {
         assert_eq!(offsets(&lane.held_long()), [0, 2]);
         lane.release_settled();
         assert_eq!(offsets(&lane.held_long()), [0, 2, 3]);
+    }
+
+    #[test]
+    fn the_same_position_in_another_log_is_another_event() {
+        let lane = Lane::new(BATCH);
+        let offer = |log: &str, offset| {
+            let event = item(offset, "a", b"").event.clone();
+            let mut items = vec![Arc::new(Item::new(event, log.into(), "default".into(), &mut Default::default()))];
+            lane.remove_known(&mut items);
+            lane.push(items.clone());
+            !items.is_empty()
+        };
+        assert!(offer("old", 0) && offer("old", 1));
+        lane.next_batch(None).unwrap()[0].mark_stored();
+        lane.release_settled();
+        assert!(offer("new", 1) && offer("new", 0));
+        assert!(!offer("old", 0) && !offer("old", 1));
     }
 
     #[test]

@@ -59,7 +59,11 @@ pub struct Subscriber {
 
 /// Controls a subscription from other threads.
 #[derive(Clone, Debug)]
-pub struct Handle(Arc<Inner>);
+pub struct Handle {
+    inner: Arc<Inner>,
+    /// See [`for_log`](Self::for_log).
+    log: Option<Arc<str>>,
+}
 
 #[derive(Debug)]
 struct Inner {
@@ -125,7 +129,7 @@ impl Subscriber {
             attempts: Attempts::new(give_up_after, target.longest_delay()),
             target,
             token,
-            handle: Handle(Arc::new(Inner { shared, has_changed: Signal::default() })),
+            handle: Handle { inner: Arc::new(Inner { shared, has_changed: Signal::default() }), log: None },
             stream: None,
             retry_at: Instant::now(),
             heard_at: Instant::now(),
@@ -303,21 +307,29 @@ impl Drop for Subscriber {
 }
 
 impl Handle {
+    /// Returns a handle for events from `log`, as [`Subscriber::log`] named it at their delivery. Its `done`, `reject` and `working` do
+    /// nothing while the subscription reads another log, where the same offsets belong to other events.
+    ///
+    /// Use it if you hold events while you take further deliveries: a reconnect can lead to a replaced data directory or another node.
+    pub fn for_log(&self, log: Arc<str>) -> Self {
+        Self { inner: self.inner.clone(), log: Some(log) }
+    }
+
     /// Marks events of a durable or group subscription as done, so that the engine does not deliver them again.
     pub fn done(&self, events: &[&Event]) -> Result<(), Error> {
-        let mut shared = self.lock();
+        let Some(mut shared) = self.lock_in_log() else { return Ok(()) };
         shared.state.done(events)?;
         if shared.state.has_gathered_enough() || !self.has_sender(&mut shared) {
             shared.send();
         } else {
-            self.0.has_changed.wake(shared);
+            self.inner.has_changed.wake(shared);
         }
         Ok(())
     }
 
     /// Rejects an event that cannot be processed. It becomes a dead letter, which can be replayed.
     pub fn reject(&self, event: &Event, reason: &str) -> Result<(), Error> {
-        let mut shared = self.lock();
+        let Some(mut shared) = self.lock_in_log() else { return Ok(()) };
         shared.state.reject(event, reason)?;
         shared.send();
         Ok(())
@@ -325,7 +337,7 @@ impl Handle {
 
     /// Restarts `ack_wait_ms` for events that take longer.
     pub fn working(&self, events: &[&Event]) -> Result<(), Error> {
-        let mut shared = self.lock();
+        let Some(mut shared) = self.lock_in_log() else { return Ok(()) };
         shared.state.working(events)?;
         shared.send();
         Ok(())
@@ -342,7 +354,7 @@ impl Handle {
         shared.is_closed = true;
         let (stream, last) = (shared.stream.take(), shared.state.take_output());
         let is_kept_by_engine = shared.state.is_kept_by_engine();
-        self.0.has_changed.wake(shared);
+        self.inner.has_changed.wake(shared);
         if let Some(stream) = stream {
             if is_kept_by_engine {
                 // An engine that does not hear of the last events that are done delivers them again.
@@ -366,7 +378,7 @@ impl Handle {
     fn send_in_time(&self) {
         loop {
             let is_idle = |shared: &Shared| !shared.is_closed && !shared.state.gathers();
-            if self.0.has_changed.wait_while(self.lock(), is_idle).is_closed {
+            if self.inner.has_changed.wait_while(self.lock(), is_idle).is_closed {
                 return;
             }
             thread::sleep(GATHER);
@@ -375,11 +387,16 @@ impl Handle {
     }
 
     fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.0.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns `None` if this handle is for another log than the subscription reads.
+    fn lock_in_log(&self) -> Option<MutexGuard<'_, Shared>> {
+        Some(self.lock()).filter(|shared| self.log.as_ref().is_none_or(|log| shared.state.reads(log)))
     }
 
     fn sleep(&self, duration: Duration) {
-        drop(self.0.has_changed.wait_while_for(self.lock(), duration, |shared| !shared.is_closed));
+        drop(self.inner.has_changed.wait_while_for(self.lock(), duration, |shared| !shared.is_closed));
     }
 }
 

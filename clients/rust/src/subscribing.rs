@@ -80,6 +80,8 @@ pub(crate) struct Subscribing {
     streams: (Option<String>, Vec<String>),
     /// The identity of the engine's event log.
     log: Option<Arc<str>>,
+    /// The log of the last accepted subscription. `done` and `rejected` are positions in it.
+    granted_log: Option<Arc<str>>,
     was_granted: bool,
     connection: Connection,
 }
@@ -96,6 +98,7 @@ impl Subscribing {
             rejected: VecDeque::new(),
             streams: (None, Vec::new()),
             log: None,
+            granted_log: None,
             was_granted: false,
             connection: Connection::default(),
         })
@@ -124,6 +127,11 @@ impl Subscribing {
 
     pub fn log(&self) -> Option<Arc<str>> {
         self.log.clone()
+    }
+
+    /// Whether positions in `log` are valid for this subscription.
+    pub fn reads(&self, log: &str) -> bool {
+        self.granted_log.as_deref() == Some(log)
     }
 
     /// A new connection.
@@ -370,6 +378,11 @@ impl Subscribing {
         if let Some(log) = payload.get("log").and_then(Value::as_str) {
             // Of a cluster, which each of its nodes names alike.
             self.log = Some(log.into());
+        }
+        if self.granted_log != self.log {
+            // In another log, the same positions belong to other events.
+            (self.granted_log, self.done) = (self.log.clone(), DoneEvents::default());
+            self.rejected.clear();
         }
         let is_live =
             !self.request.is_kept_by_engine() && self.request.start == Start::Live && !self.positions.is_resumed();

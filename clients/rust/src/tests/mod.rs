@@ -3,6 +3,7 @@
 
 mod failover;
 mod fake;
+mod logs;
 mod ordinals;
 mod publishing;
 mod reconnect;

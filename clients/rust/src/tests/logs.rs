@@ -1,0 +1,41 @@
+//! A group's positions are valid only in the log that they came from.
+
+use serde_json::json;
+
+use super::fake::{FakeEngine, PATIENCE, Peer, all_delivered, control};
+use crate::{Delivery, Event, Subscriber, Subscription};
+
+fn deliver(peer: &mut Peer, log: &str) {
+    peer.asked();
+    peer.send(&[control("$esc/ok", &json!({"sub": 1, "log": log})), all_delivered(0..3)].concat());
+}
+
+fn three_events(subscriber: &mut Subscriber) -> [Event; 3] {
+    [0, 1, 2].map(|offset| match subscriber.next_within(PATIENCE).unwrap() {
+        Some(Delivery::Event(event)) if event.offset == Some(offset) => event,
+        other => panic!("expected offset {offset}: {other:?}"),
+    })
+}
+
+#[test]
+fn outcomes_in_one_log_do_not_apply_to_another() {
+    let engine = FakeEngine::start(vec![
+        Box::new(|peer| {
+            deliver(peer, "old");
+            assert_eq!(peer.done(), [0]);
+        }),
+        Box::new(|peer| {
+            deliver(peer, "new");
+            assert_eq!(peer.done(), [2]);
+        }),
+    ]);
+    let mut subscriber = Subscriber::new(&engine.address, Subscription::new("a/#").group("g")).unwrap();
+    let (old, old_handle) = (three_events(&mut subscriber), subscriber.handle().for_log("old".into()));
+    old_handle.done(&[&old[0]]).unwrap();
+    let new = three_events(&mut subscriber);
+    old_handle.working(&[&old[1]]).unwrap();
+    old_handle.reject(&old[2], "late").unwrap();
+    old_handle.done(&[&old[1]]).unwrap();
+    subscriber.handle().for_log("new".into()).done(&[&new[2]]).unwrap();
+    engine.end();
+}
