@@ -14,6 +14,7 @@ pub struct Gateway {
     child: Child,
     port: u16,
     _config_file: NamedTempFile,
+    log_file: NamedTempFile,
 }
 
 /// A gateway that has ended by itself.
@@ -55,11 +56,23 @@ impl Gateway {
         let file = new_file(config.as_bytes());
         let mut command = bound_to_us(binaries::gateway());
         command.args(["bridge", "--config"]).arg(file.path()).env_remove("http_proxy").env_remove("HTTP_PROXY");
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let log_file = NamedTempFile::new().unwrap();
+        let mut child = command.stdout(Stdio::piped()).stderr(log_file.reopen().unwrap()).spawn().unwrap();
         let mut ready = String::new();
         BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut ready).unwrap();
         let port = ready.trim().rsplit(':').next().and_then(|port| port.parse().ok());
-        Self { port: port.unwrap_or_else(|| panic!("not ready: {ready:?}")), child, _config_file: file }
+        let gateway = Self { port: port.unwrap_or_default(), child, _config_file: file, log_file };
+        assert!(port.is_some(), "not ready: {ready:?}");
+        gateway
+    }
+
+    /// Returns its standard error so far.
+    pub fn log(&self) -> String {
+        String::from_utf8_lossy(&std::fs::read(&self.log_file).unwrap_or_default()).into_owned()
+    }
+
+    pub fn hang_up(&self) {
+        kill_process(Pid::from_child(&self.child), Signal::HUP).unwrap();
     }
 
     pub fn metrics(&self) -> String {
@@ -97,5 +110,6 @@ impl Drop for Gateway {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+        eprint!("{}", self.log());
     }
 }

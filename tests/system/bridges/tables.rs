@@ -55,6 +55,8 @@ fn postgres_stores_what_the_gateway_calls_delivered() {
     a_missing_partition_holds_only_its_topic(&rig);
     a_trigger_rejects_one_event(&rig);
     repeated_events_need_only_the_insert_privilege(&rig, pooler.port);
+    a_refused_copy_reports_its_cause_and_row_level_security_works(&rig);
+    a_table_without_a_payload_column_is_a_warning(&rig);
     sslmode_and_server_name_are_honored(&rig);
     a_changed_column_type_is_noticed(&rig);
     let ended = rig.engine.drain();
@@ -111,6 +113,27 @@ fn repeated_events_need_only_the_insert_privilege(rig: &Rig, pooler_port: u16) {
     rig.database.ask("DELETE FROM typed WHERE \"offset\" > 0");
     wait_for_counts(&rig.bridge(&url, "table: typed"), 3, 0);
     assert_eq!(contents(), copied);
+}
+
+fn a_refused_copy_reports_its_cause_and_row_level_security_works(rig: &Rig) {
+    rig.database.ask(&format!("CREATE TABLE secured ({COLUMNS}, UNIQUE ({KEY})); CREATE USER tenant"));
+    let gateway = rig.bridge(&rig.database.url().replace("test@", "tenant@"), "table: secured");
+    wait_for_reason(&gateway, "permission denied for table secured");
+    rig.database.ask("ALTER USER tenant SET default_transaction_read_only = on; GRANT INSERT ON secured TO tenant");
+    wait_for_reason(&gateway, "read-only transaction");
+    rig.database.ask(
+        "ALTER TABLE secured ENABLE ROW LEVEL SECURITY; CREATE POLICY anyone ON secured FOR INSERT WITH CHECK (true); \
+         ALTER USER tenant RESET default_transaction_read_only",
+    );
+    wait_for_counts(&gateway, 3, 0);
+    assert_eq!(rig.database.count("secured"), 3);
+}
+
+fn a_table_without_a_payload_column_is_a_warning(rig: &Rig) {
+    let gateway = rig.table("bare", &format!("({}, UNIQUE ({KEY}))", COLUMNS.replace("payload", "message")));
+    wait_for_counts(&gateway, 3, 0);
+    let log = gateway.log();
+    assert_eq!(log.matches("stored without their payloads").count(), 1, "{log}");
 }
 
 fn sslmode_and_server_name_are_honored(rig: &Rig) {

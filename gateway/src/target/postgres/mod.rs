@@ -2,7 +2,7 @@
 //!
 //! A batch is one transaction with one `COPY`. If one of its events is in the table already, because the engine delivered it again, the
 //! batch is written with `INSERT ... ON CONFLICT DO NOTHING` instead. No state outlives a transaction, so PgBouncer can run each one on
-//! a different connection.
+//! a different connection. Tables with row-level security refuse `COPY`, and always get `INSERT`.
 
 mod table;
 
@@ -11,6 +11,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use rustls::ClientConfig;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
@@ -18,10 +19,10 @@ use tokio_postgres::binary_copy::BinaryCopyInWriter;
 use tokio_postgres::config::SslMode as Encryption;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Config, Error};
+use tokio_postgres::{Client, Config, CopyInSink, Error};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use self::table::{Table, Value};
+use self::table::{Source, Table, Value};
 use super::classify::{self, SqlError};
 use super::{Failure, Fault, Response, Target, read_secret, tls};
 use crate::config::{PostgresTarget, SslMode};
@@ -34,6 +35,8 @@ pub struct Postgres {
     config: Arc<PostgresTarget>,
     runtime: Runtime,
     session: Option<Session>,
+    /// The method that each batch tries first.
+    first_method: Method,
 }
 
 struct Session {
@@ -48,19 +51,17 @@ impl Postgres {
     pub fn new(config: &Arc<PostgresTarget>) -> Result<Self, String> {
         let runtime = Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| format!("cannot create the client's runtime: {error}"))?;
-        Ok(Self { config: config.clone(), runtime, session: None })
+        Ok(Self { config: config.clone(), runtime, session: None, first_method: Method::Copy })
     }
-}
 
-impl Target for Postgres {
-    fn send(&mut self, items: &[Arc<Item>]) -> Response {
-        let Self { config, runtime, session } = self;
+    fn attempt(&mut self, items: &[Arc<Item>]) -> Response {
+        let Self { config, runtime, session, first_method } = self;
         let result = runtime.block_on(async {
             let mut current = match session.take() {
                 Some(session) => session,
                 None => connect(config).await?,
             };
-            let written = timeout(Duration::from_millis(config.timeout_ms), write(&current.client, &mut current.table, config, items));
+            let written = timeout(Duration::from_millis(config.timeout_ms), write(&current.client, &mut current.table, first_method, config, items));
             let result = tokio::select! {
                 biased;
                 written = written => written.map_err(|_| format!("no response within {} ms", config.timeout_ms))?,
@@ -79,6 +80,14 @@ impl Target for Postgres {
             Ok(Err(failure)) => Response::Failed(failure),
             Err(reason) => Response::unavailable(reason),
         }
+    }
+}
+
+impl Target for Postgres {
+    fn send(&mut self, items: &[Arc<Item>]) -> Response {
+        let method = self.first_method;
+        let response = self.attempt(items);
+        if self.first_method == method { response } else { self.attempt(items) }
     }
 }
 
@@ -121,6 +130,7 @@ enum Method {
 async fn write(
     client: &Client,
     known: &mut Option<Table>,
+    first_method: &mut Method,
     config: &PostgresTarget,
     items: &[Arc<Item>],
 ) -> Result<(), Failure> {
@@ -135,13 +145,17 @@ async fn write(
     );
     let mut table = match known.take() {
         Some(table) => table,
-        None => inspect().await?,
+        None => inspect().await.inspect(warn_without_payload)?,
     };
-    let mut method = Method::Copy;
+    let mut method = *first_method;
     loop {
         client.batch_execute(&begin).await.map_err(unavailable)?;
         let mut result = match method {
-            Method::Copy => copy(client, &table, items).await,
+            Method::Copy => {
+                let command = format!("COPY {} ({}) FROM STDIN BINARY", table.name, table.column_list());
+                let sink = client.copy_in(&command).await.map_err(|error| refused_copy(&error, first_method))?;
+                copy(sink, &table, items).await
+            }
             Method::Insert => insert(client, &table, items).await,
         };
         if result.is_err() {
@@ -155,12 +169,12 @@ async fn write(
                 client.batch_execute("ROLLBACK").await.map_err(unavailable)?;
             }
             table = current;
+            warn_without_payload(&table);
             continue;
         }
         if result.is_ok() {
             result = client.batch_execute("COMMIT").await;
         }
-        // COPY is not supported on tables with row-level security.
         let needs_insert = |error: &Error| {
             matches!(error.code(), Some(&SqlState::UNIQUE_VIOLATION | &SqlState::FEATURE_NOT_SUPPORTED))
         };
@@ -174,10 +188,33 @@ async fn write(
     }
 }
 
-async fn copy(client: &Client, table: &Table, items: &[Arc<Item>]) -> Result<(), Error> {
-    let command = format!("COPY {} ({}) FROM STDIN BINARY", table.name, table.column_list());
+fn warn_without_payload(table: &Table) {
+    if table.columns.iter().all(|column| column.source != Source::Payload) {
+        tracing::warn!(
+            table = %table.name,
+            "the table has no column named `payload` in lower case, so events are stored without their payloads"
+        );
+    }
+}
+
+/// Handles a `COPY` that the server refused before any row was sent.
+///
+/// The client library then sends a second Sync, and takes its response for that of the next request. So the connection must not be
+/// used again, which [`Fault::UNAVAILABLE`] ensures.
+fn refused_copy(error: &Error, first_method: &mut Method) -> Failure {
+    let mut reason = describe(error);
+    match error.code() {
+        // Row-level security.
+        Some(&SqlState::FEATURE_NOT_SUPPORTED) => *first_method = Method::Insert,
+        Some(&SqlState::QUERY_CANCELED) => reason += "; COPY did not start: check for a lock on the table",
+        _ => {}
+    }
+    Fault::UNAVAILABLE.because(reason)
+}
+
+async fn copy(sink: CopyInSink<Bytes>, table: &Table, items: &[Arc<Item>]) -> Result<(), Error> {
     let types: Vec<Type> = table.columns.iter().map(|column| column.kind.clone()).collect();
-    let mut writer = pin!(BinaryCopyInWriter::new(client.copy_in(&command).await?, &types));
+    let mut writer = pin!(BinaryCopyInWriter::new(sink, &types));
     for item in items {
         writer.as_mut().write_raw(table.columns.iter().map(|column| Value(item, column.source))).await?;
     }
