@@ -15,7 +15,7 @@ pub struct Findings {
 
 impl Findings {
     pub fn of_bridges(config: &Config) -> Self {
-        let mut findings = Self::default();
+        let mut findings = Self { warnings: config.warnings(), errors: Vec::new() };
         findings.check_address(config.engine.address());
         let (token_file, tls) = config.engine.credentials();
         if findings.has_files("engine", token_file.map(|path| ("token_file", path))) {

@@ -148,6 +148,7 @@ fn bridge(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     if check.check_config {
         return report(path, Findings::of_bridges(&config), check, &format!("valid, {} bridges", config.bridges.len()));
     }
+    config.warnings().iter().for_each(|warning| print_warning(path, warning));
     start_log(&config.log);
     run(path, config).map_err(|error| (FAILED, error))
 }
@@ -166,13 +167,18 @@ fn serve(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     served.map_err(|error| (FAILED, error))
 }
 
+fn print_warning(path: &Path, warning: &str) {
+    eprintln!("eventstream-gateway: warning: {}: {warning}", path.display());
+}
+
 /// Prints the result of `--check-config`.
 fn report(path: &Path, findings: Findings, check: CheckOptions, summary: &str) -> Result<(), (u8, String)> {
-    let (Findings { mut warnings, mut errors }, path) = (findings, path.display());
+    let Findings { mut warnings, mut errors } = findings;
     if check.strict {
         errors.append(&mut warnings);
     }
-    warnings.iter().for_each(|warning| eprintln!("eventstream-gateway: warning: {path}: {warning}"));
+    warnings.iter().for_each(|warning| print_warning(path, warning));
+    let path = path.display();
     if !errors.is_empty() {
         return Err((INVALID, errors.iter().map(|error| format!("{path}: {error}")).collect::<Vec<_>>().join("\n")));
     }
@@ -193,10 +199,16 @@ fn start_log(log: &Log) {
     }
 }
 
-/// Ready after SIGINT or SIGTERM, which are handled from now on.
+/// Ready after SIGINT or SIGTERM, which are handled from now on. SIGHUP is logged and ignored.
 fn signalled() -> Result<impl Future<Output = ()>, String> {
     let signal_of = |kind| signal(kind).map_err(|error| format!("signals cannot be handled: {error}"));
     let (mut interrupt, mut terminate) = (signal_of(SignalKind::interrupt())?, signal_of(SignalKind::terminate())?);
+    let mut hangup = signal_of(SignalKind::hangup())?;
+    tokio::spawn(async move {
+        while hangup.recv().await.is_some() {
+            tracing::warn!("SIGHUP is ignored: restart the gateway to apply a changed configuration");
+        }
+    });
     Ok(async move {
         tokio::select! {
             _ = interrupt.recv() => {}

@@ -136,13 +136,17 @@ impl Engine {
 }
 
 impl Bridge {
+    fn group(&self) -> &str {
+        self.group.as_ref().unwrap_or(&self.name)
+    }
+
     pub fn subscription(&self) -> Subscription {
         let start = match self.start {
             From::Earliest => Start::Earliest,
             From::Latest => Start::Latest,
         };
         let subscription = Subscription::new(&self.filter)
-            .group(self.group.as_ref().unwrap_or(&self.name))
+            .group(self.group())
             .start(start)
             .max_in_flight(self.in_flight() as u32)
             .ack_wait_ms(self.ack_wait_ms);
@@ -169,7 +173,7 @@ impl Bridge {
 
     /// Checks the name of the group, which is the bridge's name by default.
     pub fn check_group(&self) -> Result<(), String> {
-        let name = self.group.as_ref().unwrap_or(&self.name);
+        let name = self.group();
         let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "_.-".contains(letter);
         let is_valid = (1..=64).contains(&name.len()) && name.chars().all(is_allowed) && !name.starts_with('.');
         let rule = "1 to 64 ASCII letters, digits, `_`, `.` or `-`, not starting with a dot";
@@ -221,13 +225,24 @@ fn from_yaml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
 
 impl Config {
     pub fn load(path: &Path) -> Result<Self, String> {
-        let config = load(path, Self::parse)?;
-        for Bridge { name, filter, .. } in &config.bridges {
-            if let Some(warning) = star_warning(filter) {
-                eprintln!("eventstream-gateway: warning: {}: bridge {name}: filter: {warning}", path.display());
+        load(path, Self::parse)
+    }
+
+    /// Returns the settings that are valid, but probably mistakes.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (index, bridge) in self.bridges.iter().enumerate() {
+            let (name, group) = (&bridge.name, bridge.group());
+            warnings.extend(star_warning(&bridge.filter).map(|warning| format!("bridge {name}: filter: {warning}")));
+            if let Some(first) = self.bridges[..index].iter().find(|other| other.group() == group) {
+                warnings.push(format!(
+                    "bridges {} and {name} have the same group {group:?}, so each gets only a share of the events: \
+                     give each its own `group` if both need all events",
+                    first.name
+                ));
             }
         }
-        Ok(config)
+        warnings
     }
 
     fn parse(text: &str) -> Result<Self, String> {

@@ -38,6 +38,21 @@ fn a_missing_file_is_a_warning_and_with_strict_an_error() {
 }
 
 #[test]
+fn a_shared_group_and_a_star_in_a_filter_are_warnings_and_with_strict_errors() {
+    let target = "target: {http: {url: 'http://127.0.0.1:1'}}";
+    for (second, expected) in
+        [("group: a, filter: a", "bridges a and b have the same group"), ("filter: 'a/*'", "bridge b: filter")]
+    {
+        let bridges = format!("[{{name: a, filter: a, {target}}}, {{name: b, {second}, {target}}}]");
+        let config = format!("engine: {{address: '127.0.0.1:1'}}\nbridges: {bridges}\n");
+        for (words, code) in [(&["bridge"][..], 0), (&["bridge", "--strict"], 2)] {
+            let (status, output) = check_with(words, config.as_bytes());
+            assert!(status.code() == Some(code) && output.matches(expected).count() == 1, "{second}: {output}");
+        }
+    }
+}
+
+#[test]
 fn errors_that_need_no_server_are_found_and_show_no_password() {
     let authority = Authority::new();
     let key = authority.sign("a.test").key.display().to_string();

@@ -119,6 +119,17 @@ fn each_document_has_its_own_fate_in_elasticsearch() {
 }
 
 #[test]
+fn sighup_is_logged_and_does_not_end_the_gateway() {
+    let folder = DataFolder::new();
+    let engine = engine(&folder);
+    let gateway = Gateway::start(&engine, "", "http: {url: 'http://127.0.0.1:1'}");
+    gateway.hang_up();
+    wait_until("the warning", || gateway.log().contains("SIGHUP is ignored"));
+    assert!(gateway.stop().status.success());
+    engine.drain().assert_balanced();
+}
+
+#[test]
 fn a_configuration_is_read_as_people_save_it() {
     let text = "engine: {address: '127.0.0.1:1'}\nbridges:\n- name: straße\n  filter: 'orders/#'\n  target: {http: {url: 'http://127.0.0.1:1'}}\n";
     for form in forms::same(text) {
