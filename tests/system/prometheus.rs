@@ -50,7 +50,8 @@ fn metrics(engine: &Engine) -> String {
 fn start(folder: &DataFolder) -> Engine {
     let [udp, tcp] = ports::free_ports();
     let inputs = format!(
-        "inputs: [{{udp_port: {udp}, format: datagram, topic: a, id: {{bytes: 4}}}}, {{tcp_port: {tcp}, format: lines, topic: b}}]\n"
+        "inputs: [{{udp_port: {udp}, format: datagram, topic: a, id: {{bytes: 4}}, multicast_groups: [239.1.1.1], \
+         multicast_interface: lo}}, {{tcp_port: {tcp}, format: lines, topic: b}}]\n"
     );
     let engine = Setup::default().with_http().config(&(folder.storage("fsync: every") + &inputs)).start();
     drop(Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "#", "group": "billing"})));
