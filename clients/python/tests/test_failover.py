@@ -121,6 +121,16 @@ class Positions(unittest.TestCase):
         request: dict[str, Any] = json.loads(wire.Decoder().feed(self.state.take_output())[-1].payload)
         return request
 
+    def test_a_done_position_suppresses_redelivery_only_in_its_own_log(self) -> None:
+        self.state = Subscribing(Request("#", group="billing"))
+        accepted = fake.control("$esc/ok", sub=1)
+        self.reconnect(greeting("a"), accepted, fake.delivered(0))
+        self.state.done([self.state.items.pop()])
+        self.reconnect(greeting("a"), accepted, fake.delivered(0))
+        self.assertFalse(self.state.items)
+        self.reconnect(greeting("b"), accepted, fake.delivered(0))
+        self.assertEqual([item.offset for item in self.state.items], [0])
+
     def test_a_position_is_sent_only_to_nodes_that_have_its_stream(self) -> None:
         self.state = Subscribing(Request("#", start="earliest"))
         local = bytearray(fake.delivered(2))
