@@ -123,13 +123,12 @@ class Positions(unittest.TestCase):
 
     def test_a_done_position_suppresses_redelivery_only_in_its_own_log(self) -> None:
         self.state = Subscribing(Request("#", group="billing"))
-        accepted = fake.control("$esc/ok", sub=1)
-        self.reconnect(greeting("a"), accepted, fake.delivered(0))
-        self.state.done([self.state.items.pop()])
-        self.reconnect(greeting("a"), accepted, fake.delivered(0))
-        self.assertFalse(self.state.items)
-        self.reconnect(greeting("b"), accepted, fake.delivered(0))
-        self.assertEqual([item.offset for item in self.state.items], [0])
+        for log, offsets in ("a", [0]), ("a", []), ("b", [0]):
+            self.reconnect(greeting(log), fake.control("$esc/ok", sub=1))
+            self.state.receive(fake.delivered(0))
+            self.assertEqual([event.offset for event in self.state.items], offsets)
+            self.state.done(list(self.state.items))
+            self.state.items.clear()
 
     def test_a_position_is_sent_only_to_nodes_that_have_its_stream(self) -> None:
         self.state = Subscribing(Request("#", start="earliest"))
