@@ -14,6 +14,7 @@ class Nodes(unittest.TestCase):
         taken = [nodes.take_next() for _ in range(4)]
         self.assertEqual(taken, [("10.0.0.1", 9000), ("::1", 9001), ("node-3", 8081), ("10.0.0.1", 9000)])
         self.assertEqual(Addresses("::1", 8081).take_next(), ("::1", 8081))
+        self.assertEqual(Addresses("node-1:9000", 8081).take_next(), ("node-1", 9000))
         self.assertEqual(nodes.policy(Policy()).longest_delay, 0.5)
 
 
