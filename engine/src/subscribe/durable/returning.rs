@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use super::shared::Cluster;
 use super::{DurableConsumers, NameKind};
 use crate::frame::{LENGTH_BYTES, Shape};
 use crate::runtime::clock::Nanos;
@@ -39,7 +40,11 @@ impl DurableConsumers {
     fn reopen(&mut self, letter: &ReturnedLetter, streams: &Streams) -> bool {
         // A durable subscription has letters only if it has rejected records.
         let kinds = [NameKind::Group, NameKind::Durable].into_iter();
-        kinds.flat_map(|kind| [(kind, false), (kind, true)]).any(|(kind, is_shared)| {
+        // A former leader keeps its shared names until its next look, and could not save a change to them.
+        let leads = self.cluster.as_ref().is_some_and(Cluster::still_leads);
+        let mut names =
+            kinds.flat_map(|kind| [(kind, false), (kind, true)]).filter(|(_, is_shared)| leads || !is_shared);
+        names.any(|(kind, is_shared)| {
             let id = self.ids.get(&(kind, is_shared, letter.group.as_str().into()));
             let Some((id, consumer)) = id.and_then(|id| Some((*id, self.consumers.get_mut(id)?))) else { return false };
             let Some(view) = streams.find(&consumer.stream).and_then(|index| streams.view(index)) else { return false };

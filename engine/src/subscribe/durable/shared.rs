@@ -80,6 +80,11 @@ impl Cluster {
         self.term.is_some()
     }
 
+    /// Whether this node serves shared names and has not lost the leadership since it last looked.
+    pub fn still_leads(&self) -> bool {
+        self.serves() && self.positions.term() == self.term
+    }
+
     pub const fn is_saving(&self) -> bool {
         self.saving.is_some()
     }
