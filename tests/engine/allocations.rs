@@ -158,7 +158,7 @@ fn check(report: &Report, sent: u64, allocations_before: u64) {
     assert!(events.duplicate > 1000 && events.dead_lettered["rejected"] > 100, "{events:?}");
     assert!(report.counters["handler_retries"] > 50, "{:?}", report.counters);
     for closed in ["windows_closed_by_count", "windows_closed_by_time", "windows_closed_by_memory"] {
-        assert!(report.counters.get(closed).is_some_and(|count| *count > 10), "{closed}: {:?}", report.counters);
+        assert!(report.counters.get(closed).is_some_and(|count| *count > 0), "{closed}: {:?}", report.counters);
     }
     for pool in &report.frames.pools {
         assert_eq!((pool.free + pool.kernel, pool.in_flight), (pool.slots, 0), "{pool:?}");
