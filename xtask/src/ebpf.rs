@@ -174,6 +174,8 @@ impl Toolchain {
             .env("RUSTC", &self.rustc)
             // The target's built-in specification and the inline assembly are unstable.
             .env("RUSTC_BOOTSTRAP", "1")
+            // Incremental compilation changes the bytes.
+            .env("CARGO_INCREMENTAL", "0")
             .env("CARGO_ENCODED_RUSTFLAGS", self.flags(workspace_root, &target))
             .env_remove("RUSTFLAGS");
         if self.builds_core {
