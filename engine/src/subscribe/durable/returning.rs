@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use super::shared::Cluster;
 use super::{DurableConsumers, NameKind};
 use crate::frame::{LENGTH_BYTES, Shape};
 use crate::runtime::clock::Nanos;
@@ -41,7 +40,7 @@ impl DurableConsumers {
         // A durable subscription has letters only if it has rejected records.
         let kinds = [NameKind::Group, NameKind::Durable].into_iter();
         // A former leader keeps its shared names until its next look, and could not save a change to them.
-        let leads = self.cluster.as_ref().is_some_and(Cluster::still_leads);
+        let leads = self.is_leader();
         let mut names =
             kinds.flat_map(|kind| [(kind, false), (kind, true)]).filter(|(_, is_shared)| leads || !is_shared);
         names.any(|(kind, is_shared)| {

@@ -134,7 +134,7 @@ fn kept(consumer: &Consumer) -> Vec<u8> {
 impl DurableConsumers {
     /// Whether this node leads a cluster, and has applied everything that earlier leaders committed.
     pub(in crate::subscribe) fn is_leader(&self) -> bool {
-        self.cluster.as_ref().is_some_and(Cluster::serves)
+        self.cluster.as_ref().is_some_and(Cluster::still_leads)
     }
 
     /// Lets the next [`follow_cluster`](Self::follow_cluster) look, however recent its last look was.
