@@ -57,6 +57,8 @@ fn clients_leave_a_frozen_leader_and_resume_where_they_were() {
     cluster.wait_until_caught_up();
 
     kill_process(cluster.engine(frozen).pid(), Signal::STOP).unwrap();
+    // The signal takes effect later, and a thread that still runs would read the next event.
+    rustix::process::waitpid(Some(cluster.engine(frozen).pid()), rustix::process::WaitOptions::UNTRACED).unwrap();
     group.done(&[&in_progress]).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| expect(&mut group, "after"));
