@@ -1,13 +1,14 @@
-//! What control wants of an ingest agent's sockets, handed over while it runs.
+//! Passes socket changes from the control thread to a running ingest agent.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Changes that one agent has yet to make. Control adds some at a reload; the agent looks about once a millisecond.
-pub struct Changes<T>(Arc<Waiting<T>>);
+/// A queue of pending changes for one agent. The control thread adds changes on a reload, and the agent polls about
+/// once per millisecond.
+pub struct Changes<T>(Arc<PendingChanges<T>>);
 
-struct Waiting<T> {
-    are_there: AtomicBool,
+struct PendingChanges<T> {
+    has_pending: AtomicBool,
     list: Mutex<Vec<T>>,
 }
 
@@ -19,7 +20,7 @@ impl<T> Clone for Changes<T> {
 
 impl<T> Default for Changes<T> {
     fn default() -> Self {
-        Self(Arc::new(Waiting { are_there: AtomicBool::new(false), list: Mutex::default() }))
+        Self(Arc::new(PendingChanges { has_pending: AtomicBool::new(false), list: Mutex::default() }))
     }
 }
 
@@ -27,15 +28,15 @@ impl<T> Changes<T> {
     pub fn push(&self, change: T) {
         self.0.list.lock().unwrap_or_else(PoisonError::into_inner).push(change);
         // Release: paired with the Acquire in `take`.
-        self.0.are_there.store(true, Ordering::Release);
+        self.0.has_pending.store(true, Ordering::Release);
     }
 
-    /// Takes what is there. Without changes it is one load.
+    /// Removes and returns all pending changes. If there are none, this costs a single atomic load.
     pub(crate) fn take(&self) -> Vec<T> {
-        if !self.0.are_there.load(Ordering::Acquire) {
+        if !self.0.has_pending.load(Ordering::Acquire) {
             return Vec::new();
         }
-        self.0.are_there.store(false, Ordering::Relaxed);
+        self.0.has_pending.store(false, Ordering::Relaxed);
         std::mem::take(&mut *self.0.list.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

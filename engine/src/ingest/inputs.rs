@@ -1,10 +1,14 @@
-//! What ingest agents know of the configured inputs: which port is one, and how its payloads become events.
+//! The ingest agents' view of the configured inputs: which ports belong to an input, and how their payloads become
+//! events.
 //!
-//! - **Threads**: control publishes a new table ([`InputCell`]); each ingest agent reads it through an [`InputReader`] of its own.
-//! - **Invariant**: for each input, datagrams = parsed + malformed, as its agents count them.
 //!
-//! An event needs a frame's head before its payload: length, flags, topic, perhaps an id. A UMEM frame has room there, which the kernel
-//! reserves, and slots for sockets are read into behind such room. So a datagram stays where the kernel wrote it.
+//! - **Threads**: the control thread publishes tables through an [`InputCell`]. Each ingest agent has its own
+//!   [`InputReader`].
+//! - **Invariant**: for each input, datagrams = parsed + malformed.
+//!
+//! An event needs a frame header in front of its payload: the length, flags, topic and an optional id. The kernel
+//! reserves headroom in UMEM frames, and socket reads leave the same kind of space, so the header is added without
+//! moving the datagram.
 
 mod channels;
 mod feed;
@@ -22,7 +26,7 @@ use self::feed::is_same_feed;
 pub(crate) use self::feed::{Feed, Review};
 pub use self::head::HEAD_BYTES_MAX;
 pub(super) use self::head::{Head, Sources};
-use self::unknown::Noted;
+use self::unknown::Sampler;
 pub use self::unknown::{UnknownDatagram, UnknownDatagrams};
 use super::framing::stream::{Refusal, StreamTotals};
 use crate::config::{Input, InputFormat};
@@ -31,20 +35,20 @@ use crate::memory::{Peer, off_data_path};
 use crate::metrics::{InputDatagrams, InputFlow, InputSequence};
 use crate::runtime::clock::Nanos;
 
-/// What has come in for one input, over all agents and reloads.
+/// Counters of one input, summed over all agents and preserved across reloads.
 #[derive(Debug, Default)]
 pub struct InputTotals {
     pub datagrams: AtomicU64,
     pub parsed: AtomicU64,
     pub malformed: AtomicU64,
     pub events: AtomicU64,
-    /// Counted by the control thread.
+    /// Sequence number statistics, updated by the control thread.
     pub sequence: Mutex<InputSequence>,
     pub lines_refused: AtomicU64,
     pub stream: StreamTotals,
 }
 
-/// What one agent has counted since it last published.
+/// Counts that one agent has not yet added to the totals.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct InputCounts {
     pub datagrams: u64,
@@ -55,7 +59,8 @@ pub(super) struct InputCounts {
 
 impl InputTotals {
     fn add(&self, counts: InputCounts) {
-        // Outcomes before what they are of, for a reader that comes in between. Release: paired with the Acquire in `read`.
+        // Update `datagrams` first, so that a concurrent reader never sees more outcomes than datagrams. Release: pairs
+        // with the Acquire in `flow`.
         for (total, count) in [
             (&self.datagrams, counts.datagrams),
             (&self.parsed, counts.parsed),
@@ -69,7 +74,7 @@ impl InputTotals {
     }
 }
 
-/// An input as the agents use it.
+/// A configured input, with its counters and its frame header template.
 #[derive(Clone, Debug)]
 pub struct InputEntry {
     pub input: Arc<Input>,
@@ -91,7 +96,7 @@ impl InputEntry {
         *self.totals.sequence.lock().unwrap_or_else(PoisonError::into_inner) += counts;
     }
 
-    /// Takes note of events that came over TCP, and has them deduplicated if the input wants that.
+    /// Counts events received over TCP, and flags them for deduplication if the input has ids.
     pub(crate) fn note_events(&self, frames: &mut [ParsedFrame]) {
         // Release: as in `add`.
         self.totals.events.fetch_add(frames.len() as u64, Ordering::Release);
@@ -106,9 +111,9 @@ impl InputEntry {
         self.totals.stream.warn(&self.input.name, sender, refusal);
     }
 
-    /// As the ledger has it.
+    /// Returns the input's counters for the ledger.
     pub fn flow(&self) -> InputFlow {
-        // Acquire: paired with the Release in `add`. What datagrams became is read before how many there were.
+        // Acquire: pairs with the Release in `add`. The outcomes are read before the datagram count.
         let read = |total: &AtomicU64| total.load(Ordering::Acquire);
         let InputTotals { datagrams, parsed, malformed, events, sequence, lines_refused, stream } = &*self.totals;
         let (events, parsed, malformed) = (read(events), read(parsed), read(malformed));
@@ -125,7 +130,7 @@ impl InputEntry {
         }
     }
 
-    /// One that no report shows yet; a published one replaces it.
+    /// Creates a placeholder entry that does not appear in reports. A published entry replaces it later.
     pub(crate) fn unpublished(input: &Input) -> Self {
         Self::new(input, Arc::default(), None)
     }
@@ -135,14 +140,15 @@ impl InputEntry {
     }
 }
 
-/// One state of the configuration.
+/// A snapshot of the configured inputs.
 #[derive(Debug, Default)]
 pub struct InputTable {
-    /// Behind the configured ones stand those that the last reload took away or gave other groups: datagrams for them may still be on the way.
+    /// The configured inputs, followed by those that the last reload removed or moved to other groups. Datagrams for
+    /// those may still be in flight.
     entries: Vec<InputEntry>,
     configured: usize,
-    /// UDP port and format of each entry, close together: they are searched for every datagram. An entry that shares its port and does
-    /// not take its unicast has no port here.
+    /// UDP port and format of each entry, stored compactly because they are searched for every datagram. The port is
+    /// `None` if the entry shares a port and does not receive its unicast traffic.
     ports: Vec<(Option<u16>, InputFormat)>,
     channels: ChannelTable<(usize, InputFormat)>,
 }
@@ -152,23 +158,23 @@ impl InputTable {
         &self.entries[..self.configured]
     }
 
-    /// Also former inputs.
+    /// Returns all entries, including those that the last reload removed.
     pub fn entries(&self) -> &[InputEntry] {
         &self.entries
     }
 
     #[inline]
-    fn place_of(&self, port: u16) -> Option<(usize, InputFormat)> {
-        let place = self.ports.iter().position(|(known, _)| *known == Some(port))?;
-        Some((place, self.ports[place].1))
+    fn index_of(&self, port: u16) -> Option<(usize, InputFormat)> {
+        let index = self.ports.iter().position(|(known, _)| *known == Some(port))?;
+        Some((index, self.ports[index].1))
     }
 }
 
-/// The newest table, and whether there is one.
+/// Holds the current input table, and a version number that lets agents detect updates.
 pub struct InputCell {
     version: AtomicU64,
     current: ArcSwap<InputTable>,
-    /// Totals of all inputs that there ever were: what was counted stays counted.
+    /// Every input configured since startup, so that counters survive the removal of an input.
     known: Mutex<Vec<InputEntry>>,
     unknown: UnknownDatagrams,
 }
@@ -185,23 +191,24 @@ impl InputCell {
         Arc::new(cell)
     }
 
-    /// Puts a new list into force. Control side only.
+    /// Publishes a new list of inputs. Only the control thread may call this.
     pub fn publish(&self, inputs: &[Input]) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let mut entries: Vec<InputEntry> = Vec::with_capacity(inputs.len());
         let current = self.current.load();
         for input in inputs {
-            // Inputs that share a port are told apart by name. A name that has disappeared from the port was changed.
+            // Inputs that share a port are distinguished by name. If a name has disappeared from the port, treat it as
+            // a rename.
             let is_same = |entry: &InputEntry, input: &Input| entry.is_for(input) && entry.input.name == input.name;
             let is_renamed = |entry: &InputEntry| entry.is_for(input) && !inputs.iter().any(|new| is_same(entry, new));
             let before =
                 known.iter().position(|entry| is_same(entry, input)).or_else(|| known.iter().position(is_renamed));
-            let totals = before.map(|place| known[place].totals.clone()).unwrap_or_default();
+            let totals = before.map(|index| known[index].totals.clone()).unwrap_or_default();
             let peer = entries.iter().chain(current.entries()).find(|entry| is_same_feed(&entry.input, input));
             let feed = peer.and_then(|entry| entry.feed().cloned()).or_else(|| Feed::new(input).map(Arc::new));
             let entry = InputEntry::new(input, totals, feed);
             match before {
-                Some(place) => known[place] = entry.clone(),
+                Some(index) => known[index] = entry.clone(),
                 None => known.push(entry.clone()),
             }
             entries.push(entry);
@@ -216,14 +223,14 @@ impl InputCell {
                 ports.push(*port);
             }
         }
-        let places = entries.iter().enumerate().map(|(place, entry)| (&*entry.input, (place, entry.input.format)));
-        let channels = ChannelTable::new(places);
+        let indexed = entries.iter().enumerate().map(|(index, entry)| (&*entry.input, (index, entry.input.format)));
+        let channels = ChannelTable::new(indexed);
         self.current.store(Arc::new(InputTable { entries, configured, ports, channels }));
-        // Release: paired with the Acquire in `newer_than`.
+        // Release: pairs with the Acquire loads in `InputReader`.
         self.version.fetch_add(1, Ordering::Release);
     }
 
-    /// What agents show of datagrams that are neither frames nor an input's.
+    /// Returns the agents' samples of datagrams that contain no frames and belong to no input.
     pub fn unknown(&self) -> UnknownDatagrams {
         self.unknown.clone()
     }
@@ -232,7 +239,7 @@ impl InputCell {
         self.current.load_full()
     }
 
-    /// All inputs that there ever were, for reports.
+    /// Returns every input configured since startup, for reports.
     pub fn known(&self) -> Vec<InputEntry> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -241,20 +248,20 @@ impl InputCell {
 /// One agent's view of the inputs.
 pub struct InputReader {
     cell: Arc<InputCell>,
-    /// Datagrams to it have frames of the engine's own.
+    /// The port that receives frames in the engine's native protocol.
     frame_port: u16,
     version: u64,
     table: Arc<InputTable>,
     counts: Vec<InputCounts>,
     sources: Sources,
-    /// As the agent's own, without a cap: the operator has chosen the priority.
+    /// Like the agent's parser, but without a priority cap, because the operator sets an input's priority.
     pub(super) parser: Parser,
-    unknown: Noted,
+    unknown: Sampler,
 }
 
 impl InputReader {
     pub fn new(cell: Arc<InputCell>, frame_port: u16, parser: Parser) -> Self {
-        let unknown = Noted::new(cell.unknown());
+        let unknown = Sampler::new(cell.unknown());
         let (table, counts, sources) = (Arc::default(), Vec::new(), Sources::default());
         let mut reader = Self { cell, frame_port, version: 0, table, counts, sources, parser, unknown };
         reader.refresh();
@@ -266,14 +273,14 @@ impl InputReader {
         self.frame_port
     }
 
-    /// Place and format of a port's input. Looks for a newer table before it says that there is none.
+    /// Returns the index and format of the input for a destination. Checks for a newer table before returning `None`.
     #[inline]
     pub(super) fn find(&mut self, to: Destination<'_>) -> Option<(usize, InputFormat)> {
         let port = to.port;
         if let Some(multicast) = to.multicast {
             return self.find_multicast(port, multicast);
         }
-        let found = self.table.place_of(port);
+        let found = self.table.index_of(port);
         if found.is_some() { found } else { self.find_in_newer(port) }
     }
 
@@ -283,49 +290,49 @@ impl InputReader {
             self.housekeeping();
         }
         let table = &self.table;
-        // An input without groups of its own receives those of `xdp.multicast_groups`.
-        let has_no_groups = |(place, _): &(usize, InputFormat)| table.entries[*place].input.multicast_groups.is_empty();
-        table.channels.find(port, multicast).copied().or_else(|| table.place_of(port).filter(has_no_groups))
+        // An input with no groups configured receives the groups in `xdp.multicast_groups`.
+        let has_no_groups = |(index, _): &(usize, InputFormat)| table.entries[*index].input.multicast_groups.is_empty();
+        table.channels.find(port, multicast).copied().or_else(|| table.index_of(port).filter(has_no_groups))
     }
 
     #[cold]
     fn find_in_newer(&mut self, port: u16) -> Option<(usize, InputFormat)> {
         self.housekeeping();
-        self.table.place_of(port)
+        self.table.index_of(port)
     }
 
-    /// Takes note of a datagram on the port for frames that holds none.
+    /// Records a datagram that arrived on the native port but contains no valid frames.
     pub(super) fn note_unknown(&mut self, peer: Peer, bytes: &[u8], now: Nanos) {
         self.unknown.note(peer, bytes, now);
     }
 
-    pub(super) fn count(&mut self, place: usize) -> &mut InputCounts {
-        &mut self.counts[place]
+    pub(super) fn count(&mut self, index: usize) -> &mut InputCounts {
+        &mut self.counts[index]
     }
 
     /// See [`Head::write`].
     #[inline]
     pub(super) fn write_head(
         &mut self,
-        place: usize,
+        index: usize,
         peer: &Peer,
         bytes: &mut [u8],
         at: usize,
         length: usize,
     ) -> Option<usize> {
-        self.table.entries[place].head.write(&mut self.sources, peer, bytes, at, length)
+        self.table.entries[index].head.write(&mut self.sources, peer, bytes, at, length)
     }
 
-    pub(super) fn head_bytes_max(&mut self, place: usize, peer: &Peer) -> usize {
-        self.table.entries[place].head.bytes_max(&mut self.sources, peer)
+    pub(super) fn head_bytes_max(&mut self, index: usize, peer: &Peer) -> usize {
+        self.table.entries[index].head.bytes_max(&mut self.sources, peer)
     }
 
     #[inline]
-    pub(super) fn has_ids(&self, place: usize) -> bool {
-        self.table.entries[place].head.has_ids()
+    pub(super) fn has_ids(&self, index: usize) -> bool {
+        self.table.entries[index].head.has_ids()
     }
 
-    /// Publishes the counts, and takes a newer table if there is one.
+    /// Publishes the counts, and switches to a newer table if there is one.
     pub(super) fn housekeeping(&mut self) {
         self.publish_counts();
         self.unknown.publish();

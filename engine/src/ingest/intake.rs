@@ -1,8 +1,10 @@
-//! Turns bytes in a slot into events in the dispatcher's queue, for every backend.
+//! Turns the bytes in a slot into events in the dispatcher's queue. All backends use this module.
 //!
-//! - **Thread**: the ingest agent's. **In**: filled slots. **Out**: events, in the order of their bytes.
-//! - **Overload**: when the queue has no room for a chunk, the rest waits here and the backend stops taking in.
-//! - **Invariant**: a datagram is validated whole and its events counted before the first is published.
+//!
+//! - **Thread**: the ingest agent's. **In**: filled slots. **Out**: events, in the order received.
+//! - **Overload**: if a chunk of events does not fit in the queue, the remaining events wait here and the backend stops
+//!   receiving.
+//! - **Invariant**: a datagram is fully validated, and its events are counted, before the first event is published.
 
 mod payloads;
 mod throttle;
@@ -23,29 +25,29 @@ use crate::queue::mpsc;
 use crate::runtime::clock::Nanos;
 use crate::runtime::waker::Waker;
 
-/// Cells claimed at once. Small enough that other producers get their turn, large enough that a claim costs
-/// nothing per event.
+/// Maximum number of queue cells claimed at once. It is small enough to be fair to other producers, and large enough to
+/// amortize the cost of a claim.
 const CLAIM_EVENTS: usize = 256;
 
-/// When a datagram arrived.
+/// The arrival time of a datagram.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrival {
-    /// When the engine took it off the kernel's ring or socket.
+    /// Time at which the engine took the datagram from the rx ring or socket.
     pub consumed_ns: Nanos,
     /// Time that the packet waited in the rx ring; zero if unknown.
     pub waited_ns: u32,
 }
 
-/// What an intake is made of.
+/// The parts needed to construct an [`Intake`].
 pub struct IntakeSpec {
     pub pool: FramePool,
     pub queue: mpsc::Producer<Event>,
     pub parser: Parser,
-    /// Wakes the dispatcher's runner; `None` when it is this agent's own.
+    /// Wakes the dispatcher's runner. `None` if the dispatcher shares this agent's runner.
     pub waker: Option<Waker>,
 }
 
-/// Owned by one ingest agent.
+/// Parses received bytes and publishes their events to the dispatcher. Each ingest agent owns one.
 pub struct Intake {
     pub pool: FramePool,
     pub counters: Counters,
@@ -53,14 +55,14 @@ pub struct Intake {
     queue: mpsc::Producer<Event>,
     waker: Option<Waker>,
     frames: Vec<ParsedFrame>,
-    /// Frames of one datagram among several in a slot, until they join `frames`.
+    /// Temporary storage for the frames of one coalesced datagram, before they are appended to `frames`.
     segment: Vec<ParsedFrame>,
-    /// Accepted events the queue had no room for, next one last.
+    /// Accepted events that did not fit in the queue, in reverse order.
     pending: Vec<Event>,
     pending_gauge: Arc<AtomicU64>,
     inputs: Option<Box<InputReader>>,
     pktgen: pktgen::Sequences,
-    /// Payloads that wait for slots to be copied to.
+    /// Payloads that are waiting for free slots to be copied into.
     split: Option<Split>,
     /// Holds the payloads of `split` when their own slot is needed for the first copies.
     scratch: Box<[u8]>,
@@ -69,8 +71,8 @@ pub struct Intake {
 
 impl Intake {
     pub fn new(spec: IntakeSpec) -> Self {
-        // A slot bounds a datagram, so none of these ever grows on the data path.
-        let most = Parser::max_frames(spec.pool.slot_bytes()).max(CLAIM_EVENTS);
+        // A datagram never exceeds a slot, so these vectors never grow on the data path.
+        let capacity = Parser::max_frames(spec.pool.slot_bytes()).max(CLAIM_EVENTS);
         Self {
             scratch: vec![0; spec.pool.slot_bytes()].into(),
             throttle: None,
@@ -79,9 +81,9 @@ impl Intake {
             parser: spec.parser,
             queue: spec.queue,
             waker: spec.waker,
-            frames: Vec::with_capacity(most),
-            segment: Vec::with_capacity(most),
-            pending: Vec::with_capacity(most),
+            frames: Vec::with_capacity(capacity),
+            segment: Vec::with_capacity(capacity),
+            pending: Vec::with_capacity(capacity),
             pending_gauge: Arc::default(),
             inputs: None,
             pktgen: pktgen::Sequences::default(),
@@ -89,29 +91,28 @@ impl Intake {
         }
     }
 
-    /// Accepted events that are in no queue yet; part of the ledger's `in flight`.
+    /// Returns the gauge of accepted events that are not queued yet. The ledger counts them as `in flight`.
     pub fn pending_gauge(&self) -> Arc<AtomicU64> {
         self.pending_gauge.clone()
     }
 
-    /// Whether the backend must stop taking in.
+    /// Returns whether the backend must stop receiving.
     #[inline]
     pub fn is_blocked(&self) -> bool {
         !self.pending.is_empty() || self.split.is_some()
     }
 
-    /// Takes in one datagram that lies at `offset..offset + length` of `slot`; the slot is the intake's from here on.
-    /// Returns the number of events.
+    /// Ingests the datagram at `offset..offset + length` in `slot`, and returns the number of events.
     ///
-    /// The caller has counted the datagram as consumed or received; here it becomes parsed or malformed.
+    /// The caller must have counted the datagram as consumed or received. This method counts it as parsed or malformed.
     #[inline]
     pub fn datagram(&mut self, slot: Slot, offset: usize, length: usize, arrival_ns: Nanos, peer: Peer) -> usize {
         let arrival = Arrival { consumed_ns: arrival_ns, waited_ns: 0 };
         self.datagram_with_prefetch(slot, offset, length, arrival, peer, |_| {})
     }
 
-    /// The same, and calls `prefetch_next` between the datagram's validation and the publication of its events, so that memory for the
-    /// next datagram is loaded meanwhile.
+    /// Like [`datagram`](Self::datagram), but calls `prefetch_next` between validation and publishing, so that the next
+    /// datagram loads in the meantime.
     #[inline]
     pub fn datagram_with_prefetch(
         &mut self,
@@ -126,7 +127,7 @@ impl Intake {
         self.counters.add(Counter::BYTES_RECEIVED, length as u64);
         let bytes = self.pool.bytes(&slot).get(offset..offset + length).unwrap_or_default();
         if let Err(malformed) = self.parser.datagram(bytes, &mut self.frames) {
-            return self.no_frame(slot, offset, length, arrival, peer, malformed.reason);
+            return self.handle_unparsed(slot, offset, length, arrival, peer, malformed.reason);
         }
         prefetch_next(&self.pool);
         self.counters.add(Counter::DATAGRAMS_PARSED, 1);
@@ -146,9 +147,10 @@ impl Intake {
         self.datagram_with_prefetch(slot, offset, length, arrival, peer, meanwhile)
     }
 
-    /// Takes in a datagram that does not parse: a pktgen datagram becomes an event, any other is counted as malformed.
+    /// Handles a datagram that failed to parse. A pktgen datagram becomes an event, and any other is counted as
+    /// malformed.
     #[cold]
-    fn no_frame(
+    fn handle_unparsed(
         &mut self,
         mut slot: Slot,
         offset: usize,
@@ -159,7 +161,8 @@ impl Intake {
     ) -> usize {
         let bytes = self.pool.bytes_mut(&mut slot);
         let head = bytes.get(offset..offset + length).and_then(pktgen::head_for);
-        // The head goes before the datagram. A UMEM frame has room there; in other slots the datagram moves.
+        // The header goes in front of the datagram. A UMEM frame has headroom for it. In other slots, move the
+        // datagram.
         let start = offset.saturating_sub(HEAD_BYTES);
         let end = start + HEAD_BYTES + length;
         if let Some(head) = head.filter(|_| end <= bytes.len()) {
@@ -183,11 +186,12 @@ impl Intake {
         0
     }
 
-    /// Takes in a run of datagrams of one sender that the kernel has put behind one another at the start of `slot`:
-    /// each `segment_bytes` long, the last one perhaps shorter. Each is parsed or malformed on its own, as if it had
-    /// come alone; the events of the good ones share the slot. Returns the number of events.
+    /// Ingests the coalesced datagrams at the start of `slot`, and returns the number of events. Each datagram is
+    /// `segment_bytes` long, except that the last may be shorter. They are validated separately, and the events of the
+    /// valid ones share the slot.
     ///
-    /// The caller has counted `length / segment_bytes` datagrams, rounded up, as received; `length` is within the slot.
+    /// `length` must fit in the slot. The caller must have counted `length / segment_bytes` datagrams, rounded up, as
+    /// received.
     pub fn segments(
         &mut self,
         slot: Slot,
@@ -224,7 +228,8 @@ impl Intake {
         self.accept(slot, 0, Arrival { consumed_ns: arrival_ns, waited_ns: 0 }, peer)
     }
 
-    /// Makes events of the validated `frames`, whose offsets count from `offset` in the slot, and publishes them. Returns their number.
+    /// Publishes the validated `frames` as events, and returns their number. The frames' offsets are relative to
+    /// `offset` in the slot.
     #[inline]
     fn accept(&mut self, slot: Slot, offset: usize, arrival: Arrival, peer: Peer) -> usize {
         let Arrival { consumed_ns, waited_ns } = arrival;
@@ -232,18 +237,18 @@ impl Intake {
         let count = frames.len();
         counters.add(Counter::EVENTS_ACCEPTED, (count as u64).wrapping_add(miscount()));
         let maker = pool.seal(slot, count as u32, consumed_ns.saturating_sub(waited_ns.into()), peer);
-        let placed = Placed { at: offset as u32, connection: 0, arrival_delta_ns: waited_ns };
-        let flags = placed.publish(frames, maker, queue, counters, pending);
+        let origin = FrameOrigin { at: offset as u32, connection: 0, arrival_delta_ns: waited_ns };
+        let flags = origin.publish(frames, maker, queue, counters, pending);
         if flags.has(FLAG_ACK) {
             std::hint::cold_path();
-            let asking = frames.iter().filter(|frame| frame.shape.has(FLAG_ACK));
-            counters.add(Counter::ACK_FLAG_IGNORED, asking.count() as u64);
+            let ack_requests = frames.iter().filter(|frame| frame.shape.has(FLAG_ACK));
+            counters.add(Counter::ACK_FLAG_IGNORED, ack_requests.count() as u64);
         }
         count
     }
 
-    /// Publishes frames of a stream that lie in the next `bytes` of an open slot: `frames` have offsets relative to the
-    /// slot's sealed end. For TCP: the caller counts frames and events.
+    /// Publishes the TCP frames in the next `bytes` of an open slot. Their offsets are relative to the end of the
+    /// slot's sealed part. The caller counts the frames and events.
     #[inline]
     pub fn stream(&mut self, open: &mut OpenSlot, bytes: usize, frames: &[ParsedFrame], connection: u32, now: Nanos) {
         debug_assert!(self.pending.is_empty());
@@ -251,7 +256,8 @@ impl Intake {
         publish(pool, queue, counters, pending, Part { open, bytes, frames, connection, now });
     }
 
-    /// The same for a slot of another pool than the intake's own: one for frames above a slot.
+    /// Like [`stream`](Self::stream), but for a slot from a separate pool. Used for frames that exceed the normal slot
+    /// size.
     pub fn stream_from(
         &mut self,
         pool: &mut FramePool,
@@ -266,16 +272,16 @@ impl Intake {
         publish(pool, queue, counters, pending, Part { open, bytes, frames, connection, now });
     }
 
-    /// Publishes deferred events as far as the queue has room. Returns their number.
+    /// Publishes as many deferred events as fit in the queue, and returns their number.
     #[inline]
     pub fn push_pending(&mut self) -> usize {
         if self.is_blocked() { self.push_pending_slow() } else { 0 }
     }
 
-    /// Makes the next events use the slots and queue cells of the last ones, if those have ended: they are still in the cache. The
-    /// cells only if the dispatcher shares this thread.
+    /// Reuses the slots and queue cells of recently completed events, which are still in the CPU cache. Queue cells are
+    /// reused only if the dispatcher shares this thread.
     ///
-    /// Returned slots are a linked list. Followed only once a millisecond, it would cost a cache miss for each slot.
+    /// Returned slots form a linked list. Walking it only once per millisecond would cost a cache miss per slot.
     #[inline]
     pub(super) fn reuse_memory(&mut self) {
         self.pool.reclaim();
@@ -302,14 +308,14 @@ impl Intake {
         pushed
     }
 
-    /// Gives back what waits here, when nothing goes on any more.
+    /// Returns any held slot to the pool at shutdown.
     pub(super) fn end(&mut self) {
         if let Some(slot) = self.split.take().and_then(Split::slot) {
             self.pool.give_back(slot);
         }
     }
 
-    /// Wakes the dispatcher if it sleeps; once a batch, after publishing.
+    /// Wakes the dispatcher if it is parked. Call this once per batch, after publishing.
     #[inline]
     pub fn wake(&self) {
         if let Some(waker) = &self.waker {
@@ -347,24 +353,24 @@ fn publish(
 ) {
     let Part { open, bytes, frames, connection, now } = part;
     let base = open.sealed() as u32;
-    // An open slot is closed long before this saturates (4.3 s).
+    // An open slot is closed long before this saturates at 4.3 s.
     let delta = now.saturating_sub(pool.arrival_ns(open)).min(u64::from(u32::MAX)) as u32;
     let maker = pool.seal_part(open, bytes, frames.len() as u32);
-    Placed { at: base, connection, arrival_delta_ns: delta }.publish(frames, maker, queue, counters, pending);
+    FrameOrigin { at: base, connection, arrival_delta_ns: delta }.publish(frames, maker, queue, counters, pending);
 }
 
-/// What the events of frames that arrived together have in common.
+/// Metadata shared by the events of frames that arrived together.
 #[derive(Clone, Copy)]
-struct Placed {
-    /// Where in the slot the frames' offsets count from.
+struct FrameOrigin {
+    /// Position in the slot that the frames' offsets are relative to.
     at: u32,
     connection: u32,
     arrival_delta_ns: u32,
 }
 
-impl Placed {
-    /// Makes events of `frames` and publishes them in chunks; what the queue has no room for waits in `pending`. Returns a shape with
-    /// every flag that any of them has.
+impl FrameOrigin {
+    /// Publishes `frames` as events, in chunks. Events that do not fit in the queue go to `pending`. Returns the union
+    /// of the frames' flags.
     #[inline(always)]
     fn publish(
         self,
@@ -399,8 +405,8 @@ impl Placed {
         maker.make(at + frame.offset, frame.length, route)
     }
 
-    /// Makes the events for which the queue has no room, and defers their publication. The maker comes by value: if its address were
-    /// taken, the compiler would keep it in memory instead of registers, also on the fast path.
+    /// Creates the events that do not fit in the queue, and adds them to `pending`. `maker` is passed by value, because
+    /// taking its address would force it out of registers on the fast path too.
     #[cold]
     fn defer(self, rest: &[ParsedFrame], mut maker: EventMaker<'_>, pending: &mut Vec<Event>) {
         pending.extend(rest.iter().map(|frame| self.make(frame, &mut maker)));
@@ -408,7 +414,7 @@ impl Placed {
     }
 }
 
-/// What a build with fault injection adds to the count of accepted events; zero in every other build.
+/// Returns the error that fault injection adds to the count of accepted events. Always zero in normal builds.
 #[inline(always)]
 pub(crate) fn miscount() -> u64 {
     u64::from(fault::doubles(Stage::Ingest)).wrapping_sub(u64::from(fault::drops(Stage::Ingest)))

@@ -1,13 +1,14 @@
-//! Taking events in from memory: the backend of tests that step the whole pipeline on one thread.
+//! An in-memory ingest backend, for tests that step the whole pipeline on one thread.
 //!
-//! - **Thread**: the agent's. **In**: datagrams that a [`MemorySender`] was given, from any thread. **Out**: events,
-//!   through the [`Intake`].
-//! - **Overload**: what does not fit waits in the queue between sender and backend, which has no bound: the test owns
-//!   both ends. Unlike every other backend this one loses nothing.
-//! - **Invariant**: each datagram sent is counted received once, in the order of sending, and ends parsed, malformed or
-//!   (above a slot's size) truncated.
 //!
-//! It takes in whatever it was sent in every state but paused; a drain is over when the queue is empty.
+//! - **Thread**: the agent's. **In**: datagrams passed to a [`MemorySender`] on any thread. **Out**: events, through
+//!   the [`Intake`].
+//! - **Overload**: datagrams wait in an unbounded queue, since the test controls both ends. Unlike the other backends,
+//!   this one never drops.
+//! - **Invariant**: datagrams are processed once each, in the order sent, and counted as parsed, malformed or (if
+//!   larger than a slot) truncated.
+//!
+//! The backend receives in every state except paused. A drain is complete when the queue is empty.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -20,7 +21,7 @@ use crate::metrics::Counter;
 use crate::runtime::State;
 use crate::runtime::agent::{Blocking, Cycle};
 
-/// Datagrams taken in by one duty cycle, as from a socket.
+/// Maximum number of datagrams per duty cycle, the same as for a socket.
 const BATCH: usize = 64;
 
 struct Datagram {
@@ -28,7 +29,7 @@ struct Datagram {
     peer: Peer,
 }
 
-/// Gives datagrams to a [`MemoryBackend`]. Cheap to clone.
+/// Sends datagrams to a [`MemoryBackend`]. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct MemorySender(Arc<Mutex<VecDeque<Datagram>>>);
 
@@ -38,18 +39,18 @@ impl MemorySender {
         self.queue().push_back(Datagram { bytes: datagram.to_vec(), peer });
     }
 
-    /// Datagrams not taken in yet.
+    /// Returns the number of datagrams that the backend has not received yet.
     pub fn waiting(&self) -> usize {
         self.queue().len()
     }
 
     fn queue(&self) -> MutexGuard<'_, VecDeque<Datagram>> {
-        // A sender that panicked left the queue whole.
+        // The queue stays consistent even if a sender panics.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Receives what its senders were given.
+/// A backend that receives datagrams from [`MemorySender`]s.
 pub struct MemoryBackend(MemorySender);
 
 impl MemoryBackend {
@@ -89,7 +90,7 @@ impl Backend for MemoryBackend {
         self.0.waiting() == 0
     }
 
-    /// No descriptor announces a datagram: a runner with this backend never blocks.
+    /// The runner must not block, because no file descriptor signals new datagrams.
     fn blocking(&self) -> Blocking {
         Blocking::Forbidden
     }
@@ -109,7 +110,7 @@ mod tests {
     use crate::runtime::StateCell;
     use crate::runtime::agent::Agent;
 
-    /// An intake with four slots, and the other end of its queue.
+    /// Returns an intake with four slots, and the consumer of its queue.
     fn intake() -> (Intake, mpsc::Consumer<Event>, Frames) {
         let pool = FramePool::new(0, Region::map(4 * 256).unwrap(), &PoolSpec { slot_bytes: 256, reliable: false });
         let frames = Frames::new(&[&pool]);
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_whose_events_have_ended_is_the_next_one_used() {
+    fn a_released_slot_is_reused_first() {
         let ((intake, mut events, frames), (sender, backend)) = (intake(), MemoryBackend::new());
         let mut agent = IngestAgent::new("memory".into(), backend, intake, StateCell::new(State::Running));
         let mut datagram = Vec::new();
@@ -161,7 +162,11 @@ mod tests {
             events.release();
             releaser.flush();
         }
-        assert_eq!(numbers, (0..10).collect::<Vec<u8>>(), "though there are only four slots");
+        assert_eq!(
+            numbers,
+            (0..10).collect::<Vec<u8>>(),
+            "all datagrams must arrive although there are only four slots"
+        );
         assert!(backend.drained());
         let counters = [Counter::DATAGRAMS_SOCKET_RECEIVED, Counter::DATAGRAMS_PARSED, Counter::DATAGRAMS_TRUNCATED];
         assert_eq!(counters.map(|counter| intake.counters.get(counter)), [11, 10, 1]);

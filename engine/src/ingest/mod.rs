@@ -1,7 +1,8 @@
-//! Receives events: one trait, the `xdp` and `udp` backends, and an in-memory one for tests. The TCP server is a third backend.
+//! Event ingestion: the [`Backend`] trait, the `xdp` and `udp` backends, and an in-memory backend for tests. The TCP
+//! server is also a backend.
 //!
-//! A backend knows its descriptors and its kernel interface. All share the [`IngestAgent`] that steps a backend, and [`intake`], which
-//! turns bytes into events in the dispatcher's queue.
+//! Each backend handles its own file descriptors and kernel interface. An [`IngestAgent`] drives the backend, and
+//! [`intake`] turns the received bytes into events in the dispatcher's queue.
 
 mod changes;
 pub(crate) mod framing;
@@ -26,42 +27,43 @@ use crate::runtime::agent::{Agent, Blocking, Cycle};
 use crate::runtime::clock::Nanos;
 use crate::runtime::{State, StateCell};
 
-/// Where bytes come from.
+/// A source of received bytes, such as a NIC queue or a socket.
 pub trait Backend: Send {
-    /// Takes in a bounded batch through `intake` and returns how many datagrams or reads that was. Keeps its
-    /// position and returns when [`Intake::is_blocked`] says that the dispatcher's queue has no room.
+    /// Passes a bounded batch to `intake`, and returns the number of datagrams or reads. If [`Intake::is_blocked`]
+    /// reports a full queue, returns early and resumes on the next call.
     ///
-    /// `state` decides what may be taken in: while it [takes nothing in](State::takes_in), AF_XDP still empties its
-    /// rx ring (steering has been switched off in the program before) and keeps the fill ring full, sockets are read
-    /// only when `Draining`, to their end.
+    /// If `state` [does not accept events](State::takes_in), AF_XDP still empties its rx ring and refills its fill
+    /// ring, because the XDP program has already stopped steering. Sockets are then read only while `Draining`, until
+    /// they are empty.
     fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize;
 
     /// Called once on the agent's thread before anything else.
     fn start(&mut self, _intake: &mut Intake) {}
 
-    /// Called when the state changes, before the first `receive` under it.
+    /// Called when the state changes, before the first `receive` in the new state.
     fn state_changed(&mut self, _intake: &mut Intake, _state: State) {}
 
-    /// Whether [`receive`](Self::receive) costs no system call when there is nothing.
+    /// Returns whether [`receive`](Self::receive) can poll for input without a system call.
     fn asks_memory(&self) -> bool {
         false
     }
 
-    /// Of a backend that [asks memory](Self::asks_memory): whether [`receive`](Self::receive) may find something.
+    /// Returns whether [`receive`](Self::receive) may find input. Only used if the backend [polls
+    /// memory](Self::asks_memory).
     fn has_input(&self, _intake: &Intake) -> bool {
         true
     }
 
-    /// While draining: nothing is left that this backend could still take in.
+    /// Returns whether the backend has nothing left to receive during a drain.
     fn drained(&self) -> bool;
 
-    /// Kernel counters into `intake.counters`, other rare work. About once a millisecond.
+    /// Copies kernel counters to `intake.counters` and does other infrequent work. Called about once per millisecond.
     fn housekeeping(&mut self, _intake: &mut Intake, _now: Nanos) {}
 
-    /// Called once, after everything else: gives back the slots it holds.
+    /// Returns the backend's slots to the pool. Called once, at shutdown.
     fn end(&mut self, _intake: &mut Intake) {}
 
-    /// What this backend measures, before anything is.
+    /// Returns the latency histograms that this backend records.
     fn spans(&self) -> Spans {
         Spans::new()
     }
@@ -72,13 +74,13 @@ pub trait Backend: Send {
 
     fn descriptors(&self) -> Vec<BorrowedFd<'_>>;
 
-    /// Whether the descriptors are others than when this was last asked.
+    /// Returns whether the file descriptors have changed since the last call.
     fn has_new_descriptors(&mut self) -> bool {
         false
     }
 }
 
-/// The agent around a backend.
+/// The agent that drives a [`Backend`].
 pub struct IngestAgent<B> {
     name: String,
     backend: B,

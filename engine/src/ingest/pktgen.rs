@@ -1,10 +1,13 @@
-//! Datagrams of the kernel's packet generator, pktgen, as events.
+//! Turns datagrams from pktgen, the kernel's packet generator, into events.
 //!
-//! - **Thread**: the ingest agent's. **In**: a datagram that is no frame. **Out**: the same bytes behind a frame's head.
-//! - **Invariant**: no frame begins like such a datagram: its magic number, read as a length, is above every limit.
 //!
-//! People load a NIC with pktgen before they trust what reads from it. Its payload begins with four big-endian integers: the magic
-//! number, a sequence number, and the time of sending in seconds and microseconds.
+//! - **Thread**: the ingest agent's. **In**: a datagram that is not a valid frame. **Out**: the same bytes, with a
+//!   frame header in front.
+//! - **Invariant**: a valid frame cannot be mistaken for pktgen, because the magic number exceeds the maximum frame
+//!   length.
+//!
+//! Operators often load-test a NIC with pktgen. Its payload starts with four big-endian integers: the magic number, a
+//! sequence number, and the send time in seconds and microseconds.
 
 use crate::config::FRAME_BYTES_MAX;
 use crate::frame::{FLAG_TIME, HEADER_BYTES, LENGTH_BYTES, Priority};
@@ -13,10 +16,10 @@ use crate::memory::Peer;
 const MAGIC: u32 = 0xbe9b_e955;
 const _: () = assert!(MAGIC > FRAME_BYTES_MAX);
 const TOPIC: &[u8; 6] = b"pktgen";
-/// A frame up to its payload: length, head with the topic's length, sent time, topic.
+/// Size of the frame header: the length, flags, topic length, send time and topic.
 pub const HEAD_BYTES: usize = LENGTH_BYTES + HEADER_BYTES + 8 + TOPIC.len();
 
-/// The head that makes a frame of a pktgen datagram; `None` for any other.
+/// Returns the frame header for a pktgen datagram, or `None` for any other datagram.
 pub fn head_for(payload: &[u8]) -> Option<[u8; HEAD_BYTES]> {
     let mut fields = payload.as_chunks::<4>().0.iter().map(|field| u32::from_be_bytes(*field));
     let (magic, _sequence, seconds, micros) = (fields.next()?, fields.next()?, fields.next()?, fields.next()?);
@@ -34,10 +37,10 @@ pub fn head_for(payload: &[u8]) -> Option<[u8; HEAD_BYTES]> {
     Some(head)
 }
 
-/// Flows whose sequence numbers are followed; a flow comes in on one queue, and so to one agent.
+/// Number of flows whose sequence numbers are tracked. Each flow arrives on one queue, so only one agent sees it.
 const FLOWS: usize = 16;
 
-/// The last sequence numbers of flows.
+/// The last sequence number of each flow.
 #[derive(Debug)]
 pub struct Sequences([(Peer, u32); FLOWS]);
 
@@ -48,8 +51,8 @@ impl Default for Sequences {
 }
 
 impl Sequences {
-    /// How many numbers are missing between the flow's last datagram and this one. Repeated numbers (`clone_skb`, `burst`) are no gap, and
-    /// a lower one is that of a new run.
+    /// Returns how many sequence numbers were skipped since the flow's previous datagram. A repeated number
+    /// (`clone_skb`, `burst`) is not a gap, and a lower number starts a new run.
     pub fn missing_before(&mut self, peer: Peer, payload: &[u8]) -> u64 {
         let Some((_, [sequence, ..])) = payload.as_chunks::<4>().0.split_first() else { return 0 };
         let sequence = u32::from_be_bytes(*sequence);
@@ -66,7 +69,7 @@ mod tests {
     use crate::frame::{FrameView, Limits, Parser, Transport};
 
     #[test]
-    fn the_head_and_the_datagram_are_a_frame() {
+    fn header_and_datagram_form_a_frame() {
         let payload = [MAGIC, 7, 1_700_000_000, 250_000, 0].map(u32::to_be_bytes).concat();
         let frame = [&head_for(&payload).unwrap()[..], &payload].concat();
         let limits = Limits { frame_bytes: 1 << 20, topic_bytes: 255 };
@@ -90,8 +93,8 @@ mod tests {
     }
 
     #[test]
-    fn other_datagrams_are_not_pktgens() {
-        assert_eq!(head_for(&MAGIC.to_be_bytes()), None, "too short for a time");
+    fn other_datagrams_are_not_mistaken_for_pktgen() {
+        assert_eq!(head_for(&MAGIC.to_be_bytes()), None, "too short for a timestamp");
         assert_eq!(head_for(&[0; 64]), None);
         assert_eq!(head_for(&[]), None);
     }

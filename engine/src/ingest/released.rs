@@ -1,4 +1,4 @@
-//! Released paths of items that have moved.
+//! Re-exports that keep the old public paths of moved items working.
 
 /// The TCP server.
 pub mod tcp {

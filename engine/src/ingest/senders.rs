@@ -1,10 +1,13 @@
-//! Limits on senders for datagrams that come through the kernel's sockets: the rules that the XDP program has for the others.
+//! Sender limits for datagrams received through kernel sockets. The XDP program applies the same rules to AF_XDP
+//! traffic.
 //!
-//! - **Threads**: control publishes the networks ([`SenderRules`]); each UDP agent keeps those of its sockets at hand ([`Gate`]).
-//! - **Invariant**: a datagram that is refused here is counted as that and nothing else.
 //!
-//! The kernel counts what a socket's filter rejects among the datagrams that found no room in its buffer. So that each has a counter of
-//! its own, the datagrams are read first and judged then.
+//! - **Threads**: the control thread publishes the allowed networks in [`SenderRules`]. Each UDP socket caches its own
+//!   in a [`Gate`].
+//! - **Invariant**: a datagram that is refused here is counted only as refused.
+//!
+//! The rules are applied after reading instead of in a socket filter, because the kernel counts filtered datagrams
+//! together with buffer overflows.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
@@ -21,29 +24,30 @@ use crate::metrics::{Counter, Counters};
 use crate::nic::{Message, SourceRefusal};
 use crate::runtime::clock::Nanos;
 
-/// Buckets of [`SourceTimes`], 4 MiB in all.
+/// Number of buckets in [`SourceTimes`], which take 4 MiB in total.
 const BUCKETS: usize = 1 << 16;
-/// Refused senders that wait for control.
-const SHOWN_MAX: usize = 64;
-/// How far the host's clock may be set back before sources have to wait for it.
+/// Maximum number of refused senders queued for the control thread.
+const SAMPLES_MAX: usize = 64;
+/// Threshold for detecting that the host's clock was set back. After a smaller step, sources wait for the clock to
+/// catch up.
 const CLOCK_STEP_NS: u64 = 1_000_000_000;
 
-/// The rules in force.
+/// The current network allow lists and per-source rate limit.
 pub struct SenderRules {
     version: AtomicU64,
     networks: ArcSwap<PortNetworks>,
     times: Option<Arc<SourceTimes>>,
-    /// Senders that were refused, for the operator.
+    /// A sample of refused senders, for reporting to the operator.
     refused: Mutex<Vec<(SourceRefusal, Peer)>>,
 }
 
-/// Of the port for frames, and of each input's; `None`: everybody may send there.
+/// The allowed networks for the native port and for each input. `None` allows all senders.
 #[derive(Debug, Default)]
 pub struct PortNetworks {
     frames: Option<Arc<Ranges>>,
     inputs: Vec<(u16, Option<Arc<Ranges>>)>,
     channels: ChannelTable<Option<Arc<Ranges>>>,
-    /// `xdp.multicast_groups`, which have the networks of their port.
+    /// The groups in `xdp.multicast_groups`, which use the allowed networks of their port.
     port_groups: Vec<[u8; 16]>,
 }
 
@@ -58,7 +62,7 @@ impl SenderRules {
         }
     }
 
-    /// Puts other networks into force; returns those of before.
+    /// Applies the allowed networks from `config`, and returns the previous ones.
     pub fn publish(&self, config: &Config) -> Arc<PortNetworks> {
         self.restore(Arc::new(PortNetworks::new(config)))
     }
@@ -70,19 +74,19 @@ impl SenderRules {
         before
     }
 
-    /// Some of the senders that agents have refused since the last call.
+    /// Returns a sample of the senders refused since the last call.
     pub fn refused_sources(&self) -> Vec<(SourceRefusal, IpAddr)> {
         let refused = std::mem::take(&mut *self.refused.lock().unwrap_or_else(PoisonError::into_inner));
         refused.into_iter().map(|(why, peer)| (why, peer.socket_address().ip())).collect()
     }
 
-    /// Takes the sender that a gate has refused last, unless control is looking.
-    pub(super) fn show_refused(&self, gate: &mut Gate) {
+    /// Reports the sender that `gate` refused last, unless another thread holds the lock.
+    pub(super) fn report_refused(&self, gate: &mut Gate) {
         if let Some(refused) = gate.refused
-            && let Ok(mut shown) = self.refused.try_lock()
+            && let Ok(mut samples) = self.refused.try_lock()
         {
-            if shown.len() < SHOWN_MAX {
-                off_data_path(|| shown.push(refused));
+            if samples.len() < SAMPLES_MAX {
+                off_data_path(|| samples.push(refused));
             }
             gate.refused = None;
         }
@@ -92,14 +96,14 @@ impl SenderRules {
         self.version.load(Ordering::Acquire)
     }
 
-    /// For a socket of the port for frames, or of an input's.
+    /// Creates the gate for an input's socket, or for the native port if `input` is `None`.
     pub(super) fn gate(&self, input: Option<Destination<'_>>) -> Gate {
         let mut gate = Gate { networks: None, times: self.times.clone(), refused: None };
         self.renew(&mut gate, input);
         gate
     }
 
-    /// Gives a gate the present networks. Those of a port that is no input's any more stay.
+    /// Updates a gate with the current networks. If its input has been removed, the gate keeps the old ones.
     pub(super) fn renew(&self, gate: &mut Gate, input: Option<Destination<'_>>) {
         let now = self.networks.load();
         match input {
@@ -132,7 +136,7 @@ impl PortNetworks {
     }
 }
 
-/// Addresses from the first to the last of each network, in order and without those that lie in another.
+/// A set of networks, stored as sorted, disjoint, inclusive address ranges.
 #[derive(Debug, Default)]
 struct Ranges {
     v4: Vec<(u32, u32)>,
@@ -153,12 +157,12 @@ impl Ranges {
                 }
             }
         }
-        outermost(&mut ranges.v4);
-        outermost(&mut ranges.v6);
+        remove_nested(&mut ranges.v4);
+        remove_nested(&mut ranges.v6);
         ranges
     }
 
-    /// Whether it has an address, IPv4 as `::ffff:a.b.c.d`.
+    /// Returns whether the set contains `address`. IPv4 addresses are given as `::ffff:a.b.c.d`.
     #[inline]
     fn has(&self, address: &[u8; 16]) -> bool {
         match address {
@@ -168,24 +172,24 @@ impl Ranges {
     }
 }
 
-/// Two networks are apart, or one lies in the other.
-fn outermost<T: Ord + Copy>(ranges: &mut Vec<(T, T)>) {
+/// Sorts the ranges and removes nested ones. Two networks are always either disjoint or nested.
+fn remove_nested<T: Ord + Copy>(ranges: &mut Vec<(T, T)>) {
     ranges.sort_by_key(|(first, last)| (*first, std::cmp::Reverse(*last)));
     ranges.dedup_by(|later, kept| later.1 <= kept.1);
 }
 
 #[inline]
 fn is_in<T: Ord>(ranges: &[(T, T)], address: &T) -> bool {
-    let behind = ranges.partition_point(|(first, _)| first <= address);
-    behind.checked_sub(1).is_some_and(|place| *address <= ranges[place].1)
+    let after = ranges.partition_point(|(first, _)| first <= address);
+    after.checked_sub(1).is_some_and(|index| *address <= ranges[index].1)
 }
 
-/// What one socket lets in.
+/// Applies the sender limits to one socket.
 #[derive(Default)]
 pub(super) struct Gate {
     networks: Option<Arc<Ranges>>,
     times: Option<Arc<SourceTimes>>,
-    /// The last one.
+    /// The most recently refused sender.
     refused: Option<(SourceRefusal, Peer)>,
 }
 
@@ -199,7 +203,7 @@ impl Gate {
         self.times.is_some()
     }
 
-    /// How many of a message's datagrams come in: the first ones. The others are counted.
+    /// Returns how many of a message's leading datagrams are accepted, and counts the rest as refused.
     pub fn admit(&mut self, message: &Message, arrived_ns: Nanos, counters: &mut Counters) -> usize {
         let count = message.datagrams();
         let source = &message.peer.address;
@@ -218,13 +222,13 @@ impl Gate {
     }
 }
 
-/// Until when each source has used up its rate, as the XDP program has it: all sockets share one table.
+/// Per-source rate limiter, shared by all sockets. It uses the same algorithm as the XDP program.
 ///
-/// A source has four places where it may be remembered. If all are taken, the one that has been silent longest is forgotten, and
-/// begins with a full burst when it returns: nobody is refused for want of room.
+/// Each source hashes to a bucket of four entries. If the bucket is full, the source that has been idle longest is
+/// evicted, and starts with a full burst when it returns. A full table therefore never causes a refusal.
 struct SourceTimes {
     rate: SourceRate,
-    /// Seeded anew at each start, so that no sender can choose addresses that share a bucket.
+    /// Randomly seeded at startup, so that a sender cannot choose addresses that collide.
     hasher: RandomState,
     buckets: Box<[Bucket]>,
 }
@@ -235,7 +239,7 @@ struct Bucket([SourceTime; 4]);
 
 #[derive(Default)]
 struct SourceTime {
-    /// Hash of the address. Zero: free.
+    /// Hash of the address, or zero if the entry is free.
     source: AtomicU64,
     used_until_ns: AtomicU64,
 }
@@ -246,16 +250,17 @@ impl SourceTimes {
         Self { rate, hasher: RandomState::new(), buckets }
     }
 
-    /// Takes `wanted` datagrams out of a source's rate, or as many as it has left. `now` is when they arrived.
+    /// Charges up to `wanted` datagrams to a source's allowance, and returns the number accepted. `now` is their
+    /// arrival time.
     fn take(&self, source: &[u8; 16], wanted: usize, now: u64) -> usize {
         let hash = self.hasher.hash_one(u128::from_ne_bytes(*source)) | 1;
         let bucket = &self.buckets[(hash >> 32) as usize % BUCKETS].0;
-        // Relaxed, here and below: a count that orders nothing.
+        // Relaxed, here and below: these values do not synchronize other memory.
         let known = bucket.iter().find(|time| time.source.load(Ordering::Relaxed) == hash);
         let time = known.unwrap_or_else(|| replace_oldest(bucket, hash));
         let limit = now + self.rate.burst_ns;
         let mut admitted = 0;
-        // Answers with an error where nothing is taken.
+        // An error only means that no datagram was accepted.
         let _ = time.used_until_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |until| {
             let is_clock_set_back = until > limit + CLOCK_STEP_NS;
             let from = if is_clock_set_back { now } else { until.max(now) };
@@ -286,11 +291,11 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_in_its_network_to_the_last_bit() {
+    fn network_boundaries_are_exact() {
         let networks =
             ["10.0.0.0/8", "10.1.0.0/16", "192.0.2.7", "11.0.0.0/30", "fd00::/8", "2001:db8::1"].map(Network::parse);
         let ranges = Ranges::new(&networks.map(Result::unwrap));
-        assert_eq!((ranges.v4.len(), ranges.v6.len()), (3, 2), "one lies in another");
+        assert_eq!((ranges.v4.len(), ranges.v6.len()), (3, 2), "nested networks must be merged");
         for inside in
             ["10.0.0.0", "10.1.2.3", "10.255.255.255", "11.0.0.3", "192.0.2.7", "fd00::", "fdff::1", "2001:db8::1"]
         {
@@ -306,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_gets_its_rate_and_a_burst_and_no_other_pays_for_it() {
+    fn rate_and_burst_are_limited_per_source() {
         const SECOND: u64 = 1_000_000_000;
         let times = SourceTimes::new(SourceRate::new(1_000, 50));
         let (fast, slow) = (address("10.0.0.1"), address("fd00::1"));
@@ -324,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn more_sources_than_there_is_room_for_are_all_heard() {
+    fn a_full_source_table_refuses_no_sender() {
         let times = SourceTimes::new(SourceRate::new(1, 1));
         for source in 0..3 * 4 * BUCKETS as u128 {
             assert_eq!(times.take(&source.to_be_bytes(), 1, 5_000_000_000), 1);

@@ -1,17 +1,19 @@
-//! Receives events from the kernel's UDP socket: one backend for each socket.
+//! The ingest backend for a kernel UDP socket.
 //!
-//! - **Thread**: the socket's ingest agent. **In**: datagrams, many a system call, written by the kernel straight into
-//!   slots of the agent's pool; with `UDP_GRO` a slot may hold a run of them. **Out**: events, through the [`Intake`].
-//! - **Overload**: when the dispatcher's queue is full, or no slot is free, nothing is read: the socket's buffer fills
-//!   and the kernel drops and counts (`datagrams_socket_dropped`). What was read already waits here, in its order.
-//! - **Invariant**: a datagram is counted received when it is handed to the parser, so `received = parsed + malformed`
-//!   holds between any two duty cycles. One that did not fit its slot is counted truncated and nothing else; slots of
-//!   64 KiB fit every datagram, and every run of them, that UDP can carry. A copy of what another socket of the port takes
-//!   in is counted as that and nothing else, and so is a datagram whose sender may not send.
 //!
-//! While the engine is paused or draining the socket has a filter that rejects everything; what was in its buffer
-//! before was taken in and is still read. The kernel counts what the filter rejects as drops of the socket, so those
-//! are in `datagrams_socket_dropped` too, once; `datagrams_socket_refused` tells how many of them there were.
+//! - **Thread**: the socket's ingest agent.
+//! - **In**: batches of datagrams, which the kernel writes directly into slots of the agent's pool. With `UDP_GRO`, a
+//!   slot may hold several coalesced datagrams. **Out**: events, through the [`Intake`].
+//! - **Overload**: reading stops when the dispatcher's queue is full or no slot is free. The socket buffer then fills
+//!   up, and the kernel drops datagrams (`datagrams_socket_dropped`). Datagrams that were already read wait here, in
+//!   order.
+//! - **Invariant**: a datagram is counted as received when it is passed to the parser, so `received = parsed +
+//!   malformed` holds between duty cycles. Truncated datagrams, broadcast copies and datagrams from refused senders
+//!   only appear in their own counters. A 64 KiB slot fits any UDP datagram or coalesced message.
+//!
+//! While the engine is paused or draining, a socket filter rejects all new datagrams, but those already buffered are
+//! still read. The kernel counts filtered datagrams as socket drops, so `datagrams_socket_dropped` includes them.
+//! `datagrams_socket_refused` counts that subset.
 
 mod ports;
 
@@ -33,26 +35,28 @@ use crate::runtime::State;
 use crate::runtime::agent::{Blocking, Cycle};
 use crate::runtime::clock::Nanos;
 
-/// How long the socket must stay empty behind its filter to count as drained: a packet that passed before the filter
-/// was there may still be on its way into the buffer, in a softirq on another core.
+/// How long a filtered socket must stay empty to count as drained. A packet that arrived just before the filter was
+/// attached may still be in a softirq on another core.
 const DRAIN_PAUSE_NS: Nanos = 1_000_000;
-/// How soon to look for free slots again: they come back without a descriptor becoming readable.
+/// Polling interval while waiting for free slots, because no file descriptor signals their return.
 const SLOT_PAUSE_NS: Nanos = 1_000_000;
-/// Events after which a duty cycle ends, though messages are left: one run of small frames is many thousand, and the
-/// stages behind share this core's L1. As many as 64 datagrams of 1.5 kB with events of 64 bytes.
+/// Number of events after which a duty cycle stops early, to leave L1 cache for the later stages on this core. One
+/// coalesced message can hold thousands of small frames. The value corresponds to 64 datagrams of 1.5 kB with 64-byte
+/// events.
 const BURST_EVENTS: usize = 2048;
-/// Messages asked for after a call that brought none. Each needs its header written, also for a call that finds nothing.
+/// Batch size after a read that found no messages. It is small because every header must be initialized even if no
+/// message arrives.
 const FIRST_BATCH: usize = 8;
 
-/// Room before an input's datagram, for the head that makes a frame of it. The longest datagram then has 65,248 bytes.
+/// Space reserved for the frame header in front of an input's datagram. This limits datagrams to 65,248 bytes.
 const HEADROOM: usize = HEAD_BYTES_MAX.next_multiple_of(32);
 
-/// How a backend reads.
+/// Read options for a [`UdpBackend`].
 #[derive(Clone, Debug)]
 pub struct UdpOptions {
-    /// Messages taken by one system call.
+    /// Maximum number of messages per system call.
     pub batch: usize,
-    /// How often a socket that was found empty is asked again while other agents of its runner are busy.
+    /// Interval at which an empty socket is polled while other agents on the same runner are busy.
     pub poll_interval_ns: Nanos,
 }
 
@@ -71,51 +75,52 @@ struct Received {
     peer: Peer,
 }
 
-/// How far the emptying of a refusing socket is.
+/// Progress in draining a socket that rejects new datagrams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Drain {
-    /// The buffer was not empty when last seen, or nothing is refused.
+    /// The buffer was not empty at the last read, or the socket still accepts datagrams.
     Open,
     EmptySince(Nanos),
     Over,
 }
 
-/// The last reading of a counter of the kernel's that wraps at 32 bits.
+/// The last value read from a 32-bit kernel counter that wraps around.
 #[derive(Debug, Default)]
 struct Drops(u32);
 
 impl Drops {
-    /// Takes in a reading and returns how many are new.
+    /// Stores a new value and returns the increase since the last one.
     fn advance(&mut self, now: u32) -> u64 {
         let new = now.wrapping_sub(std::mem::replace(&mut self.0, now));
         u64::from(new)
     }
 }
 
-/// Receives from one socket.
+/// The ingest backend for one UDP socket.
 pub struct UdpBackend {
     socket: UdpSocket,
     options: UdpOptions,
     messages: Messages,
-    /// Acquired and not filled yet. Kept from call to call, but not for an input or a group: there may be many, and all need some.
+    /// Empty slots for the next read. Input and multicast sockets return theirs after each read, because there may be
+    /// many such sockets sharing the pool.
     slots: Vec<Slot>,
     pending: VecDeque<Received>,
-    /// Before this a busy runner's cycles do not ask the socket.
+    /// Earliest time at which a busy runner polls the socket again.
     next_poll: Nanos,
     now: Nanos,
-    /// The last call brought no message.
+    /// Whether the last read returned no messages.
     was_empty: bool,
-    /// The pool had no slot when it was last asked.
+    /// Whether the pool had no free slot at the last read.
     starving: bool,
     /// The congested lane that this input feeds. Until it clears, the input's datagrams stay in the socket buffer.
     waits_for: Option<Lane>,
-    /// What the state asks for, and what the kernel has agreed to.
+    /// Whether the engine's state requires the reject filter. `refuses` records whether the filter is attached.
     should_refuse: bool,
     refuses: bool,
     drain: Drain,
     drops: Drops,
     readiness: Readiness,
-    /// The port is an input's: datagrams to it are payloads.
+    /// Whether the port belongs to an input, so that its datagrams are plain payloads.
     is_input: bool,
     /// Set if the socket receives a multicast channel.
     multicast: Option<Multicast>,
@@ -123,8 +128,11 @@ pub struct UdpBackend {
 }
 
 impl UdpBackend {
+    /// Creates a backend for `socket`.
+    ///
     /// # Errors
-    /// When the kernel gives no epoll descriptor.
+    ///
+    /// Returns an error if the epoll instance cannot be created.
     pub fn new(socket: UdpSocket, options: UdpOptions) -> io::Result<Self> {
         let readiness = Readiness::new(&socket)?;
         let batch = options.batch.max(1);
@@ -150,12 +158,12 @@ impl UdpBackend {
         })
     }
 
-    /// Takes what comes as payloads of an input.
+    /// Configures the backend to treat datagrams as an input's payloads.
     fn for_input(self) -> Self {
         Self { is_input: true, messages: self.messages.behind(HEADROOM), ..self }
     }
 
-    /// Returns the key of the socket's input; `None` on the port for frames.
+    /// Returns the key of the socket's input, or `None` for the native port.
     fn input(&self) -> Option<Destination<'_>> {
         self.is_input.then(|| Destination { port: self.socket.local_port(), multicast: self.multicast.as_ref() })
     }
@@ -165,18 +173,18 @@ impl UdpBackend {
         !self.is_input && self.multicast.is_none()
     }
 
-    /// Lets in only what the gate does.
-    fn behind(self, gate: Gate) -> Self {
+    /// Applies the sender limits of `gate` to this socket.
+    fn with_gate(self, gate: Gate) -> Self {
         if gate.has_rate() {
-            // A kernel that cannot say when datagrams arrived leaves them the time at which they are read.
+            // If the kernel does not support receive timestamps, the time of the read is used instead.
             let _ = self.socket.stamp_arrivals();
         }
         Self { gate, ..self }
     }
 
-    /// Whether it has something to do that no datagram announces.
-    fn needs_turns(&self) -> bool {
-        // An unwatched socket announces nothing, until a turn on an idle runner watches it again.
+    /// Returns whether the backend has work to do even if no new datagram arrives.
+    fn has_pending_work(&self) -> bool {
+        // An unwatched socket raises no events until a cycle on an idle runner watches it again.
         !self.pending.is_empty()
             || !self.readiness.watches
             || self.starving
@@ -188,10 +196,10 @@ impl UdpBackend {
         &self.socket
     }
 
-    /// Reads one batch into `pending`. Returns how many messages came.
+    /// Reads one batch into `pending`, and returns the number of messages.
     #[inline]
     fn read(&mut self, intake: &mut Intake) -> usize {
-        // An input under backpressure keeps what it has read, so it leaves half of the free slots to the others.
+        // An input under backpressure holds on to its slots, so it leaves half of the free slots for other inputs.
         while self.slots.len() < self.messages.capacity() && (!self.is_input || self.slots.len() <= intake.pool.free())
         {
             let Some(slot) = intake.pool.acquire() else { break };
@@ -209,12 +217,12 @@ impl UdpBackend {
             Err(error) => {
                 self.found_empty(intake, &error);
                 if !self.keeps_slots() {
-                    self.give_slots_back(intake);
+                    self.return_slots(intake);
                 }
                 return 0;
             }
         };
-        // Fewer than there was room for: the buffer was empty at the end.
+        // A partial batch means that the socket buffer is now empty.
         self.next_poll = if received < offered { self.now + self.options.poll_interval_ns } else { 0 };
         let (mut truncated, mut copies) = (0, 0);
         for (index, slot) in self.slots.drain(..received).enumerate() {
@@ -240,7 +248,7 @@ impl UdpBackend {
             self.pending.push_back(Received { slot, bytes, segment_bytes, datagrams, peer: message.peer });
         }
         if !self.keeps_slots() {
-            self.give_slots_back(intake);
+            self.return_slots(intake);
         }
         intake.counters.add(Counter::DATAGRAMS_TRUNCATED, truncated);
         intake.counters.add(Counter::DATAGRAMS_SOCKET_COPIES, copies);
@@ -254,7 +262,7 @@ impl UdpBackend {
     fn found_empty(&mut self, intake: &mut Intake, error: &io::Error) {
         self.next_poll = self.now + self.options.poll_interval_ns;
         if error.kind() != io::ErrorKind::WouldBlock {
-            return; // interrupted, or a pending error of the socket: it says nothing about the buffer
+            return; // EINTR or a pending socket error does not mean that the buffer is empty
         }
         self.drain = match self.drain {
             Drain::Open if self.should_refuse => Drain::EmptySince(self.now),
@@ -262,26 +270,26 @@ impl UdpBackend {
             other => other,
         };
         if self.drain == Drain::Over {
-            // Nothing will come for them before the engine goes on.
-            self.give_slots_back(intake);
+            // The slots are not needed until the engine resumes.
+            self.return_slots(intake);
         }
     }
 
-    fn give_slots_back(&mut self, intake: &mut Intake) {
+    fn return_slots(&mut self, intake: &mut Intake) {
         self.slots.drain(..).for_each(|slot| intake.pool.give_back(slot));
     }
 
-    /// Whether the socket may be asked now.
+    /// Returns whether the socket should be polled now.
     #[inline]
     fn is_due(&self, state: State, cycle: &Cycle) -> bool {
-        // Where the kernel did not take the filter, a paused engine leaves everything in the buffer.
+        // If the filter could not be attached, a paused engine leaves all datagrams in the buffer.
         if state == State::Paused && !self.refuses {
             return false;
         }
         !cycle.busy || cycle.now >= self.next_poll
     }
 
-    /// Brings the filter in line with the state. Tried again in housekeeping if the kernel declines.
+    /// Attaches or detaches the reject filter to match the state. Housekeeping retries on failure.
     fn apply_refusal(&mut self, intake: &mut Intake) {
         if self.refuses == self.should_refuse {
             return;
@@ -292,9 +300,10 @@ impl UdpBackend {
         }
     }
 
-    /// A drop while the filter is there is its doing: it comes before the check for room.
+    /// Updates the drop counters. While the filter is attached, all drops count as refused, because it runs before the
+    /// buffer check.
     fn count_drops(&mut self, intake: &mut Intake) {
-        // Fails only without a socket; what was read last stays.
+        // This fails only if the socket is gone. Keep the last value.
         let Ok(drops) = self.socket.drops() else { return };
         let new = self.drops.advance(drops);
         intake.counters.add(Counter::DATAGRAMS_SOCKET_DROPPED, new);
@@ -311,7 +320,7 @@ impl Backend for UdpBackend {
         self.waits_for = self.waits_for.filter(|lane| intake.is_congested(*lane));
         if self.waits_for.is_none() && self.pending.is_empty() && self.is_due(state, cycle) {
             let read = self.read(intake);
-            done = read - self.pending.len(); // truncated ones and copies
+            done = read - self.pending.len(); // truncated datagrams and copies
         }
         let mut events = 0;
         while self.waits_for.is_none()
@@ -359,7 +368,7 @@ impl Backend for UdpBackend {
     }
 
     fn end(&mut self, intake: &mut Intake) {
-        self.give_slots_back(intake);
+        self.return_slots(intake);
         self.pending.drain(..).for_each(|received| intake.pool.give_back(received.slot));
     }
 
@@ -381,8 +390,8 @@ impl Backend for UdpBackend {
     }
 }
 
-/// What the runner waits on instead of the socket: an epoll set with the socket as its only member, which can be switched off. A socket
-/// with unread datagrams stays readable, and would keep the runner awake while it cannot read: without a free slot, or while paused.
+/// An epoll set that contains only the socket, and that the runner waits on instead of the socket. It is disabled while
+/// the backend is paused or out of slots, because unread datagrams would otherwise keep waking the runner.
 struct Readiness {
     set: OwnedFd,
     watches: bool,

@@ -1,15 +1,16 @@
-//! Receives events from AF_XDP: one backend for each NIC queue.
+//! The AF_XDP ingest backend. There is one per NIC queue.
 //!
-//! - **Thread**: the queue's ingest agent. **In**: frames the steering program gave to the queue's socket. **Out**:
-//!   events, through the [`Intake`], pointing into the UMEM where the kernel wrote them.
-//! - **Overload**: when the dispatcher's queue is full, the received packets wait here, the fill ring runs dry and the
-//!   kernel drops and counts (`rx_dropped`, `rx_ring_full`); nothing else of the engine waits.
-//! - **Invariant**: each packet taken off the rx ring is counted consumed, and ends as parsed or malformed. So `steered =
-//!   consumed + what the kernel dropped` holds at any time between duty cycles, and `consumed = parsed + malformed`
-//!   once nothing waits here.
 //!
-//! While the engine is paused or draining this goes on as ever: the program refuses what is new, and what was steered
-//! before is taken in, so that rx rings are empty and fill rings full when steering begins again.
+//! - **Thread**: the queue's ingest agent.
+//! - **In**: frames that the steering program redirected to the queue's socket. **Out**: events, through the
+//!   [`Intake`], that point into the UMEM.
+//! - **Overload**: when the dispatcher's queue is full, received packets wait here and the fill ring runs empty. The
+//!   kernel then drops packets (`rx_dropped`, `rx_ring_full`). No other part of the engine blocks.
+//! - **Invariant**: each packet taken from the rx ring is counted as consumed, and then as parsed or malformed. Between
+//!   duty cycles, `steered = consumed + kernel drops`. Once no packets are waiting, `consumed = parsed + malformed`.
+//!
+//! The backend keeps running while the engine is paused or draining. The XDP program drops new packets, and the backend
+//! ingests those already steered, so the rx ring is empty and the fill ring is full when steering resumes.
 
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
@@ -27,31 +28,32 @@ use crate::runtime::State;
 use crate::runtime::agent::{Blocking, Cycle};
 use crate::runtime::clock::{Clock, Nanos};
 
-/// How long the rx ring must stay empty to count as drained: longer than a NAPI pass, whose packets become visible at
-/// its end. A pass is at most 64 packets, far under a millisecond; the rest is for interrupts in the middle of it.
+/// How long the rx ring must stay empty to count as drained. This must exceed a NAPI poll, whose packets become visible
+/// only when it finishes. A poll handles at most 64 packets in far less than a millisecond, and the margin allows for
+/// interrupts.
 const DRAIN_PAUSE_NS: Nanos = 3_000_000;
-/// How soon an agent looks again while frames are missing in the fill ring: they come back without a descriptor
-/// becoming readable. The rings hold far more than a NIC fills in this time at the rates of a host that sleeps at all.
+/// Polling interval while the fill ring is short of frames, because no file descriptor signals their return. At rates
+/// low enough for the agent to sleep, the rings hold far more packets than arrive in this time.
 const REFILL_PAUSE_NS: Nanos = 1_000_000;
-/// The least time between two wake-ups on an empty rx ring: each is a system call, and a driver that wants one
-/// for every poll must not make a spinning agent live in the kernel.
+/// Minimum time between wakeups while the rx ring is empty. Each is a system call, so without this limit a driver that
+/// always requests a wakeup would keep a spinning agent in the kernel.
 const WAKE_INTERVAL_NS: Nanos = 50_000;
 
-/// How far a drain is.
+/// Progress in draining the rx ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Drain {
-    /// The rx ring was not empty when last seen.
+    /// The rx ring was not empty at the last poll.
     Open,
     EmptySince(Nanos),
     Over,
 }
 
-/// Receives from one queue.
+/// The ingest backend for one NIC queue.
 pub struct XdpBackend<R: Rings = XskRings> {
     queue: XskQueue<R>,
-    /// Consumed and not yet handed to the intake.
+    /// Packets taken from the rx ring but not yet passed to the intake.
     batch: Batch,
-    /// When the batch was taken off the rx ring.
+    /// Time at which the batch was taken from the rx ring.
     consumed_ns: Nanos,
     stamps: StampReader,
     rx_to_consumed: Histogram,
@@ -59,13 +61,13 @@ pub struct XdpBackend<R: Rings = XskRings> {
     last_wake: Nanos,
     now: Nanos,
     starving: bool,
-    /// The queue has another socket since the runner asked for descriptors.
+    /// Whether the queue's socket was replaced since the runner last fetched the descriptors.
     is_renewed: bool,
     interface: InterfaceId,
 }
 
 impl<R: Rings> XdpBackend<R> {
-    /// The intake this backend is stepped with must own the pool that was opened with `queue`.
+    /// Creates a backend for `queue`. It must be used with the intake that owns the queue's frame pool.
     pub fn new(queue: XskQueue<R>, clock: Clock) -> Self {
         Self {
             queue,
@@ -82,14 +84,14 @@ impl<R: Rings> XdpBackend<R> {
         }
     }
 
-    /// Sets the queue's interface, which tells inputs apart that join the same group on different interfaces.
+    /// Sets the queue's interface, which distinguishes inputs that join the same group on different interfaces.
     pub(crate) fn on_interface(self, name: Option<&str>) -> Self {
         Self { interface: InterfaceId::of(name), ..self }
     }
 
     /// Refills, then receives. Refilling first gives the kernel frames as early as possible.
     #[inline]
-    fn take_in(&mut self, intake: &mut Intake, now: Nanos) {
+    fn refill_and_receive(&mut self, intake: &mut Intake, now: Nanos) {
         if self.queue.fill(&mut intake.pool) > 0 && self.queue.wake_if_asked() {
             intake.counters.add(Counter::NEED_WAKEUP_FILL, 1);
         }
@@ -100,12 +102,12 @@ impl<R: Rings> XdpBackend<R> {
             return;
         }
         self.drain = Drain::Open;
-        // Unless the ring had them during the last batch, nothing has prefetched the first packets.
+        // The first packets have not been prefetched, unless they were already in the ring during the last batch.
         for first in self.batch.iter().take(PREFETCH_AHEAD) {
             intake.pool.prefetch_state(&first.slot);
             intake.pool.prefetch_range(&first.slot, first.offset, first.length);
         }
-        // Not the round's time: other sources may have had their turn since, and the stages behind them.
+        // The cycle's timestamp may be stale, because other sources and their later stages may have run since.
         self.consumed_ns = self.stamps.now();
         let in_pieces = receipt.in_pieces as u64;
         intake.counters.add(Counter::DATAGRAMS_CONSUMED, receipt.packets as u64 + in_pieces);
@@ -125,14 +127,14 @@ impl<R: Rings> XdpBackend<R> {
         }
     }
 
-    /// When a packet came.
+    /// Returns the arrival time of a packet.
     #[inline]
     fn arrival(&mut self, pool: &FramePool, received: &Received) -> Arrival {
         let waited = if self.stamps.is_due() { self.waited(pool, received) } else { None };
         Arrival { consumed_ns: self.consumed_ns, waited_ns: waited.unwrap_or(0) }
     }
 
-    /// How long a packet was in the ring, if the program has stamped it.
+    /// Returns how long a packet waited in the rx ring, if it has a timestamp.
     #[cold]
     fn waited(&mut self, pool: &FramePool, received: &Received) -> Option<u32> {
         let before = pool.bytes(&received.slot).get(..received.offset)?.last_chunk()?;
@@ -143,12 +145,12 @@ impl<R: Rings> XdpBackend<R> {
         Some(waited.clamp(1, u64::from(u32::MAX)) as u32)
     }
 
-    /// Turns a packet into events. The XDP program has checked the headers already; they are read again because frame contents are
-    /// input, and only the headers say where the payload is.
+    /// Turns a packet into events. The XDP program has already checked the headers, but they are parsed again to locate
+    /// the payload, and because frame contents are untrusted.
     ///
-    /// Meanwhile the packet at `ahead` is prefetched. Parsing walks a chain of length fields, so without the prefetch each frame waits for
-    /// its own cache line: a third of the whole pipeline's time. Half of the lines are requested before parsing and half after it: a core
-    /// can have ten to sixteen requests outstanding, and stalls on further ones.
+    /// This also prefetches the packet at `ahead`. Parsing follows a chain of length fields, so without prefetching
+    /// each frame stalls on a cache miss, which costs a third of the pipeline's time. Half of the lines are requested
+    /// before parsing and half after, because a core supports only 10 to 16 outstanding requests.
     #[inline]
     fn ingest_packet(&self, intake: &mut Intake, received: Received, ahead: Range<usize>, arrival: Arrival) {
         let Received { slot, offset, length } = received;
@@ -160,7 +162,7 @@ impl<R: Rings> XdpBackend<R> {
             intake.pool.give_back(slot);
             return;
         };
-        let FoundDatagram { payload_at, payload_bytes, peer, port, source_at, is_v6 } = found;
+        let LocatedDatagram { payload_at, payload_bytes, peer, port, source_at, is_v6 } = found;
         let at = offset + payload_at;
         let prefetch_next = |pool: &FramePool| pool.prefetch_positions(middle..ahead.end);
         if intake.is_for_frames(port) {
@@ -175,11 +177,11 @@ impl<R: Rings> XdpBackend<R> {
 }
 
 /// A UDP payload in a packet.
-struct FoundDatagram {
+struct LocatedDatagram {
     payload_at: usize,
     payload_bytes: usize,
     peer: Peer,
-    /// The one it was sent to.
+    /// The destination port.
     port: u16,
     /// Position of the source address; the destination address follows it.
     source_at: usize,
@@ -197,7 +199,7 @@ fn group_in(bytes: &[u8], source_at: usize, is_v6: bool) -> Option<AddressKey> {
 }
 
 #[inline]
-fn datagram_in(pool: &FramePool, slot: &Slot, offset: usize, length: usize) -> Option<FoundDatagram> {
+fn datagram_in(pool: &FramePool, slot: &Slot, offset: usize, length: usize) -> Option<LocatedDatagram> {
     let packet = pool.bytes(slot).get(offset..)?.get(..length)?;
     let found = Datagram::locate(packet).ok()?;
     let address = if found.is_v6 { packet.bytes(found.source_at)? } else { v4_mapped(packet.bytes(found.source_at)?) };
@@ -205,14 +207,14 @@ fn datagram_in(pool: &FramePool, slot: &Slot, offset: usize, length: usize) -> O
     let peer = Peer { address, port: u16::from_be_bytes([high, low]) };
     let port = u16::from_be_bytes([to_high, to_low]);
     let Datagram { payload_at, payload_bytes, source_at, is_v6, .. } = found;
-    Some(FoundDatagram { payload_at, payload_bytes, peer, port, source_at, is_v6 })
+    Some(LocatedDatagram { payload_at, payload_bytes, peer, port, source_at, is_v6 })
 }
 
 impl<R: Rings> Backend for XdpBackend<R> {
     fn receive(&mut self, intake: &mut Intake, _state: State, cycle: &Cycle) -> usize {
         self.now = cycle.now;
         if self.batch.is_empty() {
-            self.take_in(intake, cycle.now);
+            self.refill_and_receive(intake, cycle.now);
         }
         let mut ingested = 0;
         while let Some(received) = self.batch.pop_front() {
@@ -244,7 +246,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
     fn state_changed(&mut self, _intake: &mut Intake, state: State) {
         self.drain = Drain::Open;
         if state.takes_in() {
-            // A driver that went to sleep while nothing was steered waits to be told that there are frames.
+            // A driver that went idle while steering was off needs a wakeup to see the available frames.
             self.queue.wake_if_asked();
         }
     }
@@ -260,7 +262,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
     fn housekeeping(&mut self, intake: &mut Intake, _now: Nanos) {
         self.stamps.compare_clocks();
         self.is_renewed |= self.batch.is_empty() && self.queue.renew(&mut intake.pool);
-        // Fails only when the socket is gone; what was read last stays.
+        // This fails only if the socket is gone. Keep the last values.
         if let Ok(statistics) = self.queue.statistics() {
             intake.counters.set(Counter::KERNEL_RX_DROPPED, statistics.rx_dropped);
             intake.counters.set(Counter::KERNEL_RX_RING_FULL, statistics.rx_ring_full);
@@ -273,7 +275,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
             return Blocking::Forbidden;
         }
         match self.drain {
-            // Looking once more after the pause costs an idle agent one round, and saves a flag for drains.
+            // Polling once more after the pause costs an idle agent one cycle, and avoids a separate flag for drains.
             Drain::EmptySince(since) => Blocking::Until(since + DRAIN_PAUSE_NS),
             _ if self.queue.lacks_frames() => Blocking::Until(self.now + REFILL_PAUSE_NS),
             _ => Blocking::Allowed,

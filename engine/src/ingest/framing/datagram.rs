@@ -4,12 +4,12 @@ use std::ops::Range;
 
 use crate::config::InputFormat;
 
-/// Goes through datagrams, and the lines in them.
+/// A cursor over datagrams and the lines in them.
 #[derive(Clone, Debug)]
 pub(crate) struct Payloads {
     format: InputFormat,
     at: usize,
-    /// Of the datagram at hand.
+    /// End position of the current datagram.
     end: usize,
     segment_bytes: usize,
     last_end: usize,

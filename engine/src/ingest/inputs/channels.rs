@@ -1,6 +1,7 @@
-//! Finds the input that a multicast datagram belongs to, where several inputs may share its port.
+//! Finds the input for a multicast datagram when several inputs may share its port.
 //!
-//! - **Threads**: control builds the tables; ingest agents search them, without allocating.
+//!
+//! - **Threads**: the control thread builds the tables. Ingest agents search them without allocating.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,7 +11,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::config::Input;
 use crate::memory::Peer;
 
-/// Identifies an interface by the hash of its name, which outlives its index. The default stands for an unspecified interface.
+/// Identifies an interface by the hash of its name, because its index can change. The default value means an
+/// unspecified interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InterfaceId(u64);
 
@@ -20,7 +22,8 @@ impl InterfaceId {
     }
 }
 
-/// The group, sender and interface of a multicast datagram, or of all that a socket or an input receives.
+/// A multicast group, source and interface. Describes either one datagram, or the traffic that a socket or an input
+/// receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Multicast {
     pub group: AddressKey,
@@ -60,7 +63,7 @@ impl<T> Default for ChannelTable<T> {
 }
 
 impl<T: Clone> ChannelTable<T> {
-    /// If two inputs match a datagram, the earlier one wins.
+    /// Builds the table. If two inputs match a datagram, the earlier one wins.
     pub fn new<'a>(inputs: impl Iterator<Item = (&'a Input, T)>) -> Self {
         let mut table = Vec::new();
         for (input, value) in inputs {
@@ -109,8 +112,8 @@ mod tests {
 
     fn topic(reader: &mut InputReader, group: &str) -> Option<String> {
         let multicast = Multicast::new(group.parse().unwrap(), Some([10, 0, 0, 1].into()), Some("eth0"));
-        let (place, _) = reader.find(Destination { port: 7, multicast: Some(&multicast) })?;
-        Some(reader.table.entries[place].input.topic.as_str().to_owned())
+        let (index, _) = reader.find(Destination { port: 7, multicast: Some(&multicast) })?;
+        Some(reader.table.entries[index].input.topic.as_str().to_owned())
     }
 
     #[test]

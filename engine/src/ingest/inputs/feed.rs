@@ -1,13 +1,15 @@
-//! Tracks the sequence numbers of a feed: the inputs that have the same topic and the same id options.
+//! Tracks the sequence numbers of a feed, which is a set of inputs with the same topic and id options.
 //!
-//! A feed has one *stream* of numbers, or one per sender. A stream arrives over *paths*: one for each input and sender address. Only a
-//! path can show a reset, because to the stream a path that lags looks the same. A reset starts the stream's next *session*.
+//! A feed has one *stream* of numbers, or one per sender. A stream arrives over *paths*, one for each input and sender
+//! address. Resets are detected per path, because at the stream level a lagging path looks like a reset. A reset starts
+//! a new *session* of the stream.
 //!
-//! - **Threads**: every ingest agent that receives the feed, through atomics. **Out**: [`Note`]s for the control thread, which
-//!   [reviews](Feed::review) them. A feed without gaps makes none.
-//! - **Overload**: memory is fixed. Messages of senders that find no table entry, and notes that find the queue full, count as untracked.
-//! - **Invariant**: a stream's highest position changes only by compare-and-swap, so each gap and each reset is noted once. The other
-//!   values are hints, accessed with Relaxed.
+//!
+//! - **Threads**: all ingest agents that receive the feed share its state through atomics.
+//! - **Out**: [`Note`]s, which the control thread [reviews](Feed::review). A feed without gaps produces none.
+//! - **Overload**: memory is fixed. If the sender table or the note queue is full, messages are counted as untracked.
+//! - **Invariant**: a stream's highest position changes only by compare-and-swap, so each gap and each reset is
+//!   reported once. The other values are hints, accessed with Relaxed.
 
 mod gaps;
 mod table;
@@ -29,23 +31,25 @@ use crate::config::{Input, SequenceFormat};
 
 /// Capacity of a feed's tables of paths and of senders.
 const SENDERS_MAX: usize = 4096;
-/// Notes that fit between two reviews: 80,000 gaps and late messages per second at the default `control.evaluate_ms`.
+/// Capacity of the note queue. This allows 80,000 gaps and late messages per second at the default
+/// `control.evaluate_ms`.
 const NOTES_MAX: usize = 8192;
-/// Distance within which two numbers of one path are neighbors.
+/// Maximum distance at which two sequence numbers on one path count as close together.
 const NEAR: u64 = 64;
-/// A path that steps back further than this has been reset.
+/// Maximum reordering distance. A larger step backward on one path is a reset.
 const REORDER_MAX: u64 = 1024;
-/// A path that first appears further behind its stream than this has a sequence of its own.
+/// Maximum lag of a new path behind its stream. A larger lag is treated as a reset.
 const LAG_MAX: u64 = 1 << 16;
-/// A step forward by more than this is a reset instead of a gap.
+/// Maximum size of a gap. A larger step forward is a reset.
 const GAP_MAX: u64 = 1 << 24;
-/// Longer numbers are compared modulo about this much, so that a position has bits left for wrap-arounds and the session.
+/// Maximum width of a tracked sequence number. Wider numbers are reduced, so that a position has spare bits for
+/// wrap-arounds and the session.
 const MODULUS_BITS_MAX: u32 = 40;
 const MODULUS_DIGITS_MAX: u32 = 12;
-/// Numbers in one word of `Feed::seen`. The other half of the word identifies them.
+/// Number of sequence numbers per word of `Feed::seen`. The other half of the word is a tag that identifies them.
 const WORD_NUMBERS: u64 = 32;
 
-/// A sequence number without wrap-around in the low 48 bits, below the number of its session. Zero is no position.
+/// An unwrapped sequence number in the low 48 bits, and its session number in the high bits. Zero means none.
 type Position = u64;
 const SESSION_SHIFT: u32 = 48;
 
@@ -57,18 +61,18 @@ const fn offset(position: Position) -> u64 {
     position & ((1 << SESSION_SHIFT) - 1)
 }
 
-/// Returns the start of the session after that of `position`. It has no offset, so it is no position yet.
+/// Returns the base of the session after that of `position`. Its offset is zero, so it is not a valid position yet.
 const fn next_session(position: Position) -> u64 {
     (session(position).wrapping_add(1) as u64) << SESSION_SHIFT
 }
 
 #[derive(Debug, Default)]
 struct Stream {
-    /// Without an offset, the stream has had no message in this session.
+    /// The highest position seen. Its offset is zero until the session's first message.
     highest: AtomicU64,
     /// The highest position of the previous session.
     previous: AtomicU64,
-    /// The position after the newest gap. Later messages cannot fill one.
+    /// The position after the newest gap. Messages at or beyond it cannot fill a gap.
     gap_end: AtomicU64,
     /// Whether the session has had two consecutive numbers.
     is_sequential: AtomicBool,
@@ -78,7 +82,8 @@ struct Stream {
 struct Path {
     first: AtomicU64,
     highest: AtomicU64,
-    /// Hashes of the payloads from `first` on, or zero. They reveal the reset of a session that is too short for a large step back.
+    /// Hashes of the first payloads of the session, or zero. They detect a reset after a session that was too short to
+    /// cause a large step backward.
     fingerprints: [AtomicU32; 8],
 }
 
@@ -106,7 +111,7 @@ fn fingerprint(payload: &[u8]) -> u32 {
     xxh3_64(payload) as u32 | 1
 }
 
-/// What a message means to its stream.
+/// Classification of a message relative to its stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Start,
@@ -127,7 +132,7 @@ enum NoteKind {
     Reset,
 }
 
-/// A message that was not the next of its stream.
+/// A report of a gap, a late message or a reset, sent to the control thread.
 #[derive(Clone, Copy, Debug)]
 struct Note {
     kind: NoteKind,
@@ -152,7 +157,8 @@ pub(crate) struct Feed {
     nonce: u64,
     streams: Table<Stream>,
     paths: Table<Path>,
-    /// For each stream, a bitmap of the recent positions that have arrived. It only saves notes: a forgotten bit is harmless.
+    /// For each stream, a bitmap of recently received positions. It only suppresses redundant notes, so losing a bit is
+    /// harmless.
     seen: Box<[AtomicU64]>,
     words_per_stream: usize,
     notes: SyncSender<Note>,
@@ -172,7 +178,7 @@ pub(super) fn is_same_feed(one: &Input, other: &Input) -> bool {
 }
 
 impl Feed {
-    /// Returns `None` if the input has no sequence numbers.
+    /// Creates the feed for an input. Returns `None` if the input has no sequence numbers.
     pub(super) fn new(input: &Input) -> Option<Self> {
         let options = input.id_options;
         let bytes = u32::from(options.sequence_bytes(input.id?)?);
@@ -228,7 +234,7 @@ impl Feed {
         let mut highest = stream.highest.load(Acquire);
         let (step, position) = loop {
             let step = self.classify(stream, path, highest, reduced, payload);
-            // A session starts one lap in, so that earlier numbers can still arrive.
+            // Start the session at an offset of one modulus, so that earlier numbers can still arrive.
             let position = match step {
                 Step::Behind(position) | Step::Straggler(position) => break (step, position),
                 Step::Start => highest + self.modulus + reduced,
@@ -310,7 +316,8 @@ impl Feed {
                 }
             }
         } else if is_previous(own) {
-            // Another path has shown a reset. This one either lags and is still in the old session, or it has reached the new one.
+            // Another path has detected a reset. This path is either still in the old session, or has reached the new
+            // one.
             let old = self.nearest(own, reduced);
             let continues = old <= previous && old.abs_diff(own) <= NEAR;
             if (continues || old.abs_diff(previous) < position.abs_diff(highest))
@@ -346,7 +353,7 @@ impl Feed {
     fn mark_seen(&self, stream: usize, position: Position, highest: Position) -> bool {
         let block = position / WORD_NUMBERS;
         let word = &self.seen[stream * self.words_per_stream + (block as usize & (self.words_per_stream - 1))];
-        // A multiplicative hash, so that no block of another session has the same tag by rule.
+        // Use a multiplicative hash, so that tags from different sessions do not collide systematically.
         let tag = block.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32 << 32;
         let (bit, bits) = (1 << (position % WORD_NUMBERS), word.load(Relaxed));
         if (bits ^ tag) >> 32 == 0 {
@@ -360,7 +367,7 @@ impl Feed {
         true
     }
 
-    /// The receiver never blocks, so `try_send` takes no lock to wake it.
+    /// Queues a note for the control thread. The receiver never blocks, so `try_send` takes no lock to wake it.
     #[cold]
     fn send(&self, note: Note) {
         if self.notes.try_send(note).is_err() {

@@ -1,4 +1,4 @@
-//! The head that makes a frame of a payload: written right before it.
+//! Turns an input's payload into a frame by writing a frame header directly in front of it.
 
 use std::io::Write;
 use std::net::Ipv6Addr;
@@ -13,18 +13,18 @@ use crate::memory::Peer;
 
 const ID_BYTES: usize = 16;
 
-/// The longest head: length, flags and topic length, id, topic.
+/// Maximum size of a frame header: the length, flags, topic length, id and topic.
 pub const HEAD_BYTES_MAX: usize = LENGTH_BYTES + HEADER_BYTES + ID_BYTES + INPUT_TOPIC_BYTES_MAX;
 
-/// What the heads of one input have in common.
+/// The frame header template of one input.
 #[derive(Debug)]
 pub(in crate::ingest) struct Head {
     priority: u8,
-    /// The topic, in parts between which the sender's address stands.
+    /// The parts of the topic. The sender's address is inserted between them.
     topic: Box<[Box<[u8]>]>,
     id: Option<InputId>,
     id_options: IdOptions,
-    /// Inputs of one topic share their ids: a feed may come over two ports.
+    /// Hash seed for ids. It depends only on the topic, so that a feed received on two ports gets the same ids.
     seed: u64,
     /// Tracks the ids, if they are sequence numbers.
     pub feed: Option<Arc<Feed>>,
@@ -46,7 +46,7 @@ impl Head {
         }
     }
 
-    /// Whether events of the input are deduplicated, whatever their topic's class is.
+    /// Returns whether the input's events have ids. Such events are deduplicated regardless of their topic's class.
     pub fn has_ids(&self) -> bool {
         self.id.is_some()
     }
@@ -70,12 +70,13 @@ impl Head {
         xxh3_128_with_seed(field, seed).to_be_bytes()
     }
 
-    /// The sender's address as the topic names it; empty if it does not.
+    /// Returns the sender's address as text, or an empty slice if the topic does not include it.
     fn source<'s>(&self, sources: &'s mut Sources, peer: &Peer) -> &'s [u8] {
         if self.topic.len() > 1 { sources.text(&peer.address) } else { &[] }
     }
 
-    /// Bytes of the head of any payload from this sender. One that is too short for an id has a shorter one.
+    /// Returns the maximum header size for this sender. The header is shorter if the payload is too short to have an
+    /// id.
     pub fn bytes_max(&self, sources: &mut Sources, peer: &Peer) -> usize {
         let source = self.source(sources, peer).len();
         let id = if self.id.is_some() { ID_BYTES } else { 0 };
@@ -86,9 +87,10 @@ impl Head {
         self.topic.iter().map(|part| part.len()).sum::<usize>() + (self.topic.len() - 1) * source_bytes
     }
 
-    /// Writes the head before the payload at `at..at + length` of `bytes`, and returns where it begins. `None`: there is no room.
+    /// Writes the header in front of the payload at `at..at + length` in `bytes`. Returns the header's position, or
+    /// `None` if it does not fit.
     ///
-    /// A successful call records the payload's sequence number, so make only one per message.
+    /// A successful call records the payload's sequence number, so call this only once per message.
     #[inline]
     pub fn write(
         &self,
@@ -108,8 +110,8 @@ impl Head {
         let flags = self.priority | if id.is_some() { FLAG_ID } else { 0 };
         let mut head = &mut bytes[start..at];
         let mut put = |part: &[u8]| {
-            let (room, rest) = std::mem::take(&mut head).split_at_mut(part.len());
-            room.copy_from_slice(part);
+            let (buffer, rest) = std::mem::take(&mut head).split_at_mut(part.len());
+            buffer.copy_from_slice(part);
             head = rest;
         };
         put(&(body_bytes as u32).to_be_bytes());
@@ -126,7 +128,8 @@ impl Head {
     }
 }
 
-/// Sender addresses as text. Formatting one takes longer than all the rest of a head, and most senders send more than once.
+/// A cache of sender addresses formatted as text. Formatting takes longer than writing the rest of a header, and most
+/// senders send repeatedly.
 pub(in crate::ingest) struct Sources(Box<[Source; Sources::COUNT]>);
 
 #[derive(Clone, Copy)]
@@ -143,14 +146,15 @@ impl Default for Sources {
 }
 
 impl Sources {
-    /// 14 KiB. Senders that share a place take turns in it.
+    /// Number of cache entries (14 KiB). Senders that map to the same entry evict each other.
     const COUNT: usize = 256;
 
     fn text(&mut self, address: &[u8; 16]) -> &[u8] {
         let number = u128::from_be_bytes(*address);
-        // The last bytes differ among the hosts of a network, also where they count up in steps.
-        let place = ((number ^ (number >> 8) ^ (number >> 16)) as usize) % Self::COUNT;
-        let source = &mut self.0[place];
+        // Mix the last three bytes, which differ between the hosts of a network even if addresses are assigned in
+        // steps.
+        let index = ((number ^ (number >> 8) ^ (number >> 16)) as usize) % Self::COUNT;
+        let source = &mut self.0[index];
         if source.length == 0 || source.address != *address {
             source.remember(address);
         }
@@ -162,13 +166,13 @@ impl Source {
     #[cold]
     fn remember(&mut self, address: &[u8; 16]) {
         let full = Ipv6Addr::from(*address);
-        let mut room = &mut self.text[..];
-        // No address is longer than the room.
+        let mut buffer = &mut self.text[..];
+        // The buffer fits the longest possible address.
         let written = match full.to_ipv4_mapped() {
-            Some(v4) => write!(room, "{v4}"),
-            None => write!(room, "{full}"),
+            Some(v4) => write!(buffer, "{v4}"),
+            None => write!(buffer, "{full}"),
         };
-        let left = room.len();
+        let left = buffer.len();
         self.address = *address;
         self.length = if written.is_ok() { (self.text.len() - left) as u8 } else { 0 };
     }
@@ -190,7 +194,7 @@ mod tests {
         Peer::from(std::net::SocketAddr::new(address.parse().unwrap(), 4000))
     }
 
-    /// Topic, id and priority of the frame that a head makes of a payload.
+    /// Adds a header to `payload`, and returns the topic, id and priority of the resulting frame.
     fn frame(head: &Head, from: &str, payload: &[u8]) -> (String, Option<[u8; 16]>, Priority) {
         let at = HEAD_BYTES_MAX + 3;
         let mut bytes = [&vec![0xee; at][..], payload, b"next"].concat();
@@ -209,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_names_sender_port_and_input() {
+    fn topic_includes_sender_port_and_input() {
         let all = head("topic: 'a/{source}/{port}/{input}/{source}', priority: high");
         assert_eq!(
             frame(&all, "198.18.0.7", b"x"),
@@ -221,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_topic_has_room_before_a_payload() {
+    fn the_longest_topic_fits_in_the_headroom() {
         let topic = "t".repeat(INPUT_TOPIC_BYTES_MAX);
         assert_eq!(frame(&head(&format!("topic: {topic}, id: payload")), "::1", b"x").0, topic);
         let head = head("topic: syslog");
@@ -238,12 +242,16 @@ mod tests {
         assert_ne!(id(&field, b"--123"), id(&field, b"--124"));
         assert_eq!(id(&field, b"--12"), None, "too short for the field");
         assert_ne!(id(&all, b"--123 a"), id(&all, b"--123 b"));
-        assert_ne!(id(&head("topic: other, id: payload"), b"--123"), id(&all, b"--123"), "another topic's");
+        assert_ne!(
+            id(&head("topic: other, id: payload"), b"--123"),
+            id(&all, b"--123"),
+            "ids must differ between topics"
+        );
         assert_eq!(frame(&field, "198.18.0.7", b"--123").1, frame(&field, "198.18.0.8", b"--123").1);
     }
 
     #[test]
-    fn senders_that_share_a_place_keep_their_names() {
+    fn address_cache_handles_collisions() {
         let mut sources = Sources::default();
         for round in 0..2 {
             for host in 0..2000_u32 {

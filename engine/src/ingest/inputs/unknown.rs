@@ -1,20 +1,24 @@
-//! Datagrams on the port for frames that hold none: control is shown some, to tell the operator what they may be.
+//! Samples datagrams that arrive on the native port but contain no frames, so that the control thread can report them
+//! to the operator.
 //!
-//! - **Thread**: the ingest agent's. **Overload**: a sender is shown once a minute, and a few at a time; the counters have them all.
+//!
+//! - **Thread**: the ingest agent's.
+//! - **Overload**: each sender is sampled at most once a minute, and only a few samples are buffered. The counters
+//!   include every datagram.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::memory::{Peer, off_data_path};
 use crate::runtime::clock::Nanos;
 
-/// How long a sender is not shown again.
+/// Minimum time between two samples from the same sender.
 const INTERVAL_NS: Nanos = 60_000_000_000;
-/// Between two looks of the agent's housekeeping.
-const WAITING_MAX: usize = 8;
-/// Until control looks.
-const SHOWN_MAX: usize = 64;
+/// Maximum number of samples that an agent buffers between housekeeping calls.
+const BUFFERED_MAX: usize = 8;
+/// Maximum number of samples queued for the control thread.
+const SAMPLES_MAX: usize = 64;
 
-/// The beginning of a datagram, and its sender.
+/// The first bytes of an unrecognized datagram, and its sender.
 #[derive(Clone, Copy, Debug)]
 pub struct UnknownDatagram {
     pub peer: Peer,
@@ -37,47 +41,47 @@ impl UnknownDatagram {
     }
 }
 
-/// From the agents to control.
+/// A queue of samples from the agents to the control thread.
 #[derive(Clone, Debug, Default)]
 pub struct UnknownDatagrams(Arc<Mutex<Vec<UnknownDatagram>>>);
 
 impl UnknownDatagrams {
-    /// Takes what agents have shown since the last time.
+    /// Removes and returns the samples published since the last call.
     pub fn take(&self) -> Vec<UnknownDatagram> {
         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// One agent's part.
-pub(super) struct Noted {
-    shown: UnknownDatagrams,
-    waiting: Vec<UnknownDatagram>,
-    /// Senders, by a few bits of their address, and until when they are not shown again.
-    quiet: [([u8; 16], Nanos); 64],
+/// One agent's sampling state.
+pub(super) struct Sampler {
+    samples: UnknownDatagrams,
+    buffered: Vec<UnknownDatagram>,
+    /// Recently sampled senders and the time until which each is suppressed, indexed by a hash of the address.
+    suppressed: [([u8; 16], Nanos); 64],
 }
 
-impl Noted {
-    pub fn new(shown: UnknownDatagrams) -> Self {
-        Self { shown, waiting: Vec::with_capacity(WAITING_MAX), quiet: [([0; 16], 0); 64] }
+impl Sampler {
+    pub fn new(samples: UnknownDatagrams) -> Self {
+        Self { samples, buffered: Vec::with_capacity(BUFFERED_MAX), suppressed: [([0; 16], 0); 64] }
     }
 
     pub fn note(&mut self, peer: Peer, bytes: &[u8], now: Nanos) {
         let [.., third, fourth] = peer.address;
-        let (address, until) = &mut self.quiet[usize::from(third ^ fourth) % 64];
-        if self.waiting.len() < WAITING_MAX && (*address != peer.address || now >= *until) {
+        let (address, until) = &mut self.suppressed[usize::from(third ^ fourth) % 64];
+        if self.buffered.len() < BUFFERED_MAX && (*address != peer.address || now >= *until) {
             (*address, *until) = (peer.address, now + INTERVAL_NS);
-            self.waiting.push(UnknownDatagram::new(peer, bytes));
+            self.buffered.push(UnknownDatagram::new(peer, bytes));
         }
     }
 
-    /// Shows what waits, unless control is looking.
+    /// Publishes the buffered samples, unless another thread holds the lock.
     pub fn publish(&mut self) {
-        if self.waiting.is_empty() {
+        if self.buffered.is_empty() {
             return;
         }
-        if let Ok(mut shown) = self.shown.0.try_lock() {
-            let room = SHOWN_MAX.saturating_sub(shown.len());
-            off_data_path(|| shown.extend(self.waiting.drain(..).take(room)));
+        if let Ok(mut samples) = self.samples.0.try_lock() {
+            let capacity = SAMPLES_MAX.saturating_sub(samples.len());
+            off_data_path(|| samples.extend(self.buffered.drain(..).take(capacity)));
         }
     }
 }
@@ -91,23 +95,24 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_is_shown_once_a_minute() {
-        let shown = UnknownDatagrams::default();
-        let mut noted = Noted::new(shown.clone());
-        let hosts =
-            |shown: &UnknownDatagrams| -> Vec<u8> { shown.take().iter().map(|found| found.peer.address[15]).collect() };
+    fn a_sender_is_sampled_once_a_minute() {
+        let samples = UnknownDatagrams::default();
+        let mut sampler = Sampler::new(samples.clone());
+        let hosts = |samples: &UnknownDatagrams| -> Vec<u8> {
+            samples.take().iter().map(|found| found.peer.address[15]).collect()
+        };
         for now in [1, 2, INTERVAL_NS] {
-            noted.note(peer(1), b"<34>text", now);
-            noted.note(peer(2), &[7; 100], now);
+            sampler.note(peer(1), b"<34>text", now);
+            sampler.note(peer(2), &[7; 100], now);
         }
-        noted.publish();
-        assert_eq!(hosts(&shown), [1, 2]);
-        noted.note(peer(1), b"<34>text", INTERVAL_NS + 1);
-        noted.publish();
-        let found = shown.take();
+        sampler.publish();
+        assert_eq!(hosts(&samples), [1, 2]);
+        sampler.note(peer(1), b"<34>text", INTERVAL_NS + 1);
+        sampler.publish();
+        let found = samples.take();
         assert_eq!((found.len(), found[0].start(), found[0].length), (1, &b"<34>text"[..], 8));
-        (0..100).for_each(|host| noted.note(peer(host), b"", 3 * INTERVAL_NS));
-        noted.publish();
-        assert_eq!(hosts(&shown).len(), WAITING_MAX);
+        (0..100).for_each(|host| sampler.note(peer(host), b"", 3 * INTERVAL_NS));
+        sampler.publish();
+        assert_eq!(hosts(&samples).len(), BUFFERED_MAX);
     }
 }

@@ -1,10 +1,12 @@
-//! Payloads of inputs: datagrams and lines that become events without being frames.
+//! Turns the payloads of inputs (plain datagrams and lines) into events.
 //!
-//! - **Overload**: where payloads need slots of their own and none is free, the rest waits here, and the backend stops taking in.
-//! - **Invariant**: a datagram is parsed if any event came of it; an empty one is malformed.
 //!
-//! A datagram that is one event gets its head before it, where it lies. Lines, and datagrams that the kernel has put behind one another,
-//! have no room between them: they are copied to other slots of the pool.
+//! - **Overload**: if payloads must be copied and no slot is free, the remainder waits here and the backend stops
+//!   receiving.
+//! - **Invariant**: a datagram counts as parsed if it produced at least one event. An empty datagram is malformed.
+//!
+//! If a datagram is a single event, its frame header is written in place, in front of it. Lines and coalesced datagrams
+//! have no space for headers between them, so they are copied to other slots of the pool.
 
 use std::ops::Range;
 
@@ -18,18 +20,18 @@ use crate::memory::{FramePool, Peer, Slot};
 use crate::metrics::{Counter, MalformedReason};
 use crate::runtime::clock::Nanos;
 
-/// Payloads of one sender that lie in a slot and are not all events yet.
+/// Progress in splitting one slot's payloads into events.
 pub(super) struct Split {
     /// `None` once the payloads have moved to the intake's scratch buffer.
     slot: Option<Slot>,
     /// Position in the slot after the last payload.
     end: usize,
     payloads: Payloads,
-    /// Of the input.
-    place: usize,
+    /// Index of the input in the input table.
+    index: usize,
     arrival: Arrival,
     peer: Peer,
-    /// The datagram at hand has given an event.
+    /// Whether the current datagram has produced an event.
     is_parsed: bool,
 }
 
@@ -40,19 +42,19 @@ impl Split {
 }
 
 impl Intake {
-    /// Gives the agent the configured inputs.
+    /// Sets the reader for the configured inputs.
     pub fn with_inputs(mut self, inputs: InputReader) -> Self {
         self.inputs = Some(Box::new(inputs));
         self
     }
 
-    /// Whether datagrams to a port have frames of the engine's own.
+    /// Returns whether `port` receives frames in the engine's native protocol.
     #[inline]
     pub fn is_for_frames(&self, port: u16) -> bool {
         self.inputs.as_ref().is_none_or(|inputs| inputs.frame_port() == port)
     }
 
-    /// Takes in a datagram that came to an input's port; as [`datagram_with_prefetch`](Self::datagram_with_prefetch).
+    /// Ingests a datagram received on an input's port. See [`datagram_with_prefetch`](Self::datagram_with_prefetch).
     pub fn payload<'a>(
         &mut self,
         to: impl Into<Destination<'a>>,
@@ -64,18 +66,18 @@ impl Intake {
     ) -> usize {
         debug_assert!(!self.is_blocked());
         let found = self.inputs.as_mut().and_then(|inputs| inputs.find(to.into()));
-        let Some((place, format)) = found else {
+        let Some((index, format)) = found else {
             return self.datagram_with_prefetch(slot, bytes.start, bytes.len(), arrival, peer, prefetch_next);
         };
         self.counters.add(Counter::BYTES_RECEIVED, bytes.len() as u64);
         if format == InputFormat::Datagram && !bytes.is_empty() {
-            return self.in_place(place, slot, bytes, arrival, peer, prefetch_next);
+            return self.in_place(index, slot, bytes, arrival, peer, prefetch_next);
         }
         let (end, payloads) = (bytes.end, Payloads::new(format, bytes, 0));
-        self.split_on(Split { slot: Some(slot), end, payloads, place, arrival, peer, is_parsed: false })
+        self.split_payloads(Split { slot: Some(slot), end, payloads, index, arrival, peer, is_parsed: false })
     }
 
-    /// Takes in a run of datagrams that came to an input's port; as [`segments`](Self::segments).
+    /// Ingests coalesced datagrams received on an input's port. See [`segments`](Self::segments).
     pub fn payloads<'a>(
         &mut self,
         to: impl Into<Destination<'a>> + Copy,
@@ -88,20 +90,20 @@ impl Intake {
         let arrival = Arrival { consumed_ns: arrival_ns, waited_ns: 0 };
         let is_run = segment_bytes > 0 && segment_bytes < bytes.len();
         match self.inputs.as_mut().and_then(|inputs| inputs.find(to.into())) {
-            Some((place, format)) if is_run => {
+            Some((index, format)) if is_run => {
                 self.counters.add(Counter::BYTES_RECEIVED, bytes.len() as u64);
                 let (end, payloads) = (bytes.end, Payloads::new(format, bytes, segment_bytes));
-                self.split_on(Split { slot: Some(slot), end, payloads, place, arrival, peer, is_parsed: false })
+                self.split_payloads(Split { slot: Some(slot), end, payloads, index, arrival, peer, is_parsed: false })
             }
             _ => self.payload(to, slot, bytes, arrival, peer, |_| {}),
         }
     }
 
-    /// Makes an event of a datagram where it lies.
+    /// Turns a datagram into an event without copying it.
     #[inline]
     fn in_place(
         &mut self,
-        place: usize,
+        index: usize,
         mut slot: Slot,
         payload: Range<usize>,
         arrival: Arrival,
@@ -111,13 +113,13 @@ impl Intake {
         let Some(inputs) = &mut self.inputs else { return 0 };
         let bytes = self.pool.bytes_mut(&mut slot);
         let (mut at, length) = (payload.start, payload.len());
-        let mut start = inputs.write_head(place, &peer, bytes, at, length);
+        let mut start = inputs.write_head(index, &peer, bytes, at, length);
         if start.is_none() {
-            // No driver leaves so little room, but nothing promises that.
-            at = inputs.head_bytes_max(place, &peer);
+            // No known driver leaves this little headroom, but there is no guarantee.
+            at = inputs.head_bytes_max(index, &peer);
             if at + length <= bytes.len() {
                 bytes.copy_within(payload, at);
-                start = inputs.write_head(place, &peer, bytes, at, length);
+                start = inputs.write_head(index, &peer, bytes, at, length);
             }
         }
         let parsed = start.ok_or(MalformedReason::LengthLimit).and_then(|start| {
@@ -125,23 +127,23 @@ impl Intake {
             parsed.map(|()| start).map_err(|malformed| malformed.reason)
         });
         prefetch_next(&self.pool);
-        inputs.count(place).datagrams += 1;
+        inputs.count(index).datagrams += 1;
         match parsed {
             Ok(start) => {
-                if inputs.has_ids(place) {
+                if inputs.has_ids(index) {
                     self.frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_DEDUP));
                 }
                 if let Some(throttle) = &mut self.throttle {
                     throttle.note(&bytes[start..], self.frames.first());
                 }
-                let counts = inputs.count(place);
+                let counts = inputs.count(index);
                 counts.parsed += 1;
                 counts.events += 1;
                 self.counters.add(Counter::DATAGRAMS_PARSED, 1);
                 self.accept(slot, start, arrival, peer)
             }
             Err(reason) => {
-                inputs.count(place).malformed += 1;
+                inputs.count(index).malformed += 1;
                 self.counters.add(Counter::datagram_malformed(reason), 1);
                 self.pool.give_back(slot);
                 0
@@ -149,23 +151,24 @@ impl Intake {
         }
     }
 
-    /// Goes on with payloads that had to wait for slots.
+    /// Resumes splitting payloads that were waiting for free slots.
     #[cold]
     pub(super) fn resume_split(&mut self) -> usize {
-        let events = self.split.take().map_or(0, |split| self.split_on(split));
-        // The next datagram may be another input's, which must not wait for this one's lane.
+        let events = self.split.take().map_or(0, |split| self.split_payloads(split));
+        // The next datagram may belong to another input, which must not be throttled by this input's congestion.
         self.take_congested_lane();
         events
     }
 
-    /// Copies payloads into slots and makes events of them, as far as there are slots and room in the queue. Returns their number.
-    fn split_on(&mut self, mut split: Split) -> usize {
+    /// Copies payloads into slots and publishes them, until it runs out of slots or queue capacity. Returns the number
+    /// of events.
+    fn split_payloads(&mut self, mut split: Split) -> usize {
         let mut events = 0;
         while !self.throttle.as_ref().is_some_and(Throttle::is_far_ahead) {
             let Some(target) = self.pool.acquire().or_else(|| self.vacate(&mut split)) else { break };
-            let (used, is_over) = self.copy_payloads(&mut split, target);
+            let (used, is_done) = self.copy_payloads(&mut split, target);
             events += used;
-            if is_over {
+            if is_done {
                 split.slot.into_iter().for_each(|slot| self.pool.give_back(slot));
                 return events;
             }
@@ -188,35 +191,36 @@ impl Intake {
 
     /// Fills one slot. Returns the number of events, and whether no payload is left.
     fn copy_payloads(&mut self, split: &mut Split, mut target: Slot) -> (usize, bool) {
-        let Split { slot, payloads, place, arrival, peer, is_parsed, .. } = split;
+        let Split { slot, payloads, index, arrival, peer, is_parsed, .. } = split;
         let Some(inputs) = &mut self.inputs else { return (0, true) };
-        let head_bytes = inputs.head_bytes_max(*place, peer);
+        let head_bytes = inputs.head_bytes_max(*index, peer);
         let source = slot.as_ref().map_or(&*self.scratch, |slot| self.pool.bytes(slot));
-        let room = self.pool.bytes_mut(&mut target);
-        let (mut used, mut is_over) = (0, false);
-        // The same for all of them, but for ids: too short a payload has none, and a gap before its head.
-        let mut starts = 0;
+        let buffer = self.pool.bytes_mut(&mut target);
+        let (mut used, mut is_done) = (0, false);
+        // Counts the frames written. Headers have the same size unless a payload is too short for an id, which leaves a
+        // gap to close.
+        let mut frame_count = 0;
         loop {
             let before = payloads.clone();
             match payloads.next(source) {
                 Next::Event(payload) => {
                     let at = used + head_bytes;
                     let end = at + payload.len();
-                    if end > room.len() {
+                    if end > buffer.len() {
                         *payloads = before;
                         break;
                     }
-                    room[at..end].copy_from_slice(&source[payload.clone()]);
-                    let Some(start) = inputs.write_head(*place, peer, room, at, payload.len()) else { break };
+                    buffer[at..end].copy_from_slice(&source[payload.clone()]);
+                    let Some(start) = inputs.write_head(*index, peer, buffer, at, payload.len()) else { break };
                     if start > used {
-                        room.copy_within(start..end, used);
+                        buffer.copy_within(start..end, used);
                     }
                     used += end - start;
-                    starts += 1;
+                    frame_count += 1;
                     *is_parsed = true;
                 }
                 Next::EndOfDatagram => {
-                    let counts = inputs.count(*place);
+                    let counts = inputs.count(*index);
                     counts.datagrams += 1;
                     if std::mem::take(is_parsed) {
                         counts.parsed += 1;
@@ -227,25 +231,25 @@ impl Intake {
                     }
                 }
                 Next::End => {
-                    is_over = true;
+                    is_done = true;
                     break;
                 }
             }
         }
-        if starts == 0 {
+        if frame_count == 0 {
             self.pool.give_back(target);
-            return (0, is_over);
+            return (0, is_done);
         }
-        let parsed = inputs.parser.datagram(&room[..used], &mut self.frames);
-        debug_assert!(parsed.is_ok() && self.frames.len() == starts, "{parsed:?}");
-        if inputs.has_ids(*place) {
+        let parsed = inputs.parser.datagram(&buffer[..used], &mut self.frames);
+        debug_assert!(parsed.is_ok() && self.frames.len() == frame_count, "{parsed:?}");
+        if inputs.has_ids(*index) {
             self.frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_DEDUP));
         }
         if let Some(throttle) = &mut self.throttle {
-            throttle.note(room, self.frames.first());
+            throttle.note(buffer, self.frames.first());
         }
-        inputs.count(*place).events += self.frames.len() as u64;
+        inputs.count(*index).events += self.frames.len() as u64;
         let (arrival, peer) = (*arrival, *peer);
-        (self.accept(target, 0, arrival, peer), is_over)
+        (self.accept(target, 0, arrival, peer), is_done)
     }
 }

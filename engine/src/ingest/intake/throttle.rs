@@ -1,4 +1,5 @@
-//! The datagram source's side of backpressure: tells the backend which inputs to leave unread, and reports kernel drops.
+//! Backpressure for datagram sources: selects the inputs that the backend should stop reading, and reports kernel
+//! drops.
 
 use std::sync::Arc;
 
@@ -8,17 +9,17 @@ use crate::memory::Event;
 use crate::metrics::Counter;
 use crate::queue::{Backpressure, Lane, mpsc};
 
-/// Events that are queued for a congested dispatcher before splitting pauses. Split lines take more frames than their datagrams
-/// did, so reading further ahead would shrink the burst that an RX ring can hold.
+/// Number of events queued for a congested dispatcher at which splitting pauses. Split lines use more frames than their
+/// datagrams did, so reading further ahead would reduce the burst that an RX ring can absorb.
 const READ_AHEAD_EVENTS: u64 = 1024;
 
-/// Returns an event's lane, given its topic hash, shape and topic.
+/// A function that returns an event's [`Lane`], given its topic hash, shape and topic.
 pub type LaneOf = Box<dyn Fn(u32, Shape, &[u8]) -> Lane + Send>;
 
 pub(super) struct Throttle {
     signals: Arc<Backpressure>,
     lane_of: LaneOf,
-    /// Only an RX ring limits its read-ahead. A socket's buffer is separate from the pool.
+    /// Set only for an RX ring, which must limit its read-ahead. A socket's buffer is separate from the pool.
     queue_depth: Option<mpsc::Depth<Event>>,
     /// The lane of the last input datagram, if any lane was congested at that time.
     last_lane: Option<Lane>,

@@ -1,10 +1,11 @@
-//! All sockets of one UDP agent: the one for the engine's own frames, one for each input port, and one for each multicast channel.
+//! The sockets of one UDP agent: one for the native protocol, one per input port, and one per multicast channel.
 //!
-//! - **Thread**: the agent's; control hands over new sockets, and says which are to go ([`UdpChange`], [`GroupChange`]).
-//! - **Overload**: as for one socket. Inputs take turns.
-//! - **Invariant**: a socket that goes is read to its end first.
 //!
-//! One look at an epoll set tells which inputs have datagrams, so that idle ones cost nothing by themselves.
+//! - **Thread**: the agent's. The control thread adds and removes sockets with [`UdpChange`] and [`GroupChange`].
+//! - **Overload**: the same as for a single socket. Inputs are read round-robin.
+//! - **Invariant**: a socket is drained before it is closed.
+//!
+//! A single epoll call finds the inputs that have datagrams, so idle inputs add no cost.
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,17 +27,17 @@ use crate::runtime::clock::Nanos;
 /// Maximum number of readable sockets that one poll reports. With more, epoll reports them in turn.
 const EVENTS_MAX: usize = 64;
 
-/// What control wants of an agent's sockets.
+/// A change to an agent's input sockets, requested by the control thread.
 pub enum UdpChange {
-    /// Reads this one too.
+    /// Starts reading from this socket.
     Add(UdpSocket),
-    /// Reads what has come to a port's socket, and closes it.
+    /// Drains and closes the socket of this port.
     Remove(u16),
 }
 
-/// A change of an agent's multicast sockets.
+/// A change to an agent's multicast sockets.
 pub enum GroupChange {
-    /// Reads the socket of this channel too.
+    /// Starts reading this channel from the socket.
     Add(UdpSocket, Multicast),
     /// Reads the socket of this port and channel until it is empty, and closes it.
     Remove(u16, Multicast),
@@ -45,34 +46,37 @@ pub enum GroupChange {
 /// The socket of an input's port, or of a multicast channel on any port.
 struct InputSocket {
     backend: UdpBackend,
-    is_leaving: bool,
-    /// Whether its place is in `UdpPorts::ready`.
+    is_closing: bool,
+    /// Whether this socket's index is in `UdpPorts::ready`.
     is_ready: bool,
 }
 
-/// The agent's backend.
+/// The backend that reads all UDP sockets of one agent.
 pub struct UdpPorts {
     frames: UdpBackend,
     options: UdpOptions,
     inputs: Vec<Option<InputSocket>>,
     count: usize,
     watched: OwnedFd,
-    /// Places whose sockets may have something, or are not at their end, in the order of their turns. It has capacity for all places.
+    /// Round-robin queue of the indices of sockets that may have data or pending work. It has capacity for all sockets.
     ready: VecDeque<usize>,
-    next_look: Nanos,
+    next_poll: Nanos,
     changes: Changes<UdpChange>,
     group_changes: Changes<GroupChange>,
     state: State,
-    /// The place whose drops are counted next.
+    /// Round-robin cursor for reading the sockets' drop counts.
     counted: usize,
-    /// Limits on senders, where control has set any.
+    /// The sender limits, if any are set.
     senders: Option<Arc<SenderRules>>,
     senders_version: u64,
 }
 
 impl UdpPorts {
+    /// Creates the backend, with `socket` as the native protocol's socket.
+    ///
     /// # Errors
-    /// When the kernel gives no epoll descriptor.
+    ///
+    /// Returns an error if an epoll instance cannot be created.
     pub fn new(socket: UdpSocket, options: UdpOptions) -> io::Result<Self> {
         Ok(Self {
             frames: UdpBackend::new(socket, options.clone())?,
@@ -81,7 +85,7 @@ impl UdpPorts {
             count: 0,
             watched: epoll::create(epoll::CreateFlags::CLOEXEC)?,
             ready: VecDeque::new(),
-            next_look: 0,
+            next_poll: 0,
             changes: Changes::default(),
             group_changes: Changes::default(),
             state: State::Running,
@@ -91,26 +95,26 @@ impl UdpPorts {
         })
     }
 
-    /// Lets in only senders that may send.
+    /// Applies the sender limits to all sockets.
     pub fn with_senders(self, senders: Arc<SenderRules>) -> Self {
         let senders_version = senders.version();
-        Self { frames: self.frames.behind(senders.gate(None)), senders: Some(senders), senders_version, ..self }
+        Self { frames: self.frames.with_gate(senders.gate(None)), senders: Some(senders), senders_version, ..self }
     }
 
-    /// Takes the rules that control has put into force.
+    /// Loads the sender limits that the control thread last published.
     #[cold]
     fn renew_senders(&mut self) {
         let Some(senders) = &self.senders else { return };
         self.senders_version = senders.version();
         senders.renew(&mut self.frames.gate, None);
-        for input in self.inputs.iter_mut().flatten().filter(|input| !input.is_leaving) {
+        for input in self.inputs.iter_mut().flatten().filter(|input| !input.is_closing) {
             let mut gate = std::mem::take(&mut input.backend.gate);
             senders.renew(&mut gate, input.backend.input());
             input.backend.gate = gate;
         }
     }
 
-    /// The socket for the engine's own frames.
+    /// Returns the socket for the native protocol.
     pub fn socket(&self) -> &UdpSocket {
         self.frames.socket()
     }
@@ -124,16 +128,16 @@ impl UdpPorts {
     }
 
     #[inline]
-    fn mark_ready(&mut self, place: usize) {
-        if let Some(Some(input)) = self.inputs.get_mut(place)
+    fn mark_ready(&mut self, index: usize) {
+        if let Some(Some(input)) = self.inputs.get_mut(index)
             && !std::mem::replace(&mut input.is_ready, true)
         {
-            self.ready.push_back(place);
+            self.ready.push_back(index);
         }
     }
 
-    fn look(&mut self, now: Nanos) {
-        self.next_look = now + self.options.poll_interval_ns;
+    fn poll_sockets(&mut self, now: Nanos) {
+        self.next_poll = now + self.options.poll_interval_ns;
         let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
         let none = epoll::Event { flags: epoll::EventFlags::empty(), data: epoll::EventData::new_u64(0) };
         let mut events = [none; EVENTS_MAX];
@@ -144,30 +148,30 @@ impl UdpPorts {
     }
 
     fn receive_inputs(&mut self, intake: &mut Intake, cycle: &Cycle) -> usize {
-        if !cycle.busy || cycle.now >= self.next_look {
-            self.look(cycle.now);
+        if !cycle.busy || cycle.now >= self.next_poll {
+            self.poll_sockets(cycle.now);
         }
         let mut done = 0;
         for _ in 0..self.ready.len() {
             if intake.is_blocked() {
                 break;
             }
-            let Some(place) = self.ready.pop_front() else { break };
+            let Some(index) = self.ready.pop_front() else { break };
             let state = self.state;
-            let Some(Some(input)) = self.inputs.get_mut(place) else { continue };
+            let Some(Some(input)) = self.inputs.get_mut(index) else { continue };
             input.is_ready = false;
-            done += input.backend.receive(intake, if input.is_leaving { State::Draining } else { state }, cycle);
-            if input.is_leaving && input.backend.drained() {
-                off_data_path(|| self.close(place, intake));
-            } else if input.backend.needs_turns() {
-                self.mark_ready(place);
+            done += input.backend.receive(intake, if input.is_closing { State::Draining } else { state }, cycle);
+            if input.is_closing && input.backend.drained() {
+                off_data_path(|| self.close(index, intake));
+            } else if input.backend.has_pending_work() {
+                self.mark_ready(index);
             }
         }
         done
     }
 
-    fn close(&mut self, place: usize, intake: &mut Intake) {
-        if let Some(mut input) = self.inputs[place].take() {
+    fn close(&mut self, index: usize, intake: &mut Intake) {
+        if let Some(mut input) = self.inputs[index].take() {
             input.backend.housekeeping(intake, 0);
             input.backend.end(intake);
             self.count -= 1;
@@ -191,13 +195,13 @@ impl UdpPorts {
 
     #[cold]
     fn remove(&mut self, port: u16, multicast: Option<Multicast>, intake: &mut Intake) {
-        for place in 0..self.inputs.len() {
-            if let Some(InputSocket { backend, is_leaving, .. }) = &mut self.inputs[place]
-                && (backend.socket.local_port(), backend.multicast, *is_leaving) == (port, multicast, false)
+        for index in 0..self.inputs.len() {
+            if let Some(InputSocket { backend, is_closing, .. }) = &mut self.inputs[index]
+                && (backend.socket.local_port(), backend.multicast, *is_closing) == (port, multicast, false)
             {
-                *is_leaving = true;
+                *is_closing = true;
                 backend.state_changed(intake, State::Draining);
-                self.mark_ready(place);
+                self.mark_ready(index);
             }
         }
     }
@@ -205,7 +209,7 @@ impl UdpPorts {
     #[cold]
     fn add(&mut self, socket: UdpSocket, multicast: Option<Multicast>, intake: &mut Intake) {
         let port = socket.local_port();
-        let place = self.inputs.iter().position(Option::is_none).unwrap_or_else(|| {
+        let index = self.inputs.iter().position(Option::is_none).unwrap_or_else(|| {
             self.inputs.push(None);
             self.ready.reserve(self.inputs.len());
             self.inputs.len() - 1
@@ -217,22 +221,22 @@ impl UdpPorts {
             epoll::add(
                 &self.watched,
                 backend.readiness.set.as_fd(),
-                epoll::EventData::new_u64(place as u64),
+                epoll::EventData::new_u64(index as u64),
                 epoll::EventFlags::IN,
             )?;
-            io::Result::Ok(backend.behind(gate))
+            io::Result::Ok(backend.with_gate(gate))
         };
         match watch(socket) {
             Ok(mut backend) => {
                 if !self.state.takes_in() {
                     backend.state_changed(intake, self.state);
                 }
-                self.inputs[place] = Some(InputSocket { backend, is_leaving: false, is_ready: false });
+                self.inputs[index] = Some(InputSocket { backend, is_closing: false, is_ready: false });
                 self.count += 1;
-                self.mark_ready(place);
+                self.mark_ready(index);
             }
             Err(error) => {
-                tracing::error!(port, %error, "the socket of an input cannot be watched: the port is not served")
+                tracing::error!(port, %error, "cannot add an input's socket to epoll; the port will not receive datagrams")
             }
         }
     }
@@ -251,10 +255,10 @@ impl Backend for UdpPorts {
     fn state_changed(&mut self, intake: &mut Intake, state: State) {
         self.state = state;
         self.frames.state_changed(intake, state);
-        for input in self.inputs.iter_mut().flatten().filter(|input| !input.is_leaving) {
+        for input in self.inputs.iter_mut().flatten().filter(|input| !input.is_closing) {
             input.backend.state_changed(intake, state);
         }
-        (0..self.inputs.len()).for_each(|place| self.mark_ready(place));
+        (0..self.inputs.len()).for_each(|index| self.mark_ready(index));
     }
 
     fn drained(&self) -> bool {
@@ -264,7 +268,7 @@ impl Backend for UdpPorts {
     fn housekeeping(&mut self, intake: &mut Intake, now: Nanos) {
         self.frames.housekeeping(intake, now);
         if let Some(senders) = &self.senders {
-            senders.show_refused(&mut self.frames.gate);
+            senders.report_refused(&mut self.frames.gate);
         }
         off_data_path(|| self.take_changes(intake));
         if self.senders.as_ref().is_some_and(|senders| senders.version() != self.senders_version) {
@@ -273,14 +277,15 @@ impl Backend for UdpPorts {
         if self.count == 0 {
             return;
         }
-        // A system call each: one after the other, but all of them when it is about to be the last time.
+        // Each socket costs a system call, so check one at a time. While paused or draining, check all, as this may be
+        // the last chance.
         let all = !self.state.takes_in();
         for _ in 0..self.inputs.len() {
             self.counted = (self.counted + 1) % self.inputs.len();
             if let Some(input) = &mut self.inputs[self.counted] {
                 input.backend.housekeeping(intake, now);
                 if let Some(senders) = &self.senders {
-                    senders.show_refused(&mut input.backend.gate);
+                    senders.report_refused(&mut input.backend.gate);
                 }
                 if !all {
                     break;
@@ -295,7 +300,7 @@ impl Backend for UdpPorts {
     }
 
     fn blocking(&self) -> Blocking {
-        let ready = self.ready.iter().filter_map(|place| self.inputs.get(*place)?.as_ref());
+        let ready = self.ready.iter().filter_map(|index| self.inputs.get(*index)?.as_ref());
         ready.fold(self.frames.blocking(), |strictest, input| strictest.min(input.backend.blocking()))
     }
 

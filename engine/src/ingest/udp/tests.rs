@@ -1,4 +1,4 @@
-//! The backend against real sockets on loopback.
+//! Tests of the UDP backend with real sockets on loopback.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -23,7 +23,7 @@ struct Bench {
     now: Nanos,
 }
 
-/// What a test may want otherwise.
+/// Parameters that individual tests can override.
 struct Setup {
     slot_bytes: usize,
     slots: usize,
@@ -97,7 +97,7 @@ impl Bench {
         let cycle = Cycle { now: self.now, busy };
         let work =
             if self.intake.is_blocked() { 0 } else { self.backend.receive(&mut self.intake, self.state, &cycle) };
-        assert_eq!(self.received(), self.parsed() + self.malformed(), "between any two cycles");
+        assert_eq!(self.received(), self.parsed() + self.malformed(), "the counters must balance between cycles");
         work
     }
 
@@ -106,7 +106,7 @@ impl Bench {
         self.backend.state_changed(&mut self.intake, state);
     }
 
-    /// A sender on loopback, connected so that a run of datagrams needs no address.
+    /// Returns a loopback sender. It is connected, so that sends need no address.
     fn sender(&self, address: &str) -> std::net::UdpSocket {
         let any = if address.contains(':') { "[::1]:0" } else { "127.0.0.1:0" };
         let socket = std::net::UdpSocket::bind(any).unwrap();
@@ -115,7 +115,7 @@ impl Bench {
         socket
     }
 
-    /// Takes what was published and ends it: the numbers in the payloads.
+    /// Takes and releases the published events, and returns the numbers in their payloads.
     fn numbers(&mut self) -> Vec<usize> {
         let mut releaser = Releaser::new(self.frames.clone());
         let taken: Vec<Event> = std::iter::from_fn(|| self.events.take()).collect();
@@ -129,7 +129,7 @@ impl Bench {
         numbers
     }
 
-    /// Steps and takes until nothing more comes.
+    /// Steps the backend until it is idle, and returns the numbers of all events.
     fn all_numbers(&mut self) -> Vec<usize> {
         let mut numbers = Vec::new();
         loop {
@@ -183,7 +183,7 @@ fn datagrams_become_events_in_order() {
 }
 
 #[test]
-fn both_families_come_over_one_socket_with_their_senders() {
+fn one_socket_receives_ipv4_and_ipv6_with_sender_addresses() {
     let mut bench = bench(&PLAIN);
     if let Some(reason) = bench.backend.socket.without_ipv6() {
         eprintln!("no IPv6 on this host ({reason}): not tested");
@@ -210,7 +210,7 @@ fn both_families_come_over_one_socket_with_their_senders() {
 }
 
 #[test]
-fn a_run_of_datagrams_is_split_and_each_judged_alone() {
+fn coalesced_datagrams_are_validated_separately() {
     let mut bench = bench(&Setup { gro: Gro::On, ..PLAIN });
     let sender = bench.sender("::1");
     let bytes = datagram(0..2).len();
@@ -218,7 +218,7 @@ fn a_run_of_datagrams_is_split_and_each_judged_alone() {
     let mut run = datagram(0..40);
     run[5 * bytes + 5] = 0; // the topic length of the sixth datagram's first frame
     run[5 * bytes + 6] = 0;
-    run.extend([0; 3]); // and a last one that is shorter than any frame
+    run.extend([0; 3]); // append a last datagram that is shorter than any frame
     sender.send(&run).unwrap();
     assert_eq!(bench.step(false), 21);
     let expected: Vec<_> = (0..40).filter(|number| ![10, 11].contains(number)).collect();
@@ -229,7 +229,7 @@ fn a_run_of_datagrams_is_split_and_each_judged_alone() {
     assert_eq!(bench.count(Counter::BYTES_RECEIVED), run.len() as u64);
     bench.intake.pool.reclaim();
     assert_eq!(bench.intake.pool.free() + bench.backend.slots.len(), PLAIN.slots);
-    // Without one good datagram the slot comes back at once.
+    // If no datagram is valid, the slot is returned immediately.
     sender.send(&vec![0; 10 * bytes]).unwrap();
     assert_eq!((bench.step(false), bench.malformed()), (10, 12));
     assert_eq!(bench.intake.pool.free() + bench.backend.slots.len(), PLAIN.slots);
@@ -244,22 +244,22 @@ fn an_empty_datagram_is_malformed() {
 }
 
 #[test]
-fn a_datagram_of_the_kernels_generator_is_an_event() {
+fn a_pktgen_datagram_becomes_an_event() {
     let mut bench = bench(&PLAIN);
     let header = [0xbe9b_e955_u32, 1, 1_700_000_000, 5].map(u32::to_be_bytes).concat();
     bench.sender("127.0.0.1").send(&[&header[..], b"00000042"].concat()).unwrap();
     assert_eq!(bench.step(false), 1);
-    // Its slot has no room before the datagram, which made way for the head.
+    // The slot has no headroom, so the datagram was moved to fit the header.
     assert_eq!((bench.count(Counter::DATAGRAMS_PARSED), bench.numbers()), (1, vec![42]));
 }
 
 #[test]
-fn the_largest_datagram_fits_and_a_slot_too_small_is_said_so() {
+fn the_largest_datagram_fits_and_truncation_is_counted() {
     let mut large = bench(&PLAIN);
     let mut bytes = Vec::new();
     let number = format!("{:08}", 7);
     encode(&mut bytes, &FrameHeader::new(Priority::Low), b"t", &[&vec![0; 65_507 - 16], number.as_bytes()].concat());
-    assert_eq!(bytes.len(), 65_507, "all that IPv4 can carry");
+    assert_eq!(bytes.len(), 65_507, "the maximum UDP payload over IPv4");
     large.sender("127.0.0.1").send(&bytes).unwrap();
     assert_eq!(large.all_numbers(), [7]);
     assert_eq!(large.count(Counter::DATAGRAMS_TRUNCATED), 0);
@@ -271,7 +271,7 @@ fn the_largest_datagram_fits_and_a_slot_too_small_is_said_so() {
     send_in_segments(&sender, frame(1).len() as u16).unwrap();
     sender.send(&datagram(2..7)).unwrap();
     assert_eq!(small.all_numbers(), [1]);
-    assert_eq!(small.count(Counter::DATAGRAMS_TRUNCATED), 1 + 5, "each datagram of the run");
+    assert_eq!(small.count(Counter::DATAGRAMS_TRUNCATED), 1 + 5, "each coalesced datagram is counted");
     assert_eq!((small.received(), small.parsed()), (1, 1));
     small.intake.pool.reclaim();
     assert_eq!(small.intake.pool.free() + small.backend.slots.len(), 16);
@@ -286,7 +286,7 @@ fn a_paused_socket_refuses_new_datagrams_and_reads_old_ones() {
     send_each(&sender, 0..3, |_| frame(2));
     assert_eq!(bench.all_numbers(), [1]);
     assert!(!bench.is_ready(), "nothing keeps a paused runner awake");
-    assert_eq!(bench.dropped(), 3, "the kernel counts what the filter rejects, once");
+    assert_eq!(bench.dropped(), 3, "the kernel counts each filtered datagram once");
     assert_eq!((bench.dropped(), bench.count(Counter::DATAGRAMS_SOCKET_REFUSED)), (3, 3));
     bench.enter(State::Running);
     sender.send(&frame(4)).unwrap();
@@ -296,7 +296,7 @@ fn a_paused_socket_refuses_new_datagrams_and_reads_old_ones() {
 }
 
 #[test]
-fn drained_is_empty_behind_the_filter_for_a_while() {
+fn drain_completes_after_the_filtered_socket_stays_empty() {
     let mut bench = bench(&PLAIN);
     let sender = bench.sender("127.0.0.1");
     send_each(&sender, 0..100, frame);
@@ -306,7 +306,7 @@ fn drained_is_empty_behind_the_filter_for_a_while() {
     sender.send(&frame(100)).unwrap();
     assert!(!bench.backend.drained());
     assert_eq!(bench.all_numbers(), (0..100).collect::<Vec<_>>());
-    assert!(!bench.backend.drained(), "seen empty once");
+    assert!(!bench.backend.drained(), "one empty read does not complete the drain");
     let until = bench.now + DRAIN_PAUSE_NS;
     assert_eq!(bench.backend.blocking(), Blocking::Until(until));
     bench.now = until;
@@ -321,12 +321,12 @@ fn drained_is_empty_behind_the_filter_for_a_while() {
 }
 
 #[test]
-fn a_blocked_intake_goes_on_where_it_stopped() {
+fn a_blocked_intake_resumes_where_it_stopped() {
     let mut bench = bench(&Setup { depth: 256, ..PLAIN });
     let sender = bench.sender("127.0.0.1");
     send_each(&sender, 0..10, |batch| datagram(batch * 100..batch * 100 + 100));
-    assert_eq!(bench.step(false), 3, "the third does not fit whole and waits in the intake");
-    assert_eq!(bench.received(), 3, "what was read and not handed on is not counted yet");
+    assert_eq!(bench.step(false), 3, "the third datagram only partly fits, and waits in the intake");
+    assert_eq!(bench.received(), 3, "datagrams are not counted until they reach the intake");
     assert_eq!((bench.step(false), bench.backend.blocking()), (0, Blocking::Forbidden));
     assert_eq!(bench.all_numbers(), (0..1000).collect::<Vec<_>>());
     assert_eq!((bench.received(), bench.backend.blocking()), (10, Blocking::Allowed));
@@ -344,7 +344,7 @@ fn a_cycle_ends_after_a_burst_of_events() {
 }
 
 #[test]
-fn a_busy_runner_asks_an_empty_socket_at_an_interval() {
+fn a_busy_runner_polls_an_empty_socket_at_an_interval() {
     let mut bench = bench(&Setup { slots: 256, ..PLAIN });
     let interval = UdpOptions::default().poll_interval_ns;
     let sender = bench.sender("127.0.0.1");
@@ -355,7 +355,7 @@ fn a_busy_runner_asks_an_empty_socket_at_an_interval() {
     bench.now += 1;
     assert_eq!(bench.step(true), 1);
     sender.send(&frame(1)).unwrap();
-    assert_eq!((bench.step(true), bench.step(false)), (0, 1), "an idle one at once");
+    assert_eq!((bench.step(true), bench.step(false)), (0, 1), "an idle runner polls immediately");
     send_each(&sender, 0..129, frame);
     bench.now += interval;
     assert_eq!([bench.step(true), bench.step(true), bench.step(true), bench.step(true)], [64, 64, 1, 0]);
@@ -367,7 +367,7 @@ fn without_a_slot_nothing_is_read_and_the_runner_may_sleep() {
     let mut bench = bench(&Setup { slots: 8, ..PLAIN });
     let sender = bench.sender("127.0.0.1");
     send_each(&sender, 0..20, frame);
-    assert_eq!(bench.step(false), 8, "as many as there are slots");
+    assert_eq!(bench.step(false), 8, "one datagram per slot");
     assert!(bench.is_ready());
     assert_eq!(bench.step(false), 0);
     assert!(!bench.is_ready(), "a full socket would keep the runner awake for nothing");
@@ -386,18 +386,18 @@ fn datagrams_beyond_the_buffer_are_counted_exactly() {
     send_each(&sender, 0..1000, frame);
     let numbers = bench.all_numbers();
     assert!(numbers.len() < 1000 && numbers == (0..numbers.len()).collect::<Vec<_>>());
-    assert_eq!(numbers.len() as u64 + bench.dropped(), 1000, "though no datagram came after the last drop");
+    assert_eq!(numbers.len() as u64 + bench.dropped(), 1000, "drops after the last received datagram must be counted");
     assert_eq!(bench.count(Counter::DATAGRAMS_SOCKET_REFUSED), 0);
 }
 
 #[test]
-fn a_dropped_run_counts_once() {
+fn a_dropped_coalesced_message_counts_once() {
     let mut bench = bench(&Setup { gro: Gro::On, ..PLAIN });
     let sender = bench.sender("127.0.0.1");
     send_in_segments(&sender, frame(0).len() as u16).unwrap();
     bench.enter(State::Paused);
     sender.send(&datagram(0..10)).unwrap();
-    assert_eq!(bench.dropped(), 1, "if a newer kernel says 10, the module's header can say less");
+    assert_eq!(bench.dropped(), 1, "if a newer kernel reports 10, update the docs of the udp_socket module");
 }
 
 #[test]
@@ -422,7 +422,7 @@ fn a_port_is_shared_only_if_every_socket_allows_it() {
 }
 
 #[test]
-fn a_socket_that_was_empty_is_asked_for_a_few_datagrams_and_at_once_for_the_rest() {
+fn the_first_read_after_an_empty_one_uses_a_small_batch() {
     let mut bench = bench(&PLAIN);
     let sender = bench.sender("127.0.0.1");
     assert_eq!(bench.step(false), 0);

@@ -1,4 +1,4 @@
-//! The backend against rings whose kernel is the test.
+//! Tests of the AF_XDP backend with fake rings.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +24,7 @@ struct Bench {
     events: mpsc::Consumer<Event>,
     frames: Frames,
     now: Nanos,
-    /// What the backend's clock says.
+    /// The current time of the backend's manual clock.
     time: Arc<AtomicU64>,
 }
 
@@ -72,16 +72,17 @@ impl Bench {
         if self.intake.is_blocked() { 0 } else { self.backend.receive(&mut self.intake, State::Running, &cycle) }
     }
 
-    /// What the kernel does: the packet's bytes into the next frame of the fill ring, its name into the rx ring.
+    /// Simulates the kernel: copies `packet` to the next frame of the fill ring, and adds its descriptor to the rx
+    /// ring.
     fn deliver(&mut self, packet: &[u8]) {
-        self.deliver_behind(&[], packet);
+        self.deliver_with_metadata(&[], packet);
     }
 
-    /// The same with metadata before the packet.
-    fn deliver_behind(&mut self, metadata: &[u8], packet: &[u8]) {
+    /// Like `deliver`, but also writes `metadata` in front of the packet.
+    fn deliver_with_metadata(&mut self, metadata: &[u8], packet: &[u8]) {
         let slot = self.rings.kernel.lock().unwrap().fill.pop_front().unwrap();
         let position = u64::from(slot) * SLOT as u64;
-        // Through the pool, because the test has no other way into the region.
+        // Write through the pool, because the test has no other access to the region.
         let mut token = self.intake.pool.from_kernel(position).unwrap();
         let bytes = self.intake.pool.bytes_mut(&mut token);
         bytes[HEADROOM - metadata.len()..HEADROOM].copy_from_slice(metadata);
@@ -109,11 +110,11 @@ impl Bench {
 }
 
 #[test]
-fn a_packet_becomes_events_where_it_lies() {
+fn a_packet_is_parsed_in_place() {
     let mut bench = bench(64, 1024);
     bench.step();
     let mut padded = packet(&events(2));
-    padded.resize(padded.len() + 10, 0xff); // Ethernet's padding is not payload
+    padded.resize(padded.len() + 10, 0xff); // Ethernet padding is not payload
     bench.deliver(&padded);
     assert_eq!(bench.step(), 1);
     let taken = bench.take();
@@ -126,7 +127,7 @@ fn a_packet_becomes_events_where_it_lies() {
 }
 
 #[test]
-fn a_datagram_of_the_kernels_generator_is_an_event() {
+fn a_pktgen_datagram_becomes_an_event() {
     let mut bench = bench(64, 1024);
     bench.step();
     let payload = [0xbe9b_e955_u32, 1, 1_700_000_000, 5].map(u32::to_be_bytes).concat();
@@ -141,13 +142,13 @@ fn a_datagram_of_the_kernels_generator_is_an_event() {
 }
 
 #[test]
-fn a_stamp_tells_how_long_a_packet_was_in_the_ring() {
+fn a_timestamp_measures_the_wait_in_the_rx_ring() {
     let mut bench = bench(64, 1024);
     bench.time.store(5_000, Ordering::Relaxed);
     bench.step();
     bench.deliver(&packet(&events(2)));
-    bench.deliver_behind(stamp(4_300).as_flattened(), &packet(&events(3)));
-    bench.deliver_behind(stamp(4_400).as_flattened(), &packet(&events(1))); // the next cannot come so soon
+    bench.deliver_with_metadata(stamp(4_300).as_flattened(), &packet(&events(3)));
+    bench.deliver_with_metadata(stamp(4_400).as_flattened(), &packet(&events(1))); // ignored: too soon after the last
     assert_eq!(bench.step(), 3);
     let taken = bench.take();
     assert!(taken.iter().all(|event| bench.frames.arrival_ns(event) == 5_000));
@@ -211,7 +212,7 @@ fn fuzzed_packets_to_any_port_are_events_or_malformed() {
             assert!(!view.topic_bytes().is_empty() && view.payload().len() < SLOT);
         }
         bench.release(taken);
-        // Lines are copied to slots of their own; the runner comes back for the rest.
+        // Lines are copied to separate slots, so the rest may need another cycle.
         bench.step();
         let taken = bench.take();
         bench.release(taken);
@@ -226,11 +227,11 @@ fn fuzzed_packets_to_any_port_are_events_or_malformed() {
 }
 
 #[test]
-fn a_full_queue_holds_the_position() {
+fn ingest_resumes_in_order_after_a_full_queue() {
     let mut bench = bench(64, 256);
     bench.step();
     (0..4).for_each(|_| bench.deliver(&packet(&events(100))));
-    assert_eq!(bench.step(), 3, "the third does not fit whole and waits in the intake");
+    assert_eq!(bench.step(), 3, "the third datagram only partly fits, and waits in the intake");
     assert_eq!((bench.count(Counter::DATAGRAMS_CONSUMED), bench.count(Counter::DATAGRAMS_PARSED)), (4, 3));
     assert_eq!((bench.step(), bench.backend.blocking()), (0, Blocking::Forbidden));
     let mut all = bench.take();
@@ -245,7 +246,7 @@ fn a_full_queue_holds_the_position() {
 }
 
 #[test]
-fn refilling_comes_before_receiving_and_the_kernel_is_woken_when_it_asks() {
+fn refill_precedes_receive_and_wakes_the_kernel_on_request() {
     let mut bench = bench(64, 1024);
     bench.rings.kernel.lock().unwrap().needs_wakeup = true;
     bench.step();
@@ -257,9 +258,9 @@ fn refilling_comes_before_receiving_and_the_kernel_is_woken_when_it_asks() {
         bench.rings.kernel.lock().unwrap().needs_wakeup = true;
         bench.step();
     }
-    assert_eq!(bench.count(Counter::NEED_WAKEUP_RX), 1, "no more often than the interval");
+    assert_eq!(bench.count(Counter::NEED_WAKEUP_RX), 1, "at most one wakeup per interval");
     bench.backend.state_changed(&mut bench.intake, State::Running);
-    assert!(!bench.rings.kernel.lock().unwrap().needs_wakeup, "resuming wakes");
+    assert!(!bench.rings.kernel.lock().unwrap().needs_wakeup, "resuming must wake the kernel");
 }
 
 #[test]
@@ -281,7 +282,7 @@ fn a_starving_fill_ring_forbids_blocking() {
 }
 
 #[test]
-fn drained_is_empty_twice_with_a_pause() {
+fn drain_completes_after_the_rx_ring_stays_empty() {
     let mut bench = bench(64, 1024);
     bench.backend.state_changed(&mut bench.intake, State::Draining);
     bench.step();
@@ -293,7 +294,7 @@ fn drained_is_empty_twice_with_a_pause() {
     bench.step();
     bench.now += DRAIN_PAUSE_NS;
     bench.step();
-    assert!(!bench.backend.drained(), "a packet in between starts it anew");
+    assert!(!bench.backend.drained(), "a new packet restarts the drain timer");
     bench.now += DRAIN_PAUSE_NS;
     bench.step();
     assert!(bench.backend.drained());

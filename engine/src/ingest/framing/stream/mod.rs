@@ -1,8 +1,10 @@
-//! Reads a connection of a TCP input, and turns its messages into frames. The server then treats it like any other client.
+//! Reads a connection of a TCP input, and turns its messages into frames. The server then treats it like any other
+//! client.
+//!
 //!
 //! - **Thread**: the ingest agent's. **In**: bytes from a socket. **Out**: one frame for each message.
 //! - **Overload**: the buffers have a fixed size. When they are full, the socket is not read.
-//! - **Invariant**: every byte that is read is counted in [`StreamTotals`], however the connection ends.
+//! - **Invariant**: every byte that is read is counted in [`StreamTotals`], regardless of how the connection closes.
 
 mod buffer;
 mod splitter;
@@ -33,9 +35,10 @@ thread_local! {
     static SOURCES: RefCell<Sources> = RefCell::default();
 }
 
-/// Another thread that decrypts the sender's connection, and writes the plaintext to the socket that [`Lines`] reads.
+/// A handle to a relay thread that decrypts the sender's connection and writes the plaintext to the socket that
+/// [`Lines`] reads.
 pub(crate) trait Relayed: Send + std::fmt::Debug {
-    /// Makes the relay pass on what the sender has sent so far, and then close the socket.
+    /// Makes the relay forward the data received so far, and then close the socket.
     fn stop(&self);
     /// Returns whether the sender closed its connection normally. Valid once the socket is closed.
     fn is_closed_normally(&self) -> bool;
@@ -55,10 +58,10 @@ pub(crate) struct Lines {
     /// Frames that the server has not read yet.
     frames: Buffer,
     end: End,
-    /// `read` holds no complete message.
+    /// Whether `read` needs more bytes to complete a message.
     needs_bytes: bool,
-    /// The last `receive` emptied the socket.
-    is_dry: bool,
+    /// Whether the last `receive` emptied the socket.
+    is_socket_empty: bool,
     has_received: bool,
     /// After [`Self::stop`], the number of bytes that may still be read.
     left_bytes: Option<usize>,
@@ -81,7 +84,7 @@ impl Lines {
             frames: Buffer::default(),
             end: End::Open,
             needs_bytes: true,
-            is_dry: false,
+            is_socket_empty: false,
             has_received: false,
             left_bytes: None,
             pending_count: 0,
@@ -119,10 +122,10 @@ impl Lines {
         }
     }
 
-    /// Reads frames, like a non-blocking `recv`. A connection that fails ends like one that is closed.
+    /// Reads frames, like a non-blocking `recv`. A connection error is reported as the end of the stream.
     pub(crate) fn receive(&mut self, socket: &OwnedFd, into: &mut [u8], flags: RecvFlags) -> Result<usize, Errno> {
         // Bytes may have arrived since the last call, and epoll reports them only once.
-        self.is_dry = false;
+        self.is_socket_empty = false;
         loop {
             let frames = self.frames.filled();
             if !frames.is_empty() {
@@ -145,7 +148,7 @@ impl Lines {
 
     /// Returns whether another `receive` may return something before new bytes arrive.
     pub(crate) fn has_more(&self) -> bool {
-        !self.is_dry || !self.needs_bytes || self.end != End::Open || !self.frames.filled().is_empty()
+        !self.is_socket_empty || !self.needs_bytes || self.end != End::Open || !self.frames.filled().is_empty()
     }
 
     /// Counts frames that have become events.
@@ -181,7 +184,7 @@ impl Lines {
         self.read.commit(count);
         self.totals().received_bytes.fetch_add(count as u64, Relaxed);
         self.left_bytes = self.left_bytes.map(|left| left - count);
-        self.is_dry = count < want;
+        self.is_socket_empty = count < want;
         self.has_received |= count > 0;
         match received {
             Ok(0) if self.relay.as_ref().is_none_or(|relay| relay.is_closed_normally()) => self.end = End::Closed,
@@ -259,7 +262,8 @@ impl Lines {
     }
 }
 
-/// Counts what is left if the server closes the connection before it has read everything, as it does when a drain times out.
+/// Counts the remaining bytes if the server closes the connection before reading everything, for example when a drain
+/// times out.
 impl Drop for Lines {
     fn drop(&mut self) {
         if self.end == End::Open {

@@ -17,7 +17,7 @@ const COUNT_DIGITS_MAX: usize = 9;
 const DELIMITED_BYTES_MAX: usize = LINE_BYTES_MAX + 2;
 
 /// First bytes of protocols that wrap a stream. Their handshakes must not become events.
-const GREETINGS: [(&[u8], Refusal); 5] = [
+const PREAMBLES: [(&[u8], Refusal); 5] = [
     (b"\x16\x03", Refusal::UnexpectedTls),
     (b"\r\n\r\n\0\r\nQUIT\n", Refusal::UnexpectedProxy),
     (b"PROXY TCP4 ", Refusal::UnexpectedProxy),
@@ -38,7 +38,7 @@ pub(crate) enum Refusal {
     TooManyConnections,
 }
 
-/// State of a stream after the bytes at hand.
+/// State of a stream after the bytes received so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     /// More bytes may arrive.
@@ -86,7 +86,7 @@ pub(super) struct Splitter {
     detection: Detection,
     skip: Option<Skip>,
     is_at_start: bool,
-    /// The last message had an octet count.
+    /// Whether the last message had an octet count.
     was_counted: bool,
 }
 
@@ -98,11 +98,11 @@ impl Splitter {
     /// Returns the first part of `bytes`, which must not be empty. The caller removes that part before the next call.
     pub(super) fn next(&mut self, bytes: &[u8], end: End) -> Part {
         if self.is_at_start {
-            for (greeting, refusal) in GREETINGS {
-                if bytes.starts_with(greeting) {
+            for (preamble, refusal) in PREAMBLES {
+                if bytes.starts_with(preamble) {
                     return Part::Fatal(refusal);
                 }
-                if greeting.starts_with(bytes) && end == End::Open {
+                if preamble.starts_with(bytes) && end == End::Open {
                     return Part::Incomplete;
                 }
             }
@@ -266,10 +266,11 @@ fn first_message(bytes: &[u8]) -> &[u8] {
     memchr_iter(b'\n', bytes).find(|at| starts_message(&bytes[at + 1..])).map_or(bytes, |at| &bytes[..at])
 }
 
-/// Returns whether something that looks like a counted message, in a stream that has had lines, is just another line.
+/// Returns whether an apparent octet-counted message is really an ordinary line, in a stream that has already contained
+/// lines.
 fn is_line(bytes: &[u8], payload: &Range<usize>, end: End) -> bool {
     if payload.len() > LINE_BYTES_MAX {
-        // Until a newline arrives, it is read as a line too. `delimited` refuses it if none does.
+        // Treat the bytes as a line while waiting for a newline. `delimited` refuses them if none arrives.
         return bytes.len() < DELIMITED_BYTES_MAX || memchr(b'\n', &bytes[..DELIMITED_BYTES_MAX]).is_some();
     }
     let covered = &bytes[..payload.end.min(bytes.len())];

@@ -193,7 +193,7 @@ fn a_truncated_message_is_refused() {
 }
 
 #[test]
-fn bytes_that_arrive_while_frames_are_buffered_are_not_forgotten() {
+fn bytes_that_arrive_while_frames_are_buffered_are_read() {
     let config = Config::parse("inputs: [{tcp_port: 601, format: lines, topic: t}]", "test").unwrap();
     let mut lines = Lines::new(InputEntry::unpublished(&config.inputs[0]), Peer::NONE, None, None);
     let (mut client, server) = UnixStream::pair().unwrap();
@@ -275,7 +275,7 @@ fn cut<'s>(stream: &'s [u8], points: &[prop::sample::Index]) -> Vec<&'s [u8]> {
 }
 
 proptest! {
-    /// `transfer` checks the counters against the bytes sent.
+    /// Relies on `transfer` to check the counters against the bytes sent.
     #[test]
     fn every_byte_of_any_stream_is_counted(
         words in prop::collection::vec(
@@ -305,7 +305,7 @@ proptest! {
         let stream = &stream[..length.index(stream.len() + 1)];
         let complete = (0..=frames.len()).rfind(|count| frames[..*count].concat().len() <= stream.len()).unwrap();
         let tail = &stream[frames[..complete].concat().len()..];
-        // After a normal close, a last line needs no newline. `auto` must assume lines until it has seen anything else.
+        // After a normal close, the last line needs no newline. `auto` assumes lines until it detects another framing.
         let is_lines = matches!(style, Style::Lf | Style::CrLf)
             || (is_auto && complete == 0 && (style == Style::Nul || !tail.contains(&b'<')));
         let mut expected = messages[..complete].to_vec();

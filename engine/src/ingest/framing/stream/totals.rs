@@ -58,13 +58,17 @@ fn explanation(refusal: Refusal) -> String {
                 "refused a message of more than {LINE_BYTES_MAX} bytes; if the sender's messages are shorter, check the input's `framing`"
             );
         }
-        Refusal::Truncated => return "refused a truncated message: the connection closed before its end".to_owned(),
+        Refusal::Truncated => {
+            return "refused a truncated message: the connection closed before the message was complete".to_owned();
+        }
         Refusal::NoOctetCount => "a message does not start with its length, which `framing: octet_count` requires",
-        Refusal::UnexpectedTls => "it starts a TLS handshake; add `tls` to the input, or turn TLS off in the sender",
-        Refusal::UnexpectedProxy => "it starts with a PROXY protocol header; add the proxy to the input's `proxies`",
+        Refusal::UnexpectedTls => {
+            "the sender started a TLS handshake; add `tls` to the input, or turn TLS off in the sender"
+        }
+        Refusal::UnexpectedProxy => "the sender sent a PROXY protocol header; add the proxy to the input's `proxies`",
         Refusal::NotAllowed => "the sender's address is not in the input's `allow`",
         Refusal::InvalidProxyHeader => {
-            "its address is in the input's `proxies`, but it does not start with a valid PROXY protocol header"
+            "the peer's address is in the input's `proxies`, but it did not send a valid PROXY protocol header"
         }
         Refusal::TooManyConnections => "tcp.max_connections or the limit of open files has been reached",
     };

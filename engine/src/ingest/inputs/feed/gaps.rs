@@ -1,7 +1,9 @@
 //! Decides which skipped sequence numbers are missing: those that no path has delivered within the grace period.
 //!
+//!
 //! - **Thread**: control. **In**: a feed's notes. **Out**: a [`Review`].
-//! - **Overload**: gaps that cannot be followed count as untracked. The count of missing messages is then a lower bound.
+//! - **Overload**: gaps that cannot be tracked are counted as untracked. The count of missing messages is then a lower
+//!   bound.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -19,16 +21,16 @@ pub(super) const GRACE_NS: Nanos = 1_000_000_000;
 pub(super) const SWEEP_NS: Nanos = 60_000_000_000;
 const OPEN_GAPS_MAX: usize = 1 << 16;
 
-/// A gap or a reset, for the log.
+/// Details of a gap or a reset, for logging.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Occurrence {
-    /// The sender of the message that revealed it.
+    /// The sender of the message that revealed the gap or reset.
     pub sender: IpAddr,
     /// The first missing number, or the first number after the reset.
     pub number: u64,
 }
 
-/// What has happened to a feed since the last review.
+/// The gaps and resets of a feed since the last review.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Review {
     pub counts: InputSequence,
@@ -38,7 +40,7 @@ pub(crate) struct Review {
 
 #[derive(Clone, Copy, Debug)]
 struct OpenGap {
-    /// The position after its last missing one.
+    /// The position after the last missing message.
     end: Position,
     due: Nanos,
     note: Note,
@@ -47,9 +49,10 @@ struct OpenGap {
 #[derive(Debug)]
 pub(super) struct OpenGaps {
     notes: Receiver<Note>,
-    /// By stream and first missing position.
+    /// Open gaps, keyed by stream and first missing position.
     open: BTreeMap<(usize, Position), OpenGap>,
-    /// Fills that matched no gap. One agent's fill can overtake another's note of the gap, so they get a second try.
+    /// Late messages that matched no gap. They are retried once, because one agent may report a fill before another
+    /// reports the gap.
     early_fills: Vec<Note>,
     next_sweep: Nanos,
 }
@@ -67,7 +70,7 @@ impl OpenGaps {
         self.open.remove(&key).map(|gap| (key.1, gap))
     }
 
-    /// Removes a late message from its gap. Returns false if it is in none.
+    /// Removes a late message from its gap. Returns false if no gap contains it.
     fn fill(&mut self, fill: &Note) -> bool {
         let Some((start, gap)) = self.take_gap(fill.stream, fill.position) else { return false };
         for (start, end) in [(start, fill.position), (fill.position + 1, gap.end)] {
@@ -78,7 +81,8 @@ impl OpenGaps {
         true
     }
 
-    /// Forgets a long gap directly before the last message of a session: that message was a stray one, far ahead of the sequence.
+    /// Discards a long gap directly before the last message of a session. That message was a stray, far ahead of the
+    /// sequence.
     fn forget_stray(&mut self, reset: &Note) {
         if let Some((start, gap)) = self.take_gap(reset.stream, reset.highest - 1)
             && gap.end - start <= REORDER_MAX
@@ -130,7 +134,7 @@ impl Feed {
         review
     }
 
-    /// Describes a position at or before that of a note.
+    /// Returns the sender and sequence number for a position at or before that of `note`.
     fn occurrence(&self, note: &Note, position: Position) -> Occurrence {
         let back = note.position - position;
         let number = note.number.checked_sub(back).unwrap_or_else(|| note.number + self.modulus - back);

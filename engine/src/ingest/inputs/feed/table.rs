@@ -5,14 +5,14 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-/// Entries that one key may use.
+/// Maximum number of entries probed for one key.
 const PROBES: usize = 16;
 const VACANT: u64 = 0;
 
 #[derive(Debug, Default)]
 struct Entry<T> {
     key: AtomicU64,
-    /// Whether it was looked up since the last sweep.
+    /// Whether the entry was looked up since the last sweep.
     is_used: AtomicBool,
     value: T,
 }
@@ -21,7 +21,7 @@ struct Entry<T> {
 pub(super) struct Table<T>(Box<[Entry<T>]>);
 
 impl<T: Default> Table<T> {
-    /// `capacity` must be a power of two.
+    /// Creates an empty table. `capacity` must be a power of two.
     pub fn new(capacity: usize) -> Self {
         Self(std::iter::repeat_with(Entry::default).take(capacity).collect())
     }
@@ -49,7 +49,8 @@ impl<T: Default> Table<T> {
         self.0.iter().filter(|entry| entry.key.load(Relaxed) != VACANT).count() > self.0.len() / 2
     }
 
-    /// Starts a new period of use. If `evicts`, clears and frees the entries that were idle in the last one.
+    /// Resets the usage flags. If `evicts` is set, also clears and frees the entries that were unused since the last
+    /// sweep.
     pub fn sweep(&self, evicts: bool, clear: impl Fn(&T)) {
         for entry in &self.0 {
             if !entry.is_used.swap(false, Relaxed) && evicts && entry.key.load(Relaxed) != VACANT {

@@ -37,7 +37,7 @@ impl Receiver {
         ids.into_iter().filter(|id| self.ids.insert(*id)).count()
     }
 
-    /// Returns gaps, missing messages and resets.
+    /// Returns the numbers of gaps, missing messages and resets.
     fn finish(&self) -> [u64; 3] {
         let InputSequence { gaps, missing, resets, untracked } = self.feed.review(0, true).counts;
         assert_eq!(untracked, 0);
@@ -46,7 +46,7 @@ impl Receiver {
 }
 
 #[test]
-fn a_gap_is_reported_once_after_the_grace_period_without_what_arrived_late() {
+fn a_gap_is_reported_once_after_the_grace_period_excluding_late_messages() {
     let mut receiver = Receiver::new(8, "");
     let first = u64::MAX - 100;
     receiver.send(A, "", [0, 1, 10, 11].map(|number| first + number));
@@ -96,7 +96,7 @@ fn a_wrap_around_is_neither_a_gap_nor_a_reset_and_reuses_no_id() {
 }
 
 #[test]
-fn a_reset_is_recognized_whatever_the_length_of_the_session() {
+fn a_reset_is_detected_after_sessions_of_any_length() {
     let sessions = [(1..3, "new"), (1..21, "new"), (1..101, "old"), (500..520, "old"), (1..5000, "old")];
     for (numbers, payload) in sessions.into_iter().chain([(3_000_000_000..3_000_000_010, "old")]) {
         let mut receiver = Receiver::new(4, "reset: true");
@@ -107,7 +107,7 @@ fn a_reset_is_recognized_whatever_the_length_of_the_session() {
 }
 
 #[test]
-fn copies_and_late_messages_are_no_reset() {
+fn duplicates_and_late_messages_are_not_a_reset() {
     let mut receiver = Receiver::new(4, "reset: true");
     assert_eq!(receiver.send(A, "", [2, 1, 4, 1, 2, 4]), 3);
     assert_eq!(receiver.send(A, "", (5..1000).chain([3, 500]).chain(1000..5000)), 4996);
@@ -122,7 +122,7 @@ fn a_path_that_missed_the_reset_joins_the_new_session() {
         receiver.send(A, "old", 1..5000);
         receiver.send(B, "old", 1..stopped_at);
         receiver.send(A, "new", 1..resumed_at);
-        // A path that resumes next to where it stopped looks like one that lags, until it passes the end of the old session.
+        // A path that resumes near where it stopped appears to be lagging, until it passes the end of the old session.
         let settled = if stopped_at == 2990 { 5100 } else { resumed_at };
         let mut both = |number| receiver.send(A, "new", [number]) + receiver.send(B, "new", [number]);
         assert!((resumed_at..6000).all(|number| both(number) == 1 || number < settled), "{stopped_at}");
@@ -197,7 +197,7 @@ proptest! {
         let (mut paths, mut delivered, mut missing) = ([Vec::new(), Vec::new()], BTreeSet::new(), 0);
         for (session, messages) in sessions.iter().enumerate() {
             for (number, (one, other)) in messages.iter().enumerate() {
-                // Losses at the ends of a session cannot be seen.
+                // Losses at the start or end of a session are undetectable.
                 let is_end = number == 0 || number == messages.len() - 1;
                 for (path, _) in paths.iter_mut().zip([one, other]).filter(|(_, luck)| is_end || **luck > 0) {
                     path.push((session, number as u64));
