@@ -1,15 +1,16 @@
-//! Follows the host's own addresses, the links that the interface's packets are for, and the fate of the interface.
+//! Watches the host's addresses, the links that receive through the interface, and the interface's state.
 //!
-//! - **Thread**: control; it waits on the descriptor among its others. **In**: rtnetlink notifications. **Out**: events,
-//!   and what the steering program's maps have to say.
-//! - **Overload**: notifications that the kernel had to drop (ENOBUFS) are made up for by asking for everything.
-//! - **Invariant**: after each `poll` the set is what the kernel had said by then; it only ever lags.
 //!
-//! All addresses of the network namespace count, not only the interface's: Linux takes a packet for any of its
-//! addresses on any interface, and a steered port must not behave otherwise. Loopback addresses are left out: the
-//! kernel drops packets that come for them from outside, and so a steered one must not come in either.
+//! - **Thread**: control, which polls the socket along with its other descriptors.
+//! - **In**: rtnetlink notifications. **Out**: events, and the contents of the steering program's maps.
+//! - **Overload**: if the kernel drops notifications (ENOBUFS), the watcher reloads the full state.
+//! - **Invariant**: after each `poll`, the state reflects everything that the kernel has reported so far.
 //!
-//! Deleting an interface gives readers of its AF_XDP sockets no error, only silence: this is where it is noticed.
+//! All addresses in the network namespace are tracked, because Linux accepts a packet for any local address on any
+//! interface, and a steered port must behave the same way. Loopback addresses are excluded, because the kernel drops
+//! external packets sent to them.
+//!
+//! AF_XDP sockets report no error when their interface is deleted, so this module detects the deletion.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,37 +26,38 @@ use super::netlink::{self, Message, Request, attributes, messages, u32_at};
 
 /// Bytes of `struct ifaddrmsg` before its attributes.
 const ADDRESS_HEADER_BYTES: usize = 8;
-/// Addresses another host may own (duplicate detection not over, or failed); the kernel announces them again later.
-const NOT_YET_OURS: u32 = libc::IFA_F_TENTATIVE | libc::IFA_F_DADFAILED;
+/// Flags of addresses that may belong to another host, because duplicate address detection is pending or has failed.
+/// The kernel sends another notification once the address is usable.
+const UNCONFIRMED_FLAGS: u32 = libc::IFA_F_TENTATIVE | libc::IFA_F_DADFAILED;
 
-/// What happened since the last look.
+/// A network change since the last poll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NetEvent {
-    /// An IP or MAC address of the host is different now, or a VLAN: [`SteerProgram::follow`](super::SteerProgram::follow) has
-    /// something to do.
+    /// An IP address, MAC address or VLAN of the host changed. Call
+    /// [`SteerProgram::follow`](super::SteerProgram::follow) to update the maps.
     AddressesChanged,
-    /// The interface is down; it may come back, and its sockets and program stay.
+    /// The interface is down. Its sockets and XDP program remain in place in case it comes back up.
     LinkDown,
     LinkUp,
-    /// The interface is gone, and with it the program and whatever its sockets could ever receive.
+    /// The interface was removed. Its XDP program is gone, and its sockets will never receive again.
     LinkRemoved,
 }
 
-/// A netlink socket and what it has said so far.
+/// Tracks the host's addresses and links through a netlink socket.
 pub struct NetWatch {
     socket: OwnedFd,
     interface_index: u32,
     addresses: Addresses,
     links: Links,
-    reached: Reached,
+    local_links: LocalLinks,
     link: Link,
     buffer: Vec<u8>,
 }
 
-/// Where packets that come in on the interface are the host's.
+/// The MAC addresses and VLANs on which the host accepts packets from the interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Reached {
-    /// The interface's own address, as [`eventstream_steer::maps::mac`] has it; none without Ethernet headers.
+pub(super) struct LocalLinks {
+    /// The interface's MAC address, encoded by [`eventstream_steer::maps::mac`]. `None` if the link is not Ethernet.
     pub mac: Option<u64>,
     pub links: BTreeSet<LinkKey>,
 }
@@ -67,14 +69,14 @@ enum Link {
     Removed,
 }
 
-/// One of the host's addresses. An interface can have the same IPv4 address twice, with another prefix length or another
-/// peer. An IPv6 address it has once, and its peer may change: there both are left out.
+/// One of the host's addresses. An interface can have the same IPv4 address twice, with different prefix lengths or
+/// peers. An IPv6 address is unique per interface and its peer can change, so both fields are ignored for IPv6.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct OwnAddress {
     interface_index: u32,
     address: IpAddr,
     prefix_bits: u8,
-    /// The other end of a point-to-point link; elsewhere the address itself.
+    /// The other end of a point-to-point link. For other links, this is the address itself.
     peer: IpAddr,
 }
 
@@ -82,18 +84,18 @@ struct OwnAddress {
 struct Addresses(BTreeSet<OwnAddress>);
 
 impl NetWatch {
-    /// Starts to follow. Notifications are subscribed to before the first look, so that nothing falls between.
+    /// Starts watching. Subscribes to notifications before loading the initial state, so that no change is missed.
     pub fn new(interface_index: u32) -> io::Result<Self> {
         let groups = libc::RTMGRP_LINK | libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR;
         let socket = netlink::open(groups, SocketFlags::NONBLOCK)?;
         let buffer = vec![0; netlink::BUFFER_BYTES];
-        let (addresses, links, reached) = (Addresses::default(), Links::default(), Reached::default());
-        let mut watch = Self { socket, interface_index, addresses, links, reached, link: Link::Up, buffer };
-        watch.look()?;
+        let (addresses, links, local_links) = (Addresses::default(), Links::default(), LocalLinks::default());
+        let mut watch = Self { socket, interface_index, addresses, links, local_links, link: Link::Up, buffer };
+        watch.reload()?;
         Ok(watch)
     }
 
-    /// The host's addresses, without loopback, in order.
+    /// Returns the host's addresses, excluding loopback.
     pub fn addresses(&self) -> BTreeSet<IpAddr> {
         self.addresses.0.iter().map(|own| own.address).collect()
     }
@@ -111,17 +113,17 @@ impl NetWatch {
         sources
     }
 
-    pub(super) fn reached(&self) -> &Reached {
-        &self.reached
+    pub(super) fn local_links(&self) -> &LocalLinks {
+        &self.local_links
     }
 
     pub fn link_is_removed(&self) -> bool {
         self.link == Link::Removed
     }
 
-    /// Reads what the kernel has said; never waits.
+    /// Processes pending notifications without blocking, and returns the resulting events.
     pub fn poll(&mut self) -> io::Result<Vec<NetEvent>> {
-        let (addresses, reached, link) = (self.addresses.clone(), self.reached.clone(), self.link);
+        let (addresses, local_links, link) = (self.addresses.clone(), self.local_links.clone(), self.link);
         let (mut is_incomplete, mut has_links) = (false, false);
         loop {
             match rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::empty()) {
@@ -132,10 +134,10 @@ impl NetWatch {
                         self.link = link_after(self.link, self.interface_index, &message);
                     }
                 }
-                // What was queued is read to its end first: applied after the look, it would undo newer changes whose
-                // notifications are the ones that were dropped.
+                // Drain the queue before reloading. Otherwise, old notifications would undo newer changes whose
+                // notifications were dropped.
                 Err(Errno::AGAIN) if is_incomplete => {
-                    self.look()?;
+                    self.reload()?;
                     is_incomplete = false;
                 }
                 Err(Errno::AGAIN) => break,
@@ -145,10 +147,10 @@ impl NetWatch {
             }
         }
         if has_links {
-            self.find_reached();
+            self.update_local_links();
         }
         let mut events = Vec::new();
-        if self.addresses != addresses || self.reached != reached {
+        if self.addresses != addresses || self.local_links != local_links {
             events.push(NetEvent::AddressesChanged);
         }
         if self.link != link {
@@ -161,28 +163,28 @@ impl NetWatch {
         Ok(events)
     }
 
-    /// Asks for everything.
-    fn look(&mut self) -> io::Result<()> {
+    /// Reloads all addresses and links from the kernel.
+    fn reload(&mut self) -> io::Result<()> {
         let mut addresses = Addresses::default();
         let request = Request::new(libc::RTM_GETADDR, libc::NLM_F_DUMP).all_addresses();
-        netlink::ask(request, |message| addresses.apply(&message))?;
+        netlink::query(request, |message| addresses.apply(&message))?;
         self.addresses = addresses;
         let (mut links, mut link) = (Links::default(), Link::Removed);
         let skip_statistics = libc::RTEXT_FILTER_SKIP_STATS.to_ne_bytes();
         let request =
             Request::new(libc::RTM_GETLINK, libc::NLM_F_DUMP).link(0).attribute(libc::IFLA_EXT_MASK, &skip_statistics);
-        netlink::ask(request, |message| {
+        netlink::query(request, |message| {
             links.apply(&message);
             link = link_after(link, self.interface_index, &message);
         })?;
         (self.links, self.link) = (links, link);
-        self.find_reached();
+        self.update_local_links();
         Ok(())
     }
 
-    fn find_reached(&mut self) {
+    fn update_local_links(&mut self) {
         let (mac, links) = (self.links.mac(self.interface_index), self.links.on(self.interface_index));
-        self.reached = Reached { mac, links };
+        self.local_links = LocalLinks { mac, links };
     }
 }
 
@@ -195,7 +197,7 @@ impl AsFd for NetWatch {
 impl Addresses {
     fn apply(&mut self, message: &Message<'_>) {
         let Some((own, flags)) = read_address(message) else { return };
-        if message.kind == libc::RTM_NEWADDR && flags & NOT_YET_OURS == 0 && !own.address.is_loopback() {
+        if message.kind == libc::RTM_NEWADDR && flags & UNCONFIRMED_FLAGS == 0 && !own.address.is_loopback() {
             self.0.insert(own);
         } else {
             self.0.remove(&own);
@@ -206,14 +208,14 @@ impl Addresses {
 /// Returns the index of the interface that has an address.
 pub(super) fn interface_with(address: IpAddr) -> io::Result<u32> {
     let mut found = None;
-    netlink::ask(Request::new(libc::RTM_GETADDR, libc::NLM_F_DUMP).all_addresses(), |message| {
+    netlink::query(Request::new(libc::RTM_GETADDR, libc::NLM_F_DUMP).all_addresses(), |message| {
         let own = read_address(&message).filter(|(own, _)| own.address == address);
         found = found.or(own.map(|(own, _)| own.interface_index));
     })?;
     found.ok_or_else(|| Errno::ADDRNOTAVAIL.into())
 }
 
-/// Address and flags of an address message.
+/// Parses the address and flags from an address message.
 fn read_address(message: &Message<'_>) -> Option<(OwnAddress, u32)> {
     if message.kind != libc::RTM_NEWADDR && message.kind != libc::RTM_DELADDR {
         return None;
@@ -224,10 +226,10 @@ fn read_address(message: &Message<'_>) -> Option<(OwnAddress, u32)> {
     let (mut local, mut peer) = (None, None);
     for (kind, content) in attributes(message.body.get(ADDRESS_HEADER_BYTES..)?) {
         match kind {
-            // On point-to-point links IFA_ADDRESS is the other end; IFA_LOCAL, where given, is always ours.
+            // On point-to-point links, IFA_ADDRESS is the peer. IFA_LOCAL, if present, is always the local address.
             libc::IFA_LOCAL => local = read_ip(content),
             libc::IFA_ADDRESS => peer = read_ip(content),
-            // All 32 bits; the header has room for eight.
+            // This attribute has all 32 flag bits. The header holds only eight.
             libc::IFA_FLAGS => flags = u32_at(content, 0)?,
             _ => {}
         }
@@ -252,7 +254,8 @@ fn link_after(before: Link, index: u32, message: &Message<'_>) -> Link {
         return before;
     }
     match (message.kind, u32_at(message.body, 8)) {
-        // Also sent, with the family of bridges, when a port leaves its bridge; the interface then still exists.
+        // The kernel also sends RTM_DELLINK with AF_BRIDGE when a port leaves its bridge. The interface still exists
+        // then.
         (libc::RTM_DELLINK, _) if message.body.first() == Some(&(libc::AF_UNSPEC as u8)) => Link::Removed,
         (libc::RTM_NEWLINK, Some(flags)) if flags & libc::IFF_UP as u32 != 0 => Link::Up,
         (libc::RTM_NEWLINK, Some(_)) => Link::Down,
@@ -306,7 +309,7 @@ mod tests {
     fn an_address_that_an_interface_has_twice_stays_until_both_are_removed() {
         let local = attribute(libc::IFA_LOCAL, &[10, 0, 0, 1]);
         let with_peer = |peer: u8| vec![attribute(libc::IFA_ADDRESS, &[10, 0, 0, peer]), local.clone()];
-        // By prefix length, and by the peer of a point-to-point link.
+        // The addresses differ first by prefix length, then by point-to-point peer.
         for (first, second) in [((24, 1), (32, 1)), ((32, 8), (32, 9))] {
             let [first, second] = [first, second].map(|(bits, peer)| with_prefix(bits, 3, &with_peer(peer)));
             let mut addresses = Addresses::default();
@@ -320,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_address_whose_peer_changes_is_still_one() {
+    fn a_new_peer_does_not_duplicate_an_ipv6_address() {
         let [own, first, second] = ["fd00::1", "fd00::8", "fd00::9"].map(|a| a.parse::<std::net::Ipv6Addr>().unwrap());
         let body = |peer: std::net::Ipv6Addr| {
             let attributes = [attribute(libc::IFA_LOCAL, &own.octets()), attribute(libc::IFA_ADDRESS, &peer.octets())];
@@ -335,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn the_local_end_is_ours_and_loopback_and_tentative_addresses_are_not() {
+    fn peer_loopback_and_tentative_addresses_are_excluded() {
         let mut addresses = Addresses::default();
         let point_to_point = [attribute(libc::IFA_ADDRESS, &[10, 0, 0, 9]), attribute(libc::IFA_LOCAL, &[10, 0, 0, 1])];
         addresses.apply(&Message { kind: NEW, body: &address_body(3, &point_to_point) });
@@ -353,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_messages_change_nothing() {
+    fn truncated_messages_are_ignored() {
         let body = address_body(3, &[attribute(libc::IFA_ADDRESS, &[198, 18, 0, 1])]);
         for length in 0..body.len() {
             let mut addresses = Addresses::default();

@@ -1,11 +1,13 @@
-//! An XDP program on an interface: put there, and taken away for certain.
+//! Attaches an XDP program to an interface, and detaches it reliably.
 //!
-//! - **Thread**: control. **Invariant**: once an [`Attachment`] is dropped, its program runs no more.
 //!
-//! A link whose last descriptor is closed detaches itself, so nothing of ours outlives the process, whatever ends it.
-//! But the last descriptor may be one that a child just forked by another thread has until it executes; closing ours
-//! would then detach at some later time, after sockets that must outlive the program. So the link is told to detach
-//! first, which aya cannot do: that is why the two calls of bpf(2) stand here.
+//! - **Thread**: control.
+//! - **Invariant**: once an [`Attachment`] is dropped, its program no longer runs.
+//!
+//! A BPF link detaches when its last file descriptor is closed, so the program does not outlive the process, however it
+//! exits. But a child forked by another thread holds a copy of the descriptor until it calls exec. That could delay the
+//! detach until after the sockets are closed, so the link is detached explicitly. aya does not support this, so this
+//! module calls bpf(2) directly.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -25,8 +27,8 @@ const IFLA_XDP_EXPECTED_FD: u16 = 8;
 const XDP_FLAGS_UPDATE_IF_NOEXIST: u32 = 1;
 const XDP_FLAGS_REPLACE: u32 = 1 << 4;
 
-/// The arguments of both commands: the program, interface, type and flags of a new link, or a link to detach and zeroes.
-/// The kernel takes what is missing behind them as zero.
+/// Arguments for `BPF_LINK_CREATE` and `BPF_LINK_DETACH`. To detach, `descriptor` is the link and the other fields are
+/// zero. The kernel treats the omitted trailing fields as zero.
 #[repr(C)]
 struct LinkArguments {
     descriptor: u32,
@@ -40,12 +42,13 @@ pub(super) struct Attachment {
     interface_index: u32,
     hook: Hook,
     program: OwnedFd,
-    /// None on kernels that know XDP links no (before 5.9): there it is attached over netlink, and stays if we are killed.
+    /// `None` on kernels without XDP links (before 5.9). The program is then attached over netlink, and stays attached
+    /// if the process is killed.
     link: Option<OwnedFd>,
 }
 
 impl Attachment {
-    /// Attaches a program where there is none.
+    /// Attaches a program to an interface that does not have one yet.
     pub fn new(program: BorrowedFd<'_>, interface_index: u32, hook: Hook) -> Result<Self, Refusal> {
         let arguments = LinkArguments {
             descriptor: program.as_raw_fd() as u32,
@@ -55,10 +58,10 @@ impl Attachment {
         };
         let link = match bpf(BPF_LINK_CREATE, &arguments) {
             Ok(descriptor) => {
-                // SAFETY: the kernel has just made the descriptor, for us alone, and closes it on exec.
+                // SAFETY: the kernel just created this close-on-exec descriptor, and nothing else owns it.
                 Some(unsafe { OwnedFd::from_raw_fd(descriptor) })
             }
-            // Either the kernel has no XDP links, or the driver refuses: why, it says over netlink only.
+            // Either the kernel has no XDP links, or the driver rejected the program. Only netlink reports the reason.
             Err(_) => {
                 attach_over_netlink(program, interface_index, hook)?;
                 None
@@ -74,7 +77,7 @@ impl Attachment {
 
 impl Drop for Attachment {
     fn drop(&mut self) {
-        // Both fail only if the interface, and with it the attachment, is gone already.
+        // Both calls fail only if the interface is gone, which has already detached the program.
         let _ = match &self.link {
             Some(link) => {
                 let descriptor = link.as_raw_fd() as u32;
@@ -94,8 +97,8 @@ fn attach_over_netlink(program: BorrowedFd<'_>, index: u32, hook: Hook) -> Resul
     netlink::change(request)
 }
 
-/// Takes away a program that is attached without a link, and only that: another may have taken its place meanwhile. With
-/// a link the kernel answers EBUSY.
+/// Detaches the `expected` program, unless another program has replaced it. Fails with EBUSY if the program is attached
+/// through a link.
 pub(super) fn detach_over_netlink(index: u32, hook: Hook, expected: BorrowedFd<'_>) -> io::Result<()> {
     let flags = mode_flag(hook) | XDP_FLAGS_REPLACE;
     let request = Request::new(libc::RTM_SETLINK, libc::NLM_F_ACK).link(index).nested(libc::IFLA_XDP, |xdp| {
@@ -103,7 +106,7 @@ pub(super) fn detach_over_netlink(index: u32, hook: Hook, expected: BorrowedFd<'
             .attribute(IFLA_XDP_FLAGS, &flags.to_ne_bytes())
             .attribute(IFLA_XDP_EXPECTED_FD, &expected.as_raw_fd().to_ne_bytes())
     });
-    netlink::ask(request, |_| {})
+    netlink::query(request, |_| {})
 }
 
 const fn mode_flag(hook: Hook) -> u32 {
@@ -116,7 +119,7 @@ const fn mode_flag(hook: Hook) -> u32 {
 
 fn bpf(command: libc::c_int, arguments: &LinkArguments) -> io::Result<i32> {
     let (pointer, bytes) = (std::ptr::from_ref(arguments), size_of::<LinkArguments>());
-    // SAFETY: the kernel reads `bytes` bytes from a live structure; the two commands write nothing back.
+    // SAFETY: the kernel reads `bytes` bytes from a live struct. Neither command writes to it.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, pointer, bytes) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as i32) }
 }

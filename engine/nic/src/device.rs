@@ -1,6 +1,7 @@
-//! The device behind an interface, or a disk: its NUMA node and the interrupts of its queues, as sysfs and procfs show them.
+//! Reads the NUMA node and the queue interrupts of a NIC or disk from sysfs and procfs.
 //!
-//! - **Thread**: control, at start. Devices without hardware (veth, loopback) have none of this.
+//!
+//! - **Thread**: control, at startup. Virtual devices (veth, loopback) have no node or interrupts.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,51 +12,54 @@ use serde::Serialize;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Interrupt {
     pub number: u32,
-    /// What its driver calls it.
+    /// The name that the driver gave the interrupt.
     pub name: String,
-    /// The receive queue, where the name tells it.
+    /// The receive queue, if the name identifies one.
     pub queue: Option<u32>,
-    /// CPUs it may be delivered to, and those it is delivered to; as `0-3,8`.
+    /// The CPUs that may handle the interrupt, as a list such as `0-3,8`. `effective` lists those that actually do.
     pub allowed: String,
     pub effective: String,
-    /// How often it has come since the machine's start.
+    /// Number of times the interrupt has fired since boot.
     pub count: u64,
 }
 
-/// A device's folder in sysfs, below the root of a file system.
+/// A device's directory in sysfs, under a given file system root.
 pub struct Device {
     root: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Device {
-    /// By its folder, or one below that.
-    pub fn at(root: &Path, folder: PathBuf) -> Self {
-        Self { root: root.to_owned(), folder }
+    /// Creates a device from its sysfs directory, or from a subdirectory of it.
+    pub fn at(root: &Path, directory: PathBuf) -> Self {
+        Self { root: root.to_owned(), directory }
     }
 
-    /// By the interface where sysfs shows it, by its address on the PCI bus where it shows another network namespace.
+    /// Finds a device by interface name. Falls back to its PCI address if sysfs belongs to another network namespace.
     pub fn of(root: &Path, interface: &str, bus: &str) -> Option<Self> {
         let places = [format!("sys/class/net/{interface}/device"), format!("sys/bus/pci/devices/{bus}")];
         let known = places.iter().zip([interface, bus]).filter(|(_, name)| !name.is_empty());
-        let folder = known.into_iter().find_map(|(place, _)| fs::canonicalize(root.join(place)).ok())?;
-        Some(Self::at(root, folder))
+        let directory = known.into_iter().find_map(|(place, _)| fs::canonicalize(root.join(place)).ok())?;
+        Some(Self::at(root, directory))
     }
 
-    /// The device's own folder and those above it: what hangs on a bus of its own, as virtio does, has its place in the
-    /// machine in the folder of the device that carries the bus.
+    /// Iterates over the device's directory and its ancestors. For a device on a nested bus, such as virtio, the NUMA
+    /// node and interrupts belong to the parent device.
     fn with_parents(&self) -> impl Iterator<Item = &Path> {
         let devices = fs::canonicalize(self.root.join("sys/devices")).unwrap_or_default();
-        self.folder.ancestors().take_while(move |folder| **folder != *devices && folder.starts_with(&devices))
+        self.directory
+            .ancestors()
+            .take_while(move |directory| **directory != *devices && directory.starts_with(&devices))
     }
 
-    /// None where the firmware does not say, which reads -1.
+    /// Returns the device's NUMA node, or `None` if the firmware does not report one (sysfs shows -1).
     pub fn numa_node(&self) -> Option<u32> {
-        self.with_parents().find_map(|folder| text(&folder.join("numa_node")))?.parse().ok()
+        self.with_parents().find_map(|directory| text(&directory.join("numa_node")))?.parse().ok()
     }
 
     pub fn interrupts(&self) -> Vec<Interrupt> {
-        let Some(listing) = self.with_parents().find_map(|folder| fs::read_dir(folder.join("msi_irqs")).ok()) else {
+        let Some(listing) = self.with_parents().find_map(|directory| fs::read_dir(directory.join("msi_irqs")).ok())
+        else {
             return Vec::new();
         };
         let numbers = listing.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -64,7 +68,7 @@ impl Device {
         interrupts
     }
 
-    /// None for a vector that nothing uses.
+    /// Reads the details of an interrupt. Returns `None` for an unused vector.
     fn interrupt(&self, number: u32) -> Option<Interrupt> {
         let name = text(&self.root.join(format!("sys/kernel/irq/{number}/actions"))).filter(|name| !name.is_empty())?;
         let counts = text(&self.root.join(format!("sys/kernel/irq/{number}/per_cpu_count"))).unwrap_or_default();
@@ -84,8 +88,8 @@ fn text(path: &Path) -> Option<String> {
     Some(fs::read_to_string(path).ok()?.trim().to_owned())
 }
 
-/// `eth0-TxRx-3`, `virtio0-input.0` and `mlx5_comp7@pci:0000:3b:00.0` are of a queue; `virtio0-config` and
-/// `virtio0-output.0` are not of one that receives.
+/// Parses the receive queue number from an interrupt name, such as `eth0-TxRx-3`, `virtio0-input.0` or
+/// `mlx5_comp7@pci:0000:3b:00.0`. Returns `None` for names such as `virtio0-config` and `virtio0-output.0`.
 fn receive_queue(name: &str) -> Option<u32> {
     let name = name.split('@').next().unwrap_or(name).to_ascii_lowercase();
     let receives = ["rx", "input", "comp"].iter().any(|word| name.contains(word));
@@ -112,21 +116,21 @@ mod tests {
             fs::write(path, content).unwrap();
         }
 
-        fn device(&self, interface: &str, folder: &str) -> Device {
+        fn device(&self, interface: &str, directory: &str) -> Device {
             let class = self.0.path().join("sys/class/net").join(interface);
             fs::create_dir_all(&class).unwrap();
-            std::os::unix::fs::symlink(self.0.path().join(folder), class.join("device")).unwrap();
+            std::os::unix::fs::symlink(self.0.path().join(directory), class.join("device")).unwrap();
             Device::of(self.0.path(), interface, "").unwrap()
         }
     }
 
     #[test]
-    fn a_card_has_its_node_and_virtio_that_of_the_device_above() {
+    fn numa_node_comes_from_the_device_or_its_parent() {
         let root = Root::new();
         root.file("sys/devices/pci0000:00/0000:00:03.0/numa_node", "1\n");
         root.file("sys/devices/pci0000:00/0000:00:03.0/virtio0/features", "0\n");
         root.file("sys/devices/pci0000:00/0000:00:04.0/numa_node", "-1\n");
-        // Above the devices there is nothing that counts.
+        // Files above sys/devices must be ignored.
         root.file("sys/numa_node", "7\n");
         root.file("sys/devices/virtual/thing/x", "");
         assert_eq!(root.device("eth0", "sys/devices/pci0000:00/0000:00:03.0").numa_node(), Some(1));

@@ -1,4 +1,4 @@
-//! What can go wrong at the kernel boundary, said with the errno's name: that is what people search for.
+//! Error types and formatting for kernel calls. Messages include the errno name, so that users can search for it.
 
 use std::error::Error;
 use std::fmt;
@@ -6,21 +6,21 @@ use std::io;
 
 use super::options::{Mode, Require};
 
-/// Why there is no NIC to work with. What only costs a better mode is no error but a
-/// [`QueueMode`](super::QueueMode)'s reason.
+/// An error that makes the NIC unusable. A fallback to a slower mode is not an error, and is reported in
+/// [`QueueMode`](super::QueueMode) instead.
 #[derive(Debug)]
 pub enum NicError {
     Interface {
         name: String,
         error: io::Error,
     },
-    /// A queue was asked for that the interface does not have.
+    /// The interface does not have a requested queue.
     Queue {
         interface: String,
         queue: u32,
         queue_count: u32,
     },
-    /// The policy asks for more than a queue could have.
+    /// A queue cannot run in the required mode.
     Require {
         require: Require,
         interface: String,
@@ -28,7 +28,7 @@ pub enum NicError {
         mode: Mode,
         reason: String,
     },
-    /// The host's addresses cannot be followed.
+    /// The host's addresses cannot be monitored.
     Watch(io::Error),
 }
 
@@ -37,25 +37,28 @@ impl fmt::Display for NicError {
         match self {
             Self::Interface { name, error } => write!(f, "interface {name}: {}", describe(error)),
             Self::Queue { interface, queue, queue_count } => {
-                write!(f, "interface {interface} has no receive queue {queue}, only {queue_count} from 0 on")
+                write!(
+                    f,
+                    "interface {interface} has no receive queue {queue}: it has {queue_count} queues, numbered from 0"
+                )
             }
             Self::Require { require, interface, queue, mode, reason } => {
                 let require = require.name();
                 write!(
                     f,
-                    "{interface} queue {queue}: {require} is required, {} is what can be had: {reason}",
+                    "{interface} queue {queue}: {require} is required, but the best available mode is {}: {reason}",
                     mode.name()
                 )
             }
-            Self::Watch(error) => write!(f, "the host's addresses cannot be followed: {}", describe(error)),
+            Self::Watch(error) => write!(f, "cannot monitor the host's addresses: {}", describe(error)),
         }
     }
 }
 
 impl Error for NicError {}
 
-/// An error with all its sources and, where one comes from the kernel, the errno's name. Some libraries' messages leave
-/// the errno to the source.
+/// Formats an error with its chain of sources, adding the errno name to OS errors. The chain matters because some
+/// libraries only report the errno in the source.
 pub fn describe(error: &(dyn Error + 'static)) -> String {
     let mut parts: Vec<String> = Vec::new();
     let mut next = Some(error);
@@ -74,14 +77,14 @@ pub fn describe(error: &(dyn Error + 'static)) -> String {
     parts.join(": ")
 }
 
-/// An errno as its name and the C library's words.
+/// Formats an errno as its name and its `strerror` text.
 fn named(code: i32) -> String {
     let text = io::Error::from_raw_os_error(code).to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
     format!("{} ({text})", errno_name(code))
 }
 
-/// The symbol of an errno.
+/// Returns the symbolic name of an errno, such as `EPERM`.
 pub fn errno_name(code: i32) -> &'static str {
     match code {
         libc::EPERM => "EPERM",
@@ -114,7 +117,7 @@ pub fn errno_name(code: i32) -> &'static str {
         libc::ENETDOWN => "ENETDOWN",
         libc::ENOBUFS => "ENOBUFS",
         libc::ETIMEDOUT => "ETIMEDOUT",
-        524 => "ENOTSUPP", // the kernel's own, which drivers let through
+        524 => "ENOTSUPP", // kernel-internal, but some drivers return it
         _ => "errno",
     }
 }
@@ -139,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_errno_is_named_wherever_it_hides() {
+    fn describe_names_the_errno_of_a_source() {
         let error = Wrapper(io::Error::from_raw_os_error(libc::EOPNOTSUPP));
         assert_eq!(describe(&error), "bind: EOPNOTSUPP (Operation not supported)");
         assert_eq!(describe(&io::Error::other("no errno")), "no errno");

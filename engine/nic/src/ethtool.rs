@@ -1,6 +1,7 @@
-//! What a NIC's driver says by ethtool's requests: name, queues, and how it is set to receive.
+//! Queries a NIC's driver name, queues and receive settings through the ethtool ioctl.
 //!
-//! - **Thread**: control, at start, and `eventstream doctor`. Nothing is changed.
+//!
+//! - **Thread**: control, at startup, and `eventstream doctor`. All requests are read-only.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -14,10 +15,10 @@ const ETHTOOL_GFLAGS: u32 = 0x25;
 const ETHTOOL_GRXFH: u32 = 0x29;
 const ETHTOOL_GCHANNELS: u32 = 0x3c;
 
-// Of ETHTOOL_GFLAGS.
+// Flags returned by ETHTOOL_GFLAGS.
 const ETH_FLAG_RXVLAN: u32 = 1 << 8;
 const ETH_FLAG_LRO: u32 = 1 << 15;
-// Of ETHTOOL_GRXFH.
+// Constants for ETHTOOL_GRXFH.
 const UDP_V4_FLOW: u32 = 0x02;
 const RXH_L4_B_0_1: u64 = 1 << 6;
 const RXH_L4_B_2_3: u64 = 1 << 7;
@@ -67,7 +68,7 @@ struct Value {
     value: u32,
 }
 
-/// `struct ethtool_rxnfc`, of which this request uses the beginning.
+/// `struct ethtool_rxnfc`. ETHTOOL_GRXFH only uses the first fields.
 #[repr(C)]
 struct FlowHash {
     command: u32,
@@ -79,7 +80,7 @@ struct FlowHash {
 const _: () = assert!(size_of::<DriverInformation>() == 196 && size_of::<Channels>() == 36);
 const _: () = assert!(size_of::<RingParameters>() == 36 && size_of::<Value>() == 8 && size_of::<FlowHash>() >= 192);
 
-/// What ethtool's requests have in common: plain integers that begin with the command.
+/// Marker for ethtool request structs, which consist of plain integers and start with the command.
 trait EthtoolRequest {}
 impl EthtoolRequest for DriverInformation {}
 impl EthtoolRequest for Channels {}
@@ -87,30 +88,30 @@ impl EthtoolRequest for RingParameters {}
 impl EthtoolRequest for Value {}
 impl EthtoolRequest for FlowHash {}
 
-/// Receive queues.
+/// A NIC's current and maximum numbers of receive queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Queues {
     pub in_use: u32,
     pub max: u32,
-    /// Each has a transmit queue, too; `ethtool -L` counts them together.
+    /// Whether each receive queue is paired with a transmit queue, which `ethtool -L` calls combined.
     pub are_combined: bool,
 }
 
-/// How a NIC is set to receive. `None`: the driver does not say.
+/// A NIC's receive settings. A field is `None` if the driver does not report it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     pub queues: Option<Queues>,
-    /// Descriptors of each queue's hardware ring, and the most that it can have.
+    /// Current and maximum number of descriptors in each queue's hardware ring.
     pub ring: Option<(u32, u32)>,
-    /// Whether the UDP ports of an IPv4 datagram take part in the choice of its queue.
+    /// Whether the NIC includes the UDP ports when it hashes an IPv4 datagram to a queue.
     pub hashes_udp_ports: Option<bool>,
-    /// Whether it removes VLAN tags before XDP sees the packet.
+    /// Whether the NIC strips VLAN tags before XDP sees the packet.
     pub removes_vlan_tags: Option<bool>,
-    /// Whether it merges packets of a TCP connection (LRO), which many drivers refuse to do beside native XDP.
+    /// Whether the NIC merges TCP packets (LRO). Many drivers do not support this together with native XDP.
     pub merges_packets: Option<bool>,
 }
 
-/// An interface's driver.
+/// A handle for sending ethtool requests to an interface's driver.
 pub(super) struct Driver<'a> {
     socket: OwnedFd,
     interface: &'a str,
@@ -122,37 +123,40 @@ impl<'a> Driver<'a> {
         Ok(Self { socket, interface })
     }
 
-    /// Empty where the driver does not say.
+    /// Returns the driver name and the bus address. Each is empty if the driver does not report it.
     pub fn name_and_bus(&self) -> (String, String) {
         let (driver, version, firmware, bus) = ([0; 32], [0; 32], [0; 32], [0; 32]);
         let information =
             DriverInformation { command: ETHTOOL_GDRVINFO, driver, version, firmware, bus, rest: [0; 64] };
-        self.ask(information).map_or_else(Default::default, |said| (text(&said.driver), text(&said.bus)))
+        self.query(information).map_or_else(Default::default, |reply| (text(&reply.driver), text(&reply.bus)))
     }
 
     pub fn queues(&self) -> Option<Queues> {
-        let said = self.ask(Channels { command: ETHTOOL_GCHANNELS, ..Channels::default() })?;
-        let max = said.receive_max.max(said.combined_max);
-        Some(Queues { in_use: said.receive + said.combined, max, are_combined: said.combined_max > 0 })
+        let reply = self.query(Channels { command: ETHTOOL_GCHANNELS, ..Channels::default() })?;
+        let max = reply.receive_max.max(reply.combined_max);
+        Some(Queues { in_use: reply.receive + reply.combined, max, are_combined: reply.combined_max > 0 })
     }
 
     pub fn settings(&self) -> Settings {
-        let ring = self.ask(RingParameters { command: ETHTOOL_GRINGPARAM, ..RingParameters::default() });
-        let flags = self.ask(Value { command: ETHTOOL_GFLAGS, value: 0 }).map(|said| said.value);
+        let ring = self.query(RingParameters { command: ETHTOOL_GRINGPARAM, ..RingParameters::default() });
+        let flags = self.query(Value { command: ETHTOOL_GFLAGS, value: 0 }).map(|reply| reply.value);
         let hash = FlowHash { command: ETHTOOL_GRXFH, flow: UDP_V4_FLOW, fields: 0, rest: [0; 24] };
         let ports = RXH_L4_B_0_1 | RXH_L4_B_2_3;
         Settings {
             queues: self.queues(),
-            ring: ring.map(|said| (said.receive, said.receive_max)),
-            // No fields: the driver has no hash of its own for these.
-            hashes_udp_ports: self.ask(hash).filter(|said| said.fields != 0).map(|said| said.fields & ports == ports),
+            ring: ring.map(|reply| (reply.receive, reply.receive_max)),
+            // An empty field set means that the driver has no specific hash for UDP.
+            hashes_udp_ports: self
+                .query(hash)
+                .filter(|reply| reply.fields != 0)
+                .map(|reply| reply.fields & ports == ports),
             removes_vlan_tags: flags.map(|flags| flags & ETH_FLAG_RXVLAN != 0),
             merges_packets: flags.map(|flags| flags & ETH_FLAG_LRO != 0),
         }
     }
 
-    /// The request as the kernel has filled it in. `None`: the driver does not answer it.
-    fn ask<T: EthtoolRequest>(&self, mut request: T) -> Option<T> {
+    /// Sends a request and returns it as filled in by the kernel, or `None` if the driver does not support it.
+    fn query<T: EthtoolRequest>(&self, mut request: T) -> Option<T> {
         let mut name: [libc::c_char; libc::IFNAMSIZ] = [0; _];
         if self.interface.len() >= name.len() {
             return None;
@@ -162,8 +166,8 @@ impl<'a> Driver<'a> {
         }
         let data = std::ptr::from_mut(&mut request).cast();
         let mut wrapped = libc::ifreq { ifr_name: name, ifr_ifru: libc::__c_anonymous_ifr_ifru { ifru_data: data } };
-        // SAFETY: for each of the commands the kernel writes at most one structure of the type's size (asserted above) to
-        // `ifru_data`, which is a live local.
+        // SAFETY: `ifru_data` points to a live local. For each command, the kernel writes at most the size of its
+        // request type (asserted above).
         let result = unsafe { libc::ioctl(self.socket.as_raw_fd(), SIOCETHTOOL as _, &mut wrapped) };
         (result >= 0).then_some(request)
     }

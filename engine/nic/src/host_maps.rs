@@ -1,6 +1,7 @@
-//! The maps that tell the steering program which packets are the host's own: IP addresses, multicast channels, MAC addresses, VLANs.
+//! Maintains the maps that identify the host's own packets: IP addresses, multicast channels, MAC addresses and VLANs.
 //!
-//! - **Thread**: control. **In**: what the maps are to hold. **Out**: what that changed.
+//!
+//! - **Thread**: control. **In**: the desired contents of the maps. **Out**: a summary of the changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -9,28 +10,28 @@ use aya::maps::{Array, HashMap, Map, MapData, MapError};
 use aya::{Ebpf, Pod};
 use eventstream_steer::maps::{self, ANY_SOURCE, AddressKey, ChannelKey, LinkKey};
 
-use super::addresses::Reached;
+use super::addresses::LocalLinks;
 use super::error::describe;
 use super::options::{Channel, SteeredChannel};
 
-/// What a new set of addresses changed.
+/// A summary of one update to an address map.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AddressChange {
     pub added: usize,
     pub removed: usize,
-    /// Addresses the map has no room for: their packets go to the kernel socket.
+    /// Number of addresses that did not fit in the map. Their packets go to the kernel socket.
     pub without_room: usize,
 }
 
 pub(super) struct HostMaps {
     addresses: Set<AddressKey>,
     groups: BTreeSet<AddressKey>,
-    /// None in objects of earlier versions, which steer packets to any MAC address and in any VLAN.
+    /// `None` for object files from earlier versions, which do not check MAC addresses or VLANs.
     links: Option<(Array<MapData, u64>, Set<LinkKey>)>,
     own_mac: u64,
-    /// None in objects of earlier versions, which leave all channels to the kernel.
+    /// `None` for object files from earlier versions, which leave all channels to the kernel.
     channels: Option<Set<[u8; size_of::<ChannelKey>()]>>,
-    /// None in objects of earlier versions, which do not check source addresses.
+    /// `None` for object files from earlier versions, which do not check source addresses.
     local_sources: Option<(Bitmap, Set<[u8; 4]>)>,
 }
 
@@ -61,15 +62,15 @@ impl Bitmap {
     }
 }
 
-/// A hash map whose keys alone matter, and what is in it.
+/// A BPF hash map used as a set, with a userspace copy of its keys.
 struct Set<K: Pod> {
     map: HashMap<MapData, K, u32>,
     installed: BTreeSet<K>,
-    room: usize,
+    capacity: usize,
 }
 
 impl HostMaps {
-    /// Takes the maps out of a loaded object. `groups` are steered besides the host's own addresses.
+    /// Takes the maps out of a loaded object. `groups` are steered in addition to the host's own addresses.
     pub fn take(ebpf: &mut Ebpf, groups: &[IpAddr]) -> Result<Self, String> {
         let text = |error: MapError| format!("steering map: {}", describe(&error));
         let missing = || format!("steering object has no map {}", maps::ADDRESSES);
@@ -119,28 +120,28 @@ impl HostMaps {
         self.groups = groups.iter().map(key).collect();
     }
 
-    /// Makes `own` and the multicast groups the addresses that are steered.
+    /// Sets the steered addresses to `own` plus the multicast groups.
     pub fn set_addresses(&mut self, own: &BTreeSet<IpAddr>) -> Result<AddressChange, String> {
         let wanted = own.iter().map(key).chain(self.groups.iter().copied()).collect();
         self.addresses.replace(&wanted).map_err(|error| format!("address map: {}", describe(&error)))
     }
 
-    /// Makes these the links that packets may be for.
-    pub fn set_links(&mut self, reached: &Reached) -> Result<AddressChange, String> {
+    /// Replaces the MAC addresses and VLANs for which packets are steered.
+    pub fn set_links(&mut self, local_links: &LocalLinks) -> Result<AddressChange, String> {
         let failed = |error: MapError| format!("link map: {}", describe(&error));
         let Some((own_mac, links)) = &mut self.links else { return Ok(AddressChange::default()) };
-        let mac = reached.mac.unwrap_or_default();
+        let mac = local_links.mac.unwrap_or_default();
         if self.own_mac != mac {
             own_mac.set(0, mac, 0).map_err(failed)?;
             self.own_mac = mac;
         }
-        links.replace(&reached.links).map_err(failed)
+        links.replace(&local_links.links).map_err(failed)
     }
 }
 
 impl<K: Pod + Ord> Set<K> {
-    fn new(map: Map, room: usize) -> Result<Self, MapError> {
-        Ok(Self { map: HashMap::try_from(map)?, installed: BTreeSet::new(), room })
+    fn new(map: Map, capacity: usize) -> Result<Self, MapError> {
+        Ok(Self { map: HashMap::try_from(map)?, installed: BTreeSet::new(), capacity })
     }
 
     fn replace(&mut self, wanted: &BTreeSet<K>) -> Result<AddressChange, MapError> {
@@ -151,7 +152,7 @@ impl<K: Pod + Ord> Set<K> {
             change.removed += 1;
         }
         for new in wanted.difference(&self.installed).copied().collect::<Vec<_>>() {
-            if self.installed.len() == self.room {
+            if self.installed.len() == self.capacity {
                 change.without_room += 1;
                 continue;
             }

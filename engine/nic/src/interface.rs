@@ -1,7 +1,10 @@
-//! What there is to know about a network interface before its packets are steered.
+//! Queries the properties of a network interface that are needed to steer its packets.
 //!
-//! - **Thread**: control, at start. **In**: an interface's name. **Out**: facts, each asked where it is true in every
-//!   network namespace: sysfs shows the namespace it was mounted in, netlink and ethtool the caller's own.
+//!
+//! - **Thread**: control, at startup. **In**: an interface name. **Out**: an [`Interface`].
+//!
+//! The queries use netlink and ethtool, which see the caller's network namespace. sysfs shows the namespace in which it
+//! was mounted.
 
 use std::io;
 use std::path::Path;
@@ -18,7 +21,7 @@ const IFLA_XDP_DRV_PROG_ID: u16 = 5;
 const IFLA_XDP_SKB_PROG_ID: u16 = 6;
 const IFLA_XDP_HW_PROG_ID: u16 = 7;
 
-/// Where an XDP program sits.
+/// The hook to which an XDP program is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hook {
     Native,
@@ -33,45 +36,45 @@ pub struct Attached {
     pub program_id: u32,
 }
 
-/// Facts on an interface, as of when they were asked.
+/// A snapshot of a network interface's properties.
 #[derive(Clone, Debug)]
 pub struct Interface {
     pub name: String,
     pub index: u32,
     pub mtu: u32,
     pub is_up: bool,
-    /// As ethtool names it; empty if the driver does not say.
+    /// The driver name from ethtool, or empty if the driver does not report one.
     pub driver: String,
-    /// Receive queues in use.
+    /// Number of receive queues in use.
     pub queue_count: u32,
-    /// Node of the device; none on machines with one node and for devices without hardware.
+    /// The device's NUMA node. `None` on single-node machines and for virtual devices.
     pub numa_node: Option<u32>,
     pub attached: Vec<Attached>,
-    /// Where it is on its bus, if the driver says so.
+    /// The device's bus address, if the driver reports one.
     bus: String,
     is_loopback: bool,
 }
 
 impl Interface {
-    /// The names of all interfaces of this network namespace.
+    /// Returns the names of all interfaces in this network namespace.
     pub fn names() -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         let skip_statistics = libc::RTEXT_FILTER_SKIP_STATS.to_ne_bytes();
         let request =
             Request::new(libc::RTM_GETLINK, libc::NLM_F_DUMP).link(0).attribute(libc::IFLA_EXT_MASK, &skip_statistics);
-        netlink::ask(request, |message| {
+        netlink::query(request, |message| {
             let body = message.body.get(LINK_HEADER_BYTES..).unwrap_or_default();
             names.extend(attributes(body).find(|(kind, _)| *kind == libc::IFLA_IFNAME).map(|(_, name)| text(name)));
         })?;
         Ok(names)
     }
 
-    /// Those of its device, by number.
+    /// Returns the device's interrupts, sorted by number.
     pub fn interrupts(&self) -> Vec<Interrupt> {
         Device::of(Path::new("/"), &self.name, &self.bus).map_or_else(Vec::new, |device| device.interrupts())
     }
 
-    /// How its device is set to receive.
+    /// Returns the device's receive settings.
     pub fn settings(&self) -> io::Result<Settings> {
         Ok(ethtool::Driver::of(&self.name)?.settings())
     }
@@ -85,9 +88,9 @@ impl Interface {
             .link(0)
             .attribute(libc::IFLA_IFNAME, &c_name)
             .attribute(libc::IFLA_EXT_MASK, &skip_statistics);
-        netlink::ask(request, |message| found = found.take().or_else(|| Self::read(name, &message)))?;
+        netlink::query(request, |message| found = found.take().or_else(|| Self::read(name, &message)))?;
         let mut interface = found.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))?;
-        interface.ask_driver()?;
+        interface.query_driver()?;
         Ok(interface)
     }
 
@@ -110,7 +113,7 @@ impl Interface {
         for (kind, content) in attributes(message.body.get(LINK_HEADER_BYTES..)?) {
             match kind {
                 libc::IFLA_MTU => interface.mtu = u32_at(content, 0)?,
-                // Those allocated; how many are in use the driver is asked below.
+                // This is the number of allocated queues. The number in use comes from the driver later.
                 libc::IFLA_NUM_RX_QUEUES => interface.queue_count = u32_at(content, 0)?,
                 libc::IFLA_XDP => interface.attached = read_attached(content),
                 _ => {}
@@ -119,8 +122,8 @@ impl Interface {
         Some(interface)
     }
 
-    /// Asks the driver what netlink does not say. Drivers without ethtool leave the defaults.
-    fn ask_driver(&mut self) -> io::Result<()> {
+    /// Fills in the fields that netlink does not provide. They keep their defaults if the driver lacks ethtool support.
+    fn query_driver(&mut self) -> io::Result<()> {
         let driver = ethtool::Driver::of(&self.name)?;
         let (name, bus) = driver.name_and_bus();
         (self.driver, self.bus) = (name, bus);
@@ -130,14 +133,14 @@ impl Interface {
         Ok(())
     }
 
-    /// Whether its packets come in on queues of other devices: those of a bond's members, or of the virtual function behind a
-    /// synthetic NIC. The kernel hands a socket only packets of the queue that it is bound to.
+    /// Returns whether packets arrive on the queues of other devices, such as a bond's members or the virtual function
+    /// behind a synthetic NIC. An AF_XDP socket only receives from the queue that it is bound to.
     pub fn receives_through_others(&self) -> bool {
         matches!(self.driver.as_str(), "bonding" | "hv_netvsc")
     }
 
-    /// Whether most packets may come in with a UDP checksum that is still to be filled in: those of local senders, which a
-    /// real NIC would finish on the way out. Verifying them costs time, and says nothing.
+    /// Returns whether most packets may arrive with a partial UDP checksum. Local senders leave the checksum for a real
+    /// NIC to complete, so verifying it on these interfaces only wastes time.
     pub fn has_partial_checksums(&self) -> bool {
         self.is_loopback
             || matches!(self.driver.as_str(), "veth" | "virtio_net" | "tun" | "netkit" | "vif" | "bridge" | "dummy")
@@ -161,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn loopback_is_known_and_nonsense_is_not() {
+    fn loopback_is_found_and_invalid_names_are_not() {
         let loopback = Interface::named("lo").unwrap();
         assert_eq!((loopback.index, loopback.queue_count), (1, 1));
         assert!(loopback.mtu >= 1500);

@@ -1,21 +1,21 @@
-//! The kernel boundary: AF_XDP sockets and their memory, the steering program, and what the host says of itself.
+//! The kernel boundary: AF_XDP sockets and their memory, the steering program, and host network configuration.
 //!
 //! ```text
-//!            control thread                                    ingest agent, one a queue
+//!            control thread                                    ingest agent, one per queue
 //!   ┌───────────────────────────────────┐            ┌────────────────────────────────────────┐
-//!   │ Interface   facts, asked once     │   open()   │ XskQueue<XskRings>                     │
-//!   │ SteerProgram  maps, switch, counts├───────────►│   fill ring ◄── free slots of FramePool│
+//!   │ Interface   static properties     │   open()   │ XskQueue<XskRings>                     │
+//!   │ SteerProgram  maps, mode, counters├───────────►│   fill ring ◄── free slots of FramePool│
 //!   │ NetWatch    addresses, link       │            │   rx ring   ──► slots with a packet    │
 //!   └───────────────────────────────────┘            └────────────────────────────────────────┘
 //! ```
 //!
-//! [`open`](open::open) builds everything in the one order that loses nothing: UMEM, sockets, fill ring, socket map,
-//! and only then the program. The way back is the reverse: the program is detached before a socket is closed, or
-//! packets would be steered into nothing.
+//! To avoid losing packets, [`open`](open::open) sets up the UMEM, sockets, fill ring and socket map before it attaches
+//! the program. Teardown runs in reverse: the program is detached before any socket is closed.
 //!
-//! Beside it stands [`UdpSocket`], the kernel's own way in for what is not steered.
+//! [`UdpSocket`] receives the datagrams that are not steered, through the kernel's network stack.
 //!
-//! Unsafe code that deals with the kernel is confined to this crate, behind a safe API. The crate is internal to `eventstream`.
+//! Unsafe code that calls the kernel is confined to this crate, behind a safe API. The crate is internal to
+//! `eventstream`.
 
 mod addresses;
 mod attach;
@@ -35,10 +35,10 @@ mod open;
 mod options;
 mod other_sockets;
 mod port_holder;
+mod privileges;
 mod program;
 mod queue;
 mod renewal;
-mod rights;
 mod ring;
 mod rings;
 mod senders;
@@ -61,9 +61,9 @@ pub use napi::{NapiThread, NapiThreads};
 pub use open::{Kept, NicSetup, QueueMode, XskReady, open};
 pub use options::{Attach, Channel, ChecksumPolicy, Mode, PortSenders, Require, SteeredChannel, XdpOptions};
 pub use port_holder::{PortKind, holder_of, port_holder};
+pub use privileges::missing_rights;
 pub use program::{QueueVerdicts, SteerProgram, Switch, program_in_the_way};
 pub use queue::{BURST, Batch, PREFETCH_AHEAD, Receipt, Received, XskQueue};
-pub use rights::missing_rights;
 #[cfg(any(test, feature = "fakes"))]
 pub use rings::fake;
 pub use rings::{Descriptor, Rings, XskStatistics};

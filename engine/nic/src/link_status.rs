@@ -17,15 +17,15 @@ const IFLA_CARRIER_DOWN_COUNT: u16 = 48;
 pub struct LinkStatus {
     pub name: String,
     pub index: u32,
-    /// Whether it is administratively up.
+    /// Whether the interface is administratively up.
     pub is_up: bool,
     pub has_carrier: bool,
-    /// Number of times that it has lost its carrier. Reveals a loss between two queries.
+    /// Number of times the interface has lost its carrier. This reveals a loss between two queries.
     pub carrier_losses: u32,
 }
 
 impl LinkStatus {
-    /// Fails with `ENODEV` if there is no such interface.
+    /// Queries an interface by name. Fails with `ENODEV` if there is no such interface.
     pub fn named(name: &str) -> io::Result<Self> {
         let name = [name.as_bytes(), &[0]].concat();
         Self::query(Request::new(libc::RTM_GETLINK, 0).link(0).attribute(libc::IFLA_IFNAME, &name))
@@ -38,7 +38,7 @@ impl LinkStatus {
     fn query(request: Request) -> io::Result<Self> {
         let mut found = None;
         let request = request.attribute(libc::IFLA_EXT_MASK, &libc::RTEXT_FILTER_SKIP_STATS.to_ne_bytes());
-        netlink::ask(request, |message| found = Self::read(&message))?;
+        netlink::query(request, |message| found = Self::read(&message))?;
         found.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))
     }
 

@@ -1,9 +1,9 @@
-//! Which of the host's links the packets of one interface are for: the interface itself, the VLAN and macvlan devices on it,
-//! and the bridge or bond that it is a port of.
+//! Finds the links that receive packets through an interface: the interface itself, its VLAN and macvlan devices, and
+//! the bridge or bond that it belongs to.
 //!
-//! - **Thread**: control. **In**: rtnetlink's link messages, of all interfaces. **Out**: MAC addresses, each behind the VLAN
-//!   tags it is reached with.
-//! - **Invariant**: a link of another network namespace is not the host's. What is for it passes to the kernel.
+//! - **Thread**: control. **In**: rtnetlink link messages for all interfaces. **Out**: MAC addresses, each with its
+//!   VLAN tags.
+//! - **Invariant**: links in other network namespaces are excluded, so their packets pass to the kernel.
 //!
 //! ```text
 //!   br0 (own MAC) ── br0.42          packets of eth0 are for eth0 and br0 if untagged, for br0.42 with tag 42,
@@ -23,29 +23,29 @@ const LINK_HEADER_BYTES: usize = 16;
 // Nested in IFLA_INFO_DATA of a VLAN device (linux/if_link.h).
 const IFLA_VLAN_ID: u16 = 1;
 const IFLA_VLAN_PROTOCOL: u16 = 5;
-/// Protocol of service tags, 802.1ad. It is in network byte order.
+/// EtherType of 802.1ad service tags, in network byte order.
 const SERVICE_TAG: [u8; 2] = 0x88a8_u16.to_be_bytes();
 
-/// What a link does with the packets of the one below it.
+/// How a link selects packets from its lower link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// Takes those with its tag.
+    /// Receives the packets that have its VLAN tag.
     Vlan { is_service_tag: bool, id: u16 },
-    /// Takes those to its own MAC address.
+    /// Receives the packets sent to its MAC address.
     Macvlan,
-    /// Any other.
+    /// Any other kind of link.
     Other,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Link {
     kind: Kind,
-    /// [`maps::mac`] of its address; none for links without Ethernet headers.
+    /// The link's address, encoded by [`maps::mac`]. `None` if the link is not Ethernet.
     mac: Option<u64>,
     is_up: bool,
-    /// Index of the link below it in this namespace; zero: none.
+    /// Index of the lower link in this namespace, or zero if there is none.
     lower: u32,
-    /// Index of the bridge or bond that it is a port of; zero: none.
+    /// Index of the bridge or bond that this link belongs to, or zero if there is none.
     master: u32,
 }
 
@@ -54,9 +54,9 @@ struct Link {
 pub(super) struct Links(BTreeMap<u32, Link>);
 
 impl Links {
-    /// Whether the message changed anything.
+    /// Applies a link message, and returns whether anything changed.
     pub fn apply(&mut self, message: &Message<'_>) -> bool {
-        // With the family of bridges a message says less, and that a port has left its bridge.
+        // Ignore AF_BRIDGE messages. They are incomplete, and their RTM_DELLINK only means that a port left its bridge.
         let is_whole = message.body.first() == Some(&(libc::AF_UNSPEC as u8));
         let Some(index) = u32_at(message.body, 4).filter(|_| is_whole) else { return false };
         match message.kind {
@@ -66,12 +66,12 @@ impl Links {
         }
     }
 
-    /// The interface's own MAC address.
+    /// Returns the interface's MAC address.
     pub fn mac(&self, interface: u32) -> Option<u64> {
         self.0.get(&interface)?.mac
     }
 
-    /// The keys of all links that take packets of the interface, and of their VLANs.
+    /// Returns the map keys of all links that receive packets through the interface, and of their VLANs.
     pub fn on(&self, interface: u32) -> BTreeSet<LinkKey> {
         let mut above = BTreeMap::<u32, Vec<u32>>::new();
         for (index, link) in self.0.iter().filter(|(_, link)| link.is_up && link.lower != 0) {
@@ -86,11 +86,11 @@ impl Links {
             waiting.push((link.master, tags));
             for index in above.get(&index).into_iter().flatten() {
                 match self.0[index].kind {
-                    // More than two tags the program does not read.
+                    // The XDP program reads at most two tags.
                     Kind::Vlan { is_service_tag, id } if tags >> 16 == 0 => {
                         let tags = maps::with_tag(tags, is_service_tag, id);
                         found.insert(maps::link_key(tags, None));
-                        // The kernel takes the address of the link below for the device's own, too.
+                        // The kernel also accepts the lower link's MAC address for the VLAN device.
                         found.extend(link.mac.map(|mac| maps::link_key(tags, Some(mac))));
                         waiting.push((*index, tags));
                     }
@@ -103,18 +103,18 @@ impl Links {
     }
 }
 
-/// A link as RTM_NEWLINK has it; none if the message is about something else.
+/// Parses a link from an RTM_NEWLINK message. Returns `None` if the message does not describe a link.
 fn read(body: &[u8]) -> Option<Link> {
     let is_up = u32_at(body, 8)? & libc::IFF_UP as u32 != 0;
     let mut link = Link { kind: Kind::Other, mac: None, is_up, lower: 0, master: 0 };
     let mut is_elsewhere = false;
     for (kind, content) in attributes(body.get(LINK_HEADER_BYTES..)?) {
         match kind {
-            // News of a wireless driver, which say nothing else of the link.
+            // Wireless events carry no other information about the link.
             libc::IFLA_WIRELESS => return None,
             libc::IFLA_ADDRESS => link.mac = <[u8; 6]>::try_from(content).ok().map(maps::mac),
             libc::IFLA_LINK => link.lower = u32_at(content, 0)?,
-            // The link below is in another namespace, where indices mean other links.
+            // The lower link is in another namespace, so its index is meaningless here.
             libc::IFLA_LINK_NETNSID => is_elsewhere = true,
             libc::IFLA_MASTER => link.master = u32_at(content, 0)?,
             libc::IFLA_LINKINFO => link.kind = read_kind(content),
@@ -192,14 +192,14 @@ mod tests {
         links
     }
 
-    /// What is on interface 2 as tags and the last byte of an address; none: only the VLAN.
+    /// Returns the VLAN tags and last MAC byte of each key for interface 2. The byte is `None` for a VLAN-only key.
     fn on_two(links: &Links) -> Vec<(VlanTags, Option<u8>)> {
         let last = |mac: u64| (mac != 0).then(|| mac.to_le_bytes()[5]);
         links.on(2).into_iter().map(|[tags, mac]| (tags as VlanTags, last(mac))).collect()
     }
 
     #[test]
-    fn an_interface_is_for_itself_its_bridge_and_what_stands_on_either() {
+    fn links_include_the_bridge_and_stacked_devices() {
         let below = |index| number(libc::IFLA_LINK, index);
         let mut links = links(&[
             body(2, UP, 2, &[number(libc::IFLA_MASTER, 3)]),
@@ -207,7 +207,7 @@ mod tests {
             body(4, UP, 2, &[below(2), vlan(7, 0x8100)]),
             body(5, UP, 5, &[below(3), vlan(42, 0x88a8)]),
             body(6, UP, 6, &[below(2), info(b"macvlan\0", &[])]),
-            // A tag within a tag, one too many, one of a VLAN device that is down, a virtual machine's, and a stranger.
+            // A nested VLAN, one nested too deeply, a VLAN that is down, a macvtap device and an unrelated link.
             body(7, UP, 7, &[below(4), vlan(8, 0x8100)]),
             body(8, UP, 8, &[below(7), vlan(9, 0x8100)]),
             body(9, 0, 9, &[below(2), vlan(10, 0x8100)]),
@@ -230,13 +230,13 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_in_another_namespace_is_not_the_hosts() {
+    fn a_lower_link_in_another_namespace_is_ignored() {
         let elsewhere = [number(libc::IFLA_LINK, 2), number(libc::IFLA_LINK_NETNSID, 0), vlan(7, 0x8100)];
         assert_eq!(on_two(&links(&[body(2, UP, 2, &[]), body(4, UP, 4, &elsewhere)])), [(0, Some(2))]);
     }
 
     #[test]
-    fn messages_that_say_less_change_nothing() {
+    fn partial_messages_are_ignored() {
         let mut links = links(&[body(2, UP, 2, &[])]);
         let before = links.clone();
         apply(&mut links, libc::RTM_NEWLINK, &body(2, UP, 9, &[attribute(libc::IFLA_WIRELESS, &[0; 8])]));
@@ -251,10 +251,10 @@ mod tests {
     }
 
     #[test]
-    fn links_that_stand_on_each_other_end_the_search() {
+    fn search_terminates_on_cyclic_links() {
         let around = [number(libc::IFLA_LINK, 2), number(libc::IFLA_MASTER, 2), info(b"macvlan\0", &[])];
         assert_eq!(on_two(&links(&[body(2, UP, 2, &around)])), [(0, Some(2))]);
-        // veth's peer, as netlink has it: not a link that takes packets of the other.
+        // Netlink reports a veth's peer as its lower link, but neither receives through the other.
         let peers = |index, peer| body(index, UP, index as u8, &[number(libc::IFLA_LINK, peer), info(b"veth\0", &[])]);
         assert_eq!(on_two(&links(&[peers(2, 3), peers(3, 2)])), [(0, Some(2))]);
     }

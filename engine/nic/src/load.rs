@@ -1,9 +1,10 @@
-//! Loads the steering program: with its latency stamps where the kernel can do them, otherwise without.
+//! Loads the steering program, with receive timestamps if the kernel supports them.
 //!
-//! - **Thread**: control, at start. **Out**: the loaded object, or the one line that says why the kernel refused it.
 //!
-//! Stamps need `bpf_xdp_adjust_meta`, which some kernels do not offer to XDP programs. Steering needs it not: the object has a
-//! switch for stamps that is off unless a loader turns it on.
+//! - **Thread**: control, at startup. **Out**: the loaded object, or a one-line reason why the kernel rejected it.
+//!
+//! Timestamps need `bpf_xdp_adjust_meta`, which some kernels do not offer to XDP programs. Steering does not need it,
+//! so timestamps are disabled unless the loader enables them.
 
 use std::path::Path;
 
@@ -17,14 +18,15 @@ use super::error::describe;
 
 const LOG_TARGET: &str = "eventstream::nic::load";
 
-/// The steering object in the kernel.
+/// The steering object, loaded into the kernel.
 pub(super) struct Loaded {
     pub ebpf: Ebpf,
-    /// Why packets carry no stamps; none if they do.
+    /// The reason why timestamps are unavailable, or `None` if they are enabled.
     pub without_stamps: Option<String>,
 }
 
-/// Loads the object in `file`, or the built-in one, with a rate for each source if there is one. The reason on failure is one line, for the operator.
+/// Loads the object in `file`, or the built-in one, and configures its per-source rate limit. The error is a one-line
+/// message for the operator.
 pub(super) fn load(file: Option<&Path>, rate: SourceRate) -> Result<Loaded, String> {
     raise_memory_limit();
     let refusal = match load_with(file, rate, true) {
@@ -34,11 +36,11 @@ pub(super) fn load(file: Option<&Path>, rate: SourceRate) -> Result<Loaded, Stri
     Ok(Loaded { ebpf: load_with(file, rate, false)?, without_stamps: Some(refusal) })
 }
 
-/// Kernels before 5.11 count maps as locked memory, and refuse more of them than the limit with EPERM.
+/// Raises `RLIMIT_MEMLOCK`. Kernels before 5.11 charge maps to this limit, and fail with EPERM if it is exceeded.
 fn raise_memory_limit() {
     let unlimited = Rlimit { current: None, maximum: None };
     if setrlimit(Resource::Memlock, unlimited).is_err() {
-        // Without CAP_SYS_RESOURCE only as far as the hard limit; where that is too little, loading fails and says so.
+        // Without CAP_SYS_RESOURCE, use the hard limit. If that is too low, loading fails and reports it.
         let maximum = getrlimit(Resource::Memlock).maximum;
         let _ = setrlimit(Resource::Memlock, Rlimit { current: maximum, maximum });
     }
@@ -47,10 +49,10 @@ fn raise_memory_limit() {
 fn load_with(file: Option<&Path>, rate: SourceRate, stamps: bool) -> Result<Ebpf, String> {
     let stamps = u32::from(stamps);
     let mut loader = EbpfLoader::new();
-    // Objects of earlier versions have no such switch.
+    // Object files from earlier versions lack this global.
     loader.override_global(maps::STAMPS, &stamps, false);
     if rate.is_limited() {
-        // An object without them would let every source send as it likes.
+        // These globals must exist. Otherwise the rate limit would be silently ignored.
         loader.override_global(maps::SOURCE_INTERVAL_NS, &rate.interval_ns, true);
         loader.override_global(maps::SOURCE_BURST_NS, &rate.burst_ns, true);
         loader.map_max_entries(maps::SOURCES, maps::SOURCE_COUNT);
@@ -64,14 +66,14 @@ fn load_with(file: Option<&Path>, rate: SourceRate, stamps: bool) -> Result<Ebpf
     Ok(ebpf)
 }
 
-/// The program in its object.
+/// Returns the steering program from a loaded object.
 pub(super) fn steer(ebpf: &mut Ebpf) -> Result<&mut Xdp, String> {
     let program = ebpf.program_mut(maps::STEER_PROGRAM);
     let program = program.ok_or_else(|| format!("steering object has no program {}", maps::STEER_PROGRAM))?;
     program.try_into().map_err(|error| format!("steering program: {}", describe(&error)))
 }
 
-/// A refused load in one line. The verifier's log has hundreds; whoever needs them asks for debug messages.
+/// Summarizes a load error in one line. The full verifier log has hundreds of lines, and is logged at debug level.
 fn refusal(error: &ProgramError) -> String {
     let ProgramError::LoadError { io_error, verifier_log } = error else { return describe(error) };
     let log = verifier_log.to_string();
@@ -82,7 +84,7 @@ fn refusal(error: &ProgramError) -> String {
     }
 }
 
-/// What the verifier objects to: its last line before the statistics that close the log.
+/// Returns the verifier's error, which is the last line before the statistics at the end of the log.
 fn verifier_cause(log: &str) -> Option<&str> {
     let is_statistics = |line: &&str| {
         ["processed ", "verification time ", "stack depth ", "insns processed "]

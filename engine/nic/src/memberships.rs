@@ -1,10 +1,13 @@
-//! Multicast memberships that belong to no receiving socket. A released path: the engine itself uses [`super::multicast`].
+//! Multicast memberships that are not tied to a receiving socket. This type is kept for API compatibility, and the
+//! engine itself uses [`super::multicast`].
 //!
-//! - **Thread**: the one that opens the listeners, then a control thread. **Invariant**: the groups are joined as long as this lives.
 //!
-//! A membership makes the host's routers and switches send a group's datagrams to the interface; which socket then receives them is
-//! another matter. So the memberships are held by sockets that receive nothing, as many as it takes: the kernel allows each some 20
-//! (`net.ipv4.igmp_max_memberships`).
+//! - **Thread**: the thread that opens the listeners, then a control thread.
+//! - **Invariant**: the groups stay joined until the [`Memberships`] is dropped.
+//!
+//! A membership makes routers and switches forward a group's datagrams to the interface, regardless of which socket
+//! receives them. The memberships are therefore held by dedicated sockets that receive nothing. Several may be needed,
+//! because the kernel allows about 20 groups per socket (`net.ipv4.igmp_max_memberships`).
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -15,7 +18,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::error::describe;
 
-/// What holds the groups of one interface.
+/// Holds the multicast group memberships of one interface.
 #[derive(Debug, Default)]
 pub struct Memberships {
     groups: Vec<IpAddr>,
@@ -23,14 +26,14 @@ pub struct Memberships {
 }
 
 impl Memberships {
-    /// Joins the groups on an interface. The reason on failure names the group.
+    /// Joins the groups on an interface. The error message names the group that failed.
     pub fn join(groups: &[IpAddr], interface_index: u32) -> Result<Self, String> {
         let mut memberships = Self { groups: groups.to_vec(), sockets: Vec::new() };
         memberships.join_again(interface_index)?;
         Ok(memberships)
     }
 
-    /// The same on the interface that has come in the place of the old one: the old memberships went with that.
+    /// Rejoins the groups on a replacement interface. The memberships were lost when the old interface was removed.
     pub fn join_again(&mut self, interface_index: u32) -> Result<(), String> {
         let mut sockets = Vec::new();
         for family in [AddressFamily::INET, AddressFamily::INET6] {
@@ -47,7 +50,7 @@ impl Memberships {
     }
 }
 
-/// On the last socket, or on a new one when that has as many as it may have.
+/// Joins a group on the last socket, or on a new socket if the last one is at its limit.
 fn join_one(
     group: IpAddr,
     family: AddressFamily,
@@ -88,7 +91,7 @@ mod tests {
 
     const LOOPBACK: u32 = 1;
 
-    /// Groups that this process's network has joined on the loopback interface, as the kernel writes them: in hex, in memory order.
+    /// Returns whether `group` is listed in /proc/thread-self/net/igmp, which prints addresses as hex in memory order.
     fn joined(group: &Ipv4Addr) -> bool {
         let igmp = std::fs::read_to_string("/proc/thread-self/net/igmp").unwrap();
         let number = format!("{:08X}", u32::from_ne_bytes(group.octets()));
@@ -113,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_that_is_none_is_named() {
+    fn error_names_an_invalid_group() {
         let error = Memberships::join(&["192.0.2.1".parse().unwrap()], LOOPBACK).unwrap_err();
         assert!(error.starts_with("192.0.2.1 cannot be joined: EINVAL"), "{error}");
     }

@@ -1,10 +1,12 @@
 //! Sockets that each receive exactly one multicast channel.
 //!
-//! - **Thread**: control opens them and later leaves their groups; an ingest agent reads them.
 //!
-//! A socket that is bound to a group's address receives no unicast. With `IP_MULTICAST_ALL` off it receives only what it has joined
-//! itself, so the kernel filters by group, port, source and interface, after it has reassembled fragments. One membership for each socket
-//! also stays below `net.ipv4.igmp_max_memberships` and `net.ipv4.igmp_max_msf`.
+//! - **Thread**: the control thread opens the sockets and later leaves their groups. An ingest agent reads them.
+//!
+//! A socket that is bound to a group's address receives no unicast. With `IP_MULTICAST_ALL` off, it receives only the
+//! groups it has joined itself. The kernel thus filters by group, port, source and interface, after reassembling
+//! fragments. Using one membership per socket also stays below `net.ipv4.igmp_max_memberships` and
+//! `net.ipv4.igmp_max_msf`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -35,7 +37,7 @@ pub enum JoinOn {
 }
 
 impl JoinOn {
-    /// Finds the interface. The error is for the operator.
+    /// Finds the interface. The error message is meant for the operator.
     pub fn resolve(&self) -> Result<LinkStatus, String> {
         let (found, what) = match self {
             Self::Named(name) => (LinkStatus::named(name), format!("cannot find the interface {name}")),
@@ -44,7 +46,7 @@ impl JoinOn {
             }
             Self::Route(group) => (
                 interface_of_route(*group).and_then(LinkStatus::at),
-                "no route leads to the group, and multicast_interface is not set".to_owned(),
+                "there is no route to the group, and multicast_interface is not set".to_owned(),
             ),
         };
         found.map_err(|error| format!("{what}: {}", describe(&error)))
@@ -53,14 +55,14 @@ impl JoinOn {
 
 fn interface_of_route(group: IpAddr) -> io::Result<u32> {
     let mut found = None;
-    netlink::ask(Request::new(libc::RTM_GETROUTE, 0).route_to(group), |message| {
+    netlink::query(Request::new(libc::RTM_GETROUTE, 0).route_to(group), |message| {
         let mut all = attributes(message.body.get(ROUTE_HEADER_BYTES..).unwrap_or_default());
         found = all.find(|(kind, _)| *kind == libc::RTA_OIF).and_then(|(_, index)| u32_at(index, 0));
     })?;
     found.ok_or_else(|| io::Error::from_raw_os_error(libc::ENETUNREACH))
 }
 
-/// Lets control change the options of a socket that an agent owns. It does not keep the socket open.
+/// Lets the control thread change the options of a socket that an agent owns. It does not keep the socket open.
 #[derive(Clone, Debug)]
 pub struct SocketHandle(Weak<OwnedFd>);
 
@@ -90,7 +92,7 @@ impl Membership {
         self.interface_index
     }
 
-    /// Returns false if the agent has closed the socket, as it does when it cannot poll it.
+    /// Returns whether the socket is still open. The agent closes a socket that it cannot poll.
     pub fn is_open(&self) -> bool {
         self.socket.is_open()
     }
@@ -111,9 +113,10 @@ impl UdpSocket {
         SocketHandle(Arc::downgrade(&self.fd))
     }
 
-    /// Opens the socket of a channel, and joins its group. The error is for the operator.
+    /// Opens the socket of a channel, and joins its group. The error message is meant for the operator.
     ///
-    /// `unicast` are the engine's other sockets on the port. They share it only during this call, so that no other process can bind it.
+    /// `unicast` lists the engine's other sockets on the port. They allow sharing only during this call, so that no
+    /// other process can bind the port.
     pub fn join_channel(
         channel: Channel,
         interface_index: u32,
@@ -153,7 +156,7 @@ impl UdpSocket {
         Ok((socket, membership))
     }
 
-    /// Stops a socket that is bound to a group's address from receiving the group on the strength of another socket's membership.
+    /// Stops a socket that is bound to a group's address from receiving that group through another socket's membership.
     pub fn ignore_other_groups(&self) -> io::Result<()> {
         ignore_other_groups(self.as_fd(), self.local_address().is_ipv6())
     }
@@ -210,14 +213,15 @@ impl HostGroups {
         Self { v4: table("igmp").as_deref().map(parse_igmp), v6: table("igmp6").as_deref().map(parse_igmp6) }
     }
 
-    /// Returns whether a membership is still in effect. Assumes that it is where `/proc` cannot be read.
+    /// Returns whether a membership is still in effect. Returns `true` if `/proc` cannot be read.
     pub fn has(&self, membership: &Membership) -> bool {
         let groups = if membership.group.is_ipv6() { &self.v6 } else { &self.v4 };
         groups.as_ref().is_none_or(|groups| groups.contains(&(membership.interface_index, membership.group)))
     }
 }
 
-/// Each interface has a line that starts with its index, and then an indented line for each group, in hex and in memory order.
+/// Parses /proc/net/igmp. Each interface has a line that starts with its index, followed by an indented line per group,
+/// in hex and in memory order.
 fn parse_igmp(table: &str) -> BTreeSet<(u32, IpAddr)> {
     let mut interface_index = None;
     let group = |line: &str| {
@@ -231,7 +235,7 @@ fn parse_igmp(table: &str) -> BTreeSet<(u32, IpAddr)> {
     table.lines().filter_map(group).collect()
 }
 
-/// Each line has an interface's index, its name, and a group in hex.
+/// Parses /proc/net/igmp6. Each line has an interface's index, its name, and a group in hex.
 fn parse_igmp6(table: &str) -> BTreeSet<(u32, IpAddr)> {
     let group = |line: &str| {
         let mut columns = line.split_ascii_whitespace();

@@ -1,9 +1,10 @@
-//! NAPI threads: the kernel polls an interface in threads of their own instead of softirqs, and those can be pinned.
+//! Threaded NAPI: the kernel polls an interface in dedicated threads, which can be pinned, instead of in softirqs.
 //!
-//! - **Thread**: control, once the program is attached: a driver that makes its NAPI contexts only then, as veth does,
-//!   ignores the switch before that without a word.
-//! - **Invariant**: the interface's switch is what it was when this is dropped, which has to be before the program is
-//!   detached. It is also after a kill: a shell beside the engine waits for its end, and sets the switch back.
+//!
+//! - **Thread**: control, after the XDP program is attached. Some drivers, such as veth, only create their NAPI
+//!   contexts at that point, and silently ignore the setting before.
+//! - **Invariant**: dropping [`NapiThreads`] restores the interface's original setting, and must happen before the
+//!   program is detached. If the engine is killed, a helper shell restores the setting.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,10 +23,10 @@ use super::Interface;
 
 const LOG_TARGET: &str = "eventstream::nic::napi";
 
-/// Between two checks of the threads' CPUs.
+/// Interval between checks of the threads' CPU affinity.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A pinned thread of the kernel.
+/// A pinned NAPI kernel thread.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NapiThread {
     pub name: String,
@@ -38,10 +39,10 @@ pub struct NapiThreads {
     /// The interface's `threaded` file in sysfs. It is kept open, because its path changes when the interface is renamed.
     switch: File,
     before: String,
-    /// Lives as long as this process, and does what a killed one cannot.
+    /// A helper shell that restores the setting if this process is killed.
     guard: Option<Child>,
     pub pinned: Vec<NapiThread>,
-    /// Of each of them.
+    /// The PID of each thread in `pinned`.
     pids: Vec<Pid>,
     next_check: Instant,
 }
@@ -52,18 +53,19 @@ impl NapiThreads {
         Self::pin_while_attached(interface, cpus, None)
     }
 
-    /// The same for an interface whose driver heeds the switch only while a program is attached: `program` keeps it so.
+    /// Like [`pin`](Self::pin), for drivers that only accept the setting while an XDP program is attached. `program`
+    /// keeps it attached until the setting is restored.
     pub fn pin_while_attached(
         interface: &Interface,
         cpus: &[u32],
         program: Option<BorrowedFd<'_>>,
     ) -> Result<Self, String> {
-        let folder = PathBuf::from("/sys/class/net").join(&interface.name);
-        let index = fs::read_to_string(folder.join("ifindex")).unwrap_or_default();
+        let directory = PathBuf::from("/sys/class/net").join(&interface.name);
+        let index = fs::read_to_string(directory.join("ifindex")).unwrap_or_default();
         if index.trim().parse() != Ok(interface.index) {
-            return Err(format!("sysfs shows another network namespace than that of {}", interface.name));
+            return Err(format!("sysfs belongs to a different network namespace than {}", interface.name));
         }
-        let path = folder.join("threaded");
+        let path = directory.join("threaded");
         let failed = |error| format!("{}: {error}", path.display());
         let switch = File::options().read(true).write(true).open(&path).map_err(failed)?;
         let before = read_switch(&switch).map_err(failed)?;
@@ -76,7 +78,7 @@ impl NapiThreads {
                 );
             })
             .ok();
-        // From here on a failure puts the switch back.
+        // From here on, an error restores the setting on drop.
         let mut threads =
             Self { switch, before, guard, pinned: Vec::new(), pids: Vec::new(), next_check: Instant::now() };
         threads.switch.write_all_at(b"1", 0).map_err(failed)?;
@@ -84,8 +86,8 @@ impl NapiThreads {
         Ok(threads)
     }
 
-    /// Pins the threads again if one has ended or left its CPU. Drivers replace them when the link goes down and up, and a new thread
-    /// resets its own CPUs when it first runs, which may be after it was pinned.
+    /// Pins the threads again if one has exited or moved to another CPU. Drivers replace the threads when the link goes
+    /// down and up. A new thread also resets its affinity when it first runs, which may be after it was pinned.
     pub fn keep(&mut self, interface: &Interface, cpus: &[u32]) {
         let now = Instant::now();
         if now < self.next_check || !interface.is_up {
@@ -94,7 +96,7 @@ impl NapiThreads {
         self.next_check = now + CHECK_INTERVAL;
         let is_in_place = self.pids.iter().zip(&self.pinned).all(|(pid, thread)| is_on(*pid, thread.cpu));
         if !is_in_place && let Err(error) = self.pin_all(&interface.name, cpus) {
-            tracing::debug!(target: LOG_TARGET, %error, "cannot pin the NAPI threads again; this is tried each second");
+            tracing::debug!(target: LOG_TARGET, %error, "cannot re-pin the NAPI threads; retrying every second");
         }
     }
 
@@ -117,7 +119,7 @@ impl NapiThreads {
             }
         }
         if pinned.is_empty() {
-            return Err(format!("the kernel has made no NAPI threads for {interface}"));
+            return Err(format!("the kernel created no NAPI threads for {interface}"));
         }
         (self.pinned, self.pids) = (pinned, pids);
         Ok(())
@@ -133,7 +135,7 @@ impl Drop for NapiThreads {
             );
         }
         if let Some(mut guard) = self.guard.take() {
-            // Fails only for one that has ended.
+            // This fails only if the shell has already exited.
             let _ = guard.kill();
             let _ = guard.wait();
         }
@@ -146,8 +148,8 @@ fn read_switch(switch: &File) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&text[..length]).trim().to_owned())
 }
 
-/// Starts a shell that sets the switch back once this process has ended in any way: its end closes the shell's input. Until then the
-/// shell keeps `program` attached by having it open.
+/// Starts a shell that restores the setting when its stdin closes, which happens however this process exits. Until
+/// then, the shell holds `program` open to keep it attached.
 fn guard(switch: &File, before: &str, program: Option<BorrowedFd<'_>>) -> io::Result<Child> {
     const SCRIPT: &str = r#"trap "" HUP INT TERM; read -r _; echo "$1" >&2"#;
     let mut command = Command::new("sh");
@@ -156,7 +158,8 @@ fn guard(switch: &File, before: &str, program: Option<BorrowedFd<'_>>) -> io::Re
     command.stdin(Stdio::piped()).stdout(kept_open.map_or_else(Stdio::null, Stdio::from)).spawn()
 }
 
-/// Number, name and process of each, by number: the kernel numbers NAPI contexts in the order of the queues.
+/// Returns the number, name and PID of each of the interface's NAPI threads. They are sorted by number, which matches
+/// the queue order.
 fn threads_of(interface: &str) -> Vec<(u32, String, Pid)> {
     let thread = |entry: fs::DirEntry| {
         let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
@@ -168,12 +171,13 @@ fn threads_of(interface: &str) -> Vec<(u32, String, Pid)> {
     found
 }
 
-/// `napi/eth0-8193` is one of eth0's.
+/// Parses the number from a thread name such as `napi/eth0-8193`, if the thread belongs to `interface`.
 fn number_in(name: &str, interface: &str) -> Option<u32> {
     name.strip_prefix("napi/")?.strip_prefix(interface)?.strip_prefix('-')?.parse().ok()
 }
 
-/// False: the thread has ended, as those of a former switch do a moment after it.
+/// Pins a thread to `cpu`. Returns `false` if the thread has exited, which old NAPI threads do shortly after the
+/// setting changes.
 fn pin(pid: Pid, cpu: u32) -> Result<bool, String> {
     let mut wanted = CpuSet::new();
     if cpu as usize >= CpuSet::MAX_CPU {
@@ -196,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn threads_are_told_by_their_names() {
+    fn threads_are_identified_by_name() {
         assert_eq!(number_in("napi/eth0-8193", "eth0"), Some(8193));
         for (name, interface) in
             [("napi/eth01-8193", "eth0"), ("napi/eth0-8193", "eth"), ("napi/eth0-", "eth0"), ("eth0-1", "eth0")]
@@ -206,10 +210,10 @@ mod tests {
     }
 
     #[test]
-    fn an_interface_that_sysfs_does_not_show_is_named() {
+    fn error_names_an_interface_missing_from_sysfs() {
         let mut loopback = Interface::named("lo").unwrap();
         loopback.index += 1000;
         let error = NapiThreads::pin(&loopback, &[0]).unwrap_err();
-        assert_eq!(error, "sysfs shows another network namespace than that of lo");
+        assert_eq!(error, "sysfs belongs to a different network namespace than lo");
     }
 }

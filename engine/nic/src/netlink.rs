@@ -1,12 +1,13 @@
-//! rtnetlink: the few requests the control plane makes, and a reader for what the kernel answers.
+//! A minimal rtnetlink client: builds the control plane's requests and parses the kernel's responses.
+//!
 //!
 //! - **Thread**: control. **In**: requests. **Out**: messages and attributes as borrowed slices.
-//! - **Overload**: the kernel drops notifications that do not fit the socket's buffer and says so (ENOBUFS);
-//!   [`super::NetWatch`] then asks for everything again.
-//! - **Invariant**: every length is checked against what was received before anything is read; a reader stops at the
-//!   first length that does not fit.
+//! - **Overload**: the kernel drops notifications that do not fit in the socket buffer, and reports ENOBUFS.
+//!   [`super::NetWatch`] then reloads the full state.
+//! - **Invariant**: every length is checked against the received data before use. Parsing stops at the first invalid
+//!   length.
 //!
-//! Integers are in host order, lengths include their header, everything starts at a multiple of four.
+//! Integers are in host byte order, lengths include their header, and all items are aligned to four bytes.
 
 use std::io;
 use std::net::IpAddr;
@@ -23,23 +24,24 @@ use super::error::describe;
 const ALIGNMENT: usize = 4;
 const MESSAGE_HEADER_BYTES: usize = 16;
 const ATTRIBUTE_HEADER_BYTES: usize = 4;
-/// The kernel's bits in an attribute's type: nested, and network byte order.
+/// Mask that removes the nested and network-byte-order flags from an attribute's type.
 const ATTRIBUTE_TYPE_MASK: u16 = 0x3fff;
-/// Larger than any part of a dump (the kernel allocates at most 32 KiB) and any single link without statistics.
+/// Receive buffer size. It fits any part of a dump (at most 32 KiB) and any single link without statistics.
 pub(super) const BUFFER_BYTES: usize = 64 << 10;
-/// The kernel answers before `send` returns; this only keeps a surprise from hanging the start.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a response. The kernel responds before `send` returns, so this is only a safeguard against hanging at
+/// startup.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Bytes before the attributes of an error: its code and the header of the request it is about.
+/// Size of an error message before its attributes: the error code and the header of the failed request.
 const ERROR_HEADER_BYTES: usize = 4 + MESSAGE_HEADER_BYTES;
-/// The words of whoever refused a request, an attribute of an error (linux/netlink.h).
+/// The error attribute that holds the kernel's explanation (linux/netlink.h).
 const NLMSGERR_ATTR_MSG: u16 = 1;
 
 /// Why the kernel refused a request.
 #[derive(Debug)]
 pub(super) struct Refusal {
     pub error: io::Error,
-    /// In the words of the driver or subsystem, if it said any.
+    /// The message from the driver or subsystem, if it provided one.
     pub cause: Option<String>,
 }
 
@@ -64,14 +66,14 @@ impl std::fmt::Display for Refusal {
     }
 }
 
-/// One message as it was received.
+/// A received netlink message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Message<'a> {
     pub kind: u16,
     pub body: &'a [u8],
 }
 
-/// The messages in a received datagram, up to the first whose length does not fit.
+/// Iterates over the messages in a received datagram, stopping at the first invalid length.
 pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
         let length = u32_at(bytes, 0)? as usize;
@@ -82,7 +84,7 @@ pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     })
 }
 
-/// Type and content of the attributes in `bytes`, up to the first whose length does not fit.
+/// Iterates over the type and content of the attributes in `bytes`, stopping at the first invalid length.
 pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let length = usize::from(u16_at(bytes, 0)?);
@@ -112,7 +114,7 @@ impl Request {
         Self(bytes)
     }
 
-    /// `struct ifinfomsg` of an interface, or of none.
+    /// Appends a `struct ifinfomsg` for the interface with this index. Zero leaves the interface unspecified.
     pub fn link(mut self, index: u32) -> Self {
         let mut header = [0_u8; 16];
         header[4..8].copy_from_slice(&index.to_ne_bytes());
@@ -120,13 +122,13 @@ impl Request {
         self
     }
 
-    /// `struct ifaddrmsg` that matches every address.
+    /// Appends a `struct ifaddrmsg` that matches every address.
     pub fn all_addresses(mut self) -> Self {
         self.0.extend_from_slice(&[0; 8]);
         self
     }
 
-    /// `struct rtmsg` that asks for the route to an address.
+    /// Appends a `struct rtmsg` that requests the route to `address`.
     pub fn route_to(mut self, address: IpAddr) -> Self {
         let (family, octets) = match address {
             IpAddr::V4(v4) => (libc::AF_INET, v4.octets().to_vec()),
@@ -137,7 +139,7 @@ impl Request {
         self.attribute(libc::RTA_DST, &octets)
     }
 
-    /// `struct inet_diag_req_v2` that matches the UDP sockets of a family on a port.
+    /// Appends a `struct inet_diag_req_v2` that matches the UDP sockets of `family` on `port`.
     pub fn udp_sockets(mut self, family: u8, port: u16) -> Self {
         self.0.extend_from_slice(&[family, libc::IPPROTO_UDP as u8, 0, 0]);
         self.0.extend_from_slice(&u32::MAX.to_ne_bytes()); // in every state
@@ -147,7 +149,7 @@ impl Request {
     }
 
     pub fn attribute(mut self, kind: u16, content: &[u8]) -> Self {
-        let length = (ATTRIBUTE_HEADER_BYTES + content.len()) as u16; // only ever names and integers
+        let length = (ATTRIBUTE_HEADER_BYTES + content.len()) as u16; // contents are short names and integers
         self.0.extend_from_slice(&length.to_ne_bytes());
         self.0.extend_from_slice(&kind.to_ne_bytes());
         self.0.extend_from_slice(content);
@@ -155,7 +157,7 @@ impl Request {
         self
     }
 
-    /// An attribute that holds the attributes `inside` adds.
+    /// Appends a nested attribute that contains the attributes added by `inside`.
     pub fn nested(mut self, kind: u16, inside: impl FnOnce(Self) -> Self) -> Self {
         let start = self.0.len();
         self = inside(self.attribute(kind | libc::NLA_F_NESTED as u16, &[]));
@@ -172,7 +174,7 @@ impl Request {
     }
 }
 
-/// Opens a netlink socket that is told about `groups`.
+/// Opens a netlink socket that is subscribed to `groups`.
 pub(super) fn open(groups: i32, flags: SocketFlags) -> io::Result<OwnedFd> {
     // Protocol zero is NETLINK_ROUTE.
     let fd = socket(None, flags)?;
@@ -185,26 +187,26 @@ fn socket(protocol: Option<Protocol>, flags: SocketFlags) -> io::Result<OwnedFd>
     Ok(rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?)
 }
 
-/// Sends one request and hands over each message of the answer. A kernel error becomes an [`io::Error`].
-pub(super) fn ask(request: Request, each: impl FnMut(Message<'_>)) -> io::Result<()> {
+/// Sends a request and calls `each` for every message in the response. A kernel error becomes an [`io::Error`].
+pub(super) fn query(request: Request, each: impl FnMut(Message<'_>)) -> io::Result<()> {
     exchange(None, request, each).map_err(|refusal| refusal.error)
 }
 
-/// The same for what the kernel says of sockets.
-pub(super) fn ask_of_sockets(request: Request, each: impl FnMut(Message<'_>)) -> io::Result<()> {
+/// Like [`query`], but for socket diagnostics (`NETLINK_SOCK_DIAG`).
+pub(super) fn query_sockets(request: Request, each: impl FnMut(Message<'_>)) -> io::Result<()> {
     exchange(Some(SOCK_DIAG), request, each).map_err(|refusal| refusal.error)
 }
 
-/// Sends a request that changes something. On failure it answers with the kernel's cause, too.
+/// Sends a request that modifies state. An error includes the kernel's explanation.
 pub(super) fn change(request: Request) -> Result<(), Refusal> {
     exchange(None, request, |_| {})
 }
 
 fn exchange(protocol: Option<Protocol>, request: Request, mut each: impl FnMut(Message<'_>)) -> Result<(), Refusal> {
-    const SEQUENCE: u32 = 1; // one request a socket
+    const SEQUENCE: u32 = 1; // each socket sends one request
     let fd = socket(protocol, SocketFlags::empty())?;
-    sockopt::set_socket_timeout(&fd, Timeout::Recv, Some(ANSWER_TIMEOUT))?;
-    // Errors then have no copy of the request in them, and where the kernel has words for them, those.
+    sockopt::set_socket_timeout(&fd, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
+    // With these options, errors omit the copy of the request and include the kernel's explanation.
     let has_causes = [libc::NETLINK_CAP_ACK, libc::NETLINK_EXT_ACK].iter().all(|option| turn_on(&fd, *option));
     let request = request.finish(SEQUENCE);
     rustix::net::send(&fd, &request, SendFlags::empty())?;
@@ -233,7 +235,7 @@ fn exchange(protocol: Option<Protocol>, request: Request, mut each: impl FnMut(M
     }
 }
 
-/// The kernel's words in the body of an error.
+/// Extracts the kernel's explanation from the body of an error message.
 fn cause(error: &[u8]) -> Option<String> {
     let (_, text) = attributes(error.get(ERROR_HEADER_BYTES..)?).find(|(kind, _)| *kind == NLMSGERR_ATTR_MSG)?;
     let text = String::from_utf8_lossy(text);
@@ -241,12 +243,12 @@ fn cause(error: &[u8]) -> Option<String> {
     (!text.is_empty()).then(|| text.replace('\n', " "))
 }
 
-/// Whether the kernel has the socket option.
+/// Enables a netlink socket option, and returns whether the kernel supports it.
 fn turn_on(socket: &OwnedFd, option: libc::c_int) -> bool {
     let on: libc::c_int = 1;
     let bytes = size_of_val(&on) as libc::socklen_t;
     let value = std::ptr::from_ref(&on).cast();
-    // SAFETY: the kernel reads `bytes`, the size of `on`, from a pointer to it.
+    // SAFETY: `value` points to `on`, and `bytes` is its size.
     unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_NETLINK, option, value, bytes) == 0 }
 }
 
@@ -255,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_reads_back() {
+    fn requests_round_trip() {
         let request = Request::new(7, libc::NLM_F_ACK)
             .link(3)
             .attribute(1, b"abcde")
@@ -272,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn an_errors_words_are_its_cause() {
+    fn cause_is_parsed_from_the_extended_ack() {
         let body = |text: &[u8]| {
             let attributes = Request(Vec::new()).attribute(2, &[0; 4]).attribute(NLMSGERR_ATTR_MSG, text).0;
             [&(-34_i32).to_ne_bytes()[..], &[0; MESSAGE_HEADER_BYTES], &attributes].concat()
@@ -286,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_says_why_it_refuses() {
+    fn errors_include_the_kernels_message() {
         const RTM_GETNSID: u16 = 90;
         let mut of_no_namespace = Request::new(RTM_GETNSID, libc::NLM_F_ACK);
         of_no_namespace.0.extend([0; 4]);
@@ -296,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_answer_reads_as_less() {
+    fn a_truncated_response_yields_only_complete_items() {
         let one = Request::new(7, 0).link(3).attribute(1, b"abcde").finish(1);
         let both = [one.as_slice(), &one].concat();
         for length in 0..both.len() {
@@ -304,14 +306,14 @@ mod tests {
             assert_eq!(messages(&both[..length]).count(), expected, "cut at {length}");
         }
         let bytes = &one[MESSAGE_HEADER_BYTES + 16..];
-        // The padding behind the last attribute is not part of it.
+        // The padding after the last attribute is optional.
         for length in 0..bytes.len() {
             assert_eq!(attributes(&bytes[..length]).count(), usize::from(length >= 9), "cut at {length}");
         }
     }
 
     #[test]
-    fn lengths_that_lie_end_the_reading() {
+    fn invalid_lengths_stop_parsing() {
         for length in [0_u32, 1, 15, 17, u32::MAX] {
             let mut bytes = length.to_ne_bytes().to_vec();
             bytes.resize(16, 0);

@@ -1,14 +1,14 @@
-//! What is wanted of an interface, and what a queue can get.
+//! Options for opening an interface, and the receive modes of its queues.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::PathBuf;
 
 use eventstream_steer::senders::SourceRate;
 
-/// Names another steering object than the built-in one.
+/// Environment variable with the path of a steering object to use instead of the built-in one.
 pub const OBJECT_VARIABLE: &str = "EVENTSTREAM_STEER_OBJECT";
 
-/// The least every queue must get.
+/// The minimum receive mode that every queue must support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Require {
     Any,
@@ -34,10 +34,10 @@ impl Require {
     }
 }
 
-/// Where the program is attached.
+/// The XDP mode in which the program is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attach {
-    /// Native, and where the driver cannot, generic.
+    /// Use native XDP, and fall back to generic XDP if the driver does not support it.
     Auto,
     Native,
     Generic,
@@ -46,24 +46,24 @@ pub enum Attach {
 /// Whether the program verifies UDP checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChecksumPolicy {
-    /// Except where local senders leave them unfinished.
+    /// Verify checksums, except on interfaces where local senders leave them incomplete.
     Auto,
     Always,
     Never,
 }
 
-/// How a queue's packets come in, best first.
+/// A queue's receive mode. The variants are ordered from fastest to slowest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     NativeZerocopy,
     NativeCopy,
     GenericCopy,
-    /// Through the kernel's own UDP socket.
+    /// Packets arrive through the kernel's UDP socket instead of AF_XDP.
     Socket,
 }
 
 impl Mode {
-    /// As the report has it.
+    /// Returns the mode's name as shown in reports.
     pub const fn name(self) -> &'static str {
         match self {
             Self::NativeZerocopy => "xdp-native-zerocopy",
@@ -78,7 +78,7 @@ impl Mode {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortSenders {
     pub port: u16,
-    /// First address and prefix length of each network; none given: everybody.
+    /// Base address and prefix length of each allowed network. `None` allows all senders.
     pub networks: Option<Vec<(IpAddr, u8)>>,
 }
 
@@ -102,29 +102,29 @@ impl std::fmt::Display for Channel {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SteeredChannel {
     pub channel: Channel,
-    /// Whether it is also steered from the VLANs that the host has on the interface.
+    /// Whether the channel is also steered from the host's VLANs on the interface.
     pub includes_vlans: bool,
 }
 
-/// All that [`open`](super::open::open) needs to know.
+/// Options for [`open`](super::open::open).
 #[derive(Clone, Debug)]
 pub struct XdpOptions {
     pub interface: String,
-    /// Receive queues to serve; none given: all.
+    /// Receive queues to use, or `None` for all.
     pub queues: Option<Vec<u32>>,
     pub require: Require,
     pub attach: Attach,
     /// Whether sockets may share their frames with the driver.
     pub zero_copy: bool,
-    /// 2048 or 4096; the kernel's own limits.
+    /// Size of a UMEM frame in bytes. The kernel allows only 2048 or 4096.
     pub frame_bytes: u32,
-    /// Frames in a queue's UMEM, a power of two.
+    /// Number of frames in each queue's UMEM. Must be a power of two.
     pub frames: u32,
-    /// Entries of the rx ring, a power of two.
+    /// Number of entries in the rx ring. Must be a power of two.
     pub rx_ring: u32,
-    /// Entries of the fill ring, a power of two of at least 64.
+    /// Number of entries in the fill ring. Must be a power of two, and at least 64.
     pub fill_ring: u32,
-    /// NUMA node of the UMEMs; none given: the interface's own.
+    /// NUMA node for the UMEMs, or `None` for the interface's node.
     pub memory_node: Option<u32>,
     pub verify_udp_checksum: ChecksumPolicy,
     /// Groups that are steered on every port, from every source.
@@ -132,22 +132,22 @@ pub struct XdpOptions {
     /// Groups that are steered on one port each.
     pub channels: Vec<SteeredChannel>,
     pub udp_ports: Vec<u16>,
-    /// Address of the engine's own UDP socket. Datagrams to it are steered; with `::`, `0.0.0.0` or loopback those to all of the
-    /// host's addresses, but for addresses where another socket has the port.
+    /// Address of the engine's UDP socket. Datagrams sent to it are steered. If it is `::`, `0.0.0.0` or loopback, all
+    /// of the host's addresses are steered, except those on which another socket has bound the port.
     pub udp_address: IpAddr,
-    /// The networks that may send to each port. Every sender may send to a port that is not in it, unless another port has a list.
+    /// The allowed networks for each port. Unlisted ports are open to all senders only if no port has an allow list.
     pub senders: Vec<PortSenders>,
-    /// How fast each address may send, to all ports together.
+    /// Rate limit for each source address, across all ports.
     pub source_rate: SourceRate,
-    /// Place of the first queue's pool among the engine's `Frames`; the others follow.
+    /// Index of the first queue's pool in the engine's `Frames`. The other pools follow consecutively.
     pub first_pool_index: u8,
-    /// Another object than the built-in one, usually from [`OBJECT_VARIABLE`].
+    /// An object file to use instead of the built-in one, usually from [`OBJECT_VARIABLE`].
     pub object: Option<PathBuf>,
 }
 
 impl XdpOptions {
-    /// The defaults for an interface and a port. Ring and frame counts are those that were fastest on veth: 4096
-    /// frames of 2048 bytes stay in the cache, and rings from 512 to 2048 made no difference.
+    /// Returns the default options for an interface and a port. The ring and frame counts were the fastest on veth:
+    /// 4096 frames of 2048 bytes stay in the cache, and ring sizes from 512 to 2048 made no difference.
     pub fn new(interface: &str, udp_port: u16) -> Self {
         Self {
             interface: interface.to_owned(),
@@ -172,7 +172,7 @@ impl XdpOptions {
         }
     }
 
-    /// Memory of one queue's frames.
+    /// Returns the size of one queue's UMEM, in bytes.
     pub const fn umem_bytes(&self) -> usize {
         self.frames as usize * self.frame_bytes as usize
     }

@@ -1,10 +1,11 @@
-//! Which of the host's addresses the engine may steer the datagrams of.
+//! Determines which of the host's addresses the engine may steer.
 //!
-//! - **Thread**: control. **In**: the host's addresses. **Out**: those that the engine listens to, and no other socket.
 //!
-//! The kernel gives a datagram to the socket that is bound to its address, before one that is bound to all. Steered datagrams
-//! never get there, so addresses where another socket has the engine's port are left to the kernel. It announces no such
-//! sockets: it is asked now and then.
+//! - **Thread**: control. **In**: the host's addresses. **Out**: the addresses on which only the engine listens.
+//!
+//! The kernel prefers a socket bound to a specific address over a wildcard socket. Steering would bypass that rule, so
+//! addresses on which another socket has bound the engine's port are left to the kernel. The kernel sends no
+//! notifications about sockets, so this module polls.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,50 +17,51 @@ use super::netlink::{self, Message, Request};
 
 const LOG_TARGET: &str = "eventstream::nic::other_sockets";
 
-/// How long a service that has just started may miss datagrams. An answer takes the kernel less than a millisecond.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// Polling interval, which bounds how long a newly started service may miss datagrams. A query takes less than a
+/// millisecond.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// `SOCK_DIAG_BY_FAMILY` of linux/sock_diag.h.
+/// `SOCK_DIAG_BY_FAMILY` from linux/sock_diag.h.
 const SOCKETS_OF_FAMILY: u16 = 20;
-/// Where `struct inet_diag_msg` has the local port and address.
+/// Positions of the local port and address in `struct inet_diag_msg`.
 const PORT_AT: usize = 4;
 const ADDRESS_AT: usize = 8;
 
-/// The engine's own address, and what others have of its ports.
+/// Tracks other sockets that are bound to the engine's UDP ports.
 pub(super) struct OtherSockets {
     listen: IpAddr,
     ports: Vec<u16>,
-    next_look: Option<Instant>,
-    /// What UDP sockets are bound to on the ports, the engine's own among them.
+    next_check: Option<Instant>,
+    /// Addresses of all UDP sockets on these ports, including the engine's own.
     bound: BTreeSet<IpAddr>,
-    /// Host addresses that were left to others at the last look.
+    /// Host addresses that were excluded from steering at the last check.
     left: BTreeSet<IpAddr>,
     is_refused: bool,
 }
 
 impl OtherSockets {
-    /// `listen` is the address of the engine's own socket.
+    /// Creates a tracker. `listen` is the address of the engine's own socket.
     pub fn new(listen: IpAddr, ports: &[u16]) -> Self {
         let (bound, left) = (BTreeSet::new(), BTreeSet::new());
-        Self { listen: listen.to_canonical(), ports: ports.to_vec(), next_look: None, bound, left, is_refused: false }
+        Self { listen: listen.to_canonical(), ports: ports.to_vec(), next_check: None, bound, left, is_refused: false }
     }
 
-    /// Has the next look be at these ports.
+    /// Replaces the ports, and forces a new check.
     pub fn set_ports(&mut self, ports: &[u16]) {
-        (self.ports, self.next_look) = (ports.to_vec(), None);
+        (self.ports, self.next_check) = (ports.to_vec(), None);
     }
 
-    /// Those of the host's addresses whose datagrams are the engine's.
+    /// Returns the host addresses whose datagrams belong to the engine.
     pub fn ours(&mut self, host: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
-        let is_due = self.next_look.is_none_or(|due| due <= Instant::now());
+        let is_due = self.next_check.is_none_or(|due| due <= Instant::now());
         if is_due && !is_specific(self.listen) {
-            self.next_look = Some(Instant::now() + LOOK_INTERVAL);
-            self.look(host);
+            self.next_check = Some(Instant::now() + CHECK_INTERVAL);
+            self.refresh(host);
         }
         host.iter().copied().filter(|address| is_ours(self.listen, &self.bound, *address)).collect()
     }
 
-    fn look(&mut self, host: &BTreeSet<IpAddr>) {
+    fn refresh(&mut self, host: &BTreeSet<IpAddr>) {
         let found: io::Result<Vec<_>> = self.ports.iter().map(|port| bound_addresses(*port)).collect();
         match found {
             Ok(found) => self.bound = found.into_iter().flatten().collect(),
@@ -68,7 +70,7 @@ impl OtherSockets {
                 let error = describe(&error);
                 tracing::warn!(
                     target: LOG_TARGET, %error,
-                    "cannot list UDP sockets: other services on the engine's UDP port lose their datagrams"
+                    "cannot list UDP sockets: other services on the engine's UDP port will lose their datagrams"
                 );
             }
             Err(_) => {}
@@ -79,14 +81,14 @@ impl OtherSockets {
             let ports = &self.ports;
             tracing::info!(
                 target: LOG_TARGET, addresses = ?left, ?ports,
-                "addresses left to the kernel: other sockets have the UDP port there"
+                "addresses left to the kernel because other sockets have bound the UDP port on them"
             );
             self.left = left;
         }
     }
 }
 
-/// Whether the engine's socket is bound to one address that others can send to.
+/// Returns whether `listen` is a specific address, rather than a wildcard or loopback.
 fn is_specific(listen: IpAddr) -> bool {
     !listen.is_unspecified() && !listen.is_loopback()
 }
@@ -95,28 +97,29 @@ fn is_ours(listen: IpAddr, bound: &BTreeSet<IpAddr>, address: IpAddr) -> bool {
     if is_specific(listen) {
         return address == listen;
     }
-    // 0.0.0.0 is all of IPv4, `::` everything. From loopback nothing could be steered: there it says nothing about steering.
+    // 0.0.0.0 covers all of IPv4, and `::` covers both families. Loopback cannot be steered, so it does not restrict
+    // steering.
     let is_listened_to = listen != Ipv4Addr::UNSPECIFIED || address.is_ipv4();
     is_listened_to && !is_bound_by_others(listen, bound, address)
 }
 
 fn is_bound_by_others(listen: IpAddr, bound: &BTreeSet<IpAddr>, address: IpAddr) -> bool {
     let all: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    // The engine's own socket is the one for all addresses, unless it is on loopback.
+    // A wildcard socket is the engine's own, unless the engine listens on loopback.
     bound.contains(&address) || (listen.is_loopback() && bound.contains(&all))
 }
 
-/// What UDP sockets are bound to on a port.
+/// Returns the addresses of all UDP sockets bound to `port`.
 fn bound_addresses(port: u16) -> io::Result<BTreeSet<IpAddr>> {
     let mut found = BTreeSet::new();
     for family in [libc::AF_INET, libc::AF_INET6] {
         let request = Request::new(SOCKETS_OF_FAMILY, libc::NLM_F_DUMP).udp_sockets(family as u8, port);
-        netlink::ask_of_sockets(request, |message| found.extend(read(&message, port)))?;
+        netlink::query_sockets(request, |message| found.extend(read(&message, port)))?;
     }
     Ok(found)
 }
 
-/// The address of a socket on the port, from `struct inet_diag_msg`.
+/// Parses the local address from a `struct inet_diag_msg`, if the socket is bound to `port`.
 fn read(message: &Message<'_>, port: u16) -> Option<IpAddr> {
     let body = message.body;
     if message.kind != SOCKETS_OF_FAMILY || body.get(PORT_AT..)?.first_chunk()? != &port.to_be_bytes() {
@@ -125,7 +128,7 @@ fn read(message: &Message<'_>, port: u16) -> Option<IpAddr> {
     let address: &[u8; 16] = body.get(ADDRESS_AT..)?.first_chunk()?;
     match i32::from(*body.first()?) {
         libc::AF_INET => address.first_chunk::<4>().map(|v4| IpAddr::from(*v4)),
-        // A socket of this family may be bound to a mapped IPv4 address.
+        // An IPv6 socket may be bound to an IPv4-mapped address.
         libc::AF_INET6 => Some(IpAddr::from(*address).to_canonical()),
         _ => None,
     }
@@ -142,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_ours_where_our_socket_is_the_one_that_gets_its_datagrams() {
+    fn only_addresses_delivered_to_our_socket_are_steered() {
         let host = ["198.18.0.1", "198.18.0.5", "fd00::1"];
         let cases: &[(&str, &[&str], &[&str])] = &[
             ("::", &["::"], &host),
@@ -160,7 +163,7 @@ mod tests {
             let listen = listen.parse::<IpAddr>().unwrap().to_canonical();
             let bound = addresses(bound);
             let ours: BTreeSet<_> = addresses(&host).into_iter().filter(|a| is_ours(listen, &bound, *a)).collect();
-            assert_eq!(ours, addresses(expected), "{listen} beside {bound:?}");
+            assert_eq!(ours, addresses(expected), "listening on {listen} with sockets on {bound:?}");
         }
     }
 
@@ -174,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_of_both_families_on_an_ipv4_address_has_that_address() {
+    fn ipv4_mapped_socket_addresses_are_canonicalized() {
         let body = |family: i32| {
             let mapped = "::ffff:198.18.0.5".parse::<Ipv6Addr>().unwrap().octets();
             [&[family as u8, 7, 0, 0][..], &8082_u16.to_be_bytes(), &[0; 2], &mapped].concat()

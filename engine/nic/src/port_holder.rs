@@ -1,25 +1,25 @@
-//! Which process has a port that cannot be bound.
+//! Finds the process that is using a port, to explain a failed bind.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-/// The protocol whose ports are meant.
+/// The transport protocol of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortKind {
     Udp,
     Tcp,
 }
 
-/// Column of the local address in `/proc/net/udp` and `/proc/net/tcp`, and that of the socket's inode.
+/// Columns of the local address and the socket's inode in `/proc/net/udp` and `/proc/net/tcp`.
 const ADDRESS: usize = 1;
 const INODE: usize = 9;
 
-/// Names the process that keeps an address from being bound, for the end of a message; or says how it can be found.
+/// Returns text for an error message that names the process using an address, or explains how to find it.
 pub fn port_holder(kind: PortKind, wanted: SocketAddr) -> String {
     holder_of(kind, wanted).unwrap_or_else(|| unnamed(kind, wanted.port()))
 }
 
-/// The same before anybody has tried to bind the address. `None`: it is free.
+/// Like [`port_holder`], but for checking an address before binding it. Returns `None` if the address is free.
 pub fn holder_of(kind: PortKind, wanted: SocketAddr) -> Option<String> {
     let tables = match kind {
         PortKind::Udp => ["udp", "udp6"],
@@ -33,7 +33,7 @@ pub fn holder_of(kind: PortKind, wanted: SocketAddr) -> Option<String> {
         );
     }
     let port = wanted.port();
-    let named = || process_with(&links).map(|process| format!("{process} has port {port}"));
+    let named = || process_with(&links).map(|process| format!("{process} is using port {port}"));
     (!links.is_empty()).then(|| named().unwrap_or_else(|| unnamed(kind, port)))
 }
 
@@ -42,21 +42,21 @@ fn unnamed(kind: PortKind, port: u16) -> String {
         PortKind::Udp => "-lunp",
         PortKind::Tcp => "-ltnp",
     };
-    format!("another process has port {port}; `ss {option} sport = :{port}` as root names it")
+    format!("another process is using port {port}; run `ss {option} sport = :{port}` as root to identify it")
 }
 
-/// The inode of a socket whose address and the wanted one exclude each other.
+/// Returns the inode of the socket in this line, if its address conflicts with `wanted`.
 fn conflicting(line: &str, wanted: SocketAddr) -> Option<&str> {
     let mut columns = line.split_ascii_whitespace();
     let (address, port) = columns.nth(ADDRESS)?.split_once(':')?;
     let (address, port) = (parse_address(address)?, u16::from_str_radix(port, 16).ok()?);
     let excludes = address.is_unspecified() || wanted.ip().is_unspecified() || address == wanted.ip().to_canonical();
-    // A connection that waits for its end has no inode, and keeps nobody away.
+    // A connection in TIME_WAIT has no inode, and does not prevent a bind.
     let inode = (port == wanted.port() && excludes).then(|| columns.nth(INODE - ADDRESS - 1)).flatten();
     inode.filter(|inode| *inode != "0")
 }
 
-/// Words of four bytes, each written as a number of this machine's byte order.
+/// Parses an address from /proc/net, which prints each 32-bit word as hex in native byte order.
 fn parse_address(text: &str) -> Option<IpAddr> {
     let word = |at: usize| Some(u32::from_str_radix(text.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
     if text.len() == 8 {
@@ -67,7 +67,7 @@ fn parse_address(text: &str) -> Option<IpAddr> {
     Some(IpAddr::from(Ipv6Addr::from(bytes)).to_canonical())
 }
 
-/// The first process that has one of these open. Only those of this user can be looked into, by root all.
+/// Returns the first process that has one of these sockets open. Only root can inspect other users' processes.
 fn process_with(links: &[String]) -> Option<String> {
     let is_process =
         |entry: &fs::DirEntry| entry.file_name().to_string_lossy().bytes().all(|byte| byte.is_ascii_digit());
@@ -88,8 +88,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_process_that_has_the_port_is_named() {
-        let own = format!("(process {}) has port ", std::process::id());
+    fn the_process_using_the_port_is_named() {
+        let own = format!("(process {}) is using port ", std::process::id());
         let any = |port| SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port);
         // No socket is bound to port 0.
         let nobody = port_holder(PortKind::Udp, any(0));

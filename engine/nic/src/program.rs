@@ -1,11 +1,12 @@
-//! The steering program of one interface: loaded, its maps filled, attached, switched, read, detached.
+//! Manages the steering program of one interface: loads, configures, attaches and detaches it, and reads its counters.
 //!
-//! - **Thread**: control. **In**: ports, addresses, sockets, the switch. **Out**: per-queue counters.
-//! - **Invariant**: a map entry exists before the program that reads it is attached, and the program is detached before
-//!   a socket it steers into is closed.
 //!
-//! Where the kernel has XDP links nothing of ours outlives the process; what a killed run leaves behind on others is
-//! recognised at the next start and taken away ([`clear_way`]).
+//! - **Thread**: control. **In**: ports, addresses, sockets and the steering mode. **Out**: per-queue counters.
+//! - **Invariant**: the maps are populated before the program is attached, and the program is detached before any of
+//!   its sockets is closed.
+//!
+//! On kernels with XDP links, the program never outlives the process. On older kernels, [`detach_stale_programs`] removes the
+//! program of a killed engine at the next startup.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -28,27 +29,27 @@ use super::load::{Loaded, load, steer};
 use super::options::PortSenders;
 use super::options::{ChecksumPolicy, SteeredChannel, XdpOptions};
 use super::other_sockets::OtherSockets;
-use super::rights;
+use super::privileges;
 use super::senders::{RefusedSources, SenderMap, SourceRefusal};
 
 const LOG_TARGET: &str = "eventstream::nic::program";
 
-/// What the kernel keeps of each frame for itself (linux/bpf.h).
+/// Headroom that the kernel reserves in each frame, in bytes (linux/bpf.h).
 const XDP_PACKET_HEADROOM: u32 = 256;
 
-/// What the program does with packets that are the engine's.
+/// The action that the program takes for the engine's packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Switch {
     Steer,
-    /// Drops and counts them; for PAUSED and DRAINING.
+    /// Drops and counts the packets. Used in the PAUSED and DRAINING states.
     Refuse,
 }
 
-/// What the program did with the packets of one queue.
+/// The steering program's packet counters for one queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueVerdicts {
     pub runs: u64,
-    /// By [`Verdict`].
+    /// Packet counts, indexed by [`Verdict`].
     pub verdicts: [u64; Verdict::COUNT],
 }
 
@@ -69,12 +70,12 @@ impl QueueVerdicts {
         self.count(Verdict::Filtered)
     }
 
-    /// From networks that may not send.
+    /// Returns the number of packets dropped because their source network is not allowed.
     pub fn source_refused(&self) -> u64 {
         self.count(Verdict::SourceRefused)
     }
 
-    /// From senders above their rate.
+    /// Returns the number of packets dropped by the per-source rate limit.
     pub fn source_over_rate(&self) -> u64 {
         self.count(Verdict::SourceOverRate)
     }
@@ -84,9 +85,9 @@ impl QueueVerdicts {
     }
 }
 
-/// The program and its maps.
+/// The loaded steering program and its maps.
 pub struct SteerProgram {
-    // Goes first, then the program, then the maps.
+    // Drop order matters: first the attachment, then the program, then the maps.
     attachment: Option<Attachment>,
     ebpf: Ebpf,
     without_stamps: Option<String>,
@@ -95,12 +96,12 @@ pub struct SteerProgram {
     senders: SenderMap,
     refused_sources: RefusedSources,
     has_rate: bool,
-    /// The number that the lists of networks had last.
+    /// The latest version number of the network lists.
     lists: u32,
-    /// By the last `admit`.
+    /// The senders passed to the last `admit`.
     admitted: Vec<PortSenders>,
     others: OtherSockets,
-    /// The last change that found no room in a map, so that it is said once.
+    /// Number of addresses that did not fit in the last update, so that the warning is not repeated.
     without_room: usize,
     config: Array<MapData, [u32; 4]>,
     sockets: XskMap<MapData>,
@@ -110,10 +111,10 @@ pub struct SteerProgram {
 }
 
 impl SteerProgram {
-    /// Loads the program and fills the maps that do not depend on sockets. The reason on failure is for the operator.
+    /// Loads the program and fills the maps that do not depend on sockets. The error message is meant for the operator.
     pub fn load(options: &XdpOptions, verify_checksum: bool) -> Result<Self, String> {
         let Loaded { mut ebpf, without_stamps } = load(options.object.as_deref(), options.source_rate)
-            .map_err(|refusal| rights::explain(refusal, rights::PROGRAM))?;
+            .map_err(|refusal| privileges::explain(refusal, privileges::PROGRAM))?;
         let mut take = |name: &'static str| ebpf.take_map(name).ok_or(format!("steering object has no map {name}"));
         let text = |error: aya::maps::MapError| format!("steering map: {}", describe(&error));
         let ports = Bitmap::new(take(maps::PORTS)?).map_err(text)?;
@@ -138,7 +139,8 @@ impl SteerProgram {
             let (interface, address) = (&options.interface, options.udp_address);
             tracing::info!(
                 target: LOG_TARGET, %interface, %address,
-                "the UDP address is the kernel socket's alone: datagrams to all others are steered"
+                "the loopback UDP address only applies to the kernel socket: datagrams to all other addresses are \
+                 steered"
             );
         }
         let mut program = Self {
@@ -167,7 +169,7 @@ impl SteerProgram {
         Ok(program)
     }
 
-    /// Makes these the ports whose datagrams are steered.
+    /// Replaces the ports whose datagrams are steered.
     pub(super) fn set_ports(&mut self, ports: &[u16]) -> Result<(), String> {
         let bits = ports.iter().copied().map(maps::port_bit);
         self.ports.replace(bits).map_err(|error| format!("port map: {}", describe(&error)))?;
@@ -175,15 +177,15 @@ impl SteerProgram {
         Ok(())
     }
 
-    /// Lets these senders send besides those of before, which it returns.
+    /// Allows these senders in addition to the previous ones, and returns the previous list.
     pub(super) fn admit(&mut self, senders: &[PortSenders]) -> Result<Vec<PortSenders>, String> {
         let has_lists = self.senders.begin(senders)?;
-        // Switched on once all ports have their entries, and off before these go.
-        self.renew_lists(has_lists)?;
+        // Enable the check only after all ports have entries, and disable it before they are removed.
+        self.bump_list_version(has_lists)?;
         Ok(std::mem::replace(&mut self.admitted, senders.to_vec()))
     }
 
-    /// Some of the senders whose packets the program has dropped since the last call.
+    /// Returns a sample of the senders whose packets the program has dropped since the last call.
     pub fn refused_sources(&mut self) -> Vec<(SourceRefusal, IpAddr)> {
         if self.settings.check_networks == 0 && !self.has_rate {
             return Vec::new();
@@ -191,20 +193,21 @@ impl SteerProgram {
         self.refused_sources.take()
     }
 
-    /// Refuses senders that were admitted before the last [`admit`](Self::admit) and not by it.
+    /// Removes the senders that the last [`admit`](Self::admit) did not include.
     pub(super) fn refuse_others(&mut self) -> Result<(), String> {
         self.senders.finish()?;
-        self.renew_lists(self.settings.check_networks != 0)
+        self.bump_list_version(self.settings.check_networks != 0)
     }
 
-    /// Gives the lists another number, after each change: what the program remembers of senders ends with it.
-    fn renew_lists(&mut self, has_lists: bool) -> Result<(), String> {
+    /// Increments the version of the network lists, which invalidates the program's cached results. Call this after
+    /// each change.
+    fn bump_list_version(&mut self, has_lists: bool) -> Result<(), String> {
         self.lists = self.lists.wrapping_add(1).max(1);
         self.settings.check_networks = if has_lists { self.lists } else { 0 };
         self.write_settings()
     }
 
-    /// Makes these the multicast groups that are steered, from the next look at the host's addresses on.
+    /// Replaces the steered multicast groups. Takes effect at the next address update.
     pub(super) fn set_groups(&mut self, groups: &[IpAddr]) {
         self.host.set_groups(groups);
     }
@@ -223,37 +226,37 @@ impl SteerProgram {
     /// Steers a queue's packets into a socket, once the program is attached.
     pub(super) fn set_socket(&mut self, queue: u32, socket: BorrowedFd<'_>) -> Result<(), String> {
         if queue as usize >= maps::QUEUE_COUNT {
-            return Err(format!("the program knows {} queues", maps::QUEUE_COUNT));
+            return Err(format!("the steering program supports at most {} queues", maps::QUEUE_COUNT));
         }
         self.sockets.set(queue, socket.as_raw_fd(), 0).map_err(|error| format!("socket map: {}", describe(&error)))
     }
 
-    /// Leaves a queue's packets to the kernel; when this returns, none is steered any more.
+    /// Stops steering a queue's packets, and waits until none are in flight.
     pub(super) fn clear_socket(&mut self, queue: u32) {
-        // Fails where the queue has none.
+        // This fails if the queue has no socket.
         if self.sockets.unset(queue).is_ok() {
             self.wait_for_runs();
         }
     }
 
-    /// Attaches the program to an interface. The reason on failure is for the operator.
+    /// Attaches the program to an interface. The error message is meant for the operator.
     pub(super) fn attach(&mut self, interface_index: u32, hook: Hook) -> Result<(), String> {
         let program = steer(&mut self.ebpf)?.fd().map_err(|error| format!("steering program: {}", describe(&error)))?;
         let attachment = Attachment::new(program.as_fd(), interface_index, hook)
             .map_err(|refusal| format!("attach {}: {refusal}", hook_name(hook)))
-            .map_err(|refusal| rights::explain(refusal, rights::PROGRAM))?;
+            .map_err(|refusal| privileges::explain(refusal, privileges::PROGRAM))?;
         self.attachment = Some(attachment);
         Ok(())
     }
 
-    /// Detaches it: when this returns, no packet is steered any more. Also happens, without waiting, on drop.
+    /// Detaches the program, and waits until no packets are in flight. Dropping also detaches it, but does not wait.
     pub fn detach(&mut self) {
         if self.attachment.take().is_some() {
             self.wait_for_runs();
         }
     }
 
-    /// What keeps the program attached, where the kernel has links.
+    /// Returns the BPF link that keeps the program attached, if the kernel supports XDP links.
     pub fn link(&self) -> Option<BorrowedFd<'_>> {
         self.attachment.as_ref()?.link()
     }
@@ -262,12 +265,12 @@ impl SteerProgram {
         self.attachment.is_some()
     }
 
-    /// Why packets carry no latency stamps; none if they do.
+    /// Returns the reason why receive timestamps are unavailable, or `None` if they are enabled.
     pub fn without_stamps(&self) -> Option<&str> {
         self.without_stamps.as_deref()
     }
 
-    /// Steers or refuses from the next packet on.
+    /// Sets whether the engine's packets are steered or dropped, starting with the next packet.
     pub fn set_switch(&mut self, switch: Switch) -> Result<(), String> {
         self.settings.mode = match switch {
             Switch::Steer => MODE_STEER,
@@ -282,22 +285,24 @@ impl SteerProgram {
         self.config.set(0, words, 0).map_err(|error| format!("steering switch: {}", describe(&error)))
     }
 
-    /// Waits until every run of the program that began before has ended and its packets are in the rx rings.
+    /// Waits until all current runs of the program have finished and their packets are in the rx rings.
     ///
-    /// The program runs with softirqs off, which is an RCU read-side section up to the flush of its redirects, and the
-    /// global barrier waits for all of those. Takes some milliseconds; the control thread's to call, after the switch.
+    /// The program runs with softirqs disabled, which is an RCU read-side section that lasts until its redirects are
+    /// flushed. A global `membarrier` waits for all such sections. This takes a few milliseconds, so call it on the
+    /// control thread, after changing the mode.
     pub fn wait_for_runs(&self) {
         if rustix::thread::membarrier(rustix::thread::MembarrierCommand::Global).is_err() {
-            // Refused with nohz_full: then a time no NAPI pass comes near.
+            // The barrier is unavailable with nohz_full. Sleep for much longer than any NAPI poll instead.
             std::thread::sleep(std::time::Duration::from_millis(20));
         }
     }
 
-    /// Brings the maps up to date with the host, and logs what that changed: its addresses and where other sockets have the
-    /// engine's port, its MAC addresses, its VLANs. Cheap when nothing has changed, so that it can be called often: nobody says
-    /// when a socket is bound.
+    /// Updates the maps with the host's IP addresses, MAC addresses and VLANs, excluding addresses on which another
+    /// socket uses the engine's port, and logs the changes.
+    ///
+    /// Call this often, because the kernel does not report new sockets. It is cheap if nothing has changed.
     pub fn follow(&mut self, watch: &NetWatch) -> Result<(), String> {
-        let links = self.host.set_links(watch.reached())?;
+        let links = self.host.set_links(watch.local_links())?;
         let addresses = self.host.set_addresses(&self.others.ours(&watch.addresses()))?;
         let sources = self.host.set_local_sources(&watch.local_sources())?;
         let without_room = links.without_room + addresses.without_room + sources.without_room;
@@ -306,29 +311,29 @@ impl SteerProgram {
                 target: LOG_TARGET,
                 ?addresses,
                 ?links,
-                "the XDP program has no room for all addresses: the kernel serves the others"
+                "the XDP program cannot hold all addresses; the kernel socket receives the rest"
             );
         }
         self.without_room = without_room;
         let has_changed = |change: AddressChange| change.added + change.removed > 0;
         if self.is_attached() && (has_changed(addresses) || has_changed(links)) {
-            tracing::info!(target: LOG_TARGET, ?addresses, ?links, "the XDP program follows the host's addresses");
+            tracing::info!(target: LOG_TARGET, ?addresses, ?links, "updated the XDP program with the host's addresses");
         }
         Ok(())
     }
 
-    /// Makes `own` and the multicast groups the addresses that are steered.
+    /// Sets the steered addresses to `own` plus the multicast groups.
     pub fn set_addresses(&mut self, own: &BTreeSet<IpAddr>) -> Result<AddressChange, String> {
         self.host.set_addresses(own)
     }
 
-    /// What became of a queue's packets so far. Verdicts are read before runs, so live there may be more runs than
-    /// verdicts, never fewer.
+    /// Returns a queue's cumulative packet counters. Verdicts are read before runs, so under traffic the runs may
+    /// exceed the verdicts, but never the reverse.
     pub fn verdicts(&self, queue: u32) -> Result<QueueVerdicts, String> {
         let failed = |error| format!("steering counters: {}", describe(&error));
         let row = maps::row(queue);
         let mut found = QueueVerdicts::default();
-        // Objects of earlier versions know fewer verdicts; their rows are shorter.
+        // Object files from earlier versions have fewer verdicts, so their rows are shorter.
         let known = self.verdicts.len() as usize / maps::ROW_COUNT;
         for verdict in Verdict::ALL.into_iter().take(known) {
             let index = row * known as u32 + verdict as u32;
@@ -353,7 +358,7 @@ impl SteerProgram {
         Ok(total)
     }
 
-    /// The kernel's number of the program.
+    /// Returns the kernel's ID for the program.
     pub fn id(&mut self) -> Option<u32> {
         steer(&mut self.ebpf).ok()?.info().ok().map(|info| info.id())
     }
@@ -367,34 +372,35 @@ fn hook_name(hook: Hook) -> &'static str {
     }
 }
 
-/// An attached program of ours, and its name for messages. Anybody else's is an error that names it.
-fn ours(interface: &Interface, attached: &Attached) -> Result<(ProgramInfo, String), String> {
+/// Returns the details of an attached steering program, and a description for messages. Fails if the program belongs to
+/// other software.
+fn inspect_own_program(interface: &Interface, attached: &Attached) -> Result<(ProgramInfo, String), String> {
     let id = attached.program_id;
     let info = loaded_programs()
         .find_map(|info| info.ok().filter(|info| info.id() == id))
-        .ok_or_else(|| format!("{} has XDP program {id}, which cannot be looked at", interface.name))?;
+        .ok_or_else(|| format!("{} has XDP program {id}, which cannot be inspected", interface.name))?;
     let name = info.name_as_str().unwrap_or_default().to_owned();
     let named = format!("XDP program {name:?} (id {id}, {})", hook_name(attached.hook));
     if name != maps::STEER_PROGRAM || !has_our_maps(&info) {
-        return Err(format!("{} has somebody else's {named}: left alone", interface.name));
+        return Err(format!("{} already has a third-party {named}, which was left attached", interface.name));
     }
     Ok((info, named))
 }
 
-/// Somebody else's XDP program, which keeps ours from the interface.
+/// Returns a description of any third-party XDP program that prevents attaching the steering program.
 pub fn program_in_the_way(interface: &Interface) -> Option<String> {
-    interface.attached.iter().find_map(|attached| ours(interface, attached).err())
+    interface.attached.iter().find_map(|attached| inspect_own_program(interface, attached).err())
 }
 
-/// Takes away a program that a killed run of ours left on the interface. Anybody else's is named and left alone.
-/// Returns what was taken away.
-pub(super) fn clear_way(interface: &Interface) -> Result<Vec<u32>, String> {
+/// Detaches any steering program that a killed engine left on the interface, and returns the removed IDs. Fails if a
+/// third-party program is attached.
+pub(super) fn detach_stale_programs(interface: &Interface) -> Result<Vec<u32>, String> {
     let mut removed = Vec::new();
     for attached in &interface.attached {
-        let (info, named) = ours(interface, attached)?;
+        let (info, named) = inspect_own_program(interface, attached)?;
         let fd = info.fd().map_err(|error| format!("{named}: {}", describe(&error)))?;
         detach_over_netlink(interface.index, attached.hook, fd.as_fd()).map_err(|error| {
-            // A link cannot be taken away over netlink; links end with their process, so that one is alive.
+            // Netlink cannot detach a BPF link. Links close with their process, so the owner is still running.
             if error.raw_os_error() == Some(libc::EBUSY) {
                 format!("{}: {named} belongs to an engine that is running", interface.name)
             } else {
@@ -406,7 +412,7 @@ pub(super) fn clear_way(interface: &Interface) -> Result<Vec<u32>, String> {
     Ok(removed)
 }
 
-/// Other people may call a program `steer`; nobody else's has these maps.
+/// Returns whether a program has the steering program's maps. Its name, `steer`, is not enough to identify it.
 fn has_our_maps(info: &ProgramInfo) -> bool {
     let ids = info.map_ids().ok().flatten().unwrap_or_default();
     let names: BTreeSet<String> =

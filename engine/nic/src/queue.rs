@@ -1,11 +1,12 @@
-//! A queue's rings and its frame pool together: refilling, receiving, waking the kernel.
+//! Connects a queue's rings to its frame pool: refills the fill ring, receives packets and wakes the kernel.
 //!
-//! - **Thread**: the ingest agent's. **In**: free slots of the pool, descriptors of the rx ring. **Out**: slots with a
+//!
+//! - **Thread**: the ingest agent's. **In**: free slots of the pool, and rx descriptors. **Out**: slots that hold a
 //!   packet.
-//! - **Overload**: with no free slot the fill ring runs dry; the kernel drops and counts, and the owner must come back
-//!   soon ([`XskQueue::is_starving`]), because slots are released without a descriptor becoming readable.
-//! - **Invariant**: a slot is in the kernel's hands from [`fill`](XskQueue::fill) until a descriptor names it, and a
-//!   descriptor is believed only as far as the pool knows the kernel has that slot and the packet lies inside it.
+//! - **Overload**: if no slot is free, the fill ring runs empty and the kernel drops packets. The caller must then poll
+//!   again soon ([`XskQueue::is_starving`]), because no file descriptor signals the release of a slot.
+//! - **Invariant**: the kernel owns a slot from [`fill`](XskQueue::fill) until a descriptor returns it. A descriptor is
+//!   accepted only if the kernel owns its slot and the packet lies within that slot.
 
 mod ahead;
 
@@ -19,41 +20,43 @@ use super::renewal::Renewal;
 use super::rings::{Descriptor, Rings, XskStatistics};
 use eventstream_core::memory::{FramePool, Slot};
 
-/// Packets taken at once: full ones are then no more than the first-level cache holds, and agents that share the core get
-/// their turn within microseconds. With 64 the median from rx to handler was twice as long, and the rate no higher.
+/// Maximum number of packets received at once. A burst of full-size packets fits in the L1 cache, and other agents on
+/// the core run again within microseconds. With 64, the median latency from rx to handler doubled and throughput did
+/// not improve.
 pub const BURST: usize = 32;
-/// The fill ring is topped up by no less than this at a time, so that its shared producer index is not written for
-/// every packet. A ring that lacks fewer frames than this counts as full.
+/// Minimum number of frames per refill, to avoid writing the shared producer index for every packet. A ring with fewer
+/// free entries counts as full.
 const FILL_BURST: usize = 32;
 
-/// Slots that stay in the pool where payloads are copied: for two bursts of datagrams that each need one.
+/// Number of slots reserved for copying payloads: enough for two bursts of datagrams.
 const KEPT_FOR_COPIES: usize = 2 * BURST;
 
 /// A packet in a slot.
 #[derive(Debug)]
 pub struct Received {
     pub slot: Slot,
-    /// Position of its first byte in the slot.
+    /// Position of the packet's first byte in the slot.
     pub offset: usize,
     pub length: usize,
 }
 
-/// Packets received and not yet handed on.
+/// Packets that have been received but not yet processed.
 pub type Batch = VecDeque<Received>;
 
-/// What one look at the rx ring brought.
+/// The result of one poll of the rx ring.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Receipt {
     /// Packets added to the batch.
     pub packets: usize,
-    /// Packets in more than one frame. Sockets are not bound for them; their frames went back.
+    /// Number of packets that spanned several frames. The socket does not support them, so their frames were returned
+    /// to the pool.
     pub in_pieces: usize,
-    /// Descriptors that name no slot of the kernel's, or a place outside it.
+    /// Number of descriptors that referred to a slot not owned by the kernel, or to a range outside their slot.
     pub invalid: usize,
 }
 
 impl Receipt {
-    /// Nothing came.
+    /// Returns whether the rx ring was empty.
     pub const fn is_empty(&self) -> bool {
         self.packets + self.in_pieces + self.invalid == 0
     }
@@ -63,30 +66,30 @@ impl Receipt {
 pub struct XskQueue<R> {
     rings: R,
     renewal: Arc<Renewal<R>>,
-    /// What earlier sockets of the queue had counted.
+    /// Accumulated statistics of the queue's previous sockets.
     retired: XskStatistics,
-    /// The rx ring was empty when last looked at.
-    is_dry: bool,
-    /// Control's current offer has been seen.
-    knows_offer: bool,
+    /// Whether the rx ring was empty at the last poll.
+    is_rx_empty: bool,
+    /// Whether the agent has noticed the control thread's current offer of new rings.
+    has_seen_offer: bool,
     region_address: usize,
-    /// The descriptor before was the beginning of a packet that goes on.
+    /// Whether the previous descriptor was part of a packet that continues in the next one.
     in_packet: bool,
-    /// The fill ring has room and the pool had no slot for it.
+    /// Whether the fill ring has free entries that the pool could not fill.
     lacks_frames: bool,
-    /// Free slots that are not for the kernel.
+    /// Number of free slots that are withheld from the kernel.
     kept: usize,
 }
 
 impl<R: Rings> XskQueue<R> {
-    /// `pool` must be over the region these rings' frames are of; [`open`](super::open::open) makes both together.
+    /// Creates a queue. `pool` must manage the UMEM of `rings`. [`open`](super::open::open) creates matching pairs.
     pub fn new(rings: R, pool: &FramePool) -> Self {
         Self {
             rings,
             renewal: Arc::default(),
             retired: XskStatistics::default(),
-            is_dry: false,
-            knows_offer: false,
+            is_rx_empty: false,
+            has_seen_offer: false,
             region_address: pool.region_address(),
             in_packet: false,
             lacks_frames: true,
@@ -94,56 +97,58 @@ impl<R: Rings> XskQueue<R> {
         }
     }
 
-    /// Leaves some slots in the pool: an agent that copies lines out of a datagram needs them, also when the kernel has all others.
+    /// Reserves some slots in the pool, so that the agent can copy lines out of a datagram even if the kernel owns all
+    /// other slots.
     pub fn keep_for_copies(&mut self, pool: &FramePool) {
         self.kept = KEPT_FOR_COPIES.min(pool.slots() / 8);
     }
 
-    /// For control: the way to give this queue other rings.
+    /// Returns the handle through which the control thread replaces this queue's rings.
     pub(super) fn renewal(&self) -> Arc<Renewal<R>> {
         self.renewal.clone()
     }
 
-    /// Tells control that the agent turns, and goes on with the rings that control has for it, once what was received through the
-    /// old ones is taken in. Returns whether the socket is another one now.
+    /// Records a heartbeat, and switches to any new rings from the control thread once the old rx ring is empty.
+    /// Returns whether the socket was replaced.
     pub fn renew(&mut self, pool: &mut FramePool) -> bool {
         self.renewal.count_round();
         if !self.renewal.is_offered() {
             return false;
         }
-        // Only a look that began after the offer proves that the old ring is read to its end.
-        if !std::mem::replace(&mut self.knows_offer, true) {
-            self.is_dry = false;
+        // The old ring is known to be empty only after a poll that started after the offer.
+        if !std::mem::replace(&mut self.has_seen_offer, true) {
+            self.is_rx_empty = false;
         }
-        if !self.is_dry {
+        if !self.is_rx_empty {
             return false;
         }
         let renewal = self.renewal.clone();
         let mut is_new = false;
         renewal.take(|rings| {
-            // A socket that control has closed still tells what it had counted.
+            // A closed socket still reports its final statistics.
             self.retired = self.statistics().unwrap_or(self.retired);
             self.rings = rings;
             pool.leave_kernel();
-            (self.in_packet, self.knows_offer) = (false, false);
+            (self.in_packet, self.has_seen_offer) = (false, false);
             self.fill(pool);
             is_new = true;
         });
         is_new
     }
 
-    /// An empty batch that never grows on the data path.
+    /// Returns an empty batch with enough capacity to avoid allocating on the data path.
     pub fn batch() -> Batch {
         VecDeque::with_capacity(BURST)
     }
 
-    /// Tops up the fill ring with free slots; returns how many.
+    /// Refills the fill ring with free slots, and returns their number.
     ///
     /// # Panics
-    /// When `pool` is another queue's.
+    ///
+    /// Panics if `pool` belongs to another queue.
     #[inline]
     pub fn fill(&mut self, pool: &mut FramePool) -> usize {
-        assert!(pool.region_address() == self.region_address, "pool {} is another queue's", pool.index());
+        assert!(pool.region_address() == self.region_address, "pool {} belongs to another queue", pool.index());
         let mut filled = 0;
         loop {
             if (self.rings.fill_room(FILL_BURST as u32) as usize) < FILL_BURST {
@@ -159,8 +164,8 @@ impl<R: Rings> XskQueue<R> {
                 slots[count] = pool.into_kernel(slot);
                 count += 1;
             }
-            // SAFETY: the pool is over this queue's region (asserted above) and has just marked these slots as the
-            // kernel's; it marks none again before `from_kernel` has taken it back.
+            // SAFETY: the pool manages this queue's region (asserted above) and has just marked these slots as owned by
+            // the kernel. It does not hand them out again until `from_kernel` reclaims them.
             if count > 0 && !unsafe { self.rings.fill(&slots[..count]) } {
                 Self::take_back(pool, &slots[..count]);
                 return filled;
@@ -187,14 +192,14 @@ impl<R: Rings> XskQueue<R> {
     #[inline]
     pub fn receive(&mut self, pool: &mut FramePool, batch: &mut Batch) -> Receipt {
         let count = self.rings.receive(BURST);
-        self.is_dry = count == 0;
-        if self.is_dry {
+        self.is_rx_empty = count == 0;
+        if self.is_rx_empty {
             self.prefetch_next(pool);
         }
         let mut receipt = Receipt::default();
         for index in 0..count {
             let descriptor = self.rings.descriptor(index);
-            let Some(received) = Self::believed(pool, &descriptor) else {
+            let Some(received) = Self::validate(pool, &descriptor) else {
                 receipt.invalid += 1;
                 self.in_packet = descriptor.continues;
                 continue;
@@ -212,9 +217,9 @@ impl<R: Rings> XskQueue<R> {
         receipt
     }
 
-    /// The packet a descriptor names, if it can be one.
+    /// Validates a descriptor and returns its packet.
     #[inline]
-    fn believed(pool: &mut FramePool, descriptor: &Descriptor) -> Option<Received> {
+    fn validate(pool: &mut FramePool, descriptor: &Descriptor) -> Option<Received> {
         let slot = pool.from_kernel(descriptor.address)?;
         let slot_bytes = pool.slot_bytes() as u64;
         let offset = descriptor.address % slot_bytes;
@@ -225,30 +230,31 @@ impl<R: Rings> XskQueue<R> {
         Some(Received { slot, offset: offset as usize, length: descriptor.length as usize })
     }
 
-    /// Wakes the kernel if it asks for that; returns whether it did. Where it never asks this costs one load.
+    /// Wakes the kernel if it requested a wakeup, and returns whether it did. Otherwise this costs a single load.
     #[inline]
     pub fn wake_if_asked(&mut self) -> bool {
         let asked = self.rings.needs_wakeup();
         if asked {
-            // The only errors are those of a device that is down or gone, which the control thread hears of by itself.
+            // This fails only if the device is down or gone, which the control thread detects separately.
             let _ = self.rings.wake();
         }
         asked
     }
 
-    /// Frames are missing in the fill ring and can only come from others: look again without waiting for packets.
+    /// Returns whether the fill ring is short of frames that other threads must release. If so, poll again without
+    /// waiting for packets.
     #[inline]
     pub fn lacks_frames(&self) -> bool {
         self.lacks_frames
     }
 
-    /// The kernel has less than an eighth of the frames: packets are about to be dropped.
+    /// Returns whether the kernel has less than an eighth of the frames, so that packet drops are imminent.
     #[inline]
     pub fn is_starving(&self, pool: &FramePool) -> bool {
         self.lacks_frames && pool.kernel() < pool.slots() / 8
     }
 
-    /// Of all sockets that the queue has had.
+    /// Returns the combined statistics of the queue's current and previous sockets.
     pub fn statistics(&self) -> io::Result<XskStatistics> {
         Ok(self.retired + self.rings.statistics()?)
     }
@@ -313,9 +319,9 @@ mod tests {
     #[test]
     fn a_refused_refill_returns_its_slots() {
         let (mut queue, rings, mut pool) = queue(64, 64);
-        struct Lying(FakeRings);
-        // A ring that claims room it has not.
-        impl Rings for Lying {
+        struct RejectingRings(FakeRings);
+        // A ring that reports free entries but rejects every refill.
+        impl Rings for RejectingRings {
             fn fill_room(&mut self, _wanted: u32) -> u32 {
                 64
             }
@@ -341,14 +347,14 @@ mod tests {
                 None
             }
         }
-        let mut lying = XskQueue::new(Lying(rings), &pool);
-        assert_eq!(lying.fill(&mut pool), 0);
+        let mut rejecting = XskQueue::new(RejectingRings(rings), &pool);
+        assert_eq!(rejecting.fill(&mut pool), 0);
         assert_eq!(pool.free(), 64);
         assert_eq!(queue.fill(&mut pool), 64);
     }
 
     #[test]
-    fn descriptors_are_believed_only_so_far() {
+    fn invalid_descriptors_are_rejected() {
         let (mut queue, rings, mut pool) = queue(64, 32);
         queue.fill(&mut pool);
         let slot = *rings.kernel.lock().unwrap().fill.front().unwrap();
@@ -358,7 +364,7 @@ mod tests {
         name(&rings, 64 * SLOT as u64, 60, false);
         name(&rings, u64::from(not_given) * SLOT as u64, 60, false);
         name(&rings, start + 256, SLOT as u64 - 255, false); // one byte beyond its slot
-        name(&rings, start + 256, 60, false); // named twice
+        name(&rings, start + 256, 60, false); // duplicate descriptor
         let mut batch = XskQueue::<FakeRings>::batch();
         let receipt = queue.receive(&mut pool, &mut batch);
         assert_eq!(receipt, Receipt { packets: 0, in_pieces: 0, invalid: 5 });
@@ -372,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_in_pieces_is_one_packet_and_costs_no_frame() {
+    fn a_multi_frame_packet_counts_once_and_leaks_no_frames() {
         let (mut queue, rings, mut pool) = queue(64, 32);
         queue.fill(&mut pool);
         let slots: Vec<u32> = rings.kernel.lock().unwrap().fill.iter().copied().collect();
@@ -388,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_is_woken_only_when_it_asks() {
+    fn the_kernel_is_woken_only_on_request() {
         let (mut queue, rings, mut pool) = queue(64, 64);
         queue.fill(&mut pool);
         assert!(!queue.wake_if_asked());
@@ -399,13 +405,13 @@ mod tests {
     }
 
     #[test]
-    fn other_rings_are_taken_once_the_old_ones_are_read_to_their_end() {
+    fn rings_are_replaced_after_the_old_ones_are_drained() {
         let (mut queue, old, mut pool) = queue(64, 64);
         queue.fill(&mut pool);
         old.kernel.lock().unwrap().statistics.rx_dropped = 5;
         let mut batch = XskQueue::<FakeRings>::batch();
         assert!(queue.receive(&mut pool, &mut batch).is_empty());
-        // Steered just before control closed the socket: the look above was too early to see it.
+        // This packet was steered just before the socket was closed, after the poll above.
         old.deliver(SLOT as u64, 256, 60).unwrap();
         let new = FakeRings::new(64);
         new.kernel.lock().unwrap().statistics.rx_dropped = 2;
@@ -413,10 +419,10 @@ mod tests {
         renewal.offer(new.clone());
         assert!(!queue.renew(&mut pool));
         assert_eq!(queue.receive(&mut pool, &mut batch).packets, 1);
-        assert!(!queue.renew(&mut pool), "there may be more");
+        assert!(!queue.renew(&mut pool), "the old ring may hold more packets");
         assert!(queue.receive(&mut pool, &mut batch).is_empty());
         assert!(queue.renew(&mut pool) && !renewal.is_offered());
-        // Control attaches the program as soon as it sees that: all but the slot that is still read are the kernel's.
+        // The control thread attaches the program right away, so the kernel must own every slot except the one in use.
         assert_eq!((new.kernel.lock().unwrap().fill.len(), pool.kernel()), (63, 63));
         assert_eq!(queue.statistics().unwrap().rx_dropped, 7);
         assert_eq!(renewal.rounds(), 3);
@@ -425,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "another queue's")]
+    #[should_panic(expected = "belongs to another queue")]
     fn a_pool_over_other_memory_is_refused() {
         let (mut queue, _rings, _pool) = queue(64, 64);
         let spec = PoolSpec { slot_bytes: SLOT, reliable: false };

@@ -1,16 +1,18 @@
-//! How a queue's agent gets rings in place of those that control has closed.
+//! Passes replacement rings to a queue's agent after the control thread has closed the old ones.
 //!
-//! - **Threads**: control [offers](Renewal::offer) rings; the agent takes them in its housekeeping, never on the data path.
-//! - **Invariant**: rings that were offered are taken once, or replaced by newer ones before.
+//!
+//! - **Threads**: the control thread [offers](Renewal::offer) rings. The agent takes them during housekeeping, never on
+//!   the data path.
+//! - **Invariant**: offered rings are taken at most once. A newer offer replaces one that is still pending.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-/// Between control and the agent of one queue.
+/// State shared between the control thread and the agent of one queue.
 pub struct Renewal<R> {
     offered: Mutex<Option<R>>,
     is_offered: AtomicBool,
-    /// The agent's rounds of housekeeping: it is stuck if they stand still.
+    /// Heartbeat: the number of times the agent has run its housekeeping. If it stops increasing, the agent is stuck.
     rounds: AtomicU64,
 }
 
@@ -21,44 +23,44 @@ impl<R> Default for Renewal<R> {
 }
 
 impl<R> Renewal<R> {
-    /// Control: gives the agent rings to go on with. Those offered before and not taken are closed.
+    /// Offers new rings to the agent, closing any that it has not taken yet. Called by the control thread.
     pub fn offer(&self, rings: R) {
         *self.offered.lock().unwrap_or_else(PoisonError::into_inner) = Some(rings);
         // Release: pairs with the agent's Acquire in `is_offered`.
         self.is_offered.store(true, Ordering::Release);
     }
 
-    /// Control: takes an offer back.
+    /// Withdraws a pending offer. Called by the control thread.
     pub fn withdraw(&self) {
         let mut offered = self.offered.lock().unwrap_or_else(PoisonError::into_inner);
         self.is_offered.store(false, Ordering::Release);
         *offered = None;
     }
 
-    /// Whether rings wait for the agent. Once they do not, their fill ring is full.
+    /// Returns whether an offer is pending. Once the agent has taken the rings, their fill ring is full.
     pub fn is_offered(&self) -> bool {
-        // Acquire: pairs with the Release in `offer`, and in `settled` for control.
+        // Acquire: pairs with the Release in `offer` for the agent, and in `take` for the control thread.
         self.is_offered.load(Ordering::Acquire)
     }
 
-    /// How often the agent has done its housekeeping.
+    /// Returns the number of times the agent has run its housekeeping.
     pub fn rounds(&self) -> u64 {
         self.rounds.load(Ordering::Relaxed)
     }
 
-    /// Agent: another round of housekeeping.
+    /// Records a heartbeat. Called by the agent.
     pub(super) fn count_round(&self) {
-        // Relaxed, and no read-modify-write: the agent is the only writer, and the figure orders nothing.
+        // A Relaxed load and store suffice: the agent is the only writer, and the count synchronizes nothing.
         self.rounds.store(self.rounds.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
-    /// Agent: takes what is offered and has `serve` put it to use before control is told.
+    /// Passes any offered rings to `serve`, and then marks the offer as taken. Called by the agent.
     pub(super) fn take(&self, serve: impl FnOnce(R)) {
-        // Control holds the lock for moments, when it offers something newer.
+        // The control thread holds the lock briefly while it makes a newer offer.
         let Ok(mut offered) = self.offered.try_lock() else { return };
         if let Some(rings) = offered.take() {
             serve(rings);
-            // Release: the fill ring is full when control sees this.
+            // Release: the fill ring is full by the time the control thread sees this store.
             self.is_offered.store(false, Ordering::Release);
         }
     }

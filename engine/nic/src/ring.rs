@@ -1,10 +1,11 @@
-//! One ring that a process shares with the kernel: the mapping, its two indices, and its entries.
+//! A ring shared with the kernel: its memory mapping, its two indices and its entries.
 //!
-//! - **Threads**: one agent works with a ring; the control thread may [`freeze`](Mapping::freeze) it at any time.
-//! - **Invariant**: an entry's place is its index cut to the ring's size, so whatever the kernel writes into an index, every access
-//!   stays within the mapping.
 //!
-//! The kernel produces and we consume, or the other way round. Indices only grow, and wrap at 2^32.
+//! - **Threads**: one agent uses the ring. The control thread may [`freeze`](Mapping::freeze) it at any time.
+//! - **Invariant**: indices are masked to the ring size, so every access stays within the mapping, whatever value the
+//!   kernel writes.
+//!
+//! One side produces and the other consumes. Indices only increase, and wrap at 2^32.
 
 use std::io;
 use std::marker::PhantomData;
@@ -16,13 +17,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use rustix::mm::{MapFlags, MremapFlags, ProtFlags, mmap, mmap_anonymous, mremap_fixed, munmap};
 use rustix::net::xdp::{XdpRingFlags, XdpRingOffset};
 
-/// The memory of a ring, for as long as anybody uses it.
+/// The memory mapping of a ring. It is unmapped on drop.
 pub(super) struct Mapping {
     base: NonNull<u8>,
     bytes: usize,
 }
 
-// SAFETY: an address range. All that is read and written in it goes through atomics or the one agent that owns the ring.
+// SAFETY: this is only an address range. It is accessed through atomics, or by the single agent that owns the ring.
 unsafe impl Send for Mapping {}
 // SAFETY: as above.
 unsafe impl Sync for Mapping {}
@@ -30,32 +31,33 @@ unsafe impl Sync for Mapping {}
 impl Mapping {
     fn new(socket: BorrowedFd<'_>, page_offset: u64, bytes: usize) -> io::Result<Self> {
         let (protection, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED | MapFlags::POPULATE);
-        // SAFETY: a new mapping at a place of the kernel's choice touches no existing memory.
+        // SAFETY: the kernel chooses the address, so the new mapping cannot overlap existing memory.
         let base = unsafe { mmap(std::ptr::null_mut(), bytes, protection, flags, socket, page_offset) }?;
         let base = NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mmap returned null"))?;
         Ok(Self { base, bytes })
     }
 
-    /// Replaces the kernel's ring with a private copy at the same place. The agent reads to the end what the kernel had produced;
-    /// nothing more comes, and the mapping no longer keeps the socket open.
+    /// Replaces the kernel's ring with a private copy at the same address. The agent can still read the entries already
+    /// produced, but no new ones arrive, and the mapping no longer keeps the socket open.
     ///
-    /// The agent may write its own index meanwhile. If the copy misses that, the index is old, which only the kernel would care for.
+    /// The copy may miss a concurrent update of the agent's index. That is harmless, because only the kernel reads that
+    /// index.
     pub fn freeze(&self) -> io::Result<()> {
         let (protection, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE);
         // SAFETY: as in `new`.
         let copy = unsafe { mmap_anonymous(std::ptr::null_mut(), self.bytes, protection, flags) }?;
         for at in (0..self.bytes).step_by(size_of::<u32>()) {
-            // SAFETY: within this mapping, whose size is a multiple of the step.
+            // SAFETY: the offset is within this mapping, whose size is a multiple of the step.
             let from = unsafe { self.base.as_ptr().add(at) }.cast::<AtomicU32>();
-            // SAFETY: within the copy, which has the same size.
+            // SAFETY: the offset is within the copy, which has the same size.
             let to = unsafe { copy.cast::<u8>().add(at) }.cast::<u32>();
-            // SAFETY: mapped, aligned, and only ever accessed as integers that the kernel writes as well.
+            // SAFETY: the word is mapped and aligned, and both sides only access it as an integer.
             let word = unsafe { &*from }.load(Ordering::Relaxed);
-            // SAFETY: mapped, aligned, and nobody else knows the copy yet.
+            // SAFETY: the word is mapped and aligned, and the copy is not shared yet.
             unsafe { to.write(word) };
         }
-        // SAFETY: swaps the pages behind our own mapping for others with the same content; to whoever reads there it is as if the
-        // kernel had stopped writing.
+        // SAFETY: this replaces the pages of our own mapping with identical ones. To a concurrent reader, the kernel
+        // merely appears to stop writing.
         unsafe { mremap_fixed(copy, self.bytes, self.bytes, MremapFlags::MAYMOVE, self.base.as_ptr().cast()) }?;
         Ok(())
     }
@@ -63,15 +65,15 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: mapped by `new` with this length; rings hold the mapping for as long as they live.
+        // SAFETY: `new` mapped this range, and each ring keeps its mapping alive, so no users remain.
         let _ = unsafe { munmap(self.base.as_ptr().cast(), self.bytes) };
     }
 }
 
-/// The rings' entries: what the kernel reads or writes as plain integers.
+/// Marker for ring entry types, which consist of plain integers that the kernel reads or writes.
 pub(super) trait Entry: Copy {}
 
-/// An address in the UMEM: an entry of the fill ring.
+/// A fill ring entry is an address in the UMEM.
 impl Entry for u64 {}
 
 /// `struct xdp_desc`: an entry of the rx ring.
@@ -98,21 +100,22 @@ pub(super) struct Ring<T> {
     _entry: PhantomData<T>,
 }
 
-// SAFETY: the pointers are into the mapping, which the ring keeps; one agent at a time owns the ring.
+// SAFETY: the pointers point into the mapping, which the ring keeps alive. Only one agent owns the ring at a time.
 unsafe impl<T: Entry> Send for Ring<T> {}
 
 impl<T: Entry> Ring<T> {
-    /// Maps a ring of `size` entries, a power of two, that the socket has been told to make.
+    /// Maps a ring that has been configured on the socket. `size` is the number of entries, and must be a power of two.
     pub fn map(socket: BorrowedFd<'_>, page_offset: u64, at: &XdpRingOffset, size: u32) -> io::Result<Self> {
-        assert!(size.is_power_of_two(), "ring of {size} entries");
+        assert!(size.is_power_of_two(), "ring size {size} is not a power of two");
         let bytes = at.desc as usize + size as usize * size_of::<T>();
-        let places = [at.producer, at.consumer, at.flags.unwrap_or(0)];
-        if places.iter().any(|place| *place as usize + size_of::<u32>() > bytes) {
-            return Err(io::Error::other("the kernel puts a ring's indices outside the ring"));
+        let offsets = [at.producer, at.consumer, at.flags.unwrap_or(0)];
+        if offsets.iter().any(|place| *place as usize + size_of::<u32>() > bytes) {
+            return Err(io::Error::other("the kernel reported ring index offsets outside the ring"));
         }
         let mapping = Arc::new(Mapping::new(socket, page_offset, bytes)?);
         let place = |offset: u64| {
-            // SAFETY: checked above, or the entries' offset, behind which the mapping has room for all of them.
+            // SAFETY: the offset was either checked above, or is the start of the entries, which the mapping was sized
+            // to hold.
             unsafe { mapping.base.add(offset as usize) }
         };
         let (producer, consumer) = (place(at.producer).cast(), place(at.consumer).cast());
@@ -120,7 +123,7 @@ impl<T: Entry> Ring<T> {
         Ok(Self { mapping, producer, consumer, flags, entries, mask: size - 1, _entry: PhantomData })
     }
 
-    /// The same ring for another thread to look at its indices.
+    /// Returns a second handle to the ring, so that another thread can read its indices.
     pub fn view(&self) -> Self {
         Self { mapping: self.mapping.clone(), ..*self }
     }
@@ -135,7 +138,7 @@ impl<T: Entry> Ring<T> {
 
     #[inline]
     pub fn producer(&self) -> &AtomicU32 {
-        // SAFETY: in the mapping, aligned by the kernel, accessed by both sides as one 32-bit integer.
+        // SAFETY: the index is in the mapping, the kernel aligned it, and both sides access it as one 32-bit integer.
         unsafe { self.producer.as_ref() }
     }
 
@@ -145,34 +148,35 @@ impl<T: Entry> Ring<T> {
         unsafe { self.consumer.as_ref() }
     }
 
-    /// Whether the kernel sleeps until it is woken. Kernels before 5.4 have no flags and never sleep.
+    /// Returns whether the kernel needs a wakeup to continue. Kernels before 5.4 have no ring flags and never need one.
     #[inline]
     pub fn needs_wakeup(&self) -> bool {
         let Some(flags) = &self.flags else { return false };
         // SAFETY: as above.
         let flags = unsafe { flags.as_ref() };
-        // Relaxed: a hint. One that is missed is seen in the next round.
+        // Relaxed: the flag is only a hint, and a missed update is seen on the next cycle.
         flags.load(Ordering::Relaxed) & XdpRingFlags::XDP_RING_NEED_WAKEUP.bits() != 0
     }
 
     #[inline]
     fn entry(&self, index: u32) -> NonNull<T> {
-        // SAFETY: cut to the ring's size, for which the mapping has room.
+        // SAFETY: the index is masked to the ring size, and the mapping holds that many entries.
         unsafe { self.entries.add((index & self.mask) as usize) }
     }
 
-    /// The entry at an index that the other side has produced and we have not given back. At any other index it is only a hint.
+    /// Reads the entry at `index`. Unless the entry has been produced and not yet released, the result is only a hint.
     #[inline]
     pub fn read(&self, index: u32) -> T {
-        // SAFETY: in the mapping, aligned, plain integers. At another index this may read an entry that the kernel is
-        // writing: nonsense, and what an entry says is believed no further than the pool knows.
+        // SAFETY: the entry is in the mapping, aligned, and made of plain integers. A read that races with the kernel
+        // may return garbage, but callers validate entries against the pool.
         unsafe { self.entry(index).read_volatile() }
     }
 
-    /// Writes the entry at an index that is ours to produce.
+    /// Writes the entry at `index`, which must belong to the producer.
     #[inline]
     pub fn write(&self, index: u32, entry: T) {
-        // SAFETY: in the mapping and aligned; the kernel reads it only once the producer index has passed it.
+        // SAFETY: the entry is in the mapping and aligned. The kernel reads it only after the producer index has passed
+        // it.
         unsafe { self.entry(index).write_volatile(entry) };
     }
 }

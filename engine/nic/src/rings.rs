@@ -1,27 +1,27 @@
-//! A queue's two rings as the rest of the engine sees them: real ones over AF_XDP, and fakes for tests.
+//! The interface to a queue's fill and rx rings, implemented by AF_XDP sockets and by a fake for tests.
 
 use std::io;
 use std::os::fd::BorrowedFd;
 
-/// What the kernel says of a packet. Input: nothing in it is believed unchecked.
+/// The kernel's description of a received packet. It is untrusted input and must be validated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Descriptor {
     /// Position of the packet's first byte in the region.
     pub address: u64,
     pub length: u64,
-    /// The packet goes on in the next descriptor.
+    /// Whether the packet continues in the next descriptor.
     pub continues: bool,
 }
 
-/// Kernel counters of a socket; totals since it was made.
+/// The kernel's counters for a socket, cumulative since the socket was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct XskStatistics {
-    /// Packets dropped for want of a frame or because they were too long.
+    /// Packets dropped because no frame was available or because they were too long.
     pub rx_dropped: u64,
-    /// Fill ring entries the kernel refused.
+    /// Fill ring entries that the kernel rejected as invalid.
     pub rx_invalid: u64,
     pub rx_ring_full: u64,
-    /// How often the kernel wanted a frame and found none; explains losses and counts none of its own.
+    /// Number of times the kernel found the fill ring empty. This helps to explain drops, but does not count packets.
     pub fill_ring_empty: u64,
 }
 
@@ -38,34 +38,38 @@ impl std::ops::Add for XskStatistics {
     }
 }
 
-/// The rings of one queue. Endpoints are owned by one agent: `Send`, not shared.
+/// The rings of one queue. A single agent owns them, so they are `Send` but not `Sync`.
 pub trait Rings: Send {
-    /// Room in the fill ring. May answer from a cache as long as that says at least `wanted`.
+    /// Returns the number of free entries in the fill ring. May return a cached value if that is at least `wanted`.
     fn fill_room(&mut self, wanted: u32) -> u32;
 
-    /// Gives the kernel the slots at these places: all of them or, without room, none.
+    /// Adds the slots with these indices to the fill ring. If they do not all fit, adds none and returns `false`.
     ///
     /// # Safety
-    /// The kernel will write to the slots at any time until it names them in the rx ring: each must be one that the pool
-    /// over this queue's region has marked as the kernel's, and that the kernel has not been given since.
+    ///
+    /// The kernel may write to each slot until it returns it in the rx ring. The pool for this queue's region must have
+    /// marked each slot as owned by the kernel, and the slot must not have been submitted since then.
     unsafe fn fill(&mut self, slots: &[u32]) -> bool;
 
-    /// The kernel wants to be woken before it goes on receiving.
+    /// Returns whether the kernel needs a wakeup to continue receiving.
     fn needs_wakeup(&self) -> bool;
 
-    /// Wakes the kernel; a system call.
+    /// Wakes up the kernel. This makes a system call.
     fn wake(&mut self) -> io::Result<()>;
 
-    /// Takes up to `limit` descriptors off the rx ring, to be read with [`descriptor`](Self::descriptor) until the
-    /// next call.
+    /// Takes up to `limit` descriptors from the rx ring and returns their number. They can be read with
+    /// [`descriptor`](Self::descriptor) until the next call.
     fn receive(&mut self, limit: usize) -> usize;
 
+    /// Returns a descriptor from the last `receive`.
+    ///
     /// # Panics
-    /// When `index` is beyond what `receive` answered.
+    ///
+    /// Panics if `index` is not less than the count that `receive` returned.
     fn descriptor(&self, index: usize) -> Descriptor;
 
-    /// The descriptor that comes `index` behind those of the last [`receive`](Self::receive), if it is known to be there. It stays
-    /// in the ring.
+    /// Peeks at the descriptor `index` positions after the last [`receive`](Self::receive) batch, if it is known to be
+    /// available.
     fn waiting(&self, _index: usize) -> Option<Descriptor> {
         None
     }
@@ -75,18 +79,18 @@ pub trait Rings: Send {
         true
     }
 
-    /// Two guesses at the position of the next packet, while the rx ring is empty.
+    /// Returns two guesses at the address of the next packet, for prefetching while the rx ring is empty.
     fn likely_next(&self) -> Option<[u64; 2]> {
         None
     }
 
     fn statistics(&self) -> io::Result<XskStatistics>;
 
-    /// Readable when the rx ring is not empty.
+    /// Returns a file descriptor that is readable when the rx ring is not empty.
     fn file(&self) -> Option<BorrowedFd<'_>>;
 }
 
-/// Rings whose kernel is the test.
+/// In-memory rings, for tests that play the role of the kernel.
 #[cfg(any(test, feature = "fakes"))]
 pub mod fake {
     use std::collections::VecDeque;
@@ -100,12 +104,12 @@ pub mod fake {
         pub fill_capacity: usize,
         pub rx: VecDeque<Descriptor>,
         pub needs_wakeup: bool,
-        /// Which of `fill`, `receive` and `wake` were called, in order.
+        /// The calls to `fill`, `receive` and `wake`, in order.
         pub calls: Vec<&'static str>,
         pub statistics: XskStatistics,
     }
 
-    /// The test keeps one clone as the kernel's side.
+    /// Fake rings. A test keeps a clone to act as the kernel.
     #[derive(Clone, Default)]
     pub struct FakeRings {
         pub kernel: Arc<Mutex<Kernel>>,
@@ -118,7 +122,7 @@ pub mod fake {
             Self { kernel: Arc::new(Mutex::new(kernel)), taken: Vec::new() }
         }
 
-        /// Receives a packet as the kernel does: takes a frame off the fill ring and names it in the rx ring.
+        /// Simulates the arrival of a packet: takes a frame from the fill ring and adds its descriptor to the rx ring.
         pub fn deliver(&self, slot_bytes: u64, offset: u64, length: u64) -> Option<u32> {
             let mut kernel = self.kernel.lock().unwrap();
             let slot = kernel.fill.pop_front()?;

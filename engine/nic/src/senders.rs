@@ -1,7 +1,9 @@
-//! The map that tells the steering program which networks may send to a port.
+//! Maintains the steering program's map of the source networks that are allowed on each port.
 //!
-//! - **Thread**: control. **In**: the lists of all steered ports. **Invariant**: while a change is made, a sender that may send before
-//!   and after it is never refused: what is new is added first, and what is old removed last.
+//!
+//! - **Thread**: control. **In**: the allow lists of all steered ports.
+//! - **Invariant**: a sender that is allowed both before and after an update is never rejected during it, because new
+//!   entries are added before old ones are removed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,7 +18,7 @@ use eventstream_steer::senders::{NetworkKey, PORT_BITS, network_key};
 use super::error::describe;
 use super::options::PortSenders;
 
-/// Bits that stand before an IPv4 address where the maps have it as an IPv6 one.
+/// Length of the prefix of an IPv4-mapped IPv6 address, in bits.
 const V4_MAPPED_BITS: u32 = 96;
 const ADMITTED: u32 = 1;
 const REFUSED: u32 = 0;
@@ -24,17 +26,17 @@ const REFUSED: u32 = 0;
 /// Why a sender's datagrams are dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SourceRefusal {
-    /// Its network may not send to the port.
+    /// The sender's network is not allowed on the port.
     Network,
-    /// It sends faster than it may.
+    /// The sender exceeded its rate limit.
     Rate,
 }
 
-/// By prefix length and key.
+/// Map values, keyed by prefix length and key.
 type Entries = BTreeMap<(u32, NetworkKey), u32>;
 
 pub(super) struct SenderMap {
-    /// None in objects of earlier versions, which refuse nobody.
+    /// `None` for object files from earlier versions, which allow all senders.
     map: Option<LpmTrie<MapData, NetworkKey, u32>>,
     installed: Entries,
     wanted: Entries,
@@ -46,14 +48,19 @@ impl SenderMap {
         Ok(Self { map, installed: Entries::new(), wanted: Entries::new() })
     }
 
-    /// Admits these senders besides those of before, until [`finish`](Self::finish). Returns whether senders have to be looked up.
+    /// Allows these senders in addition to the previous ones, until [`finish`](Self::finish) is called. Returns whether
+    /// the program must check senders.
     pub fn begin(&mut self, senders: &[PortSenders]) -> Result<bool, String> {
-        // Where everybody may send everywhere the program does not look.
+        // If every port is open to all senders, the program skips the lookup.
         let has_lists = senders.iter().any(|port| port.networks.is_some());
         let wanted: Entries = if has_lists { senders.iter().flat_map(entries).collect() } else { Entries::new() };
         let Some(map) = &mut self.map else {
-            let missing =
-                || format!("steering object has no map {}, which networks that may send need", maps::NETWORKS);
+            let missing = || {
+                format!(
+                    "steering object has no map {}, which is required to restrict senders by network",
+                    maps::NETWORKS
+                )
+            };
             return if has_lists { Err(missing()) } else { Ok(false) };
         };
         for (entry, value) in &wanted {
@@ -66,7 +73,7 @@ impl SenderMap {
         Ok(has_lists)
     }
 
-    /// Refuses senders that the last beginning has not named.
+    /// Removes the entries that the last call to `begin` did not include.
     pub fn finish(&mut self) -> Result<(), String> {
         let Some(map) = &mut self.map else { return Ok(()) };
         let gone: Vec<_> = self.installed.keys().filter(|entry| !self.wanted.contains_key(entry)).copied().collect();
@@ -78,9 +85,9 @@ impl SenderMap {
     }
 }
 
-/// The senders that the program has refused last.
+/// The source addresses that the program rejected most recently.
 pub(super) struct RefusedSources {
-    /// None in objects of earlier versions.
+    /// `None` for object files from earlier versions.
     map: Option<PerCpuArray<MapData, AddressKey>>,
 }
 
@@ -90,20 +97,20 @@ impl RefusedSources {
         Ok(Self { map: map.map_err(|error| failed(&error))? })
     }
 
-    /// One of each kind for each CPU, since the last call.
+    /// Returns the sources rejected since the last call: at most one per reason and CPU.
     pub fn take(&mut self) -> Vec<(SourceRefusal, IpAddr)> {
         let mut refused = Vec::new();
         let Some(map) = &mut self.map else { return refused };
-        for (place, why) in [(maps::NOT_ADMITTED, SourceRefusal::Network), (maps::OVER_RATE, SourceRefusal::Rate)] {
-            let Ok(addresses) = map.get(&place, 0) else { continue };
+        for (index, why) in [(maps::NOT_ADMITTED, SourceRefusal::Network), (maps::OVER_RATE, SourceRefusal::Rate)] {
+            let Ok(addresses) = map.get(&index, 0) else { continue };
             let before = refused.len();
             let found = addresses.iter().filter(|address| **address != [0; 16]);
             refused.extend(found.map(|address| (why, Peer { address: *address, port: 0 }.socket_address().ip())));
             if refused.len() > before
                 && let Ok(none) = PerCpuValues::try_from(vec![[0; 16]; addresses.len()])
             {
-                // What is refused meanwhile will be again.
-                let _ = map.set(place, none, 0);
+                // This may erase a concurrent update, but that sender's next packet records it again.
+                let _ = map.set(index, none, 0);
             }
         }
         refused
@@ -111,14 +118,14 @@ impl RefusedSources {
 }
 
 fn failed(error: &MapError) -> String {
-    format!("map of networks: {}", describe(error))
+    format!("map of allowed networks: {}", describe(error))
 }
 
 fn entries(PortSenders { port, networks }: &PortSenders) -> Entries {
     let entry = |address: [u8; 16], bits: u32| (PORT_BITS + bits, network_key(*port, &address));
     let Some(networks) = networks else { return Entries::from([(entry([0; 16], 0), ADMITTED)]) };
-    // A short IPv6 prefix, such as ::/0, has the IPv4 addresses in it as the maps write them: they are not meant. Where IPv4 is
-    // allowed as a whole, the second line replaces the first.
+    // A short IPv6 prefix such as ::/0 also covers the IPv4-mapped addresses, so exclude them explicitly. If all of
+    // IPv4 is allowed, that entry overwrites this one.
     let no_v4 = (entry(v4_mapped([0; 4]), V4_MAPPED_BITS), REFUSED);
     let admitted = networks.iter().map(|(address, bits)| match address {
         IpAddr::V4(v4) => entry(v4_mapped(v4.octets()), V4_MAPPED_BITS + u32::from(*bits)),
@@ -142,7 +149,7 @@ mod tests {
         assert_eq!(of(&[("::", 0), ("0.0.0.0", 0)]).get(&whole_v4), Some(&ADMITTED));
         let ten = of(&[("10.0.0.0", 8)]);
         assert_eq!(ten.get(&(PORT_BITS + 104, network_key(8082, &v4_mapped([10, 0, 0, 0])))), Some(&ADMITTED));
-        let everybody = entries(&PortSenders { port: 8082, networks: None });
-        assert_eq!(everybody, Entries::from([((PORT_BITS, network_key(8082, &[0; 16])), ADMITTED)]));
+        let open_port = entries(&PortSenders { port: 8082, networks: None });
+        assert_eq!(open_port, Entries::from([((PORT_BITS, network_key(8082, &[0; 16])), ADMITTED)]));
     }
 }

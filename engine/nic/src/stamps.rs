@@ -1,48 +1,52 @@
-//! Reading the stamps that the steering program lays before some packets: how long those waited in the rx ring.
+//! Measures how long packets waited in the rx ring, using the timestamps that the steering program writes in front of
+//! some of them.
 //!
-//! - **Thread**: the ingest agent's. **In**: the bytes before some packets. **Out**: the waiting times of those with a stamp.
-//! - **Invariant**: a stamp is believed for no packet but its own. Old ones stay in frames that packets without a stamp are
-//!   written to. What was believed is not believed again: it is no newer than the newest that was. What was passed over is
-//!   no newer than when the events of its packet arrived; a stamp of the packet that is in the frame now is.
 //!
-//! Two things escape these rules. A stamped packet that the kernel wrote to a frame and then found no room for in the rx ring:
-//! the frame goes to one of the next packets, which then seems as old as that one, by the time of at most [`STAMP_INTERVAL`]
-//! packets on a ring that was full. And a stamp that was passed over before a malformed packet, which leaves no arrival.
+//! - **Thread**: the ingest agent's. **In**: the bytes in front of sampled packets. **Out**: the wait time of each
+//!   timestamped packet.
+//! - **Invariant**: a timestamp is only accepted for its own packet, although old timestamps remain in reused frames.
+//!   One that was already accepted is no newer than the newest accepted timestamp. One that was skipped is no newer
+//!   than the arrival of the frame's previous packet. A timestamp is accepted only if it is newer than both.
 //!
-//! Stamps lie in a cache line that nothing else of a packet does, and lines are what the data path waits for most: looking
-//! before every packet cost the whole engine some 2 to 3 %. So the packets after a stamp are passed over up to the one that
-//! is due next; where no stamps come, most packets are.
+//! There are two exceptions. If the kernel writes a timestamped packet to a frame and then finds the rx ring full, it
+//! reuses the frame for a later packet. That packet's wait is overestimated by at most the time of [`STAMP_INTERVAL`]
+//! packets. A skipped timestamp can also be accepted later if its packet was malformed, because no arrival time is
+//! recorded then.
+//!
+//! A timestamp is in a different cache line from its packet, and cache misses dominate the data path: checking every
+//! packet slowed the engine by 2 to 3 %. So after finding a timestamp, the reader skips packets until the next one is
+//! due. If it finds no timestamps, it skips most packets.
 
 use eventstream_core::clock::{Clock, Nanos};
 use eventstream_steer::stamp::{STAMP_BYTES, STAMP_INTERVAL, stamped_time};
 
-/// Nothing waits so long in a ring that anybody reads: an older stamp is no stamp.
+/// Maximum age of a valid timestamp. No packet waits this long in a ring that is being read.
 const AGE_MAX_NS: Nanos = 60_000_000_000;
-/// How far the two clocks may differ between two comparisons: their error, and a millisecond's drift.
+/// Maximum difference between the engine's and the kernel's clocks: the measurement error plus a millisecond's drift.
 const CLOCK_ERROR_NS: Nanos = 2_000;
-/// Packets in a row without a stamp that say that none come: of so many one has a stamp even where several CPUs feed a queue
-/// and each counts for itself, or where half of the packets are lost.
-const LOOKS_IN_VAIN: u32 = 4 * STAMP_INTERVAL as u32;
-/// Packets to pass over then: of all, one in seventeen is looked at.
-const LONG_REST: u32 = 16 * LOOKS_IN_VAIN;
+/// Number of consecutive packets without a timestamp after which the reader backs off. This many packets normally
+/// include a timestamp, even if several CPUs feed the queue with separate counters, or half of the packets are lost.
+const MISSES_MAX: u32 = 4 * STAMP_INTERVAL as u32;
+/// Number of packets to skip when backing off, so that only one in seventeen is checked.
+const BACKOFF_PACKETS: u32 = 16 * MISSES_MAX;
 
-/// One queue's.
+/// Reads the receive timestamps of one queue.
 #[derive(Debug)]
 pub struct StampReader {
     clock: Clock,
-    /// What to add to our clock for the kernel's.
+    /// Offset from the engine's clock to the kernel's, in nanoseconds.
     to_kernel: i64,
-    /// The newest stamp believed, by the kernel's clock.
+    /// The newest accepted timestamp, on the kernel's clock.
     newest: Nanos,
-    /// Packets to pass over before the next look.
-    rest: u32,
-    /// Looks since the last stamp or rest.
-    in_vain: u32,
+    /// Number of packets to skip before the next check.
+    skip_count: u32,
+    /// Number of unsuccessful checks since the last timestamp or backoff.
+    misses: u32,
 }
 
 impl StampReader {
     pub fn new(clock: Clock) -> Self {
-        let mut reader = Self { clock, to_kernel: 0, newest: 0, rest: 0, in_vain: 0 };
+        let mut reader = Self { clock, to_kernel: 0, newest: 0, skip_count: 0, misses: 0 };
         reader.compare_clocks();
         reader
     }
@@ -52,42 +56,42 @@ impl StampReader {
         self.clock.now()
     }
 
-    /// Called about every millisecond.
+    /// Updates the offset between the two clocks. Call this about once per millisecond.
     pub fn compare_clocks(&mut self) {
         self.to_kernel = self.clock.to_kernel().unwrap_or(self.to_kernel);
     }
 
-    /// Whether the next packet is to be looked at; asked once for each.
+    /// Returns whether to check the next packet for a timestamp. Call this once per packet.
     #[inline]
     pub fn is_due(&mut self) -> bool {
-        let is_due = self.rest == 0;
-        self.rest = self.rest.saturating_sub(1);
+        let is_due = self.skip_count == 0;
+        self.skip_count = self.skip_count.saturating_sub(1);
         is_due
     }
 
-    /// Whether one of the next packets, so many and one, is to be looked at.
+    /// Returns whether a check is due within the next `packets + 1` packets.
     #[inline]
     pub fn is_due_within(&self, packets: usize) -> bool {
-        self.rest as usize <= packets
+        self.skip_count as usize <= packets
     }
 
-    /// How long the packet with this before it had been there at `now`, if it has a stamp that can be believed. What was in
-    /// its frame before had arrived at `former`.
+    /// Returns how long a packet had waited at `now`, if the bytes `before` it hold a valid timestamp. `former` is the
+    /// arrival time of the previous packet in the same frame.
     #[inline]
     pub fn waited(&mut self, before: &[u8; STAMP_BYTES], former: Nanos, now: Nanos) -> Option<Nanos> {
-        let waited = stamped_time(before).and_then(|stamped| self.believed(stamped, former, now));
+        let waited = stamped_time(before).and_then(|stamped| self.validate(stamped, former, now));
         match waited {
-            Some(_) => (self.rest, self.in_vain) = (STAMP_INTERVAL as u32 - 1, 0),
-            None if self.in_vain + 1 == LOOKS_IN_VAIN => (self.rest, self.in_vain) = (LONG_REST, 0),
-            None => self.in_vain += 1,
+            Some(_) => (self.skip_count, self.misses) = (STAMP_INTERVAL as u32 - 1, 0),
+            None if self.misses + 1 == MISSES_MAX => (self.skip_count, self.misses) = (BACKOFF_PACKETS, 0),
+            None => self.misses += 1,
         }
         waited
     }
 
-    fn believed(&mut self, stamped: Nanos, former: Nanos, now: Nanos) -> Option<Nanos> {
+    fn validate(&mut self, stamped: Nanos, former: Nanos, now: Nanos) -> Option<Nanos> {
         let [former, now] = [former, now].map(|time| time.saturating_add_signed(self.to_kernel));
         let age = now.saturating_sub(stamped);
-        // Between two packets a frame goes through the engine and back, which takes longer than the clocks' error.
+        // A frame's round trip through the engine takes longer than the clock error, so no valid timestamp is rejected.
         let is_left_over = stamped <= self.newest || stamped <= former.saturating_add(CLOCK_ERROR_NS);
         if is_left_over || stamped > now.saturating_add(CLOCK_ERROR_NS) || age > AGE_MAX_NS {
             return None;
@@ -114,25 +118,25 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_says_how_long_the_packet_has_waited() {
+    fn a_timestamp_gives_the_wait_time() {
         let mut reader = reader();
         assert_eq!(reader.waited(&[0; STAMP_BYTES], 0, NOW), None);
         assert_eq!(reader.waited(&bytes(NOW - 700), 0, NOW), Some(700));
-        assert_eq!(reader.waited(&bytes(NOW + 1), 0, NOW), Some(0), "clocks are compared to within an error");
+        assert_eq!(reader.waited(&bytes(NOW + 1), 0, NOW), Some(0), "a small clock error is tolerated");
     }
 
     #[test]
-    fn what_is_said_to_be_near_is_the_next_look() {
+    fn is_due_within_predicts_the_next_check() {
         let mut reader = reader();
-        assert!(reader.is_due_within(0), "without a stamp so far each packet is looked at");
+        assert!(reader.is_due_within(0), "every packet is checked until a timestamp is found");
         assert!(reader.waited(&bytes(NOW - 700), 0, NOW).is_some());
         let due: Vec<bool> = (0..STAMP_INTERVAL).map(|_| reader.is_due_within(2) | reader.is_due()).collect();
         assert_eq!(due.iter().filter(|due| **due).count(), 3);
-        assert!(due.ends_with(&[true; 3]), "the one to be looked at, and those two packets before it");
+        assert!(due.ends_with(&[true; 3]), "expected the due packet and the two before it");
     }
 
     #[test]
-    fn an_old_stamp_in_a_used_frame_is_not_believed_again() {
+    fn a_stale_timestamp_in_a_reused_frame_is_rejected() {
         let mut reader = reader();
         assert_eq!(reader.waited(&bytes(NOW - 700), 0, NOW), Some(700));
         assert_eq!(reader.waited(&bytes(NOW - 700), 0, NOW + 50), None);
@@ -141,19 +145,19 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_that_was_passed_over_is_not_believed_later() {
+    fn a_skipped_timestamp_is_rejected_later() {
         let mut reader = reader();
         let former = NOW - 50_000;
         assert_eq!(
             reader.waited(&bytes(former - 300), former, NOW),
             None,
-            "it had waited 300 ns and was not looked at"
+            "a skipped timestamp of the previous packet must be rejected"
         );
         assert_eq!(reader.waited(&bytes(former + CLOCK_ERROR_NS + 1), former, NOW), Some(50_000 - CLOCK_ERROR_NS - 1));
     }
 
     #[test]
-    fn a_frame_that_held_nothing_before_holds_no_stamp_back() {
+    fn a_timestamp_in_an_unused_frame_is_accepted() {
         let mut reader = reader();
         for (to_kernel, time) in [(-5, NOW - 700), (5, NOW - 600)] {
             reader.to_kernel = to_kernel;
@@ -162,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_not_believed_and_hides_nothing() {
+    fn impossible_timestamps_are_rejected_without_side_effects() {
         let mut reader = reader();
         for time in [NOW + CLOCK_ERROR_NS + 1, u64::MAX, NOW - AGE_MAX_NS - 1, 1, 0] {
             assert_eq!(reader.waited(&bytes(time), 0, NOW), None, "{time}");
@@ -171,26 +175,26 @@ mod tests {
     }
 
     #[test]
-    fn every_stamp_is_found_and_little_else_is_looked_at() {
+    fn every_timestamp_is_found_with_few_extra_checks() {
         let mut reader = reader();
-        let (mut looks, mut found) = (0, 0);
+        let (mut checks, mut found) = (0, 0);
         for packet in 0..100 * STAMP_INTERVAL {
             if reader.is_due() {
-                looks += 1;
-                // The first stamped packet is not the first that is read.
+                checks += 1;
+                // The first timestamp appears partway into the stream.
                 let before = if packet % STAMP_INTERVAL == 40 { bytes(NOW + packet) } else { [0; STAMP_BYTES] };
                 found += u64::from(reader.waited(&before, 0, NOW + packet + 500).is_some());
             }
         }
-        assert_eq!((looks, found), (40 + 100, 100));
+        assert_eq!((checks, found), (40 + 100, 100));
     }
 
     #[test]
-    fn where_stamps_end_or_never_come_few_packets_are_looked_at() {
+    fn reader_backs_off_without_timestamps() {
         let mut reader = reader();
-        let packets = 100 * u64::from(LONG_REST);
-        let looks =
+        let packets = 100 * u64::from(BACKOFF_PACKETS);
+        let checks =
             (0..packets).filter(|_| reader.is_due() && reader.waited(&[0; STAMP_BYTES], 0, NOW).is_none()).count();
-        assert!((packets / 20..packets / 16).contains(&(looks as u64)), "{looks} of {packets}");
+        assert!((packets / 20..packets / 16).contains(&(checks as u64)), "{checks} of {packets}");
     }
 }

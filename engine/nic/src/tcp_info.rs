@@ -1,14 +1,14 @@
-//! What the kernel knows of a TCP connection.
+//! Reads the kernel's `TCP_INFO` for a connection.
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Bytes of `struct tcp_info` up to the end of `tcpi_last_ack_recv`; every kernel fills in at least these.
+/// Size of `struct tcp_info` up to and including `tcpi_last_ack_recv`. Every kernel fills in at least this much.
 const INFO_BYTES: usize = 60;
 const LAST_ACK_RECV_AT: usize = 56;
 
-/// The TCP connection of a client whose bytes come over another socket, such as a client with TLS.
+/// The underlying TCP connection of a client whose data is relayed through another socket, such as a TLS client.
 #[derive(Clone)]
 pub struct TcpOrigin {
     connection: Arc<dyn AsFd + Send + Sync>,
@@ -20,7 +20,7 @@ impl TcpOrigin {
         Self { connection, certificate_names: None }
     }
 
-    /// The client has shown a certificate with these names, which was verified.
+    /// Sets the names from the client's verified certificate.
     pub fn with_certificate(self, names: Option<Arc<[String]>>) -> Self {
         Self { certificate_names: names, ..self }
     }
@@ -42,15 +42,15 @@ impl std::fmt::Debug for TcpOrigin {
     }
 }
 
-/// How long ago the last ACK came from the other side. `None`: this is no TCP socket.
+/// Returns the time since the last ACK from the peer, or `None` if the socket is not a TCP socket.
 ///
-/// A peer that is there acknowledges data and keepalive probes, so a connection with keepalive that is silent for several of its
-/// intervals has lost its peer.
+/// A live peer acknowledges data and keepalive probes. If keepalive is enabled and no ACK arrives for several
+/// intervals, the peer is gone.
 pub fn since_last_ack(socket: &impl AsFd) -> Option<Duration> {
     let mut info = [0u8; INFO_BYTES];
     let mut bytes = INFO_BYTES as libc::socklen_t;
-    // SAFETY: both pointers are to live locals, and `bytes` says how much the kernel may write to the first.
-    let answer = unsafe {
+    // SAFETY: both pointers refer to live locals, and `bytes` limits how much the kernel writes to `info`.
+    let result = unsafe {
         libc::getsockopt(
             socket.as_fd().as_raw_fd(),
             libc::IPPROTO_TCP,
@@ -60,7 +60,7 @@ pub fn since_last_ack(socket: &impl AsFd) -> Option<Duration> {
         )
     };
     let milliseconds = info[LAST_ACK_RECV_AT..].first_chunk().map(|field| u32::from_ne_bytes(*field))?;
-    (answer == 0 && bytes as usize == INFO_BYTES).then(|| Duration::from_millis(milliseconds.into()))
+    (result == 0 && bytes as usize == INFO_BYTES).then(|| Duration::from_millis(milliseconds.into()))
 }
 
 #[cfg(test)]
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ack_is_as_old_as_the_last_data_that_was_taken() {
+    fn time_since_last_ack_resets_when_data_is_acked() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (mut server, _) = listener.accept().unwrap();
@@ -81,7 +81,7 @@ mod tests {
         assert!(before >= Duration::from_millis(100), "{before:?}");
         client.write_all(b"x").unwrap();
         server.read_exact(&mut [0]).unwrap();
-        // The answer carries the ACK, which might be delayed otherwise.
+        // The reply carries the ACK, which might otherwise be delayed.
         server.write_all(b"y").unwrap();
         client.read_exact(&mut [0]).unwrap();
         assert!(since_last_ack(&client).unwrap() < before);

@@ -1,12 +1,14 @@
-//! One UDP port for several sockets, so that several threads can read it (SO_REUSEPORT).
+//! Shares a UDP port between several sockets with SO_REUSEPORT, so that several threads can read it.
 //!
-//! - **Thread**: as for [`UdpSocket`]. **Invariant**: the port is this engine's alone, and each datagram is handled once.
 //!
-//! The kernel gives a unicast datagram to one of the sockets, by the hash of its addresses, but a copy of every broadcast datagram to
-//! each. So only the first socket handles broadcasts; multicast groups have [sockets of their own](super::multicast). No socket option
-//! turns broadcasts off, and the kernel counts what a filter rejects as a buffer overflow. So the filter of the other sockets cuts the
-//! copy of a broadcast down to nothing: an empty message is a copy, counted and forgotten. An empty datagram that was sent to one of
-//! them is rejected.
+//! - **Thread**: the same as for [`UdpSocket`].
+//! - **Invariant**: no other process shares the port, and each datagram is handled once.
+//!
+//! The kernel delivers a unicast datagram to one socket, chosen by a hash of its addresses, but copies a broadcast to
+//! every socket. Only the first socket handles broadcasts, and multicast groups have [separate
+//! sockets](super::multicast). No socket option disables broadcasts, and the kernel counts datagrams that a filter
+//! rejects as buffer overflows. The other sockets therefore use a filter that truncates broadcasts to zero length, and
+//! they count and discard empty messages as copies. Their filter rejects unicast datagrams that really are empty.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -14,12 +16,12 @@ use std::os::fd::AsFd;
 use super::error::describe;
 use super::udp_socket::{UdpSocket, UdpSocketOptions, set_int, set_option};
 
-/// How much of a datagram a socket filter keeps, the header included.
+/// Socket filter return values: the number of bytes to keep, including the UDP header.
 const ALL: u32 = u32::MAX;
 const ONLY_THE_HEADER: u32 = 8;
 const NOTHING: u32 = 0;
 
-/// `PACKET_HOST` of linux/if_packet.h: sent to this host's own link address.
+/// `PACKET_HOST` from linux/if_packet.h: the packet was sent to this host's link address.
 const TO_THIS_HOST: u32 = 0;
 
 const fn step(code: u32, when_true: u8, when_false: u8, operand: u32) -> libc::sock_filter {
@@ -34,17 +36,17 @@ const fn packet_type() -> libc::sock_filter {
     step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32)
 }
 
-/// For a socket that takes everything: what it does when it refuses.
+/// Filter that rejects every datagram. Used on sockets that handle broadcasts.
 const REFUSE: [libc::sock_filter; 1] = [keep(NOTHING)];
-/// The same for one that leaves copies to the first.
-const REFUSE_BUT_COPIES: [libc::sock_filter; 4] = [
+/// Filter that rejects unicast datagrams and truncates broadcast copies. Used on all but the first socket of a port.
+const REFUSE_UNICAST: [libc::sock_filter; 4] = [
     packet_type(),
     step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 1, TO_THIS_HOST),
     keep(NOTHING),
     keep(ONLY_THE_HEADER),
 ];
-/// And when it does not.
-const LEAVE_COPIES: [libc::sock_filter; 7] = [
+/// Filter that accepts non-empty unicast datagrams and truncates broadcast copies.
+const TRUNCATE_BROADCASTS: [libc::sock_filter; 7] = [
     packet_type(),
     step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 3, TO_THIS_HOST),
     step(libc::BPF_LD | libc::BPF_W | libc::BPF_LEN, 0, 0, 0),
@@ -55,56 +57,59 @@ const LEAVE_COPIES: [libc::sock_filter; 7] = [
 ];
 
 impl UdpSocket {
-    /// Binds so many sockets to one port that no other process has. The first one gets the broadcasts.
+    /// Binds `count` sockets to a port that no other process uses. The first socket receives the broadcasts.
     pub fn bind_port(options: &UdpSocketOptions, count: usize) -> Result<Vec<Self>, String> {
-        // Shared only once it is bound: with SO_REUSEPORT from the start it would share the port with another engine.
+        // Set SO_REUSEPORT only after the first bind. Otherwise the bind would succeed on a port that another engine
+        // uses.
         let first = Self::bind(&UdpSocketOptions { reuse_port: false, ..options.clone() })?;
         let port = first.local_port();
         let mut sockets = vec![first];
         if count > 1 {
-            let failed = |error: io::Error| format!("UDP port {port}: it cannot be shared: {}", describe(&error));
+            let failed =
+                |error: io::Error| format!("cannot share UDP port {port} between sockets: {}", describe(&error));
             set_int(sockets[0].as_fd(), libc::SOL_SOCKET, libc::SO_REUSEPORT, 1).map_err(failed)?;
             let options = UdpSocketOptions { port, reuse_port: true, ..options.clone() };
             for _ in 1..count {
                 let mut socket = Self::bind(&options)?;
-                socket.leave_copies().map_err(failed)?;
+                socket.truncate_broadcasts().map_err(failed)?;
                 sockets.push(socket);
             }
         }
         Ok(sockets)
     }
 
-    fn leave_copies(&mut self) -> io::Result<()> {
+    fn truncate_broadcasts(&mut self) -> io::Result<()> {
         self.ignore_other_groups()?;
         self.leaves_copies = true;
         self.refuse(false)
     }
 
-    /// Takes the datagrams of all multicast groups that the host has joined, whichever socket holds the membership. For IPv4 a socket
-    /// of both families does not by itself.
+    /// Receives from all multicast groups that the host has joined, whichever socket holds the membership. A dual-stack
+    /// socket does not do this for IPv4 by default.
     pub fn take_joined_groups(&self) -> io::Result<()> {
         set_int(self.as_fd(), libc::SOL_IP, libc::IP_MULTICAST_ALL, 1)
     }
 
-    /// Whether an empty message is the copy of a datagram that another socket of the port has whole.
+    /// Returns whether an empty message is a truncated copy of a datagram that another socket of the port received in
+    /// full.
     #[inline]
     pub fn leaves_copies(&self) -> bool {
         self.leaves_copies
     }
 
-    /// Makes the kernel reject every datagram from now on, or none. Those already in the receive buffer stay there.
+    /// Sets whether the kernel rejects all new datagrams. Datagrams already in the receive buffer are not affected.
     pub fn refuse(&self, everything: bool) -> io::Result<()> {
         match (everything, self.leaves_copies) {
             (false, false) => set_int(self.as_fd(), libc::SOL_SOCKET, libc::SO_DETACH_FILTER, 0),
-            (false, true) => self.filter(&LEAVE_COPIES),
+            (false, true) => self.filter(&TRUNCATE_BROADCASTS),
             (true, false) => self.filter(&REFUSE),
-            (true, true) => self.filter(&REFUSE_BUT_COPIES),
+            (true, true) => self.filter(&REFUSE_UNICAST),
         }
     }
 
-    /// Replaces the filter, if there is one.
+    /// Attaches a socket filter, replacing any existing one.
     fn filter(&self, steps: &[libc::sock_filter]) -> io::Result<()> {
-        // The kernel copies the steps during the call, and writes to none.
+        // The kernel copies the instructions during the call and does not modify them.
         let filter = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_ptr().cast_mut() };
         set_option(self.as_fd(), libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &filter)
     }
@@ -129,7 +134,7 @@ mod tests {
         UdpSocket::bind_port(&options, count)
     }
 
-    /// Lengths of what each socket has received. On loopback a datagram has arrived when it is sent.
+    /// Returns the lengths of the datagrams on each socket. Loopback delivers a datagram as soon as it is sent.
     fn received(sockets: &[UdpSocket]) -> Vec<Vec<usize>> {
         let all = |socket: &UdpSocket| {
             let next = || recv(socket, &mut [0; 64][..], RecvFlags::DONTWAIT).ok().map(|(_, bytes)| bytes);
@@ -140,7 +145,7 @@ mod tests {
 
     fn send(to: IpAddr, port: u16, bytes: &[u8]) {
         for _ in 0..COUNT {
-            // From a port of its own each, so that all sockets have their share.
+            // Use a new source port each time, so that every socket gets some datagrams.
             let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
             sockopt::set_ip_multicast_if(&socket, &Ipv4Addr::LOCALHOST).unwrap();
             socket.send_to(bytes, (to, port)).unwrap();
@@ -160,12 +165,12 @@ mod tests {
         sockets[0].take_joined_groups().unwrap();
         send(group, number, b"whole");
         assert_eq!(received(&sockets), [vec![5; COUNT], vec![], vec![]]);
-        // What the others could take for a copy does not come to them.
+        // The other sockets reject empty datagrams, which they would mistake for copies.
         send(Ipv4Addr::LOCALHOST.into(), number, b"");
         let [first, others @ ..] = &received(&sockets)[..] else { panic!("three") };
         assert!(others.iter().all(Vec::is_empty) && !first.is_empty());
         let dropped: u32 = sockets.iter().map(|socket| socket.drops().unwrap()).sum();
-        assert_eq!(first.len() + dropped as usize, COUNT, "they are counted where they are rejected");
+        assert_eq!(first.len() + dropped as usize, COUNT, "rejected datagrams must be counted as drops");
     }
 
     #[test]

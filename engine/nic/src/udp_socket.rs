@@ -1,14 +1,16 @@
-//! The kernel's UDP socket: bound once, then read many datagrams a call.
+//! A kernel UDP socket that is read in batches.
 //!
-//! - **Thread**: bound by whoever opens the listeners, then owned by one ingest agent. **In**: free slots of a frame
-//!   pool. **Out**: slots with a datagram, or a run of them (`UDP_GRO`), and who sent it ([`Messages`]).
-//! - **Overload**: the receive buffer fills, and the kernel drops and counts ([`UdpSocket::drops`]).
-//! - **Invariant**: the kernel writes into a slot only while `receive` has borrowed it.
 //!
-//! How many datagrams the kernel has dropped is read by `SO_MEMINFO`. It is the same figure as `SO_RXQ_OVFL`'s, which
-//! however comes with the next datagram only: drops after the last one would never be told. What a filter rejects
-//! ([`UdpSocket::refuse`]) counts there too, and with `UDP_GRO` a dropped run of datagrams counts as one (both
-//! measured, and tested here).
+//! - **Thread**: bound by the thread that opens the listeners, then owned by one ingest agent.
+//! - **In**: free slots of a frame pool. **Out**: slots holding one datagram or several coalesced ones (`UDP_GRO`), and
+//!   their senders ([`Messages`]).
+//! - **Overload**: when the receive buffer is full, the kernel drops datagrams and counts them ([`UdpSocket::drops`]).
+//! - **Invariant**: the kernel writes to a slot only while `receive` borrows it.
+//!
+//! The drop count is read with `SO_MEMINFO`. `SO_RXQ_OVFL` reports the same value, but only along with the next
+//! datagram, so it would miss drops after the last one. The count includes datagrams rejected by a filter
+//! ([`UdpSocket::refuse`]). With `UDP_GRO`, a dropped group of coalesced datagrams counts as one. Tests cover both
+//! behaviors.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -21,36 +23,36 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, sockopt};
 
 use super::error::describe;
 use super::port_holder::{PortKind, port_holder};
-use super::rights;
+use super::privileges;
 
-/// `UDP_GRO` of linux/udp.h; the libc crate does not have it for every target.
+/// `UDP_GRO` from linux/udp.h. The libc crate does not define it for every target.
 const UDP_GRO: libc::c_int = 104;
-/// Words of the answer to `SO_MEMINFO` up to the drop count, which is its last.
+/// Number of words in the `SO_MEMINFO` result, up to and including the drop count.
 const MEMINFO_WORDS: usize = libc::SK_MEMINFO_DROPS as usize + 1;
 
-/// Whether the kernel may hand over several datagrams of one sender as one.
+/// Whether the kernel may coalesce several datagrams from one sender into one message (`UDP_GRO`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gro {
-    /// Where the kernel can.
+    /// Use the default, which currently leaves `UDP_GRO` off.
     Auto,
     On,
     Off,
 }
 
-/// What is wanted of a socket.
+/// Options for binding a [`UdpSocket`].
 #[derive(Clone, Debug)]
 pub struct UdpSocketOptions {
-    /// `::` takes IPv4 as well.
+    /// Address to bind to. `::` also accepts IPv4.
     pub address: IpAddr,
-    /// Zero: any free one.
+    /// Port to bind to, or zero for any free port.
     pub port: u16,
-    /// Lets several sockets share the port; each of them must say so.
+    /// Whether to set SO_REUSEPORT. Every socket that shares the port must set it.
     pub reuse_port: bool,
     pub receive_buffer_bytes: u32,
     pub gro: Gro,
 }
 
-/// A bound socket that never blocks.
+/// A bound, non-blocking UDP socket.
 #[derive(Debug)]
 pub struct UdpSocket {
     /// The only strong reference; see [`UdpSocket::handle`].
@@ -64,10 +66,10 @@ pub struct UdpSocket {
 }
 
 impl UdpSocket {
-    /// Binds. The reason on failure is for the operator and names address and port.
+    /// Binds a socket. The error message is meant for the operator, and includes the address and port.
     pub fn bind(options: &UdpSocketOptions) -> Result<Self, String> {
         let prepare = |address: IpAddr| {
-            // Binding to a group's address asks for that group, whichever socket has joined it.
+            // A socket bound to a group address should receive that group, whichever socket joined it.
             move |fd: BorrowedFd<'_>| {
                 if address.is_multicast() { Ok(()) } else { ignore_other_groups(fd, address.is_ipv6()) }
             }
@@ -83,7 +85,8 @@ impl UdpSocket {
         }
     }
 
-    /// The step that failed is named beside its error. `prepare` sets the multicast options before the socket is bound.
+    /// Creates and binds the socket, calling `prepare` before the bind to set multicast options. An error includes the
+    /// name of the step that failed.
     pub(super) fn bind_to(
         address: IpAddr,
         options: &UdpSocketOptions,
@@ -95,13 +98,13 @@ impl UdpSocket {
         let fd =
             rustix::net::socket_with(family, SocketType::DGRAM, flags, Some(ipproto::UDP)).map_err(at("socket"))?;
         if address.is_ipv6() {
-            // Whatever net.ipv6.bindv6only says.
+            // Override net.ipv6.bindv6only.
             sockopt::set_ipv6_v6only(&fd, false).map_err(at("IPV6_V6ONLY"))?;
         }
         if options.reuse_port {
             sockopt::set_socket_reuseport(&fd, true).map_err(at("SO_REUSEPORT"))?;
         }
-        // The first ignores net.core.rmem_max and needs CAP_NET_ADMIN, the second is capped by it without saying so.
+        // SO_RCVBUFFORCE ignores net.core.rmem_max but needs CAP_NET_ADMIN. SO_RCVBUF is silently capped at that limit.
         let wanted = options.receive_buffer_bytes as usize;
         sockopt::set_socket_recv_buffer_size_force(&fd, wanted)
             .or_else(|_| sockopt::set_socket_recv_buffer_size(&fd, wanted))
@@ -126,32 +129,34 @@ impl UdpSocket {
         self.local.port()
     }
 
-    /// Whether runs of datagrams come as one message.
+    /// Returns whether the kernel coalesces datagrams into one message.
     pub fn gro(&self) -> bool {
         self.gro
     }
 
-    /// What the kernel granted, its own overhead included: twice what was asked for, where it may be had.
+    /// Returns the receive buffer size that the kernel granted. It includes the kernel's overhead, so it is twice the
+    /// requested size unless a limit applied.
     pub fn receive_buffer_bytes(&self) -> usize {
         self.receive_buffer_bytes
     }
 
-    /// Why only IPv4 is served though `::` was asked for.
+    /// Returns the reason why the socket fell back to IPv4 although `::` was requested.
     pub fn without_ipv6(&self) -> Option<&str> {
         self.without_ipv6.as_deref()
     }
 
-    /// Has the kernel say when each datagram arrived ([`Messages::arrived_ns`]).
+    /// Enables kernel receive timestamps. See [`Messages::arrived_ns`].
     pub fn stamp_arrivals(&self) -> io::Result<()> {
         set_int(self.fd.as_fd(), libc::SOL_SOCKET, libc::SO_TIMESTAMPNS_NEW, 1)
     }
 
-    /// Datagrams the kernel has dropped at this socket: no room in its buffer, a bad checksum, or refused. Wraps.
+    /// Returns the number of datagrams that the kernel dropped on this socket because of a full buffer, a bad checksum
+    /// or the filter. The count wraps around.
     pub fn drops(&self) -> io::Result<u32> {
         let mut words = [0_u32; MEMINFO_WORDS];
         let mut bytes = size_of_val(&words) as libc::socklen_t;
-        // SAFETY: the kernel writes at most `bytes`, the size of `words`, and the descriptor is ours.
-        let answer = unsafe {
+        // SAFETY: the kernel writes at most `bytes`, the size of `words`, and we own the descriptor.
+        let result = unsafe {
             libc::getsockopt(
                 self.fd.as_raw_fd(),
                 libc::SOL_SOCKET,
@@ -160,14 +165,14 @@ impl UdpSocket {
                 &raw mut bytes,
             )
         };
-        done(answer)?;
+        check(result)?;
         Ok(words[MEMINFO_WORDS - 1])
     }
 }
 
 impl UdpSocket {
-    /// Joins a multicast group on an interface, so that the host's routers and switches send its datagrams here; the XDP
-    /// program steers them only once they arrive. A group of a family that the socket does not have is an error.
+    /// Joins a multicast group on an interface, so that routers and switches forward its datagrams to this host. The
+    /// XDP program cannot steer them otherwise. Fails if the socket does not support the group's address family.
     pub fn join(&self, group: IpAddr, interface_index: u32) -> io::Result<()> {
         match group {
             IpAddr::V4(group) => {
@@ -186,7 +191,7 @@ impl AsFd for UdpSocket {
     }
 }
 
-/// Whether an error of binding to `::` means that the host has no IPv6.
+/// Returns whether an error from binding to `::` means that the host has no IPv6.
 fn lacks_ipv6(error: &io::Error) -> bool {
     [Errno::AFNOSUPPORT, Errno::ADDRNOTAVAIL].map(Errno::raw_os_error).map(Some).contains(&error.raw_os_error())
 }
@@ -198,7 +203,7 @@ pub(super) fn ignore_other_groups(fd: BorrowedFd<'_>, is_ipv6: bool) -> io::Resu
     match v4.and(v6) {
         // A kernel that lacks the options must still receive unicast.
         Err(error) if error.raw_os_error() == Some(libc::ENOPROTOOPT) => Ok(()),
-        done => done,
+        check => check,
     }
 }
 
@@ -207,7 +212,7 @@ pub(super) fn refusal(address: IpAddr, options: &UdpSocketOptions, step: &str, e
     let is_taken = error.kind() == io::ErrorKind::AddrInUse;
     let holder = if is_taken { format!(": {}", port_holder(PortKind::Udp, address)) } else { String::new() };
     let refusal = format!("UDP socket on {address}: {step}: {}{holder}", describe(error));
-    if options.port < 1024 { rights::explain(refusal, rights::LOW_PORT) } else { refusal }
+    if options.port < 1024 { privileges::explain(refusal, privileges::LOW_PORT) } else { refusal }
 }
 
 pub(super) fn set_int(fd: BorrowedFd<'_>, level: libc::c_int, name: libc::c_int, value: libc::c_int) -> io::Result<()> {
@@ -216,23 +221,23 @@ pub(super) fn set_int(fd: BorrowedFd<'_>, level: libc::c_int, name: libc::c_int,
 
 pub(super) fn set_option<T>(fd: BorrowedFd<'_>, level: libc::c_int, name: libc::c_int, value: &T) -> io::Result<()> {
     let bytes = size_of::<T>() as libc::socklen_t;
-    // SAFETY: the kernel reads `bytes`, the size of what `value` borrows; a filter's pointer inside it is to an array
-    // that its only maker, `UdpSocket::filter`, keeps alive over this call.
-    done(unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, std::ptr::from_ref(value).cast(), bytes) })
+    // SAFETY: the kernel reads `bytes`, the size of `*value`. The only value that contains a pointer is the filter from
+    // `UdpSocket::filter`, which keeps its array alive during this call.
+    check(unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, std::ptr::from_ref(value).cast(), bytes) })
 }
 
-/// Makes the kernel cut each message of a sending socket into datagrams of this size: how a test gets a run of them
-/// onto loopback.
+/// Makes the kernel split each message sent on `socket` into datagrams of `bytes` bytes. Tests use this to produce
+/// coalesced datagrams on loopback.
 #[cfg(any(test, feature = "fakes"))]
 pub fn send_in_segments(socket: impl AsFd, bytes: u16) -> io::Result<()> {
     set_int(socket.as_fd(), libc::SOL_UDP, libc::UDP_SEGMENT, i32::from(bytes))
 }
 
-fn done(answer: libc::c_int) -> io::Result<()> {
-    if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+fn check(result: libc::c_int) -> io::Result<()> {
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Room for the control messages of `UDP_GRO` and `SO_TIMESTAMPNS_NEW`; what else the kernel might send is cut off.
+/// Buffer size for the `UDP_GRO` and `SO_TIMESTAMPNS_NEW` control messages. Any others are truncated.
 const CONTROL_BYTES: usize = 64;
 const CONTROL_HEADER_BYTES: usize = size_of::<libc::cmsghdr>();
 
@@ -248,45 +253,45 @@ struct Control([u8; CONTROL_BYTES]);
 /// One received message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// As it was sent; above the slot's size when the message was truncated.
+    /// Length of the message as sent. It exceeds the slot size if the message was truncated.
     pub bytes: usize,
-    /// Of each datagram but perhaps the last, when the message is a run of them; otherwise zero.
+    /// Size of each coalesced datagram, of which the last may be shorter. Zero if the message is a single datagram.
     pub segment_bytes: usize,
     pub truncated: bool,
     pub peer: Peer,
 }
 
 impl Message {
-    /// How many datagrams it is.
+    /// Returns the number of datagrams in the message.
     #[inline]
     pub fn datagrams(&self) -> usize {
         if self.segment_bytes == 0 { 1 } else { self.bytes.div_ceil(self.segment_bytes).max(1) }
     }
 }
 
-/// Room for what one `recvmmsg` tells besides the datagrams' bytes.
+/// Buffers for the metadata of one `recvmmsg` call: lengths, sender addresses and control messages.
 pub struct Messages {
     headers: Box<[libc::mmsghdr]>,
-    places: Box<[libc::iovec]>,
+    iovecs: Box<[libc::iovec]>,
     names: Box<[Name]>,
     controls: Box<[Control]>,
     received: usize,
-    /// Bytes of each slot that stay free before the message.
+    /// Number of bytes left free in each slot before the message.
     headroom: usize,
 }
 
-// SAFETY: the pointers inside are to this value's own boxes, or to slots borrowed by a `receive` that is over; each
-// `receive` sets those it uses anew, and nothing else follows them. None is tied to a thread.
+// SAFETY: the pointers refer to this value's own boxes, or to slots that an earlier `receive` borrowed. Only `receive`
+// uses them, and it resets them first. None of them is tied to a thread.
 unsafe impl Send for Messages {}
 
 impl Messages {
     pub fn new(batch: usize) -> Self {
-        let place = libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
-        // SAFETY: a C structure of integers and pointers, for which all zeroes are values.
+        let iovec = libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
+        // SAFETY: this C struct contains only integers and pointers, so all zeros is a valid value.
         let header: libc::mmsghdr = unsafe { std::mem::zeroed() };
         Self {
             headers: vec![header; batch].into(),
-            places: vec![place; batch].into(),
+            iovecs: vec![iovec; batch].into(),
             names: vec![Name([0; _]); batch].into(),
             controls: vec![Control([0; _]); batch].into(),
             received: 0,
@@ -299,46 +304,47 @@ impl Messages {
         Self { headroom, ..self }
     }
 
-    /// The most messages of one call.
+    /// Returns the maximum number of messages per call.
     pub fn capacity(&self) -> usize {
         self.headers.len()
     }
 
-    /// Receives into the first of `slots`, as many as there are messages, and returns how many. Never waits;
-    /// [`io::ErrorKind::WouldBlock`] when there is none.
+    /// Receives messages into `slots`, in order, and returns their number. Never blocks, and returns
+    /// [`io::ErrorKind::WouldBlock`] if no message is available.
     #[inline]
     pub fn receive(&mut self, socket: &UdpSocket, pool: &FramePool, slots: &mut [Slot]) -> io::Result<usize> {
         self.received = 0;
         let count = slots.len().min(self.capacity());
         for (index, slot) in slots[..count].iter_mut().enumerate() {
             let bytes = pool.bytes_mut(slot).get_mut(self.headroom..).unwrap_or_default();
-            self.places[index] = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
+            self.iovecs[index] = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
             let header = &mut self.headers[index].msg_hdr;
             header.msg_name = self.names[index].0.as_mut_ptr().cast();
             header.msg_namelen = size_of::<Name>() as libc::socklen_t;
-            header.msg_iov = &raw mut self.places[index];
+            header.msg_iov = &raw mut self.iovecs[index];
             header.msg_iovlen = 1;
             header.msg_control = self.controls[index].0.as_mut_ptr().cast();
             header.msg_controllen = CONTROL_BYTES;
             header.msg_flags = 0;
         }
-        // MSG_TRUNC: tell a message's real length, from which the number of datagrams in a truncated run follows.
+        // MSG_TRUNC reports the full length, which gives the number of datagrams in a truncated coalesced message.
         let flags = libc::MSG_DONTWAIT | libc::MSG_TRUNC;
         let headers = self.headers.as_mut_ptr();
-        // SAFETY: the first `count` headers were set above to places in our boxes and in slots, all borrowed for
-        // writing until this returns.
-        let answer = unsafe {
+        // SAFETY: the first `count` headers point into our boxes and the slots, which are all mutably borrowed until
+        // this call returns.
+        let result = unsafe {
             libc::recvmmsg(socket.fd.as_raw_fd(), headers, count as libc::c_uint, flags as _, std::ptr::null_mut())
         };
-        done(answer)?;
-        self.received = (answer as usize).min(count);
+        check(result)?;
+        self.received = (result as usize).min(count);
         Ok(self.received)
     }
 
-    /// A message of the last call.
+    /// Returns a message from the last `receive`.
     ///
     /// # Panics
-    /// When there were not so many.
+    ///
+    /// Panics if `index` is not less than the number of messages received.
     #[inline]
     pub fn message(&self, index: usize) -> Message {
         assert!(index < self.received, "message {index} of {}", self.received);
@@ -351,32 +357,33 @@ impl Messages {
         }
     }
 
-    /// When a message of the last call arrived, in nanoseconds since 1970. `None`: the socket was not [asked](UdpSocket::stamp_arrivals).
+    /// Returns the arrival time of a message from the last `receive`, in nanoseconds since the Unix epoch. Returns
+    /// `None` unless timestamps are [enabled](UdpSocket::stamp_arrivals).
     #[inline]
     pub fn arrived_ns(&self, index: usize) -> Option<u64> {
         let (seconds, rest) =
-            told(self.control(index), (libc::SOL_SOCKET, libc::SO_TIMESTAMPNS_NEW))?.split_first_chunk()?;
+            control_data(self.control(index), (libc::SOL_SOCKET, libc::SO_TIMESTAMPNS_NEW))?.split_first_chunk()?;
         let nanoseconds = i64::from_ne_bytes(*rest.first_chunk()?);
         u64::try_from(i64::from_ne_bytes(*seconds) * 1_000_000_000 + nanoseconds).ok()
     }
 
-    /// What the kernel has told of a message.
+    /// Returns the control data of a message.
     #[inline]
     fn control(&self, index: usize) -> &[u8] {
         &self.controls[index].0[..self.headers[index].msg_hdr.msg_controllen.min(CONTROL_BYTES)]
     }
 }
 
-/// The length of a run's datagrams.
+/// Returns the size of the datagrams in a coalesced message.
 #[inline]
 fn segment_bytes(control: &[u8]) -> Option<usize> {
-    i32_at(told(control, (libc::SOL_UDP, UDP_GRO))?, 0).and_then(|bytes| usize::try_from(bytes).ok())
+    i32_at(control_data(control, (libc::SOL_UDP, UDP_GRO))?, 0).and_then(|bytes| usize::try_from(bytes).ok())
 }
 
-/// The content of a control message of this level and type. Each is a length that includes its header, a level, a type, and the
-/// content.
+/// Returns the data of the control message with the given level and type. Each control message consists of a length
+/// (including the header), a level, a type and the data.
 #[inline]
-fn told(mut control: &[u8], wanted: (libc::c_int, libc::c_int)) -> Option<&[u8]> {
+fn control_data(mut control: &[u8], wanted: (libc::c_int, libc::c_int)) -> Option<&[u8]> {
     loop {
         let length = usize::from_ne_bytes(*control.first_chunk()?);
         let content = control.get(CONTROL_HEADER_BYTES..length)?;
@@ -393,7 +400,8 @@ fn i32_at(bytes: &[u8], at: usize) -> Option<i32> {
     bytes.get(at..)?.first_chunk().map(|value| i32::from_ne_bytes(*value))
 }
 
-/// Family in host order, port in network order, then the address: for IPv6 behind the flow label.
+/// Parses a socket address: the family in host order, the port in network order, and the IP address. In IPv6, the flow
+/// label comes before the address.
 #[inline]
 fn peer(name: &[u8]) -> Option<Peer> {
     let (family, rest) = name.split_first_chunk()?;

@@ -1,14 +1,17 @@
-//! One AF_XDP socket: made over a frame pool's memory and bound to a queue; its rings for the agent, a hold on it for control.
+//! An AF_XDP socket that uses a frame pool as its UMEM and is bound to one NIC queue.
 //!
-//! - **Threads**: made by the control thread. [`XskRings`] then belong to one ingest agent, [`XskHold`] stays with control.
-//! - **Overload**: without a frame in the fill ring, or room in the rx ring, the kernel drops and counts.
-//! - **Invariant**: a frame's address goes into the fill ring only while the pool says the kernel has it.
 //!
-//! The kernel frees a queue when nothing refers to its socket any more: no descriptor, and no mapping of a ring. Control can bring
-//! that about by itself ([`XskHold::close`]) while the agent is stuck in a handler, which matters in zero-copy mode: there a
-//! queue whose frames do not come back receives nothing at all, for anybody on the host.
+//! - **Threads**: the control thread creates the socket and keeps the [`XskHandle`]. One ingest agent owns the
+//!   [`XskRings`].
+//! - **Overload**: if the fill ring is empty or the rx ring is full, the kernel drops packets and counts them.
+//! - **Invariant**: a frame's address is put in the fill ring only while the pool marks the frame as owned by the
+//!   kernel.
 //!
-//! The memory outlives its sockets, so a queue that comes back is served from the same frames.
+//! The kernel releases a queue once no file descriptor or ring mapping refers to its socket. The control thread can
+//! force this with [`XskHandle::close`], even if the agent is stuck in a handler. This matters in zero-copy mode, where a
+//! queue whose frames are not returned stops receiving traffic for the whole host.
+//!
+//! The memory outlives its sockets, so a reopened queue uses the same frames.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -28,16 +31,16 @@ use super::error::describe;
 use super::ring::{Mapping, Ring, RxEntry};
 use super::rings::{Descriptor, Rings, XskStatistics};
 
-/// In an rx entry's options: the packet goes on in the next entry.
+/// Flag in an rx entry's options: the packet continues in the next entry.
 const PACKET_CONTINUES: u32 = 1;
 /// `XDP_PACKET_HEADROOM`: bytes that the kernel leaves free before a packet.
 const PACKET_HEADROOM: u64 = 256;
-/// Nothing is ever sent; the kernel binds no socket without a completion ring all the same.
+/// Size of the completion ring. The engine never transmits, but the kernel requires this ring to bind a socket.
 const COMPLETION_RING: u32 = 2;
 
-/// The kernel gives a closed socket's queue free in a work item of its own, some time after the close or the death of the
-/// process: an engine that is started again at once may find its own queues taken.
-const BUSY_LIMIT: Duration = Duration::from_millis(500);
+/// How long to retry a bind that fails with EBUSY. The kernel releases a closed socket's queue asynchronously, so an
+/// engine that restarts immediately may find its queues still in use.
+const BUSY_TIMEOUT: Duration = Duration::from_millis(500);
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
 /// How a socket is bound to its queue.
@@ -56,7 +59,7 @@ impl Binding {
     }
 }
 
-/// What a socket is made from.
+/// Parameters for creating an AF_XDP socket.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct XskSpec {
     pub interface_index: u32,
@@ -66,12 +69,12 @@ pub(super) struct XskSpec {
     pub binding: Binding,
 }
 
-/// A socket that its agent and control share.
+/// A socket shared by its agent and the control thread.
 struct Socket {
     descriptor: OwnedFd,
-    /// Of both rings; a mapping keeps the socket open as a descriptor does.
+    /// The mappings of both rings. Like a file descriptor, a mapping keeps the socket open.
     mappings: [Arc<Mapping>; 2],
-    /// What the socket had counted when control closed it.
+    /// The socket's final statistics, saved when the control thread closed it.
     last: OnceLock<XskStatistics>,
 }
 
@@ -90,33 +93,35 @@ impl Socket {
     }
 }
 
-/// Control's end of a socket.
-pub(super) struct XskHold {
+/// The control thread's handle to a socket.
+pub(super) struct XskHandle {
     socket: Arc<Socket>,
     rx: Ring<RxEntry>,
 }
 
-impl XskHold {
+impl XskHandle {
     pub fn descriptor(&self) -> BorrowedFd<'_> {
         self.socket.descriptor.as_fd()
     }
 
-    /// Whether any packet has come as far as the socket, if only to be dropped there.
+    /// Returns whether any packet has reached the socket, even if it was then dropped.
     pub fn has_seen_packets(&self) -> bool {
-        // Relaxed: nothing is read behind the index. It wraps back to zero once in 2^32 packets.
+        // Relaxed: no entries are read. The index wraps to zero once every 2^32 packets.
         let received = self.rx.producer().load(Ordering::Relaxed) != 0;
         received || self.socket.statistics().is_ok_and(|found| found.rx_dropped + found.rx_ring_full > 0)
     }
 
-    /// Whether the socket still has its queue. It loses it for good when its interface goes away, also into another network
-    /// namespace, and the socket itself is not told.
+    /// Returns whether the socket is still bound to its queue. The binding is lost permanently, without notification,
+    /// when the interface is removed or moved to another network namespace.
     pub fn is_bound(&self) -> bool {
-        // There is no tx ring, so this never sends: the kernel says first what is wrong with the socket.
+        // There is no tx ring, so this never sends anything. The kernel checks the binding first.
         rustix::net::send(&self.socket.descriptor, &[], SendFlags::DONTWAIT) != Err(Errno::NXIO)
     }
 
-    /// Closes the socket under its agent's hands. The agent still reads what had been steered to it, and finds nothing after
-    /// that; the steering program must be detached before and its last run over, or those packets are lost without a count.
+    /// Closes the socket while its agent may still be using it. The agent can read the packets already in the ring, but
+    /// receives no more.
+    ///
+    /// The steering program must be detached and no longer running. Otherwise, packets are lost without being counted.
     pub fn close(&self) -> io::Result<()> {
         if self.socket.last.get().is_some() {
             return Ok(());
@@ -125,11 +130,12 @@ impl XskHold {
         for mapping in &self.socket.mappings {
             mapping.freeze()?;
         }
-        // Never readable, and unlike a file it can be waited for.
+        // An unused eventfd is never readable, and unlike a regular file it can be polled.
         let nothing = eventfd(0, EventfdFlags::CLOEXEC)?;
-        // From here on the socket answers no question any more.
+        // The socket cannot be queried after this point.
         let _ = self.socket.last.set(last);
-        // SAFETY: makes our own descriptor, which stays open, refer to another file. Who uses it meanwhile gets errors at worst.
+        // SAFETY: this points our own descriptor at another file without closing it. At worst, concurrent users get
+        // errors.
         let result = unsafe { libc::dup3(nothing.as_raw_fd(), self.socket.descriptor.as_raw_fd(), libc::O_CLOEXEC) };
         if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
@@ -140,21 +146,21 @@ pub struct XskRings {
     socket: Arc<Socket>,
     fill: Ring<u64>,
     rx: Ring<RxEntry>,
-    /// Index behind the last address in the fill ring.
+    /// Index after the last address in the fill ring.
     filled: u32,
-    /// How far the kernel had taken addresses off the fill ring when last looked at.
+    /// Cached consumer index of the fill ring.
     fill_consumed: u32,
-    /// Index of the first descriptor of the last `receive`, and behind the last.
+    /// Index of the first descriptor of the last `receive`. The batch ends at `received`.
     first: u32,
     received: u32,
-    /// How far the kernel had filled the rx ring when last looked at.
+    /// Cached producer index of the rx ring.
     rx_produced: u32,
     slot_shift: u32,
 }
 
 impl XskRings {
-    /// Makes a socket over the pool's memory and binds it. The reason on failure is for the operator.
-    pub(super) fn bind(memory: &PoolMemory, spec: &XskSpec) -> Result<(Self, XskHold), String> {
+    /// Creates a socket on the pool's memory and binds it. The error message is meant for the operator.
+    pub(super) fn bind(memory: &PoolMemory, spec: &XskSpec) -> Result<(Self, XskHandle), String> {
         let refused = |step: &str, error: io::Error| format!("{step}: {}", describe(&error));
         let socket = rustix::net::socket_with(AddressFamily::XDP, SocketType::RAW, SocketFlags::CLOEXEC, None)
             .map_err(|error| refused("AF_XDP socket", error.into()))?;
@@ -172,7 +178,7 @@ impl XskRings {
         let (fill, rx) = rings;
         let mappings = [fill.mapping(), rx.mapping()];
         let socket = Arc::new(Socket { descriptor: socket, mappings, last: OnceLock::new() });
-        let hold = XskHold { socket: socket.clone(), rx: rx.view() };
+        let hold = XskHandle { socket: socket.clone(), rx: rx.view() };
         let slot_shift = memory.slot_bytes().trailing_zeros();
         let (filled, fill_consumed, first, received, rx_produced) = (0, 0, 0, 0, 0);
         Ok((Self { socket, fill, rx, filled, fill_consumed, first, received, rx_produced, slot_shift }, hold))
@@ -206,7 +212,7 @@ fn bind(socket: BorrowedFd<'_>, spec: &XskSpec) -> io::Result<()> {
     let start = Instant::now();
     loop {
         match rustix::net::bind(socket, &address) {
-            Err(Errno::BUSY) if start.elapsed() < BUSY_LIMIT => std::thread::sleep(BUSY_PAUSE),
+            Err(Errno::BUSY) if start.elapsed() < BUSY_TIMEOUT => std::thread::sleep(BUSY_PAUSE),
             other => return Ok(other?),
         }
     }
@@ -215,14 +221,14 @@ fn bind(socket: BorrowedFd<'_>, spec: &XskSpec) -> io::Result<()> {
 impl Rings for XskRings {
     #[inline]
     fn fill_room(&mut self, wanted: u32) -> u32 {
-        let room = |consumed: u32, filled: u32, size: u32| size.saturating_sub(filled.wrapping_sub(consumed));
-        let known = room(self.fill_consumed, self.filled, self.fill.size());
+        let free_entries = |consumed: u32, filled: u32, size: u32| size.saturating_sub(filled.wrapping_sub(consumed));
+        let known = free_entries(self.fill_consumed, self.filled, self.fill.size());
         if known >= wanted {
             return known;
         }
-        // Acquire: the kernel has read the entries that it gives back; pairs with its release store.
+        // Acquire: pairs with the kernel's release store, so the kernel has finished reading the freed entries.
         self.fill_consumed = self.fill.consumer().load(Ordering::Acquire);
-        room(self.fill_consumed, self.filled, self.fill.size())
+        free_entries(self.fill_consumed, self.filled, self.fill.size())
     }
 
     #[inline]
@@ -234,7 +240,7 @@ impl Rings for XskRings {
             self.fill.write(self.filled, u64::from(*slot) << self.slot_shift);
             self.filled = self.filled.wrapping_add(1);
         }
-        // Release: the kernel sees the entries once it sees the index; pairs with its acquire load.
+        // Release: pairs with the kernel's acquire load, so the entries are visible before the index.
         self.fill.producer().store(self.filled, Ordering::Release);
         true
     }
@@ -253,18 +259,18 @@ impl Rings for XskRings {
     #[inline]
     fn receive(&mut self, limit: usize) -> usize {
         if self.first != self.received {
-            // Release: what was read of the entries comes before the kernel's next writes; pairs with its acquire load.
+            // Release: pairs with the kernel's acquire load, so our reads finish before it overwrites the entries.
             self.rx.consumer().store(self.received, Ordering::Release);
         }
         self.first = self.received;
         let mut waiting = self.rx_produced.wrapping_sub(self.received);
         if waiting == 0 {
-            // Acquire: the entries are there once the index is; pairs with the kernel's release store.
+            // Acquire: pairs with the kernel's release store, so the entries up to the index are visible.
             self.rx_produced = self.rx.producer().load(Ordering::Acquire);
             waiting = self.rx_produced.wrapping_sub(self.received);
         }
         if waiting > self.rx.size() {
-            // No ring holds so much: the index is nonsense, and there is nothing.
+            // The count exceeds the ring size, so the index is invalid. Treat the ring as empty.
             self.rx_produced = self.received;
             return 0;
         }
@@ -288,11 +294,12 @@ impl Rings for XskRings {
 
     #[inline]
     fn has_packets(&self) -> bool {
-        // Relaxed: `receive` reads the index again before any entry is believed.
+        // Relaxed: `receive` reloads the index before it uses any entry.
         self.rx.producer().load(Ordering::Relaxed) != self.received
     }
 
-    /// The frame that is next in the fill ring, which a driver may pass over, and what the next descriptor says so far.
+    /// Guesses the next frame in the fill ring, which a driver may skip, and the current address in the next
+    /// descriptor.
     #[inline]
     fn likely_next(&self) -> Option<[u64; 2]> {
         Some([self.fill.read(self.received).wrapping_add(PACKET_HEADROOM), self.rx.read(self.received).address])

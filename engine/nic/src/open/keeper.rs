@@ -1,12 +1,15 @@
-//! Keeps an interface served: sees what has become of it, and brings back what is missing.
+//! Monitors an interface and restores AF_XDP on it after a disruption.
 //!
-//! - **Thread**: control, a few times a second. **In**: the interface as the kernel shows it now, and the rounds of the agents.
-//!   **Out**: sockets closed and made anew, the program attached again, and for each queue its mode and the reason.
-//! - **Overload**: none of it is on the data path; until a queue is served again the kernel's own socket takes its packets.
-//! - **Invariant**: a queue's socket is closed only when no packet can be on its way to it any more.
 //!
-//! Nothing here follows events. Each look compares what is with what should be, so it does not matter whether an interface
-//! was renamed, moved to a container and back, or had its program taken away by somebody else.
+//! - **Thread**: control, a few times per second. **In**: the interface's current state, and the agents' heartbeats.
+//! - **Out**: closed and reopened sockets, a reattached program, and each queue's mode with the reason for it.
+//! - **Overload**: none of this is on the data path. Until a queue is restored, the kernel UDP socket receives its
+//!   packets.
+//! - **Invariant**: a queue's socket is closed only when no packet can still be in flight to it.
+//!
+//! Each check compares the actual state with the desired state instead of reacting to events. The same code therefore
+//! handles an interface that was renamed, was moved to a container and back, or had its program detached by another
+//! process.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,36 +21,38 @@ use crate::addresses::NetWatch;
 use crate::interface::{Hook, Interface};
 use crate::link_status::LinkStatus;
 use crate::options::{Mode, XdpOptions};
-use crate::program::{SteerProgram, clear_way};
+use crate::program::{SteerProgram, detach_stale_programs};
 use crate::renewal::Renewal;
-use crate::xsk::{Binding, XskHold, XskRings};
+use crate::xsk::{Binding, XskHandle, XskRings};
 
 const LOG_TARGET: &str = "eventstream::nic::keeper";
 
-/// Between two looks at the interface: some ten system calls each.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// An agent whose rounds stand still for so long is stuck in a handler. An idle one turns ten times a second.
+/// Interval between checks of the interface. Each check takes about ten system calls.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Time without a heartbeat after which an agent is considered stuck in a handler. An idle agent sends ten heartbeats
+/// per second.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
-/// Between attempts to attach to an interface that refuses.
+/// Interval between attempts to attach the program after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Steered packets of which not one has come to the socket, at two looks, say that none ever will.
+/// A socket is considered broken if this many packets were steered to it and none has arrived, in two consecutive
+/// checks.
 const VANISHED_PACKETS: u64 = 32;
 
 const GONE: &str = "the interface is gone";
 
-/// A queue's socket, as control knows it.
+/// The control thread's view of a queue's socket.
 pub(super) struct Socket {
-    pub hold: XskHold,
+    pub hold: XskHandle,
     pub binding: Binding,
 }
 
 enum State {
-    /// Without socket: the kernel's own serves it.
-    Left,
-    /// The agent has yet to take the rings.
+    /// The queue has no AF_XDP socket, so the kernel UDP socket receives its packets.
+    Unbound,
+    /// The socket exists, but the agent has not taken its rings yet.
     Offered(Socket),
-    /// In the program's map.
-    Served { socket: Socket, steered_before: u64, looks_without_packet: u32 },
+    /// The socket is in the program's socket map.
+    Served { socket: Socket, steered_before: u64, checks_without_packet: u32 },
 }
 
 /// A queue that has an agent.
@@ -56,72 +61,74 @@ struct Queue {
     memory: PoolMemory,
     renewal: Arc<Renewal<XskRings>>,
     state: State,
-    /// Rounds of its agent, and when they were last seen to grow.
+    /// The agent's heartbeat count. `last_heartbeat` is the time when it was last seen to increase.
     rounds: u64,
-    turned: Instant,
+    last_heartbeat: Instant,
 }
 
-/// What control needs to serve an interface again.
+/// The state that the control thread needs to restore AF_XDP on an interface.
 pub(super) struct Keeper {
     options: XdpOptions,
-    /// Where the program is attached; none where it never was.
+    /// The hook to attach the program to, or `None` if AF_XDP is not usable.
     hook: Option<Hook>,
     queues: Vec<Queue>,
-    next_look: Instant,
+    next_check: Instant,
     next_attempt: Instant,
     /// Steered packets that the kernel could not redirect.
     vanished: u64,
 }
 
-/// What a look has changed.
+/// The result of checking an interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Kept {
-    /// The interface is served again: multicast groups and NAPI threads are to be set up as at the start.
+    /// Whether AF_XDP was just restored. If so, the caller must set up multicast groups and NAPI threads again.
     pub is_back: bool,
 }
 
 impl Keeper {
     pub fn new(options: &XdpOptions, hook: Option<Hook>) -> Self {
         let now = Instant::now();
-        Self { options: options.clone(), hook, queues: Vec::new(), next_look: now, next_attempt: now, vanished: 0 }
+        Self { options: options.clone(), hook, queues: Vec::new(), next_check: now, next_attempt: now, vanished: 0 }
     }
 
-    /// Notes a queue that is served from the start.
+    /// Registers a queue that has a socket at startup.
     pub fn hold(&mut self, number: u32, memory: PoolMemory, renewal: Arc<Renewal<XskRings>>, socket: Socket) {
-        let state = State::Served { socket, steered_before: 0, looks_without_packet: 0 };
-        self.queues.push(Queue { number, memory, renewal, state, rounds: 0, turned: Instant::now() });
+        let state = State::Served { socket, steered_before: 0, checks_without_packet: 0 };
+        self.queues.push(Queue { number, memory, renewal, state, rounds: 0, last_heartbeat: Instant::now() });
     }
 }
 
 impl Queue {
     fn is_stuck(&self, now: Instant) -> bool {
-        now.duration_since(self.turned) >= STUCK_AFTER
+        now.duration_since(self.last_heartbeat) >= STUCK_AFTER
     }
 
-    /// Closes the queue's socket. Nothing may be steered to it any more.
+    /// Closes the queue's socket. Steering to the socket must already have stopped.
     fn close(&mut self) {
-        if let State::Offered(socket) | State::Served { socket, .. } = std::mem::replace(&mut self.state, State::Left) {
+        if let State::Offered(socket) | State::Served { socket, .. } =
+            std::mem::replace(&mut self.state, State::Unbound)
+        {
             self.renewal.withdraw();
             if let Err(error) = socket.hold.close() {
                 tracing::error!(
                     target: LOG_TARGET, queue = self.number, %error,
-                    "cannot close an AF_XDP socket; its queue stays taken"
+                    "cannot close an AF_XDP socket; its queue remains in use"
                 );
             }
         }
     }
 
-    /// Whether packets are steered to the socket and none has ever come there.
-    fn loses_all(&mut self, steered: u64) -> bool {
-        let State::Served { socket, steered_before, looks_without_packet } = &mut self.state else { return false };
+    /// Returns whether packets are being steered to the socket but none has ever arrived.
+    fn is_losing_all_packets(&mut self, steered: u64) -> bool {
+        let State::Served { socket, steered_before, checks_without_packet } = &mut self.state else { return false };
         let is_lost = steered.saturating_sub(*steered_before) >= VANISHED_PACKETS && !socket.hold.has_seen_packets();
-        *looks_without_packet = if is_lost { *looks_without_packet + 1 } else { 0 };
-        *looks_without_packet >= 2
+        *checks_without_packet = if is_lost { *checks_without_packet + 1 } else { 0 };
+        *checks_without_packet >= 2
     }
 }
 
 impl Keeper {
-    /// Closes all sockets, for good: the engine has ended.
+    /// Closes all sockets permanently, at shutdown.
     pub fn end(&mut self) {
         self.queues.clear();
     }
@@ -133,49 +140,49 @@ impl Keeper {
     }
 
     fn is_serving(&self) -> bool {
-        self.queues.iter().any(|queue| !matches!(queue.state, State::Left))
+        self.queues.iter().any(|queue| !matches!(queue.state, State::Unbound))
     }
 
-    /// Why the interface cannot be served as it is now, if that is so.
+    /// Returns the reason why the current sockets and program no longer work, if there is one.
     fn fault(&self, program: &mut SteerProgram, before: &Interface, now: Option<&Interface>) -> Option<&'static str> {
         let Some(now) = now else { return Some(GONE) };
         let is_unbound = |queue: &Queue| match &queue.state {
-            State::Left => false,
+            State::Unbound => false,
             State::Offered(socket) | State::Served { socket, .. } => !socket.hold.is_bound(),
         };
         let id = program.id();
         let has_ours = || now.attached.iter().any(|attached| Some(attached.program_id) == id);
         if now.index != before.index || self.queues.iter().any(is_unbound) {
-            Some("the interface was gone for a moment")
+            Some("the interface disappeared briefly")
         } else if program.is_attached() && !has_ours() {
-            Some("somebody has detached the steering program")
+            Some("another process detached the steering program")
         } else {
             None
         }
     }
 
-    fn note_rounds(&mut self, now: Instant) {
+    fn record_heartbeats(&mut self, now: Instant) {
         for queue in &mut self.queues {
             let rounds = queue.renewal.rounds();
             if rounds != queue.rounds {
-                (queue.rounds, queue.turned) = (rounds, now);
+                (queue.rounds, queue.last_heartbeat) = (rounds, now);
             }
         }
     }
 }
 
 impl NicSetup {
-    /// Steered packets that the kernel could not hand to a socket.
+    /// Returns the number of steered packets that the kernel could not deliver to a socket.
     pub fn vanished(&self) -> u64 {
         self.keeper.vanished
     }
 
-    /// Closes what control has of the sockets.
+    /// Drops the control thread's handles to the sockets.
     pub fn end(&mut self) {
         self.keeper.end();
     }
 
-    /// Compares the interface with what it should be, and repairs what it can.
+    /// Checks the interface, and restores its sockets and XDP program if necessary.
     pub fn keep(&mut self) -> Kept {
         self.keep_with(|| true)
     }
@@ -184,14 +191,14 @@ impl NicSetup {
     /// If that returns false for a renamed interface that is down, the release waits until the interface is up.
     pub fn keep_with(&mut self, restore: impl FnOnce() -> bool) -> Kept {
         let now = Instant::now();
-        self.keeper.note_rounds(now);
-        if now < self.keeper.next_look || self.keeper.queues.is_empty() {
+        self.keeper.record_heartbeats(now);
+        if now < self.keeper.next_check || self.keeper.queues.is_empty() {
             return Kept::default();
         }
-        self.keeper.next_look = now + LOOK_INTERVAL;
+        self.keeper.next_check = now + CHECK_INTERVAL;
         let Some(program) = &mut self.program else { return Kept::default() };
         let found = Interface::named(&self.interface.name).ok();
-        // An earlier look may have found the interface on its way out, and given another reason.
+        // An earlier check may have run while the interface was being removed, and recorded a different reason.
         let has_gone_since =
             found.is_none() && self.keeper.hook.is_some() && self.modes.iter().any(|mode| mode.reason != GONE);
         if (self.keeper.is_serving() || has_gone_since)
@@ -204,29 +211,29 @@ impl NicSetup {
             }
             tracing::warn!(
                 target: LOG_TARGET, interface = %self.interface.name,
-                "{fault}: the kernel socket takes its datagrams until AF_XDP can again"
+                "{fault}: falling back to the kernel socket until AF_XDP is available again"
             );
             self.keeper.release(program);
-            self.modes.iter_mut().for_each(|mode| leave(mode, fault));
+            self.modes.iter_mut().for_each(|mode| fall_back(mode, fault));
         }
         let Some(found) = found else { return Kept::default() };
         if found.index != self.interface.index {
             match NetWatch::new(found.index) {
                 Ok(watch) => self.watch = watch,
-                Err(error) => tracing::error!(target: LOG_TARGET, %error, "cannot follow the host's addresses"),
+                Err(error) => tracing::error!(target: LOG_TARGET, %error, "cannot monitor the host's addresses"),
             }
         }
         if found.queue_count > self.interface.queue_count {
             self.note_new_queues(&found);
         }
         self.interface = found;
-        self.give_back_stuck_queues(now);
+        self.release_stuck_queues(now);
         self.find_vanished();
         self.serve_queues(now);
         Kept { is_back: self.attach_again(now) }
     }
 
-    /// Queues that the interface did not have at the start have no agent to read a socket.
+    /// Reports queues that were added after startup. They have no agent, so they use the kernel socket.
     fn note_new_queues(&mut self, found: &Interface) {
         let known = |queue: &u32| self.modes.iter().any(|mode| mode.queue == *queue);
         let new: Vec<u32> = (0..found.queue_count).filter(|queue| !known(queue)).collect();
@@ -237,7 +244,7 @@ impl NicSetup {
             target: LOG_TARGET, interface = %found.name, queues = ?new,
             "new receive queues: the kernel socket serves them until the engine is restarted"
         );
-        let reason = "the interface did not have it when the engine started";
+        let reason = "the queue was added after the engine started";
         self.modes.extend(new.into_iter().map(|queue| QueueMode {
             interface: found.name.clone(),
             queue,
@@ -246,8 +253,9 @@ impl NicSetup {
         }));
     }
 
-    /// A socket in zero-copy mode whose frames do not come back takes the queue from everybody on the host.
-    fn give_back_stuck_queues(&mut self, now: Instant) {
+    /// Releases the zero-copy queues of stuck agents. Such a queue runs out of frames and then blocks traffic for the
+    /// whole host.
+    fn release_stuck_queues(&mut self, now: Instant) {
         let Some(program) = &mut self.program else { return };
         for queue in &mut self.keeper.queues {
             let is_shared = matches!(&queue.state, State::Served { socket, .. } if socket.binding == Binding::Zerocopy);
@@ -255,20 +263,28 @@ impl NicSetup {
                 let interface = &self.interface.name;
                 tracing::error!(
                     target: LOG_TARGET, %interface, queue = queue.number,
-                    "a data thread stands still: its zero-copy queue goes back to the kernel until it turns again"
+                    "a data thread has stalled: returning its zero-copy queue to the kernel until the thread \
+                     resumes"
                 );
                 program.clear_socket(queue.number);
                 queue.close();
-                say_mode(&mut self.modes, queue.number, Mode::Socket, "its data thread stands still");
+                set_mode_with_reason(
+                    &mut self.modes,
+                    queue.number,
+                    Mode::Socket,
+                    "the queue's data thread has stalled",
+                );
             }
         }
     }
 
-    /// The kernel drops a packet of another device's queue on the way to a socket, and tells nobody.
+    /// Falls back to a slower mode if steered packets never arrive. The kernel silently drops redirected packets that
+    /// came from another device's queue.
     fn find_vanished(&mut self) {
         let Some(program) = &mut self.program else { return };
         let steered = |queue: &Queue| program.verdicts(queue.number).map_or(0, |verdicts| verdicts.steered());
-        let lost: Vec<bool> = self.keeper.queues.iter_mut().map(|queue| queue.loses_all(steered(queue))).collect();
+        let lost: Vec<bool> =
+            self.keeper.queues.iter_mut().map(|queue| queue.is_losing_all_packets(steered(queue))).collect();
         if !lost.contains(&true) {
             return;
         }
@@ -278,7 +294,7 @@ impl NicSetup {
         let next = if is_native { "generic XDP" } else { "the kernel socket" };
         tracing::error!(
             target: LOG_TARGET, %interface,
-            "steered packets do not reach their sockets: going on with {next}"
+            "steered packets do not reach their sockets: falling back to {next}"
         );
         program.detach();
         for (queue, is_lost) in self.keeper.queues.iter_mut().zip(lost) {
@@ -291,10 +307,11 @@ impl NicSetup {
             queue.close();
         }
         self.keeper.hook = is_native.then_some(Hook::Generic);
-        self.modes.iter_mut().for_each(|mode| leave(mode, "steered packets did not reach the sockets"));
+        self.modes.iter_mut().for_each(|mode| fall_back(mode, "steered packets did not reach the sockets"));
     }
 
-    /// Makes sockets for queues that lack one and have an agent that turns, and enters those whose agent is ready.
+    /// Creates sockets for queues that have none and whose agent is running. Adds a socket to the map once its agent
+    /// has taken the rings.
     fn serve_queues(&mut self, now: Instant) {
         let Self { program: Some(program), keeper, interface, modes, .. } = self else { return };
         let Some(hook) = keeper.hook.filter(|_| now >= keeper.next_attempt) else { return };
@@ -303,19 +320,19 @@ impl NicSetup {
             if queue.is_stuck(now) {
                 if matches!(queue.state, State::Offered(_)) {
                     queue.close();
-                    say_mode(modes, number, Mode::Socket, "its data thread stands still");
+                    set_mode_with_reason(modes, number, Mode::Socket, "the queue's data thread has stalled");
                 }
                 continue;
             }
-            match std::mem::replace(&mut queue.state, State::Left) {
-                State::Left if number >= interface.queue_count => {
+            match std::mem::replace(&mut queue.state, State::Unbound) {
+                State::Unbound if number >= interface.queue_count => {
                     let reason = format!("the interface has only {} receive queues now", interface.queue_count);
-                    say_mode(modes, number, Mode::Socket, &reason);
+                    set_mode_with_reason(modes, number, Mode::Socket, &reason);
                 }
-                State::Left => {
+                State::Unbound => {
                     let mut reasons = Vec::new();
                     let bound = bind(&keeper.options, interface, number, hook, &queue.memory, &mut reasons);
-                    say_mode(modes, number, Mode::Socket, &reasons.join("; "));
+                    set_mode_with_reason(modes, number, Mode::Socket, &reasons.join("; "));
                     if let Some(bound) = bound {
                         queue.renewal.offer(bound.rings);
                         queue.state = State::Offered(Socket { hold: bound.hold, binding: bound.binding });
@@ -326,9 +343,9 @@ impl NicSetup {
                         Ok(()) => {
                             let steered_before = program.verdicts(number).map_or(0, |verdicts| verdicts.steered());
                             set_mode(modes, number, mode(socket.binding, hook));
-                            queue.state = State::Served { socket, steered_before, looks_without_packet: 0 };
+                            queue.state = State::Served { socket, steered_before, checks_without_packet: 0 };
                         }
-                        Err(reason) => say_mode(modes, number, Mode::Socket, &reason),
+                        Err(reason) => set_mode_with_reason(modes, number, Mode::Socket, &reason),
                     }
                 }
                 other => queue.state = other,
@@ -345,12 +362,12 @@ impl NicSetup {
             return false;
         }
         let name = &interface.name;
-        let attached = clear_way(interface)
+        let attached = detach_stale_programs(interface)
             .and_then(|_| program.follow(watch))
             .and_then(|_| program.attach(interface.index, hook));
         match attached {
             Ok(()) => {
-                tracing::info!(target: LOG_TARGET, interface = %name, "AF_XDP serves the interface again");
+                tracing::info!(target: LOG_TARGET, interface = %name, "AF_XDP is active on the interface again");
                 true
             }
             Err(reason) => {
@@ -360,19 +377,19 @@ impl NicSetup {
                 } else {
                     tracing::warn!(
                         target: LOG_TARGET, interface = %name, %reason,
-                        "cannot steer: the kernel socket goes on, and this is tried again"
+                        "cannot attach the steering program: using the kernel socket, and will retry"
                     );
                     keeper.next_attempt = now + RETRY_INTERVAL;
                 }
-                modes.iter_mut().for_each(|mode| leave(mode, &reason));
+                modes.iter_mut().for_each(|mode| fall_back(mode, &reason));
                 false
             }
         }
     }
 }
 
-/// A queue that had been steered is the kernel socket's.
-fn leave(mode: &mut QueueMode, reason: &str) {
+/// Records that a queue has fallen back to the kernel socket.
+fn fall_back(mode: &mut QueueMode, reason: &str) {
     (mode.mode, mode.reason) = (Mode::Socket, reason.to_owned());
 }
 
@@ -380,7 +397,7 @@ fn set_mode(modes: &mut [QueueMode], queue: u32, mode: Mode) {
     modes.iter_mut().filter(|found| found.queue == queue).for_each(|found| found.mode = mode);
 }
 
-fn say_mode(modes: &mut [QueueMode], queue: u32, mode: Mode, reason: &str) {
+fn set_mode_with_reason(modes: &mut [QueueMode], queue: u32, mode: Mode, reason: &str) {
     for found in modes.iter_mut().filter(|found| found.queue == queue) {
         (found.mode, found.reason) = (mode, reason.to_owned());
     }

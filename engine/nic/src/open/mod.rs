@@ -1,13 +1,15 @@
-//! From an interface's name to sockets that receive: the ladder of modes, and what each queue really got.
+//! Opens AF_XDP sockets on an interface, falling back to slower modes where necessary.
 //!
-//! - **Thread**: control, once at start. **In**: [`XdpOptions`]. **Out**: the program (control's), a queue with its
-//!   frame pool for each ingest agent, and for every queue its mode and the reason of each fallback.
-//! - **Invariant**: UMEM, sockets, fill ring, socket map, addresses, and only then the program: the first packet it
-//!   steers finds everything in place.
 //!
-//! What is possible is found by trying. Zero-copy is a property of a queue's binding, native or generic one of the whole
-//! interface's program; so the queues are bound first, each as well as it can be, and the program is attached once.
-//! Generic XDP cannot feed a zero-copy socket: when only that is left, such queues are bound anew.
+//! - **Thread**: control, once at startup. **In**: [`XdpOptions`].
+//! - **Out**: the program, a queue and frame pool for each ingest agent, and each queue's mode with the reason for any
+//!   fallback.
+//! - **Invariant**: the UMEM, sockets, fill ring, socket map and addresses are all set up before the program is
+//!   attached, so that the first steered packet is not lost.
+//!
+//! Support for each mode is detected by trying it. Zero-copy is chosen per queue, but native or generic XDP applies to
+//! the whole interface. So each queue is first bound in its best mode, and then the program is attached once. Generic
+//! XDP cannot feed a zero-copy socket, so falling back to it rebinds those queues.
 
 mod keeper;
 
@@ -22,18 +24,18 @@ use super::error::NicError;
 use super::interface::{Hook, Interface};
 use super::options::PortSenders;
 use super::options::{Attach, ChecksumPolicy, Mode, Require, XdpOptions};
-use super::program::{SteerProgram, clear_way};
+use super::privileges;
+use super::program::{SteerProgram, detach_stale_programs};
 use super::queue::XskQueue;
-use super::rights;
-use super::xsk::{Binding, XskHold, XskRings, XskSpec};
+use super::xsk::{Binding, XskHandle, XskRings, XskSpec};
 
-/// What one queue got.
+/// The receive mode of one queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueMode {
     pub interface: String,
     pub queue: u32,
     pub mode: Mode,
-    /// Why nothing better; empty when there is nothing better.
+    /// The reason why no faster mode is used. Empty if this is the fastest mode.
     pub reason: String,
 }
 
@@ -43,29 +45,29 @@ pub struct XskReady {
     pub rings: XskQueue<XskRings>,
     pub pool: FramePool,
     pub huge_pages: bool,
-    /// Where the UMEM was to lie, and where it does.
+    /// The requested and the actual NUMA placement of the UMEM.
     pub placement: Placement,
 }
 
-/// Everything about one interface. Dropping it whole detaches the program before the sockets close; whoever takes it
-/// apart must do the same.
+/// The XDP program, sockets and state of one interface. Dropping it detaches the program before closing the sockets.
+/// Code that moves the fields out must preserve that order.
 pub struct NicSetup {
-    /// Control's. None when every queue is the kernel socket's.
+    /// The steering program, used by the control thread. `None` if all queues use the kernel socket.
     pub program: Option<SteerProgram>,
-    /// Control's: follows addresses and the interface's fate.
+    /// Watches the host's addresses and the interface's state, for the control thread.
     pub watch: NetWatch,
-    /// One for each ingest agent; pools are numbered from `first_pool_index` on, in this order.
+    /// One queue per ingest agent. Their pools are numbered in this order, starting at `first_pool_index`.
     pub queues: Vec<XskReady>,
     pub modes: Vec<QueueMode>,
     pub interface: Interface,
-    /// Programs of killed runs that were taken away.
+    /// IDs of the stale programs that were removed, left behind by killed engines.
     pub stale_removed: Vec<u32>,
-    /// Behind `queues`: a hold on their sockets would keep these open.
+    /// Declared after `queues` for drop order, because its handles keep their sockets open.
     keeper: Keeper,
 }
 
 impl NicSetup {
-    /// Steers the datagrams of other ports and multicast groups from now on.
+    /// Replaces the steered ports and multicast groups.
     pub fn steer(&mut self, ports: &[u16], groups: &[IpAddr]) -> Result<(), String> {
         let Some(program) = &mut self.program else { return Ok(()) };
         program.set_groups(groups);
@@ -73,7 +75,7 @@ impl NicSetup {
         program.follow(&self.watch)
     }
 
-    /// The same, and lets only these senders send.
+    /// Like [`steer`](Self::steer), but also replaces the allowed senders.
     pub fn steer_from(&mut self, senders: &[PortSenders], ports: &[u16], groups: &[IpAddr]) -> Result<(), String> {
         let Some(program) = &mut self.program else { return Ok(()) };
         let before = program.admit(senders)?;
@@ -87,22 +89,22 @@ impl NicSetup {
     }
 }
 
-/// A queue on its way up or down the ladder.
+/// A queue whose mode is still being determined.
 struct Candidate {
     queue: u32,
     ready: Option<Ready>,
-    /// Why each better mode could not be had, in the order of trying.
+    /// The reason why each faster mode failed, in the order tried.
     reasons: Vec<String>,
 }
 
-/// A queue with a socket, and control's hold on that.
+/// A bound queue, with the control thread's handle to its socket.
 struct Ready {
     queue: XskReady,
-    hold: XskHold,
+    hold: XskHandle,
     binding: Binding,
 }
 
-/// Opens an interface's queues, each in the best mode it can have.
+/// Opens an interface's queues, each in the fastest available mode.
 pub fn open(options: &XdpOptions) -> Result<NicSetup, NicError> {
     let interface = Interface::named(&options.interface)
         .map_err(|error| NicError::Interface { name: options.interface.clone(), error })?;
@@ -115,7 +117,7 @@ pub fn open(options: &XdpOptions) -> Result<NicSetup, NicError> {
     let mut candidates: Vec<Candidate> =
         queues.into_iter().map(|queue| Candidate { queue, ready: None, reasons: Vec::new() }).collect();
     let mut stale_removed = Vec::new();
-    let outcome = clear_way(&interface).and_then(|removed| {
+    let outcome = detach_stale_programs(&interface).and_then(|removed| {
         stale_removed = removed;
         steer(options, &interface, &watch, &mut candidates)
     });
@@ -132,7 +134,7 @@ pub fn open(options: &XdpOptions) -> Result<NicSetup, NicError> {
     let modes: Vec<QueueMode> = candidates.iter().map(|candidate| candidate.mode(&interface, hook)).collect();
     let mut keeper = Keeper::new(options, hook);
     let mut queues = Vec::new();
-    // Only now is it known which queues there are.
+    // Number the pools now that the set of usable queues is known.
     let ready = candidates.into_iter().filter_map(|candidate| candidate.ready);
     for (index, Ready { mut queue, hold, binding }) in (options.first_pool_index..).zip(ready) {
         queue.pool.renumber(index);
@@ -152,8 +154,8 @@ pub fn open(options: &XdpOptions) -> Result<NicSetup, NicError> {
     }
 }
 
-/// Binds what can be bound and attaches the program. The reason on failure is for the operator; sockets made
-/// until then are the caller's to drop.
+/// Binds as many queues as possible and attaches the program. On failure, returns a message for the operator, and the
+/// caller must drop any sockets already created.
 fn steer(
     options: &XdpOptions,
     interface: &Interface,
@@ -167,8 +169,8 @@ fn steer(
     };
     let mut program = SteerProgram::load(options, verify)?;
     program.follow(watch)?;
-    let (hooks, passed_over) = hooks(options, interface);
-    candidates.iter_mut().for_each(|candidate| candidate.reasons.extend(passed_over.map(str::to_owned)));
+    let (hooks, skip_reason) = hooks(options, interface);
+    candidates.iter_mut().for_each(|candidate| candidate.reasons.extend(skip_reason.map(str::to_owned)));
     for hook in hooks {
         for candidate in candidates.iter_mut() {
             candidate.bind(options, interface, *hook);
@@ -182,18 +184,18 @@ fn steer(
             Err(reason) => candidates.iter_mut().for_each(|candidate| candidate.reasons.push(reason.clone())),
         }
     }
-    // Each candidate knows already.
-    Err("no hook takes the program".to_owned())
+    // Each candidate has already recorded the detailed reasons.
+    Err("the steering program could not be attached in any mode".to_owned())
 }
 
-/// Where the program may be attached, in the order of trying, and why not everywhere.
+/// Returns the hooks to try, in order, and the reason if native XDP is skipped.
 pub(super) fn hooks(options: &XdpOptions, interface: &Interface) -> (&'static [Hook], Option<&'static str>) {
     match options.attach {
         Attach::Generic => (&[Hook::Generic], Some("generic XDP is configured")),
         Attach::Native => (&[Hook::Native], None),
         Attach::Auto if options.require != Require::Any => (&[Hook::Native], None),
         Attach::Auto if interface.receives_through_others() => {
-            (&[Hook::Generic], Some("native XDP sees the packets of another device's queues"))
+            (&[Hook::Generic], Some("native XDP would receive packets on another device's queues"))
         }
         Attach::Auto => (&[Hook::Native, Hook::Generic], None),
     }
@@ -202,11 +204,12 @@ pub(super) fn hooks(options: &XdpOptions, interface: &Interface) -> (&'static [H
 /// A socket, bound to its queue.
 pub(super) struct Bound {
     pub rings: XskRings,
-    pub hold: XskHold,
+    pub hold: XskHandle,
     pub binding: Binding,
 }
 
-/// Binds a socket over `memory` as well as the hook allows; `reasons` says why no better.
+/// Binds a socket on `memory` in the fastest mode that the hook allows. Appends the reason for each fallback to
+/// `reasons`.
 pub(super) fn bind(
     options: &XdpOptions,
     interface: &Interface,
@@ -218,7 +221,7 @@ pub(super) fn bind(
     let bindings: &[Binding] = match hook {
         Hook::Native if options.zero_copy => &[Binding::Zerocopy, Binding::Copy],
         Hook::Native => {
-            reasons.push("zero-copy: switched off by xdp.zero_copy".to_owned());
+            reasons.push("zero-copy: disabled by xdp.zero_copy".to_owned());
             &[Binding::Copy]
         }
         _ => &[Binding::Copy],
@@ -229,14 +232,14 @@ pub(super) fn bind(
         match XskRings::bind(memory, &spec) {
             Ok((rings, hold)) => Some(Bound { rings, hold, binding: *binding }),
             Err(reason) => {
-                reasons.push(rights::explain(format!("{}: {reason}", binding.name()), rights::SOCKET));
+                reasons.push(privileges::explain(format!("{}: {reason}", binding.name()), privileges::SOCKET));
                 None
             }
         }
     })
 }
 
-/// How a queue's packets come in.
+/// Returns the receive mode for a binding and a hook.
 pub(super) fn mode(binding: Binding, hook: Hook) -> Mode {
     match (hook, binding) {
         (Hook::Native, Binding::Zerocopy) => Mode::NativeZerocopy,
@@ -246,14 +249,14 @@ pub(super) fn mode(binding: Binding, hook: Hook) -> Mode {
 }
 
 impl Candidate {
-    /// Binds the queue as well as the hook allows, unless it is bound so already.
+    /// Binds the queue in the fastest mode that the hook allows, unless it already has a suitable binding.
     fn bind(&mut self, options: &XdpOptions, interface: &Interface, hook: Hook) {
         if let Some(ready) = &self.ready
             && (hook == Hook::Native || ready.binding == Binding::Copy)
         {
             return;
         }
-        self.ready = None; // a queue takes one socket at a time
+        self.ready = None; // a queue can only have one socket at a time
         let (region, placement) =
             match Region::map_on(options.memory_node.or(interface.numa_node), options.umem_bytes()) {
                 Ok(mapped) => mapped,
@@ -290,7 +293,7 @@ impl Candidate {
     }
 }
 
-// Opened on the control thread, then taken apart: queues go to their agents' threads.
+// The setup is created on the control thread, and its queues then move to their agents' threads.
 const _: fn() = || {
     fn can_be_sent<T: Send>() {}
     can_be_sent::<NicSetup>();
@@ -301,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_synthetic_nic_and_a_bond_get_generic_xdp_unless_native_is_asked_for() {
+    fn synthetic_nics_and_bonds_default_to_generic_xdp() {
         let options = XdpOptions::new("lo", 8082);
         let native = XdpOptions { attach: Attach::Native, ..options.clone() };
         let mut interface = Interface::named("lo").unwrap();

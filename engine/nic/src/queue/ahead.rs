@@ -1,6 +1,7 @@
-//! Finds the packets that come next, so that their bytes are in the cache when they are read.
+//! Locates upcoming packets, so that they can be prefetched into the cache.
 //!
-//! - **Invariant**: all that is found here is a hint. It is prefetched and never read, so a wrong position costs only time.
+//!
+//! - **Invariant**: the positions are only hints. They are prefetched but never read, so a wrong one only costs time.
 
 use std::ops::Range;
 
@@ -9,12 +10,13 @@ use eventstream_core::memory::{CACHE_LINE_BYTES, FramePool};
 use super::{Batch, XskQueue};
 use crate::Rings;
 
-/// Distance in packets between the one that is parsed and the one that is prefetched. One and four each cost 1 % more; with eight
-/// the bytes had left the first-level cache again, which cost 7 %.
+/// Prefetch distance, in packets. Distances of one and four were each 1 % slower. Eight was 7 % slower, because the
+/// data was evicted from the L1 cache before use.
 pub const PREFETCH_AHEAD: usize = 2;
 
 impl<R: Rings> XskQueue<R> {
-    /// The positions in the region of the packet at `index` of the batch, or behind its end in the rx ring. Empty if there is none.
+    /// Returns the byte range in the region of the packet at `index` in the batch. Indices past the batch continue into
+    /// the rx ring. The range is empty if there is no such packet.
     #[inline(always)]
     pub fn ahead(&self, pool: &FramePool, batch: &Batch, index: usize) -> Range<usize> {
         let (start, length) = match batch.get(index) {
@@ -26,15 +28,17 @@ impl<R: Rings> XskQueue<R> {
         start..start + length
     }
 
-    /// Whether [`receive`](Self::receive) may find something. Cheaper than that call, and it prefetches as that does.
+    /// Returns whether [`receive`](Self::receive) may find a packet. This is cheaper than calling it, and does the same
+    /// prefetching.
     #[inline]
     pub fn has_packets(&self, pool: &FramePool) -> bool {
         self.prefetch_next(pool);
         self.rings.has_packets()
     }
 
-    /// Prefetches the beginning of the packet that the empty rx ring is likely to name next. The kernel writes a packet and its descriptor
-    /// well before it moves the ring's index. Without this, the index, the descriptor and the packet are three cache misses in a row.
+    /// Prefetches the start of the packet that is likely to arrive next in the empty rx ring. The kernel writes a
+    /// packet and its descriptor well before it advances the index. Without this, reading the index, the descriptor and
+    /// the packet takes three consecutive cache misses.
     #[inline]
     pub(super) fn prefetch_next(&self, pool: &FramePool) {
         for position in self.rings.likely_next().into_iter().flatten() {
@@ -44,7 +48,8 @@ impl<R: Rings> XskQueue<R> {
     }
 }
 
-/// Prefetches both lines of a datagram's headers and first frame: the kernel wrote them, possibly on another core.
+/// Prefetches the two cache lines with a datagram's headers and first frame, which the kernel may have written on
+/// another core.
 #[inline(always)]
 pub(super) fn prefetch_headers(pool: &FramePool, position: usize) {
     pool.prefetch(position);

@@ -1,0 +1,78 @@
+//! Adds the names of missing capabilities to permission errors, so that the operator does not have to guess.
+//!
+//! - **Thread**: control, after a failed call. **In**: the error message. **Out**: the message, plus the required
+//!   capabilities that the process lacks.
+//!
+//! These requirements were determined by dropping one capability at a time:
+//!
+//! | capability | failure without it |
+//! |---|---|
+//! | `CAP_BPF` | cannot create the steering program's maps (EPERM) |
+//! | `CAP_PERFMON` | the verifier rejects the program's packet pointers (EACCES) |
+//! | `CAP_NET_ADMIN` | cannot create the socket map or attach the program (EPERM) |
+//! | `CAP_NET_RAW` | cannot create an AF_XDP socket (EPERM) |
+//! | `CAP_IPC_LOCK` | cannot register a UMEM larger than the locked memory limit (ENOBUFS) |
+//! | `CAP_NET_BIND_SERVICE` | cannot bind ports below 1024 (EACCES) |
+
+use rustix::thread::{CapabilitySet, capabilities};
+
+/// The name of a capability, and the set of capabilities of which any one satisfies the requirement.
+type Capability = (&'static str, CapabilitySet);
+
+/// Capabilities needed to load and attach the steering program.
+pub(super) const PROGRAM: &[Capability] = &[
+    ("CAP_BPF", CapabilitySet::BPF.union(CapabilitySet::SYS_ADMIN)),
+    ("CAP_PERFMON", CapabilitySet::PERFMON.union(CapabilitySet::SYS_ADMIN)),
+    ("CAP_NET_ADMIN", CapabilitySet::NET_ADMIN),
+];
+/// Capabilities needed to create an AF_XDP socket and its UMEM.
+pub(super) const SOCKET: &[Capability] =
+    &[("CAP_NET_RAW", CapabilitySet::NET_RAW), ("CAP_IPC_LOCK", CapabilitySet::IPC_LOCK)];
+/// Capability needed to bind a port below 1024.
+pub(super) const LOW_PORT: &[Capability] = &[("CAP_NET_BIND_SERVICE", CapabilitySet::NET_BIND_SERVICE)];
+
+/// Errors that can indicate a missing capability.
+const PERMISSION_ERRORS: [&str; 3] = ["EPERM", "EACCES", "ENOBUFS"];
+
+/// Returns the capabilities that this process lacks for XDP, for ports below 1024, and for a receive buffer above the
+/// kernel's usual limit.
+pub fn missing_rights(xdp: bool, low_port: bool) -> Vec<&'static str> {
+    let Ok(own) = capabilities(None) else { return Vec::new() };
+    let own = own.effective;
+    let program = PROGRAM.iter().filter(|(name, _)| xdp || *name == "CAP_NET_ADMIN");
+    let wanted = program.chain(SOCKET.iter().filter(|_| xdp)).chain(LOW_PORT.iter().filter(|_| low_port));
+    wanted.filter(|(_, enough)| !own.intersects(*enough)).map(|(name, _)| *name).collect()
+}
+
+/// Appends any missing capabilities to a permission error that was formatted by [`describe`](super::describe).
+pub(super) fn explain(error: String, required: &[Capability]) -> String {
+    match capabilities(None) {
+        Ok(own) if PERMISSION_ERRORS.iter().any(|errno| error.contains(errno)) => {
+            with_missing(error, required, own.effective)
+        }
+        _ => error,
+    }
+}
+
+fn with_missing(error: String, required: &[Capability], own: CapabilitySet) -> String {
+    let is_missing = |(_, enough): &&Capability| !own.intersects(*enough);
+    let missing: Vec<_> = required.iter().filter(is_missing).map(|(name, _)| *name).collect();
+    match missing[..] {
+        [] => error,
+        _ => format!("{error}: the process lacks {}", missing.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_lists_only_missing_capabilities() {
+        let message = |own| with_missing("EPERM".into(), PROGRAM, own);
+        assert_eq!(message(CapabilitySet::empty()), "EPERM: the process lacks CAP_BPF, CAP_PERFMON, CAP_NET_ADMIN");
+        assert_eq!(message(CapabilitySet::SYS_ADMIN), "EPERM: the process lacks CAP_NET_ADMIN");
+        assert_eq!(message(CapabilitySet::SYS_ADMIN | CapabilitySet::NET_ADMIN), "EPERM");
+        assert_eq!(explain("ENODEV".into(), PROGRAM), "ENODEV");
+    }
+}
