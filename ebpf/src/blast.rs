@@ -1,44 +1,45 @@
-//! The load-stamping program's maps, and the template datagram it stamps.
+//! Maps and template datagram of the XDP load generator.
 //!
-//! The program runs on the sender's end of a veth pair through `BPF_PROG_TEST_RUN` with live frames: the kernel hands it
-//! copies of one template, it stamps what must differ between datagrams and returns `XDP_TX`. Everything that stays the
-//! same is laid down once by [`write_template`], so that a run is a few stores an event. Frames come back to it with the
-//! last stamps still in them, therefore it writes every byte that can vary, every time.
+//! The program runs on the sender's side of a veth pair through `BPF_PROG_TEST_RUN` with live frames. The kernel passes
+//! it copies of one template. It overwrites ("stamps") the fields that differ between datagrams and returns `XDP_TX`.
+//! [`write_template`] writes the constant fields once, so a run costs only a few stores per event. The kernel recycles
+//! frames without resetting them, so the program writes every variable byte on every run.
 //!
-//! An event with sequence `s` has priority [`priority_of`]`(s)` and topic [`topic_of`]`(s)`: a duplicate is the same
-//! sequence stamped again, and is the same event in every byte. Malformed datagrams take their sequences from a
-//! numbering (and a producer number) of their own, so that they leave no gap among the events that count.
+//! An event with sequence `s` has priority [`priority_of`]`(s)` and topic [`topic_of`]`(s)`. A duplicate reuses a
+//! sequence number, so it is byte-for-byte identical to the original. Malformed datagrams use a separate sequence and
+//! producer number, so they leave no gaps among the valid events.
 
 use core::mem::{offset_of, size_of};
 
-/// Name of the program in the load object.
+/// Name of the program in the load generator's object file.
 pub const BLAST_PROGRAM: &str = "blast";
 /// Array with one [`BlastConfig`], written by userspace.
 pub const BLAST_CONFIG: &str = "BLAST_CONFIG";
-/// Per-CPU array with one [`BlastState`], written by the program; userspace zeroes it to start over.
+/// Per-CPU array with one [`BlastState`], written by the program. Userspace zeroes it to start over.
 pub const BLAST_STATE: &str = "BLAST_STATE";
 
-/// Events a datagram can hold: what fits 1,472 bytes at 64 bytes an event.
+/// Maximum number of events per datagram: 23 events of 64 bytes fill a 1,472-byte payload.
 pub const EVENTS_MAX: u32 = 23;
-/// Bytes of an event's frame, length field included. The bound keeps 23 of them within what the verifier follows.
+/// Maximum frame size in bytes, including the length field. This keeps 23 frames within the offset range that the
+/// verifier tracks.
 pub const FRAME_BYTES_MAX: u32 = 1_472;
-/// Ethernet, IPv4 without options, UDP: where the first frame of a template starts.
+/// Position of the first frame in a template, after the Ethernet, IPv4 (without options) and UDP headers.
 pub const FIRST_FRAME: u32 = 14 + 20 + 8;
-/// Length, flags, topic length.
+/// Size of the frame header: the length, the flags and the topic length.
 pub const FRAME_HEADER_BYTES: u32 = 7;
 pub const EVENT_ID_BYTES: u32 = 16;
-/// Topics are this prefix and [`TOPIC_DIGITS`] decimal digits: `load/000123`.
+/// Prefix of all generated topics. [`TOPIC_DIGITS`] decimal digits follow it, as in `load/000123`.
 pub const TOPIC_PREFIX: [u8; 5] = *b"load/";
 pub const TOPIC_DIGITS: u32 = 6;
 pub const TOPIC_BYTES: u32 = TOPIC_PREFIX.len() as u32 + TOPIC_DIGITS;
-/// What six digits can name.
+/// Maximum number of distinct topics, limited by the six digits.
 pub const TOPICS_MAX: u32 = 1_000_000;
-/// The payload starts with the event's sequence.
+/// Size of the sequence number at the start of each payload.
 pub const SEQUENCE_BYTES: u32 = 8;
 
-/// Shares are given in ten-thousandths.
+/// The value that represents 100 %. Fractions are given in ten-thousandths.
 pub const SHARE_ONE: u32 = 10_000;
-/// [`BlastConfig::priority`] for priorities 0 to 4, equally often.
+/// Value of [`BlastConfig::priority`] that distributes events evenly over priorities 0 to 4.
 pub const PRIORITY_UNIFORM: u32 = 0xff;
 pub const PRIORITY_COUNT: usize = 5;
 /// Frame flag: an event id follows the header.
@@ -47,57 +48,59 @@ pub const FLAG_ID: u8 = 0x80;
 pub const FLAG_RESERVED: u8 = 0x10;
 /// Set in the producer number of events in malformed datagrams.
 pub const PRODUCER_MALFORMED: u64 = 1 << 63;
-/// A duplicate repeats one of this many last events.
+/// Number of recent events from which a duplicate is chosen.
 pub const DUPLICATE_DISTANCE: u64 = 8;
 
-/// What to stamp. Build it with [`BlastConfig::new`] and write it with [`BlastConfig::to_bytes`].
+/// Configuration of the load generator. Build it with [`BlastConfig::new`] and serialize it with
+/// [`BlastConfig::to_bytes`].
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlastConfig {
-    /// The event ids' first half; the program adds the number of its CPU.
+    /// First half of each event id. The program adds its CPU number to this value.
     pub producer: u64,
-    /// 1 to [`EVENTS_MAX`].
+    /// Number of events per datagram, from 1 to [`EVENTS_MAX`].
     pub events: u32,
-    /// Bytes of each frame, length field included.
+    /// Size of each frame in bytes, including the length field.
     pub frame_bytes: u32,
-    /// Where the first frame starts in the packet.
+    /// Position of the first frame in the packet.
     pub first_frame: u32,
-    /// Where the event id starts in a frame; 0 for events without one.
+    /// Position of the event id in a frame, or 0 if events have no id.
     pub id_at: u32,
-    /// Where the topic's digits start in a frame. They end the topic, and the payload's sequence follows.
+    /// Position of the topic's digits in a frame. The payload's sequence number follows them directly.
     pub digits_at: u32,
-    /// 1 to [`TOPICS_MAX`].
+    /// Number of distinct topics, from 1 to [`TOPICS_MAX`].
     pub topics: u32,
-    /// 0 to 4, or [`PRIORITY_UNIFORM`].
+    /// Event priority: 0 to 4, or [`PRIORITY_UNIFORM`].
     pub priority: u32,
-    /// Duplicates among the events, in ten-thousandths.
+    /// Fraction of events that are duplicates, in ten-thousandths.
     pub duplicates: u32,
-    /// Malformed ones among the datagrams, in ten-thousandths.
+    /// Fraction of datagrams that are malformed, in ten-thousandths.
     pub malformed: u32,
-    /// Zero; keeps the value a multiple of eight bytes.
+    /// Padding to a multiple of eight bytes. Always zero.
     pub reserved: u32,
 }
 
-/// One CPU's numbering and what it handed to `XDP_TX`. Zeroed by userspace, never written while a run is going on.
+/// Per-CPU sequence numbers and counts of the packets passed to `XDP_TX`. Userspace zeroes this state, but never during
+/// a run.
 ///
-/// Events in malformed datagrams are not in `events`: a receiver rejects such a datagram whole.
+/// `events` excludes the events in malformed datagrams, because a receiver rejects the whole datagram.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlastState {
-    /// The next event's sequence: so many different events have been sent.
+    /// Sequence number of the next event, which is also the number of distinct events sent.
     pub sequence: u64,
     pub malformed_sequence: u64,
     /// State of the generator that picks duplicates and malformed datagrams.
     pub random: u64,
-    /// All datagrams, malformed ones included.
+    /// Number of datagrams sent, including malformed ones.
     pub datagrams: u64,
     pub malformed_datagrams: u64,
-    /// Events in well-formed datagrams, duplicates included.
+    /// Number of events in well-formed datagrams, including duplicates.
     pub events: u64,
     pub duplicates: u64,
-    /// `events` by priority.
+    /// Breakdown of `events`, indexed by priority.
     pub priorities: [u64; PRIORITY_COUNT],
-    /// Runs whose packet did not fit the configuration: dropped, and a mistake of the caller's.
+    /// Number of packets dropped because they were too short for the configuration. This indicates a bug in the caller.
     pub misfits: u64,
 }
 
@@ -108,35 +111,37 @@ const _: () = {
     assert!(size_of::<BlastState>() == 104);
     assert!(offset_of!(BlastState, datagrams) == 24);
     assert!(offset_of!(BlastState, priorities) == 56);
-    // The verifier gives up on packet offsets beyond 16 bits.
+    // The verifier does not track packet offsets beyond 16 bits.
     assert!(FIRST_FRAME + (EVENTS_MAX + 1) * FRAME_BYTES_MAX < 0xffff);
 };
 
-/// Spreads sequences over priorities and topics: the golden ratio in 64 bits, as in Fibonacci hashing.
+/// Hashes a sequence number for choosing a priority and a topic. Uses 64-bit Fibonacci hashing.
 #[inline(always)]
 pub const fn spread(sequence: u64) -> u64 {
     sequence.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// The topic of the event with this spread sequence, from its upper half.
+/// Returns an event's topic number, derived from the upper half of its [`spread`] hash.
 #[inline(always)]
 pub const fn topic_of(spread: u64, topics: u32) -> u32 {
     (((spread >> 32) * topics as u64) >> 32) as u32
 }
 
-/// The priority of the event with this spread sequence, from its lower half.
+/// Returns an event's priority, derived from the lower half of its [`spread`] hash.
 #[inline(always)]
 pub const fn priority_of(spread: u64) -> u8 {
     (((spread & 0xffff_ffff) * PRIORITY_COUNT as u64) >> 32) as u8
 }
 
-/// The decimal digits of a topic number below [`TOPICS_MAX`] as ASCII, first digit in the lowest byte, two zero bytes
-/// above. Eight digits are split in halves three times, all at once, because a division costs a BPF program as much as
-/// the rest of an event's stamping.
+/// Formats a topic number below [`TOPICS_MAX`] as six ASCII digits. The first digit is in the lowest byte, and the top
+/// two bytes are zero.
+///
+/// The digits are computed in parallel by splitting the number in half three times, because in BPF one division costs
+/// as much as stamping the rest of the event.
 #[inline(always)]
 pub const fn topic_digits(topic: u32) -> u64 {
     let topic = topic as u64;
-    // Reciprocals, exact in these ranges: topic < 10^6, then lanes below 10^4, then lanes below 100.
+    // These reciprocals are exact in the ranges used: topic < 10^6, then fields below 10^4, then fields below 100.
     let upper = (topic * 109_951_163) >> 40;
     let fours = upper | ((topic - upper * 10_000) << 32);
     let upper = ((fours * 10_486) >> 20) & 0x0000_007f_0000_007f;
@@ -146,7 +151,7 @@ pub const fn topic_digits(topic: u32) -> u64 {
     (digits | 0x3030_3030_3030_3030) >> 16
 }
 
-/// Who talks to whom.
+/// Source and destination addresses of the generated packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Endpoints {
     pub source_mac: [u8; 6],
@@ -157,18 +162,18 @@ pub struct Endpoints {
     pub destination_port: u16,
 }
 
-/// Why a configuration cannot be stamped.
+/// An invalid load generator configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlastError {
-    /// Not 1 to [`EVENTS_MAX`].
+    /// The number of events is not between 1 and [`EVENTS_MAX`].
     Events,
-    /// Shorter than header, id, topic and sequence, or longer than [`FRAME_BYTES_MAX`].
+    /// The frame is too short for the header, id, topic and sequence number, or longer than [`FRAME_BYTES_MAX`].
     FrameBytes,
-    /// Not 1 to [`TOPICS_MAX`].
+    /// The number of topics is not between 1 and [`TOPICS_MAX`].
     Topics,
-    /// Neither 0 to 4 nor [`PRIORITY_UNIFORM`].
+    /// The priority is neither 0 to 4 nor [`PRIORITY_UNIFORM`].
     Priority,
-    /// A share above [`SHARE_ONE`], or duplicates of events without ids.
+    /// A fraction exceeds [`SHARE_ONE`], or duplicates were requested for events without ids.
     Share,
     /// The buffer is shorter than [`BlastConfig::packet_bytes`].
     Buffer,
@@ -181,7 +186,7 @@ impl core::fmt::Display for BlastError {
             Self::FrameBytes => "frame must hold header, id, topic and 8 bytes, and be at most 1472 bytes",
             Self::Topics => "topics must be 1 to 1000000",
             Self::Priority => "priority must be 0 to 4, or uniform",
-            Self::Share => "shares must be at most 10000, and duplicates need event ids",
+            Self::Share => "fractions must be at most 10000 ten-thousandths, and duplicates require event ids",
             Self::Buffer => "the buffer is shorter than the packet",
         })
     }
@@ -190,7 +195,8 @@ impl core::fmt::Display for BlastError {
 impl core::error::Error for BlastError {}
 
 impl BlastConfig {
-    /// The layout of [`write_template`], checked: everything the program later relies on is within bounds.
+    /// Creates a configuration for the layout that [`write_template`] writes, and validates every bound that the
+    /// program relies on.
     pub fn new(events: u32, frame_bytes: u32, with_ids: bool) -> Result<Self, BlastError> {
         if events == 0 || events > EVENTS_MAX {
             return Err(BlastError::Events);
@@ -216,7 +222,7 @@ impl BlastConfig {
         })
     }
 
-    /// The rest of the configuration, checked.
+    /// Validates and sets the topic count, the priority, and the fractions of duplicates and malformed datagrams.
     pub fn with_mix(self, topics: u32, priority: u32, duplicates: u32, malformed: u32) -> Result<Self, BlastError> {
         if topics == 0 || topics > TOPICS_MAX {
             return Err(BlastError::Topics);
@@ -230,12 +236,12 @@ impl BlastConfig {
         Ok(Self { topics, priority, duplicates, malformed, ..self })
     }
 
-    /// Bytes of a packet with this many events.
+    /// Returns the size of the whole packet, in bytes.
     pub const fn packet_bytes(&self) -> usize {
         (self.first_frame + self.events * self.frame_bytes) as usize
     }
 
-    /// The map value.
+    /// Serializes the configuration as a map value.
     pub fn to_bytes(&self) -> [u8; size_of::<Self>()] {
         let mut bytes = [0; size_of::<Self>()];
         bytes[..8].copy_from_slice(&self.producer.to_ne_bytes());
@@ -259,7 +265,7 @@ impl BlastConfig {
 }
 
 impl BlastState {
-    /// One CPU's value as read from the map; `None` if it is not [`BlastState`]'s size.
+    /// Parses one CPU's map value. Returns `None` if `bytes` is not the size of a [`BlastState`].
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         if bytes.len() != size_of::<Self>() {
             return None;
@@ -279,8 +285,10 @@ impl BlastState {
     }
 }
 
-/// Writes the packet the program stamps and returns its length: Ethernet, IPv4, UDP without checksum (zero, which IPv4
-/// allows: stamping would have to mend it), and the configured number of frames.
+/// Writes the template packet and returns its length.
+///
+/// The packet has Ethernet, IPv4 and UDP headers, followed by the configured number of frames. The UDP checksum is
+/// zero, which IPv4 allows, so the program does not have to update it.
 pub fn write_template(packet: &mut [u8], endpoints: &Endpoints, config: &BlastConfig) -> Result<usize, BlastError> {
     let byte_count = config.packet_bytes();
     let packet = packet.get_mut(..byte_count).ok_or(BlastError::Buffer)?;
@@ -297,7 +305,7 @@ fn write_headers(headers: &mut [u8], endpoints: &Endpoints, payload_bytes: u16) 
     headers[6..12].copy_from_slice(&endpoints.source_mac);
     headers[12..14].copy_from_slice(&0x0800_u16.to_be_bytes());
     let ip = &mut headers[14..34];
-    // Version and header length, no service class, length; no id, don't fragment; TTL 64, UDP, checksum to come.
+    // Fields: version and header length, TOS 0, total length, id 0, don't fragment, TTL 64, UDP, checksum (set below).
     ip[..2].copy_from_slice(&[0x45, 0]);
     ip[2..4].copy_from_slice(&(payload_bytes + 28).to_be_bytes());
     ip[4..12].copy_from_slice(&[0, 0, 0x40, 0, 64, 17, 0, 0]);

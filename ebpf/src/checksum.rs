@@ -1,24 +1,25 @@
 //! UDP checksum verification (RFC 768, RFC 8200 section 8.1), shared with the XDP program.
 //!
-//! The sum is taken over native-endian words: whether the folded sum is all ones does not depend on byte order
-//! (RFC 1071), and so the program needs no swap per word.
+//! The sum uses native-endian words. Whether the folded sum is all ones does not depend on byte order (RFC 1071), so
+//! the program does not need to swap bytes.
 
 use crate::packet::Packet;
 
-/// UDP header and payload that can be verified: the most a 4096-byte UMEM frame can hold. The bound is what lets the
-/// verifier see the loop end.
+/// Maximum size of a UDP header and payload that can be verified. A 4096-byte UMEM frame cannot hold more, and the
+/// bound lets the verifier prove that the loop terminates.
 pub const VERIFIED_BYTES_MAX: usize = 4_096;
 
 const UDP_PROTOCOL: u16 = 17;
 
-/// Adds the eight bytes as two 32-bit words: a 64-bit sum of them cannot overflow within [`VERIFIED_BYTES_MAX`].
+/// Sums eight bytes as two 32-bit words. A 64-bit total cannot overflow within [`VERIFIED_BYTES_MAX`].
 #[inline(always)]
 fn words(bytes: [u8; 8]) -> u64 {
     let both = u64::from_ne_bytes(bytes);
     (both >> 32) + (both & 0xffff_ffff)
 }
 
-/// The pseudo-header's share of the sum: addresses (IPv4: eight bytes, IPv6: thirty-two), protocol and UDP length.
+/// Returns the sum of the pseudo-header: the addresses (8 bytes for IPv4, 32 for IPv6), the protocol and the UDP
+/// length.
 #[inline(always)]
 pub fn pseudo_header<P: Packet + ?Sized>(packet: &P, addresses_at: usize, is_v6: bool, udp_bytes: u16) -> Option<u64> {
     let mut sum = u64::from(UDP_PROTOCOL.to_be()) + u64::from(udp_bytes.to_be());
@@ -31,11 +32,11 @@ pub fn pseudo_header<P: Packet + ?Sized>(packet: &P, addresses_at: usize, is_v6:
     Some(sum)
 }
 
-/// Whether `seed` plus the UDP datagram of `byte_count` bytes at `position` folds to all ones. `byte_count` is at least a
-/// UDP header and at most [`VERIFIED_BYTES_MAX`].
+/// Returns whether `seed` plus the UDP datagram of `byte_count` bytes at `position` folds to all ones. `byte_count`
+/// must be between the size of a UDP header and [`VERIFIED_BYTES_MAX`].
 ///
-/// What is left behind the last whole eight bytes is taken first, so that nothing but the sum is alive where the loop
-/// can end: otherwise the verifier follows a different rest for every number of rounds, and gives up.
+/// The trailing partial word is added first, so that only the sum is live when the loop exits. Otherwise the verifier
+/// explores the tail separately for every iteration count and exceeds its limit.
 #[inline(always)]
 pub fn folds_to_ones<P: Packet + ?Sized>(packet: &P, position: usize, byte_count: usize, seed: u64) -> bool {
     let mut sum = seed;
@@ -44,7 +45,7 @@ pub fn folds_to_ones<P: Packet + ?Sized>(packet: &P, position: usize, byte_count
         let Some(last) = packet.bytes(position + byte_count - 8) else {
             return false;
         };
-        // In little-endian the last bytes in memory are the uppermost; moved down they are followed by zeroes.
+        // In little-endian order the trailing bytes are the most significant. Shifting them down pads them with zeros.
         let last = u64::from_le_bytes(last) >> (64 - 8 * rest);
         sum += words(last.to_le_bytes());
     }

@@ -1,11 +1,12 @@
-//! Which packets are the engine's: a pure function of the packet and the policy.
+//! Decides which packets belong to the engine, as a pure function of the packet and the policy.
 //!
-//! Runs in the XDP program, once per packet, and in userspace tests. A packet that is not certainly ours passes to the
-//! kernel untouched; the checks are ordered so that traffic of others is counted by what it is (other port, not UDP)
-//! before anything is said about its lengths. What steers is exactly what the engine can read where it lies: one whole
-//! UDP datagram whose lengths agree, in one UMEM frame.
+//! Runs in the XDP program, once per packet, and in userspace tests. Unless a packet is clearly for the engine, it
+//! passes to the kernel unchanged. Unrelated traffic is classified (other port, not UDP) before its lengths are
+//! checked. A packet is steered only if the engine can parse it in place: it must be one complete UDP datagram, with
+//! consistent lengths, that fits in one UMEM frame.
 //!
-//! No IPv4 header checksum is verified: a wrong one means a broken sender or link, which Ethernet's own check finds.
+//! The IPv4 header checksum is not verified. A bad one indicates a faulty sender or link, which the Ethernet checksum
+//! detects.
 
 use crate::checksum::{self, VERIFIED_BYTES_MAX};
 use crate::maps::{
@@ -19,7 +20,7 @@ const ETHERNET_BYTES: usize = 14;
 const VLAN_TAG_BYTES: usize = 4;
 const VLAN_TAGS_MAX: usize = 2;
 const IPV6_HEADER_BYTES: usize = 40;
-/// Bytes of a UDP header, the least a UDP length can say.
+/// Size of a UDP header, which is also the smallest valid UDP length.
 pub const UDP_HEADER_BYTES: u16 = 8;
 
 const ETHERTYPE_IPV4: u16 = 0x0800;
@@ -29,10 +30,10 @@ const ETHERTYPE_QINQ: u16 = 0x88a8;
 
 const PROTOCOL_UDP: u8 = 17;
 const IPV6_FRAGMENT: u8 = 44;
-/// More-fragments flag and fragment offset of an IPv4 header; either makes it a fragment.
+/// Mask for the more-fragments flag and the fragment offset in an IPv4 header. A packet with either set is a fragment.
 const IPV4_FRAGMENT_MASK: u16 = 0x3fff;
 
-/// What the decision asks of its surroundings: the maps in the program, plain values in tests.
+/// The configuration that the steering decision reads. The XDP program backs it with maps, and tests use plain values.
 pub trait Policy {
     fn config(&self) -> SteerConfig;
     fn has_port(&self, port: u16) -> bool;
@@ -48,43 +49,43 @@ pub trait Policy {
         false
     }
 
-    /// The interface's own address, as [`maps::mac`] has it. Zero: packets of any MAC address and VLAN are ours.
+    /// Returns the interface's MAC address, encoded by [`maps::mac`]. Zero disables the MAC address and VLAN checks.
     fn own_mac(&self) -> u64 {
         0
     }
 
-    /// Whether the host has such a link on the interface.
+    /// Returns whether the host has a link with these VLAN tags and this MAC address on the interface.
     fn has_link(&self, _: &LinkKey) -> bool {
         false
     }
 
-    /// Whether there is a rate that sources have to keep.
+    /// Returns whether a per-source rate limit is configured.
     fn has_rate(&self) -> bool {
         false
     }
 
-    /// Why this sender's packet to a port is dropped, if it is; otherwise it counts towards the sender's rate. Asked only if there is a rate,
-    /// or `lists`, which is [`SteerConfig::check_networks`].
+    /// Returns the reason to drop a packet from `source` to `port`. If there is none, charges the packet to the
+    /// sender's rate limit. Called only if a rate limit is set or `lists` ([`SteerConfig::check_networks`]) is nonzero.
     fn refusal(&self, _lists: u32, _port: u16, _source: &AddressKey) -> Option<Verdict> {
         None
     }
 }
 
-/// Where a UDP datagram lies in a packet, from headers that were all there. The lengths are still only claims.
+/// The parsed headers of a UDP packet. The length fields have not been validated yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Headers {
     tags: VlanTags,
     is_v6: bool,
-    /// Source address; the destination follows it.
+    /// Position of the source address. The destination address follows it.
     addresses_at: usize,
     udp_at: usize,
-    /// What the IP header leaves for UDP; less than nothing is zero.
+    /// Payload length according to the IP header, saturating at zero.
     ip_payload_bytes: u16,
     udp_bytes: u16,
     destination_port: u16,
 }
 
-/// A whole UDP datagram in a packet: every position is within it.
+/// The location of a complete UDP datagram in a packet. All positions are in bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Datagram {
     pub is_v6: bool,
@@ -93,12 +94,12 @@ pub struct Datagram {
     /// Position of the UDP header, which starts with the source port.
     pub udp_at: usize,
     pub payload_at: usize,
-    /// From the UDP header, never from the frame: Ethernet pads short ones.
+    /// Payload length from the UDP header. The frame length cannot be used, because Ethernet pads short frames.
     pub payload_bytes: usize,
 }
 
 impl Datagram {
-    /// Finds the datagram in a packet, by the same steps as [`decide`]. For readers of steered frames.
+    /// Locates the datagram in a steered packet, using the same parser as [`decide`].
     pub fn locate<P: Packet + ?Sized>(packet: &P) -> Result<Self, Verdict> {
         let headers = Headers::read(packet)?;
         headers.check_lengths(packet)?;
@@ -112,17 +113,19 @@ impl Datagram {
     }
 }
 
-/// The verdict on a packet. [`Verdict::Steered`] means it is to be given to its queue's socket; whether there is one,
-/// only the caller can find out ([`Verdict::NoSocket`] is never returned).
+/// Returns the verdict for a packet.
+///
+/// [`Verdict::Steered`] means that the packet should be redirected to its queue's socket. Only the caller can check
+/// that the socket exists, so this function never returns [`Verdict::NoSocket`].
 #[inline(always)]
 pub fn decide<P: Packet + ?Sized>(packet: &P, policy: &impl Policy) -> Verdict {
-    match ours(packet, policy) {
+    match classify(packet, policy) {
         Ok(verdict) | Err(verdict) => verdict,
     }
 }
 
 #[inline(always)]
-fn ours<P: Packet + ?Sized>(packet: &P, policy: &impl Policy) -> Result<Verdict, Verdict> {
+fn classify<P: Packet + ?Sized>(packet: &P, policy: &impl Policy) -> Result<Verdict, Verdict> {
     let headers = Headers::read(packet)?;
     if !policy.has_port(headers.destination_port) {
         return Err(Verdict::OtherPort);
@@ -133,7 +136,7 @@ fn ours<P: Packet + ?Sized>(packet: &P, policy: &impl Policy) -> Result<Verdict,
     }
     headers.check_link(packet, policy, &destination)?;
     headers.check_martians(packet, policy)?;
-    // Before anything that could still leave the packet to the kernel: what is refused here costs no more than this.
+    // Check the sender first, so that the checks below cannot pass a blocked packet on to the kernel at a higher cost.
     let config = policy.config();
     if config.check_networks != 0 || policy.has_rate() {
         let source = headers.source(packet)?;
@@ -145,7 +148,7 @@ fn ours<P: Packet + ?Sized>(packet: &P, policy: &impl Policy) -> Result<Verdict,
     if packet.byte_count() > config.frame_room as usize {
         return Err(Verdict::TooLarge);
     }
-    if config.verify_checksum != CHECKSUM_UNVERIFIED && !headers.has_right_checksum(packet)? {
+    if config.verify_checksum != CHECKSUM_UNVERIFIED && !headers.has_valid_checksum(packet)? {
         return Err(if config.verify_checksum == CHECKSUM_PASS { Verdict::WrongChecksum } else { Verdict::Filtered });
     }
     if config.mode == MODE_STEER { Ok(Verdict::Steered) } else { Ok(Verdict::Refused) }
@@ -191,7 +194,7 @@ impl Headers {
 
     #[inline(always)]
     fn read_v6<P: Packet + ?Sized>(packet: &P, tags: VlanTags, ip_at: usize) -> Result<Self, Verdict> {
-        // The addresses are read later, by position; reading their end here shows that they are there.
+        // The addresses are read later. Reading the end of the header here proves that they are in bounds.
         let start: [u8; 8] = packet.bytes(ip_at).ok_or(Verdict::Truncated)?;
         let _: [u8; 2] = packet.bytes(ip_at + IPV6_HEADER_BYTES - 2).ok_or(Verdict::Truncated)?;
         if start[0] >> 4 != 6 {
@@ -277,13 +280,13 @@ impl Headers {
             source == 0 || source >= 0xff00 || destination == 0
         } else {
             let source: [u8; 4] = packet.bytes(self.addresses_at).ok_or(Verdict::Truncated)?;
-            // Some clouds and container networks assign addresses from 240.0.0.0/4, so only its last /8 is left out.
+            // Some clouds and container networks assign addresses from 240.0.0.0/4, so only its last /8 is excluded.
             matches!(source[0], 0 | 127 | 224..=239 | 255) || policy.is_local_source(source)
         };
         if is_martian { Err(Verdict::IpHeader) } else { Ok(()) }
     }
 
-    /// Whether the packet is for this host on this interface, as the kernel would say by MAC address and VLAN.
+    /// Checks the MAC address and VLAN tags, as the kernel would, to confirm that the packet is for this host.
     #[inline(always)]
     fn check_link<P: Packet + ?Sized>(
         &self,
@@ -299,7 +302,7 @@ impl Headers {
         }
         let is_for_group = a & 1 != 0;
         let is_ours = if is_for_group {
-            // Steered groups are joined ones. An own address behind a group's MAC address is for the kernel to judge.
+            // Only joined groups are steered. A unicast IP address with a multicast MAC address is left to the kernel.
             self.is_group(destination)
         } else {
             policy.has_link(&maps::link_key(self.tags, Some(to)))
@@ -323,9 +326,9 @@ impl Headers {
         }
     }
 
-    /// Zero means "not summed", which IPv4 allows and IPv6 does not.
+    /// Verifies the UDP checksum. A zero checksum means that none was computed, which IPv4 allows and IPv6 does not.
     #[inline(always)]
-    fn has_right_checksum<P: Packet + ?Sized>(&self, packet: &P) -> Result<bool, Verdict> {
+    fn has_valid_checksum<P: Packet + ?Sized>(&self, packet: &P) -> Result<bool, Verdict> {
         if usize::from(self.udp_bytes) > VERIFIED_BYTES_MAX {
             return Err(Verdict::TooLarge);
         }
@@ -338,7 +341,7 @@ impl Headers {
     }
 }
 
-/// The VLAN tags, at most [`VLAN_TAGS_MAX`], the Ethernet type behind them, and where what it names starts.
+/// Returns the VLAN tags (at most [`VLAN_TAGS_MAX`]), the EtherType after them, and the position of the network header.
 #[inline(always)]
 fn network_header<P: Packet + ?Sized>(packet: &P) -> Result<(VlanTags, u16, usize), Verdict> {
     let mut at = ETHERNET_BYTES;

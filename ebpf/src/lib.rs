@@ -1,11 +1,12 @@
-//! The boundary between the XDP programs and userspace: which packets are steered, and the maps both sides share.
+//! The steering decision and the map layouts that the XDP programs share with userspace.
 //!
-//! Everything here is compiled twice: into the XDP programs of `ebpf/program`, where the kernel's verifier must accept
-//! it, and into the engine, the load generator and the tests. So there is one decoder of packet headers, one order of
-//! checks, and one definition of every map value; what the unit tests prove about [`decide`] is what the kernel runs.
+//! This crate is compiled twice: into the XDP programs in `ebpf/program`, where it must pass the kernel's verifier, and
+//! into the engine, the load generator and the tests. Both sides therefore use the same header parser, order of checks
+//! and map definitions, and the unit tests of [`decide`] cover the code that the kernel runs.
 //!
-//! Invariant: a packet gets exactly one [`Verdict`], and the programs count that verdict once and the run once, so that
-//! per queue `runs = steered + passed + dropped`, sums over [`Verdict::PASSED`] and [`Verdict::DROPPED`].
+//! Invariant: each packet gets exactly one [`Verdict`], and the program counts the verdict and the run once each. For
+//! every queue, `runs = steered + passed + dropped`, where the last two are sums over [`Verdict::PASSED`] and
+//! [`Verdict::DROPPED`].
 #![no_std]
 #![forbid(unsafe_code)]
 

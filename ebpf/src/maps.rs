@@ -1,8 +1,8 @@
 //! The steering program's maps: names, value layouts and counter indices.
 //!
-//! A userspace of one build may meet a program of another (a stale one left by a killed run, or an object named by
-//! hand), so nothing here may depend on compiler choices: values are `repr(C)` of fixed-width integers, and their sizes
-//! and offsets are asserted.
+//! Userspace may encounter a program from a different build, such as one left by a killed process or an object file
+//! specified by hand. The layouts therefore must not depend on the compiler: values are `repr(C)` structs of
+//! fixed-width integers, and their sizes and offsets are asserted.
 //!
 //! | map         | type         | key                       | value             | written by |
 //! |-------------|--------------|---------------------------|-------------------|------------|
@@ -36,87 +36,92 @@ pub const CHANNELS: &str = "CHANNELS";
 pub const LOCAL_SOURCES: &str = "LOCAL_SOURCES";
 /// A bitmap over the low 16 bits of [`LOCAL_SOURCES`], which saves nearly every packet the hash lookup.
 pub const LOCAL_FILTER: &str = "LOCAL_FILTER";
-/// The interface's own MAC address. Zero, as the kernel creates it: no address and no VLAN is looked at.
+/// The interface's MAC address. The initial value, zero, disables the MAC address and VLAN checks.
 pub const OWN_MAC: &str = "OWN_MAC";
-/// The other links of the host that packets of the interface are for: its VLAN devices, its bridge.
+/// The host's other links that receive packets through the interface, such as its VLAN devices and its bridge.
 pub const LINKS: &str = "LINKS";
-/// The networks that may send, for each port. Read only if [`SteerConfig::check_networks`] is set.
+/// The allowed source networks for each port. Read only if [`SteerConfig::check_networks`] is set.
 pub const NETWORKS: &str = "NETWORKS";
-/// What is known of each source address while there is a rate. Has room for one, unless a loader asks for more: the kernel allocates
-/// it whole.
+/// Rate limiter state for each source address. The kernel preallocates the whole map, so its capacity is 1 unless the
+/// loader raises it.
 pub const SOURCES: &str = "SOURCES";
-/// The source of the last packet that was dropped on each CPU: from a network that may not send, and above its rate.
+/// Per-CPU source addresses of the last packet dropped by the network lists and the last dropped by the rate limit.
 pub const REFUSED_SOURCES: &str = "REFUSED_SOURCES";
-/// Places in [`REFUSED_SOURCES`].
+/// Index in [`REFUSED_SOURCES`] of the last source that the network lists rejected.
 pub const NOT_ADMITTED: u32 = 0;
 pub const OVER_RATE: u32 = 1;
 pub const SOCKETS: &str = "SOCKETS";
 pub const VERDICTS: &str = "VERDICTS";
 pub const RUNS: &str = "RUNS";
 
-/// The program's read-only `u32`: not zero, and packets are stamped ([`crate::stamp`]). Kernels without
-/// `bpf_xdp_adjust_meta` for XDP programs refuse the program with stamps, and take it without.
+/// Name of the read-only `u32` that enables timestamps ([`crate::stamp`]) when nonzero. Kernels that lack
+/// `bpf_xdp_adjust_meta` for XDP programs only load the program with timestamps disabled.
 pub const STAMPS: &str = "STAMPS";
 
-/// The program's read-only `u64` of [`SourceRate`](crate::senders::SourceRate). Zero, and no source is looked up.
+/// Name of the read-only `u64` that holds the interval of the [`SourceRate`](crate::senders::SourceRate). Zero disables
+/// the per-source lookup.
 pub const SOURCE_INTERVAL_NS: &str = "SOURCE_INTERVAL_NS";
 pub const SOURCE_BURST_NS: &str = "SOURCE_BURST_NS";
 
-/// Receive queues that can have a socket. Queues beyond it are counted in one row of their own and pass.
+/// Maximum number of receive queues that can have a socket. Packets on higher queues pass to the kernel and share one
+/// counter row.
 pub const QUEUE_COUNT: usize = 64;
-/// Counter rows: one a queue and one for all queues beyond [`QUEUE_COUNT`].
+/// Number of counter rows: one per queue, plus one for all queues beyond [`QUEUE_COUNT`].
 pub const ROW_COUNT: usize = QUEUE_COUNT + 1;
-/// Entries of [`VERDICTS`].
+/// Number of entries in [`VERDICTS`].
 pub const VERDICT_ENTRY_COUNT: usize = ROW_COUNT * Verdict::COUNT;
-/// Entries of [`PORTS`], 64 ports each.
+/// Number of entries in [`PORTS`]. Each entry covers 64 ports.
 pub const PORT_WORD_COUNT: usize = 65_536 / 64;
-/// Own addresses and multicast groups: far more than a host has, 24 KiB of kernel memory.
+/// Maximum number of local addresses and multicast groups. This is far more than a host needs, and takes 24 KiB of
+/// kernel memory.
 pub const ADDRESS_COUNT: usize = 1_024;
-/// Entries of [`CHANNELS`]. Channels that do not fit are received through the kernel socket.
+/// Capacity of [`CHANNELS`]. Channels that do not fit are received through the kernel socket.
 pub const CHANNEL_COUNT: usize = 4_096;
-/// Entries of [`LOCAL_SOURCES`]: two for each address.
+/// Capacity of [`LOCAL_SOURCES`]: two entries per address.
 pub const LOCAL_SOURCE_COUNT: usize = 2 * ADDRESS_COUNT;
-/// Entries of [`LINKS`]. A VLAN takes two, so that there is one for every address of [`ADDRESSES`].
+/// Capacity of [`LINKS`]. A VLAN takes two entries, so this allows one VLAN per entry of [`ADDRESSES`].
 pub const LINK_COUNT: usize = 2 * ADDRESS_COUNT;
 
-/// Networks that may be configured, over all ports.
+/// Maximum number of configured networks, across all ports.
 pub const NETWORK_COUNT: usize = 1_024;
-/// Entries of [`NETWORKS`]: what may be configured and one for each port, twice, because a change adds before it removes.
+/// Capacity of [`NETWORKS`]: the configured networks plus one entry per port. It is doubled because an update adds new
+/// entries before it removes old ones.
 pub const NETWORK_ENTRY_COUNT: usize = 2 * (NETWORK_COUNT + 128);
-/// Source addresses that are remembered where there is a rate: 12 MiB of kernel memory. When more send at once, those that
-/// have been silent longest are forgotten, and begin with a full burst when they return.
+/// Number of source addresses that the rate limiter tracks, which takes 12 MiB of kernel memory. Beyond that, the least
+/// recently seen sources are evicted, and start with a full burst when they return.
 pub const SOURCE_COUNT: u32 = 131_072;
 
-/// What the program does with a packet that is meant for the engine.
+/// Mode in which the program redirects the engine's packets to its sockets.
 pub const MODE_STEER: u32 = 0;
-/// Drop it and count it as refused: the engine is paused or draining. Every value but [`MODE_STEER`] means this.
+/// Mode in which the program drops the engine's packets and counts them as refused, because the engine is paused or
+/// draining. Any value other than [`MODE_STEER`] has this effect.
 pub const MODE_REFUSE: u32 = 1;
 
-/// What the program does about UDP checksums: nothing.
+/// UDP checksums are not verified.
 pub const CHECKSUM_UNVERIFIED: u32 = 0;
-/// What is wrong is dropped and counted as filtered.
+/// Packets with a bad checksum are dropped and counted as filtered.
 pub const CHECKSUM_DROP: u32 = 1;
-/// What is wrong passes to the kernel, which knows the packets whose checksum a local sender has left unfinished.
+/// Packets with a bad checksum pass to the kernel, which can recognize the partial checksums of local senders.
 pub const CHECKSUM_PASS: u32 = 2;
 
-/// The one value of [`CONFIG`]. All zeroes, as the kernel creates it, steers nothing: no packet fits a room of zero.
+/// The single value in [`CONFIG`]. The initial all-zero value steers nothing, because no packet fits in zero bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SteerConfig {
-    /// [`MODE_STEER`] or [`MODE_REFUSE`].
+    /// The steering mode: [`MODE_STEER`] or [`MODE_REFUSE`].
     pub mode: u32,
-    /// [`CHECKSUM_UNVERIFIED`], [`CHECKSUM_DROP`] or [`CHECKSUM_PASS`].
+    /// The checksum policy: [`CHECKSUM_UNVERIFIED`], [`CHECKSUM_DROP`] or [`CHECKSUM_PASS`].
     pub verify_checksum: u32,
-    /// Packet bytes that fit a UMEM frame behind its headroom. The kernel would drop a longer packet after steering it
-    /// (`rx_dropped`), so it passes to the kernel's own socket instead.
+    /// Maximum packet size that fits in a UMEM frame after the headroom, in bytes. A longer packet would be dropped
+    /// after the redirect (`rx_dropped`), so it passes to the kernel socket instead.
     pub frame_room: u32,
-    /// Not zero: a sender has to be in [`NETWORKS`]. The number of its lists: another one after each change, so that what the program remembers
-    /// of senders ends with it.
+    /// Version of the network lists. If nonzero, a sender must be allowed by [`NETWORKS`]. Each update changes the
+    /// version, which invalidates the program's cached results.
     pub check_networks: u32,
 }
 
 impl SteerConfig {
-    /// The map value.
+    /// Serializes the configuration as a map value.
     pub fn to_bytes(&self) -> [u8; size_of::<Self>()] {
         let mut bytes = [0; size_of::<Self>()];
         let fields = [self.mode, self.verify_checksum, self.frame_room, self.check_networks];
@@ -170,18 +175,18 @@ pub const fn local_filter_bit(address: [u8; 4]) -> (u32, u64) {
     port_bit(u16::from_be_bytes([address[2], address[3]]))
 }
 
-/// A MAC address as the maps have it: its bytes from the lowest one on, and a bit that tells the address of all zeroes, which
-/// loopback has, from none.
+/// Encodes a MAC address for the maps: the bytes in little-endian order, plus a marker bit. The bit distinguishes
+/// loopback's all-zero address from an unset value.
 #[inline(always)]
 pub const fn mac(address: [u8; 6]) -> u64 {
     let [a, b, c, d, e, f] = address;
     u64::from_le_bytes([a, b, c, d, e, f, 1, 0])
 }
 
-/// The VLAN tags of a packet, outermost first, as one number. Zero: untagged.
+/// The VLAN tags of a packet, packed into one integer with the outermost first. Zero means untagged.
 pub type VlanTags = u32;
 
-/// The tags with one more behind them. One of VLAN 0 only carries a priority: the kernel takes the packet for untagged.
+/// Appends a tag to `tags`. A tag for VLAN 0 only carries a priority, so it is ignored, as in the kernel.
 #[inline(always)]
 pub const fn with_tag(tags: VlanTags, is_service_tag: bool, control: u16) -> VlanTags {
     const VLAN_MASK: u16 = 0x0fff;
@@ -192,7 +197,8 @@ pub const fn with_tag(tags: VlanTags, is_service_tag: bool, control: u16) -> Vla
     }
 }
 
-/// VLAN tags, and the [`mac`] of a link that the host has behind them; without one, that there is any.
+/// A key of [`LINKS`]: the VLAN tags and the [`mac`] of a link. A key without a MAC address records that the VLAN
+/// exists.
 pub type LinkKey = [u64; 2];
 
 #[inline(always)]
@@ -206,7 +212,7 @@ pub const fn link_key(tags: VlanTags, mac: Option<u64>) -> LinkKey {
     ]
 }
 
-/// Where a port's bit is in [`PORTS`]: the entry, and the bit's mask in it.
+/// Returns the entry index and the bit mask of a port in [`PORTS`].
 #[inline(always)]
 pub const fn port_bit(port: u16) -> (u32, u64) {
     (port as u32 / 64, 1 << (port % 64))

@@ -1,6 +1,6 @@
-//! The compiled XDP programs, committed beside their source so that running the engine needs no BPF toolchain.
+//! The compiled XDP programs. They are committed to the repository, so that building the engine needs no BPF toolchain.
 
-/// ELF readers take the object's address for aligned and read its headers in place.
+/// Aligns an embedded object file, because ELF parsers read its headers in place.
 #[repr(C, align(64))]
 struct Aligned<T: ?Sized>(T);
 
@@ -9,5 +9,5 @@ static BLAST: &Aligned<[u8]> = &Aligned(*include_bytes!("../object/blast.bpf.o")
 
 /// The steering program: see [`crate::maps`] for its maps.
 pub static STEER_OBJECT: &[u8] = &STEER.0;
-/// The load-stamping program: see [`crate::blast`] for its maps.
+/// The load generator program: see [`crate::blast`] for its maps.
 pub static BLAST_OBJECT: &[u8] = &BLAST.0;

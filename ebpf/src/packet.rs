@@ -1,12 +1,12 @@
-//! Bounds-checked reading of a packet.
+//! Bounds-checked packet access.
 //!
-//! [`Packet`] is the only way the decision reads bytes. In userspace it is a slice; in the XDP program it is the pair of
-//! packet pointers, where the same comparison with the end is what the verifier demands before each load. Returning a
-//! small array by value keeps both implementations free of references into packet memory.
+//! The steering decision reads bytes only through [`Packet`]. In userspace a packet is a slice. In the XDP program it
+//! is a pair of pointers, and the bounds check is the one that the verifier requires before each load. Small arrays are
+//! returned by value, so neither implementation hands out references into packet memory.
 
-/// A packet from its first Ethernet byte on.
+/// A packet, starting at the Ethernet header.
 pub trait Packet {
-    /// Bytes of the frame, including any padding behind the IP packet.
+    /// Returns the frame length in bytes, including any padding after the IP packet.
     fn byte_count(&self) -> usize;
 
     /// The `N` bytes at `position`, or `None` if the packet ends before them.

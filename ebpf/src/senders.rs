@@ -1,27 +1,27 @@
-//! Limits on senders: the networks of each port, and the rate of one address.
+//! Sender limits: allowed networks per port, and a rate limit per source address.
 //!
-//! **Networks** stand in a prefix map whose keys begin with the port, so that one map has the lists of all ports. A port that
-//! everybody may send to has one entry, without any bit of an address.
+//! **Networks** are stored in a longest-prefix-match map. Keys start with the port, so one map holds the lists of all
+//! ports. A port that is open to all senders has a single entry with an empty address prefix.
 //!
-//! **The rate** of a source is one number: the time until which it has used up its rate. Each packet moves that time on by the
-//! interval that belongs to a packet, and one that would move it further than a burst ahead of now is refused. An idle source
-//! begins anew at now. So it needs no timer that refills anything.
+//! **The rate limit** keeps one timestamp per source: the time up to which the source has used its allowance. Each
+//! packet advances the timestamp by a fixed interval. A packet is dropped if that would move the timestamp more than
+//! one burst into the future. An idle source restarts from the current time, so no refill timer is needed.
 //!
-//! Beside that time stands which lists have last admitted the source, to which port: it is looked up in the prefix map again only after
-//! one of both has changed.
+//! Each source also caches the list version and the port for which it was last allowed. The prefix lookup is repeated
+//! only when either changes.
 //!
-//! Several CPUs may see packets of one source at once. The time only moves on by atomic additions while the source sends without a
-//! pause, so that no packet goes uncounted; after a pause each CPU may set it to now, and the source gets at most one packet more for
-//! each CPU.
+//! Several CPUs may handle packets from one source at once. While the source sends continuously, the timestamp advances
+//! only by atomic additions, so every packet is counted. After a pause each CPU may reset the timestamp, which lets
+//! through at most one extra packet per CPU.
 
 use crate::maps::AddressKey;
 
-/// A key of the prefix map behind its length: the port, and the address of a sender.
+/// A key of the prefix map, without the prefix length: the port, followed by the source address.
 pub type NetworkKey = [u8; 20];
 
-/// Bits of the port in a [`NetworkKey`].
+/// Number of bits that the port occupies in a [`NetworkKey`].
 pub const PORT_BITS: u32 = 32;
-/// Bits of a whole key: what a look-up asks for.
+/// Length of a whole key in bits, used as the prefix length in lookups.
 pub const KEY_BITS: u32 = 160;
 
 #[inline(always)]
@@ -31,32 +31,33 @@ pub const fn network_key(port: u16, address: &AddressKey) -> NetworkKey {
     [0, 0, high, low, a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p]
 }
 
-/// What is known of a source. Its fields are read and written one by one.
+/// Rate limiter state of one source address. The fields are accessed individually.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SourceState {
     pub used_until_ns: u64,
-    /// By [`admission`].
+    /// The cached result of the network check, encoded by [`admission`].
     pub admission: u64,
 }
 
-/// That some lists admit a source to a port.
+/// Encodes the list version and the port for which a source was allowed.
 #[inline(always)]
 pub const fn admission(lists: u32, port: u16) -> u64 {
     (lists as u64) << 32 | port as u64
 }
 
-/// How fast each source may send. All zeroes: as fast as it can.
+/// A per-source rate limit. The all-zero value means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SourceRate {
-    /// Time that belongs to one packet.
+    /// Time charged for each packet, in nanoseconds.
     pub interval_ns: u64,
-    /// The same for the packets that may come at once.
+    /// Burst allowance, in nanoseconds: the interval times the number of packets in a burst.
     pub burst_ns: u64,
 }
 
 impl SourceRate {
-    /// No limit if either is zero. Above a million packets a second the interval is rounded down, by up to 1 % at ten million.
+    /// Creates a rate limit, which is unlimited if either argument is zero. The interval is rounded down, which matters
+    /// above a million packets per second and reaches 1 % at ten million.
     pub const fn new(packets_per_s: u32, burst_packets: u32) -> Self {
         if packets_per_s == 0 || burst_packets == 0 {
             return Self { interval_ns: 0, burst_ns: 0 };
@@ -70,7 +71,7 @@ impl SourceRate {
         self.interval_ns != 0
     }
 
-    /// Whether a source that has used up its rate until then may send one more packet.
+    /// Returns whether a source that has used its allowance up to `used_until_ns` may send another packet.
     #[inline(always)]
     pub const fn admits(&self, used_until_ns: u64, now_ns: u64) -> bool {
         used_until_ns + self.interval_ns <= now_ns + self.burst_ns

@@ -4,49 +4,51 @@
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Verdict {
-    /// Given to the AF_XDP socket of its queue.
+    /// The packet was redirected to the AF_XDP socket of its queue.
     Steered = 0,
-    /// Ours, but the engine is paused or draining: dropped.
+    /// The packet was dropped because the engine is paused or draining.
     Refused = 1,
-    /// Ours, but its UDP checksum is wrong: dropped, as the configuration wants it.
+    /// The packet was dropped because its UDP checksum is wrong and the policy is to drop such packets.
     Filtered = 2,
-    /// A header goes beyond the end of the packet.
+    /// A header extends past the end of the packet.
     Truncated = 3,
-    /// Neither IPv4 nor IPv6.
+    /// The packet is neither IPv4 nor IPv6.
     NotIp = 4,
-    /// More than two VLAN tags.
+    /// The packet has more than two VLAN tags.
     VlanDepth = 5,
-    /// IP version or header length contradict the Ethernet type or the standard, or an address is not valid on the wire (a martian).
+    /// The IP version or header length is invalid, or an address is not valid on the wire (a martian).
     IpHeader = 6,
-    /// A fragment, or an IPv6 packet with a fragment header.
+    /// The packet is an IPv4 fragment, or an IPv6 packet with a fragment header.
     Fragment = 7,
-    /// IPv6 with any other extension header.
+    /// The packet has an IPv6 extension header other than a fragment header.
     ExtensionHeader = 8,
     NotUdp = 9,
     OtherPort = 10,
     OtherAddress = 11,
-    /// IP and UDP lengths disagree, say less than a header, or say more than the packet holds.
+    /// The IP and UDP lengths disagree, are smaller than a header, or exceed the packet size.
     LengthMismatch = 12,
-    /// Does not fit a UMEM frame, or is longer than a checksum can be verified over.
+    /// The packet does not fit in a UMEM frame, or is too long for checksum verification.
     TooLarge = 13,
-    /// Ours, but its queue has no AF_XDP socket.
+    /// The packet is for the engine, but its queue has no AF_XDP socket.
     NoSocket = 14,
-    /// To our address, but another host's MAC address: a virtual machine behind a bridge, or a port that sees all traffic.
+    /// The packet has a local IP address but another host's MAC address. This happens with a virtual machine behind a
+    /// bridge, or on a port that sees all traffic.
     OtherMac = 15,
-    /// In a VLAN that the host does not have on the interface.
+    /// The packet belongs to a VLAN that is not configured on the interface.
     OtherVlan = 16,
-    /// Ours, but its UDP checksum is wrong, or one that a sender on this machine has left unfinished: the kernel knows.
+    /// The UDP checksum is wrong, or a local sender left it incomplete. The packet passes to the kernel, which can tell
+    /// the two apart.
     WrongChecksum = 17,
-    /// To one of our ports, from a network that may not send to it: dropped.
+    /// The packet was dropped because its source network is not allowed on the destination port.
     SourceRefused = 18,
-    /// Ours, but its source sends faster than it may: dropped.
+    /// The packet was dropped because its source exceeded the rate limit.
     SourceOverRate = 19,
 }
 
 impl Verdict {
     pub const COUNT: usize = 20;
 
-    /// Every verdict, at the index of its counter.
+    /// All verdicts, in counter order.
     pub const ALL: [Self; Self::COUNT] = [
         Self::Steered,
         Self::Refused,

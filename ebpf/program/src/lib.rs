@@ -1,4 +1,4 @@
-//! What both XDP programs share: the packet as the kernel hands it over.
+//! Packet access shared by both XDP programs.
 #![no_std]
 #![feature(asm_experimental_arch)]
 
@@ -7,11 +7,11 @@ use core::arch::asm;
 use aya_ebpf::programs::XdpContext;
 use eventstream_steer::Packet;
 
-/// Positions are cut to this many bits before they are added to a packet pointer: the verifier follows packet offsets
-/// up to 16 bits only, and no position in a packet of one page exceeds it.
+/// Mask applied to a position before it is added to a packet pointer. The verifier only tracks packet offsets of up to
+/// 16 bits, and every position in a single-page packet fits in the mask.
 const POSITION_MASK: usize = 0x3fff;
 
-/// A packet between the kernel's two pointers.
+/// A packet, delimited by the kernel's `data` and `data_end` pointers.
 pub struct XdpPacket {
     data: usize,
     data_end: usize,
@@ -23,10 +23,10 @@ impl XdpPacket {
         Self { data: context.data(), data_end: context.data_end() }
     }
 
-    /// The address of a `T` at `position`, if the packet holds it.
+    /// Returns a pointer to a `T` at `position`, or `None` if it is out of bounds.
     #[inline(always)]
     pub fn pointer<T>(&self, position: usize) -> Option<*mut T> {
-        const { assert!(align_of::<T>() == 1, "packets align nothing") };
+        const { assert!(align_of::<T>() == 1, "packet data is unaligned") };
         let start = self.data + (position & POSITION_MASK);
         if opaque(start + size_of::<T>()) > self.data_end {
             return None;
@@ -35,10 +35,10 @@ impl XdpPacket {
     }
 }
 
-/// The metadata before the packet as a `T`, if so much was asked for.
+/// Returns a pointer to the metadata in front of the packet, or `None` if the metadata is smaller than `T`.
 #[inline(always)]
 pub fn metadata<T>(context: &XdpContext) -> Option<*mut T> {
-    const { assert!(align_of::<T>() == 1, "packets align nothing") };
+    const { assert!(align_of::<T>() == 1, "packet data is unaligned") };
     let start = context.metadata();
     if opaque(start + size_of::<T>()) > context.metadata_end() {
         return None;
@@ -46,23 +46,24 @@ pub fn metadata<T>(context: &XdpContext) -> Option<*mut T> {
     Some(start as *mut T)
 }
 
-/// The same address, of which the compiler knows nothing: it would move the constant to the other side of a comparison
-/// (`end - 8`), and the verifier allows no arithmetic on the end of a packet.
+/// Hides an address from the optimizer. Otherwise the compiler moves the constant to the other side of the comparison
+/// (`end - 8`), and the verifier rejects arithmetic on the packet's end pointer.
 #[inline(always)]
 fn opaque(mut address: usize) -> usize {
-    // SAFETY: a register moved to itself. (With no instruction at all the line table would name one place twice, which
-    // the kernel refuses.)
+    // SAFETY: this only moves a register to itself. (An empty block would put two line table entries at one address,
+    // which the kernel rejects.)
     unsafe { asm!("{0} = {0}", inout(reg) address, options(pure, nomem, nostack, preserves_flags)) };
     address
 }
 
-/// Adds to a number that other CPUs may change at the same time, by the instruction that every kernel knows.
+/// Atomically adds `value` to `*number`, using the atomic instruction that all kernels support.
 ///
 /// # Safety
-/// `number` is aligned, and memory that the program may write.
+///
+/// `number` must be aligned and point to memory that the program may write.
 #[inline(always)]
 pub unsafe fn add_atomically(number: *mut u64, value: u64) {
-    // SAFETY: as the caller promises. `AtomicU64` has no additions for this target.
+    // SAFETY: guaranteed by the caller. `AtomicU64` has no `fetch_add` on this target.
     unsafe { asm!("lock *(u64 *)({0} + 0) += {1}", in(reg) number, in(reg) value, options(nostack, preserves_flags)) };
 }
 
@@ -75,13 +76,13 @@ impl Packet for XdpPacket {
     #[inline(always)]
     fn bytes<const N: usize>(&self, position: usize) -> Option<[u8; N]> {
         let pointer = self.pointer::<[u8; N]>(position)?;
-        // SAFETY: `pointer` compared the range with the packet's end, and the verifier checks that it did.
+        // SAFETY: `pointer` checked the range against the end of the packet, and the verifier enforces that check.
         Some(unsafe { *pointer })
     }
 }
 
 #[panic_handler]
 fn panic(_: &core::panic::PanicInfo) -> ! {
-    // Never linked in: the verifier would refuse the loop.
+    // This is never linked in. If it were, the verifier would reject the loop.
     loop {}
 }

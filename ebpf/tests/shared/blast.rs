@@ -1,4 +1,4 @@
-//! The load generator's template and arithmetic: what the stamping program relies on.
+//! Tests for the template and the arithmetic that the XDP load generator relies on.
 
 use eventstream_steer::Datagram;
 use eventstream_steer::blast::{
@@ -16,7 +16,7 @@ const ENDPOINTS: Endpoints = Endpoints {
 };
 
 #[test]
-fn digits_are_those_of_the_number_for_every_topic() {
+fn topic_digits_match_decimal_formatting() {
     for topic in 0..TOPICS_MAX {
         let digits = topic_digits(topic).to_le_bytes();
         assert_eq!(digits[..6], *format!("{topic:06}").as_bytes());
@@ -25,7 +25,7 @@ fn digits_are_those_of_the_number_for_every_topic() {
 }
 
 #[test]
-fn topics_and_priorities_are_even() {
+fn topics_and_priorities_are_evenly_distributed() {
     let (mut topics, mut priorities) = ([0_u32; 1_000], [0_u32; PRIORITY_COUNT]);
     for sequence in 0..1_000_000 {
         let spread = spread(sequence);
@@ -37,7 +37,7 @@ fn topics_and_priorities_are_even() {
 }
 
 #[test]
-fn a_template_is_a_whole_datagram_of_whole_frames() {
+fn template_is_a_valid_datagram() {
     for (events, frame_bytes, with_ids) in [(1, 42, true), (1, 26, false), (23, 64, true), (1, 1_430, true)] {
         let config = BlastConfig::new(events, frame_bytes, with_ids).unwrap();
         let mut buffer = [0xaa; 2_048];
@@ -60,7 +60,7 @@ fn a_template_is_a_whole_datagram_of_whole_frames() {
 }
 
 #[test]
-fn impossible_templates_are_refused() {
+fn invalid_templates_are_rejected() {
     assert_eq!(BlastConfig::new(0, 64, true), Err(BlastError::Events));
     assert_eq!(BlastConfig::new(24, 64, true), Err(BlastError::Events));
     assert_eq!(BlastConfig::new(1, 41, true), Err(BlastError::FrameBytes));

@@ -1,4 +1,4 @@
-//! The steering decision by itself: every verdict, every place a packet can end, every bit a checksum must notice.
+//! Tests for the steering decision: every verdict, truncation at every byte, and every single-bit checksum error.
 
 #[path = "../../../tests/kernel/packets.rs"]
 mod packets;
@@ -63,7 +63,7 @@ fn every_case_gets_its_verdict() {
 }
 
 #[test]
-fn senders_are_looked_up_only_where_that_is_configured() {
+fn senders_are_checked_only_when_configured() {
     let mut policy = policy(false, CHECKSUM_UNVERIFIED);
     policy.0.check_networks = 1;
     for (name, packet, verdict) in sender_cases() {
@@ -74,18 +74,18 @@ fn senders_are_looked_up_only_where_that_is_configured() {
 }
 
 #[test]
-fn the_cases_cover_every_verdict_but_the_callers_own() {
-    // Only the caller knows which queue has a socket, and what a source has sent before.
-    let of_the_caller = [Verdict::NoSocket, Verdict::SourceOverRate];
+fn cases_cover_every_stateless_verdict() {
+    // These verdicts depend on the caller's state: the queues' sockets and each source's earlier traffic.
+    let caller_verdicts = [Verdict::NoSocket, Verdict::SourceOverRate];
     for verdict in Verdict::ALL {
         let is_covered = cases().iter().any(|case| case.verdict == verdict)
             || sender_cases().iter().any(|(.., expected)| *expected == verdict);
-        assert_eq!(is_covered, !of_the_caller.contains(&verdict), "{}", verdict.name());
+        assert_eq!(is_covered, !caller_verdicts.contains(&verdict), "{}", verdict.name());
     }
 }
 
 #[test]
-fn verdicts_are_numbered_as_their_counters_are() {
+fn verdict_values_match_counter_indices() {
     for (index, verdict) in Verdict::ALL.into_iter().enumerate() {
         assert_eq!(verdict as usize, index);
         assert_eq!(verdict.is_passed(), Verdict::PASSED.contains(&verdict));
@@ -95,7 +95,7 @@ fn verdicts_are_numbered_as_their_counters_are() {
 }
 
 #[test]
-fn a_packet_cut_anywhere_is_never_steered() {
+fn truncated_packets_are_never_steered() {
     for base in [UdpPacket::new(OWN_V4, 9), UdpPacket::new(OWN_V6, 9)] {
         for tags in [vec![], vec![0x8100], vec![0x88a8, 0x8100]] {
             let base = UdpPacket { tags, ..base.clone() };
@@ -127,12 +127,12 @@ fn an_unknown_mode_refuses() {
 #[test]
 fn any_single_wrong_bit_is_filtered() {
     for base in [UdpPacket::new(OWN_V4, 13), UdpPacket::new(OWN_V6, 13)] {
-        let right = base.build();
+        let valid = base.build();
         let udp_at = base.udp_at();
-        // The port and the length decide before the checksum does.
-        for position in (udp_at..udp_at + 2).chain(udp_at + 6..right.len()) {
+        // Skip the destination port and the length, which are checked before the checksum.
+        for position in (udp_at..udp_at + 2).chain(udp_at + 6..valid.len()) {
             for bit in 0..8 {
-                let mut packet = right.clone();
+                let mut packet = valid.clone();
                 packet[position] ^= 1 << bit;
                 let verdict = decide(&packet[..], &policy(false, CHECKSUM_DROP));
                 assert_eq!(verdict, Verdict::Filtered, "byte {position} bit {bit}");
@@ -157,7 +157,7 @@ fn checksums_are_verified_up_to_the_bound_and_pass_beyond_it() {
 
 #[test]
 fn a_checksum_that_comes_out_as_zero_is_sent_as_ones() {
-    // Two payload bytes that bring the sum to all ones, so that the checksum would be zero: found by trying.
+    // Search for two payload bytes that make the sum all ones, so that the checksum would be zero.
     let found = (0..=u16::MAX).any(|word| {
         let mut base = UdpPacket::new(OWN_V6, 2);
         base.payload = word.to_be_bytes().to_vec();

@@ -1,4 +1,4 @@
-//! Stamps: which packets get one, and what is taken for one.
+//! Tests for timestamp sampling and decoding.
 
 use eventstream_steer::stamp::{STAMP_BYTES, STAMP_INTERVAL, is_due, stamp, stamped_time};
 
@@ -7,20 +7,20 @@ fn bytes(time_ns: u64) -> [u8; STAMP_BYTES] {
 }
 
 #[test]
-fn the_first_of_each_run_of_packets_is_due() {
+fn first_packet_of_each_interval_is_stamped() {
     let due: Vec<u64> = (1..=3 * STAMP_INTERVAL).filter(|steered| is_due(*steered)).collect();
     assert_eq!(due, [1, 1 + STAMP_INTERVAL, 1 + 2 * STAMP_INTERVAL]);
 }
 
 #[test]
-fn a_stamp_says_its_time() {
+fn timestamp_round_trips() {
     for time in [0, 1, 0x0123_4567_89ab_cdef, u64::MAX] {
         assert_eq!(stamped_time(&bytes(time)), Some(time));
     }
 }
 
 #[test]
-fn one_wrong_bit_in_the_magic_is_no_stamp() {
+fn corrupt_magic_is_rejected() {
     assert_eq!(stamped_time(&[0; STAMP_BYTES]), None);
     for bit in 0..64 {
         let mut changed = bytes(7);

@@ -1,10 +1,10 @@
-//! Stamps load: makes each copy of a template datagram unlike every other and sends it off.
+//! XDP load generator: makes each copy of a template datagram unique and transmits it.
 //!
-//! Runs on the sender's end of a veth pair through `BPF_PROG_TEST_RUN` with live frames, on the core that made the call;
-//! [`eventstream_steer::blast`] says what is stamped and why. Invariant: what the state's counters say was handed to
-//! `XDP_TX`; what the link then dropped, the link counts.
+//! Runs on the sender's side of a veth pair through `BPF_PROG_TEST_RUN` with live frames, on the calling CPU.
+//! [`eventstream_steer::blast`] describes the fields that are stamped. Invariant: the state's counters count the
+//! packets passed to `XDP_TX`. Packets that the link drops afterwards appear in the link's counters.
 //!
-//! Everything per event is arithmetic on registers and five stores; state is read and written once a datagram.
+//! Each event costs only register arithmetic and five stores. The state is read and written once per datagram.
 #![no_std]
 #![no_main]
 
@@ -25,28 +25,29 @@ static BLAST_CONFIG: Array<BlastConfig, 1> = Array::new();
 #[btf_map]
 static BLAST_STATE: PerCpuArray<BlastState, 1> = PerCpuArray::new();
 
-/// The kernel asks for a licence; nothing here needs a GPL-only helper.
+/// The kernel requires a license string. This program uses no GPL-only helpers.
 #[unsafe(link_section = "license")]
 #[unsafe(no_mangle)]
 static LICENSE: [u8; 4] = *b"MIT\0";
 
-/// A share in ten-thousandths as a bound for the upper half of a random number.
+/// Converts a fraction in ten-thousandths to a threshold for the upper 32 bits of a random number.
 #[inline(always)]
 fn threshold(share: u32) -> u64 {
-    // Reciprocal of SHARE_ONE in 32 bits, rounded up: a share of one exceeds every 32-bit number.
+    // The 32-bit reciprocal of SHARE_ONE is rounded up, so that the threshold for 100 % exceeds every 32-bit value.
     u64::from(share) * ((1 << 32) / u64::from(SHARE_ONE) + 1)
 }
 
-/// The next state of a 64-bit linear congruential generator; its upper half is random enough to pick by.
+/// Advances a 64-bit linear congruential generator. The upper 32 bits are random enough for sampling.
 #[inline(always)]
 fn advance(random: u64) -> u64 {
     random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407)
 }
 
-/// Where a frame's flags are, behind its length.
+/// Position of the flags byte in a frame, after the length field.
 const FLAGS_AT: usize = 4;
 
-/// What is stamped at the start of a frame with an id. One bounds check covers it: each costs as much as a store.
+/// The fields written at the start of a frame that has an id. They share one bounds check, because a check costs as
+/// much as a store.
 #[repr(C)]
 struct Head {
     flags: u8,
@@ -54,7 +55,7 @@ struct Head {
     id: [[u8; 8]; 2],
 }
 
-/// What is stamped where the topic's digits are. Six digits in the sizes of registers.
+/// The six topic digits, split into register-sized fields, and the sequence number that follows them.
 #[repr(C)]
 struct Tail {
     first_digits: [u8; 4],
@@ -62,18 +63,18 @@ struct Tail {
     sequence: [u8; 8],
 }
 
-/// What a datagram's stamping carries from event to event.
+/// State carried from one event to the next while a datagram is stamped.
 struct Stamping {
     producer: u64,
     next: u64,
     random: u64,
     duplicates: u64,
-    /// Events by priority, a byte each: a datagram has fewer than 256.
+    /// Event counts by priority, one byte each. A datagram holds fewer than 256 events.
     priorities: u64,
 }
 
 impl Stamping {
-    /// The sequence to stamp: the next one, or now and then one of the last few again.
+    /// Returns the next sequence number, or occasionally repeats a recent one to create a duplicate.
     #[inline(always)]
     fn pick(&mut self, duplicate_threshold: u64) -> u64 {
         if duplicate_threshold != 0 {
@@ -88,7 +89,7 @@ impl Stamping {
         sequence
     }
 
-    /// Stamps one frame. `None` if the packet ends before it does.
+    /// Stamps one frame. Returns `None` if the frame extends past the end of the packet.
     #[inline(always)]
     fn stamp(&mut self, packet: &XdpPacket, frame: usize, config: &BlastConfig, sequence: u64) -> Option<()> {
         let spread = blast::spread(sequence);
@@ -98,12 +99,12 @@ impl Stamping {
         let sequence_bytes = sequence.to_be_bytes();
         if config.id_at == 0 {
             let flags = packet.pointer::<u8>(frame + FLAGS_AT)?;
-            // SAFETY: within the packet, as `pointer` checked.
+            // SAFETY: `pointer` checked that the address is within the packet.
             unsafe { *flags = priority };
         } else {
             let head = packet.pointer::<Head>(frame + FLAGS_AT)?;
             let id = [self.producer.to_be_bytes(), sequence_bytes];
-            // SAFETY: within the packet, as `pointer` checked.
+            // SAFETY: `pointer` checked that the address is within the packet.
             unsafe { (*head).flags = FLAG_ID | priority };
             // SAFETY: as above.
             unsafe { (*head).id = id };
@@ -115,13 +116,13 @@ impl Stamping {
             last_digits: ((digits >> 32) as u16).to_le_bytes(),
             sequence: sequence_bytes,
         };
-        // SAFETY: within the packet, as `pointer` checked.
+        // SAFETY: `pointer` checked that the address is within the packet.
         unsafe { *tail = stamped };
         Some(())
     }
 }
 
-/// Stamps all frames; `None` if they do not fit the packet.
+/// Stamps all frames. Returns `None` if they do not fit in the packet.
 #[inline(always)]
 fn stamp_all(packet: &XdpPacket, config: &BlastConfig, stamping: &mut Stamping) -> Option<()> {
     let duplicate_threshold = threshold(config.duplicates);
@@ -138,18 +139,18 @@ fn stamp_all(packet: &XdpPacket, config: &BlastConfig, stamping: &mut Stamping) 
 }
 
 #[inline(always)]
-fn spoil(packet: &XdpPacket, config: &BlastConfig) -> Option<()> {
+fn make_malformed(packet: &XdpPacket, config: &BlastConfig) -> Option<()> {
     let last = config.first_frame + config.frame_bytes * (config.events - 1);
     let flags = if config.id_at != 0 { FLAG_ID } else { 0 };
     let pointer = packet.pointer::<u8>(last as usize + FLAGS_AT)?;
-    // SAFETY: within the packet, as `pointer` checked.
+    // SAFETY: `pointer` checked that the address is within the packet.
     unsafe { *pointer = flags | FLAG_RESERVED };
     Some(())
 }
 
 #[inline(always)]
 fn run(packet: &XdpPacket, config: &BlastConfig, state: &mut BlastState) -> Option<()> {
-    // SAFETY: the helper takes nothing and always answers.
+    // SAFETY: the helper takes no arguments and cannot fail.
     let cpu = unsafe { bpf_get_smp_processor_id() };
     let random = advance(state.random);
     let is_malformed = random >> 32 < threshold(config.malformed);
@@ -168,7 +169,7 @@ fn run(packet: &XdpPacket, config: &BlastConfig, state: &mut BlastState) -> Opti
     state.random = stamping.random;
     state.datagrams += 1;
     if is_malformed {
-        spoil(packet, config)?;
+        make_malformed(packet, config)?;
         state.malformed_sequence = stamping.next;
         state.malformed_datagrams += 1;
         return Some(());
@@ -190,7 +191,7 @@ pub fn blast(context: XdpContext) -> u32 {
     let Some(state) = BLAST_STATE.get_ptr_mut(0) else {
         return xdp_action::XDP_ABORTED;
     };
-    // SAFETY: this CPU's own value, which nobody else writes during a run; the program is not re-entered on a CPU.
+    // SAFETY: the value is per-CPU, nothing else writes it during a run, and the program is not re-entered on a CPU.
     let state = unsafe { &mut *state };
     if run(&XdpPacket::new(&context), config, state).is_some() {
         xdp_action::XDP_TX

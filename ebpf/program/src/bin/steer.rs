@@ -1,8 +1,9 @@
-//! Steers the engine's datagrams into the AF_XDP socket of their receive queue; everything else passes.
+//! Redirects the engine's datagrams to the AF_XDP socket of their receive queue, and passes other traffic to the
+//! kernel.
 //!
-//! Runs in the NIC's softirq, once per packet. All it decides is in [`eventstream_steer::decide`]; here are the maps
-//! and the counting, and the stamps that say when a packet was seen. Invariant: every run adds one to its queue's `RUNS`
-//! and, at its end, one to one of its `VERDICTS`, independently, so that userspace can compare the two.
+//! Runs in the NIC's softirq, once per packet. The decision logic is in [`eventstream_steer::decide`]. This file adds
+//! the maps, the counters and the receive timestamps. Invariant: every run increments its queue's `RUNS` counter on
+//! entry and one `VERDICTS` counter on exit. The two are updated independently, so that userspace can cross-check them.
 #![no_std]
 #![no_main]
 
@@ -61,19 +62,20 @@ static VERDICTS: PerCpuArray<u64, { maps::VERDICT_ENTRY_COUNT }> = PerCpuArray::
 #[btf_map]
 static RUNS: PerCpuArray<u64, { maps::ROW_COUNT }> = PerCpuArray::new();
 
-/// Whether packets are stamped; set before loading, under the name [`maps::STAMPS`]. The verifier follows no branch that a
-/// constant switches off, so a kernel without the helper for stamps loads the program all the same. Off by default: loaders
-/// that set nothing load it everywhere.
+/// Whether packets are timestamped. The loader sets this global by the name [`maps::STAMPS`]. The verifier skips
+/// branches that a constant disables, so the program still loads on kernels without the required helper. Off by
+/// default, so that a loader that sets nothing works on any kernel.
 #[unsafe(no_mangle)]
 static STAMPS: Global<u32> = Global::new(0);
 
-/// How fast a source may send; set before loading, as [`STAMPS`] is. A program without a rate has none of its code left.
+/// The per-source rate limit, set before loading like [`STAMPS`]. Without a limit, the rate-limiting code is
+/// eliminated.
 #[unsafe(no_mangle)]
 static SOURCE_INTERVAL_NS: Global<u64> = Global::new(0);
 #[unsafe(no_mangle)]
 static SOURCE_BURST_NS: Global<u64> = Global::new(0);
 
-/// The kernel asks for a licence; nothing here needs a GPL-only helper.
+/// The kernel requires a license string. This program uses no GPL-only helpers.
 #[unsafe(link_section = "license")]
 #[unsafe(no_mangle)]
 static LICENSE: [u8; 4] = *b"MIT\0";
@@ -126,38 +128,39 @@ impl Policy for Maps {
     #[inline(always)]
     fn refusal(&self, lists: u32, port: u16, source: &AddressKey) -> Option<Verdict> {
         if !self.has_rate() {
-            return refusal_by_lists(port, source);
+            return check_network_lists(port, source);
         }
         let rate = SourceRate { interval_ns: SOURCE_INTERVAL_NS.load(), burst_ns: SOURCE_BURST_NS.load() };
         let admission = admission(lists, port);
-        let Some(known) = SOURCES.get_ptr_mut(source) else {
-            let refusal = if lists == 0 { None } else { refusal_by_lists(port, source) };
+        let Some(entry) = SOURCES.get_ptr_mut(source) else {
+            let refusal = if lists == 0 { None } else { check_network_lists(port, source) };
             if refusal.is_some() {
                 return refusal;
             }
-            // SAFETY: the helper takes nothing and always answers.
+            // SAFETY: the helper takes no arguments and cannot fail.
             let used_until_ns = unsafe { bpf_ktime_get_ns() } + rate.interval_ns;
-            // Fails only when no entry is free at this moment: then the source is met anew with its next packet.
+            // This fails only if no entry is free right now. The source's next packet then retries the insert.
             let _ = SOURCES.insert(source, SourceState { used_until_ns, admission }, BPF_ANY.into());
             return None;
         };
-        // SAFETY: a pointer from a map look-up; the map aligns its values, so that eight bytes are read or written by one instruction. An
-        // entry that is evicted meanwhile stays memory of the map. This holds for all accesses below.
-        let (used_until, admitted) = unsafe { (&raw mut (*known).used_until_ns, &raw mut (*known).admission) };
+        // SAFETY: the pointer comes from a map lookup. Map values are aligned, so each 8-byte access is a single
+        // instruction. If the entry is evicted concurrently, its memory still belongs to the map. The same applies to
+        // all accesses below.
+        let (used_until, admitted) = unsafe { (&raw mut (*entry).used_until_ns, &raw mut (*entry).admission) };
         // SAFETY: as above.
         if lists != 0 && unsafe { admitted.read_volatile() } != admission {
-            if let Some(refusal) = refusal_by_lists(port, source) {
+            if let Some(refusal) = check_network_lists(port, source) {
                 return Some(refusal);
             }
             // SAFETY: as above.
             unsafe { admitted.write_volatile(admission) };
         }
-        // SAFETY: the helper takes nothing and always answers.
+        // SAFETY: the helper takes no arguments and cannot fail.
         let now = unsafe { bpf_ktime_get_ns() };
         // SAFETY: as above.
         let before = unsafe { used_until.read_volatile() };
         if !rate.admits(before, now) {
-            note_refused(maps::OVER_RATE, source);
+            record_refused(maps::OVER_RATE, source);
             return Some(Verdict::SourceOverRate);
         }
         if before < now {
@@ -172,46 +175,46 @@ impl Policy for Maps {
 }
 
 #[inline(always)]
-fn refusal_by_lists(port: u16, source: &AddressKey) -> Option<Verdict> {
+fn check_network_lists(port: u16, source: &AddressKey) -> Option<Verdict> {
     if NETWORKS.get(&Key::new(KEY_BITS, network_key(port, source))).is_some_and(|admitted| *admitted != 0) {
         return None;
     }
-    note_refused(maps::NOT_ADMITTED, source);
+    record_refused(maps::NOT_ADMITTED, source);
     Some(Verdict::SourceRefused)
 }
 
-/// Remembers a sender whose packet is dropped.
+/// Records the source address of a dropped packet.
 #[inline(always)]
-fn note_refused(place: u32, source: &AddressKey) {
-    if let Some(last) = REFUSED_SOURCES.get_ptr_mut(place) {
-        // SAFETY: a pointer to this CPU's own value from a map look-up; the program is not re-entered on a CPU.
+fn record_refused(target: u32, source: &AddressKey) {
+    if let Some(last) = REFUSED_SOURCES.get_ptr_mut(target) {
+        // SAFETY: the map lookup returned this CPU's value, and the program is not re-entered on a CPU.
         unsafe { *last = *source };
     }
 }
 
-/// Adds one, and answers what that makes.
+/// Increments a counter and returns the new value.
 #[inline(always)]
 fn count(counter: Option<*mut u64>) -> u64 {
     let Some(counter) = counter else { return 0 };
-    // SAFETY: a pointer to this CPU's own value from a map look-up; the program is not re-entered on a CPU.
+    // SAFETY: the map lookup returned this CPU's value, and the program is not re-entered on a CPU.
     unsafe { *counter += 1 };
     // SAFETY: as above.
     unsafe { *counter }
 }
 
-/// Lays a stamp before the packet, where the driver has room for it. Nothing may be read of the packet afterwards through
-/// pointers from before.
+/// Writes a timestamp in front of the packet, if the driver supports metadata. This invalidates all existing packet
+/// pointers.
 #[inline(always)]
-fn lay_stamp(context: &XdpContext) {
-    // SAFETY: the helper takes nothing and always answers.
+fn write_timestamp(context: &XdpContext) {
+    // SAFETY: the helper takes no arguments and cannot fail.
     let now = unsafe { bpf_ktime_get_ns() };
-    // SAFETY: the context is the kernel's own, and the helper checks the room.
+    // SAFETY: the context comes from the kernel, and the helper checks that there is enough headroom.
     if unsafe { bpf_xdp_adjust_meta(context.ctx, -(STAMP_BYTES as i32)) } != 0 {
         return;
     }
-    if let Some(place) = metadata(context) {
-        // SAFETY: `metadata` compared the place with the packet's start, and the verifier checks that it did.
-        unsafe { *place = stamp(now) };
+    if let Some(target) = metadata(context) {
+        // SAFETY: `metadata` checked the range against the start of the packet, and the verifier enforces that check.
+        unsafe { *target = stamp(now) };
     }
 }
 
@@ -221,7 +224,7 @@ pub fn steer(context: XdpContext) -> u32 {
     let row = maps::row(queue);
     count(RUNS.get_ptr_mut(row));
     let mut verdict = decide(&XdpPacket::new(&context), &Maps);
-    // The kernel says by its answer whether the queue has a socket; asking first would be a second look-up.
+    // The result of the redirect shows whether the queue has a socket, which saves a second lookup.
     if verdict == Verdict::Steered && SOCKETS.redirect(queue, xdp_action::XDP_PASS.into()).is_err() {
         verdict = Verdict::NoSocket;
     }
@@ -229,7 +232,7 @@ pub fn steer(context: XdpContext) -> u32 {
     match verdict {
         Verdict::Steered => {
             if STAMPS.load() != 0 && is_due(counted) {
-                lay_stamp(&context);
+                write_timestamp(&context);
             }
             xdp_action::XDP_REDIRECT
         }
