@@ -1,6 +1,7 @@
-//! AF_XDP intake on real packets: what a program steers arrives as events, and every datagram is in a counter.
+//! Tests AF_XDP with real packets: steered datagrams arrive as events, and every datagram is counted.
 //!
-//! Each test has a veth pair between two namespaces of its own. Without the rights for that it says so and passes.
+//! Each test creates a veth pair between two private namespaces. Without the required privileges, it is skipped with a
+//! message.
 
 use std::io::{self, BufRead as _};
 use std::net::UdpSocket;
@@ -24,14 +25,14 @@ use crate::receiver::Receiver;
 
 const PORT: u16 = 8082;
 
-/// Runs a test, or says why not.
+/// Runs a test on a new veth pair, or reports why it is skipped.
 fn on_link(test: &str, body: impl FnOnce(Link) + Send) {
     if let Err(reason) = with_link(2, body) {
         skipped(test, &reason);
     }
 }
 
-/// Opens the interface; `None`, said, where the host has no AF_XDP for us.
+/// Opens the interface. If AF_XDP is unavailable, reports the test as skipped and returns `None`.
 fn receiver(test: &str, options: &XdpOptions) -> Option<Receiver> {
     let setup = nic::open(options).expect("the interface exists");
     if setup.program.is_none() {
@@ -41,7 +42,7 @@ fn receiver(test: &str, options: &XdpOptions) -> Option<Receiver> {
     Some(Receiver::new(setup))
 }
 
-/// A datagram of `count` events whose payloads are consecutive numbers from `first` on.
+/// Returns a datagram of `count` events whose payloads are consecutive numbers, starting at `first`.
 fn datagram(first: u64, count: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
     for number in first..first + count {
@@ -76,11 +77,11 @@ fn both_queues_receive_and_every_datagram_is_counted() {
             link.at_sender(move || send("198.18.0.1:8082", round * 200, 200));
             receiver.step_until("IPv4", |r| r.steered() == r.total(Counter::DATAGRAMS_CONSUMED));
         }
-        receiver.step_until("all of IPv4", |r| r.received.len() as u64 == ROUNDS * 600);
+        receiver.step_until("all IPv4 events", |r| r.received.len() as u64 == ROUNDS * 600);
         let mut numbers: Vec<_> =
             receiver.received.iter().map(|payload| u64::from_be_bytes(payload[..].try_into().unwrap())).collect();
         numbers.sort_unstable();
-        assert!(numbers.iter().copied().eq(0..ROUNDS * 600), "each event once");
+        assert!(numbers.iter().copied().eq(0..ROUNDS * 600), "each event must arrive exactly once");
         link.at_sender(|| send("[fd00::1]:8082", 0, 100));
         receiver.step_until("IPv6", |r| r.received.len() as u64 == ROUNDS * 600 + 300);
         for (queue, verdicts) in receiver.verdicts() {
@@ -91,8 +92,8 @@ fn both_queues_receive_and_every_datagram_is_counted() {
 }
 
 #[test]
-fn a_look_ahead_finds_the_packets_of_the_next_batch_and_leaves_them() {
-    const TEST: &str = "a_look_ahead_finds_the_packets_of_the_next_batch_and_leaves_them";
+fn lookahead_finds_the_next_batch_without_consuming_it() {
+    const TEST: &str = "lookahead_finds_the_next_batch_without_consuming_it";
     let body = |link: Link| {
         let mut setup = nic::open(&XdpOptions::new(ENGINE, PORT)).expect("the interface exists");
         let Some(nic::XskReady { rings: queue, pool, .. }) = setup.queues.first_mut() else {
@@ -101,7 +102,7 @@ fn a_look_ahead_finds_the_packets_of_the_next_batch_and_leaves_them() {
         queue.fill(pool);
         assert!(!queue.has_packets(pool));
         link.at_sender(|| send("198.18.0.1:8082", 0, 2 * nic::BURST as u64));
-        let (mut batch, mut foreseen, mut hits) = (nic::Batch::new(), 0..0, 0);
+        let (mut batch, mut predicted, mut hits) = (nic::Batch::new(), 0..0, 0);
         let (mut left, end) = (2 * nic::BURST, Instant::now() + Duration::from_secs(30));
         while left > 0 {
             assert!(Instant::now() < end, "{left} packets are missing");
@@ -111,14 +112,14 @@ fn a_look_ahead_finds_the_packets_of_the_next_batch_and_leaves_them() {
             left -= queue.receive(pool, &mut batch).packets;
             let start = pool.position(&batch[0].slot) + batch[0].offset;
             assert_eq!(queue.ahead(pool, &batch, 0), start..start + batch[0].length);
-            if !foreseen.is_empty() {
-                assert_eq!(foreseen, queue.ahead(pool, &batch, 0));
+            if !predicted.is_empty() {
+                assert_eq!(predicted, queue.ahead(pool, &batch, 0));
                 hits += 1;
             }
-            foreseen = queue.ahead(pool, &batch, batch.len());
+            predicted = queue.ahead(pool, &batch, batch.len());
             batch.drain(..).for_each(|received| pool.give_back(received.slot));
         }
-        assert!(foreseen.is_empty() && !queue.has_packets(pool));
+        assert!(predicted.is_empty() && !queue.has_packets(pool));
         assert!(hits > 0, "the ring never had more than a batch");
     };
     if let Err(reason) = with_link(1, body) {
@@ -126,7 +127,7 @@ fn a_look_ahead_finds_the_packets_of_the_next_batch_and_leaves_them() {
     }
 }
 
-/// Metadata reaches the socket in copy mode: one datagram in so many tells how long it was in the rx ring.
+/// Metadata reaches the socket in copy mode, so sampled datagrams report how long they waited in the rx ring.
 #[test]
 fn stamps_say_how_long_packets_were_in_the_ring() {
     const TEST: &str = "stamps_say_how_long_packets_were_in_the_ring";
@@ -140,7 +141,7 @@ fn stamps_say_how_long_packets_were_in_the_ring() {
             for round in 0..10 {
                 link.at_sender(move || send("198.18.0.1:8082", round * 200, 200));
                 receiver.wait_until_steered((round + 1) * 200);
-                // Nobody looks for so long, and a little longer: the clocks are compared to within some error.
+                // Leave the packets in the ring for the pause, plus a margin for the error between the clocks.
                 let pause = Duration::from_millis(20);
                 std::thread::sleep(pause + Duration::from_millis(1));
                 let before = receiver.waited.len();
@@ -148,7 +149,7 @@ fn stamps_say_how_long_packets_were_in_the_ring() {
                 let waited = &receiver.waited[before..];
                 assert!(waited.iter().all(|ns| u128::from(*ns) >= pause.as_nanos()), "{attach:?}: {waited:?}");
             }
-            // Frames of three events; each queue and CPU stamps its first packet and one in 64 then.
+            // Each datagram has three events. Each queue and CPU stamps its first packet, and then one in 64.
             let stamped = receiver.waited.len() as u64 / 3;
             let queues = receiver.modes.len() as u64;
             let cpus = std::thread::available_parallelism().map_or(1, usize::from) as u64;
@@ -166,22 +167,22 @@ fn other_packets_pass_and_malformed_ones_are_counted() {
         let options = XdpOptions::new(ENGINE, PORT);
         let Some(mut receiver) = receiver(TEST, &options) else { return };
         let other_port = UdpSocket::bind("198.18.0.1:8083").unwrap();
-        let behind = UdpSocket::bind("198.18.0.1:8082").unwrap();
+        let kernel_socket = UdpSocket::bind("198.18.0.1:8082").unwrap();
         link.at_sender(|| {
             let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
             socket.send_to(b"other port", "198.18.0.1:8083").unwrap();
-            socket.send_to(&datagram(0, 80), "198.18.0.1:8082").unwrap(); // above a frame, below the MTU
+            socket.send_to(&datagram(0, 80), "198.18.0.1:8082").unwrap(); // exceeds a frame, but not the MTU
             socket.send_to(b"\0", "198.18.0.1:8082").unwrap();
             socket.send_to(b"", "198.18.0.1:8082").unwrap();
             send("198.18.0.1:8082", 0, 10);
         });
-        for socket in [&other_port, &behind] {
+        for socket in [&other_port, &kernel_socket] {
             socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
         }
         let mut bytes = [0; 4096];
         assert_eq!(other_port.recv(&mut bytes).unwrap(), 10);
-        assert_eq!(behind.recv(&mut bytes).unwrap(), datagram(0, 80).len());
-        receiver.step_until("the good ones", |r| r.received.len() == 30);
+        assert_eq!(kernel_socket.recv(&mut bytes).unwrap(), datagram(0, 80).len());
+        receiver.step_until("the valid events", |r| r.received.len() == 30);
         let malformed = |reason| receiver.total(Counter::datagram_malformed(reason));
         assert_eq!(malformed(MalformedReason::TrailingBytes), 1);
         assert_eq!(malformed(MalformedReason::EmptyDatagram), 1);
@@ -191,13 +192,13 @@ fn other_packets_pass_and_malformed_ones_are_counted() {
     });
 }
 
-/// The packets the program is tested with in the kernel, here over the link and into the engine: others' VLANs, options,
-/// fragments, extension headers, lies about lengths.
+/// Sends the steering test cases over the link to the engine: foreign VLANs, IP options, fragments, extension headers
+/// and wrong lengths.
 #[test]
-fn every_kind_of_packet_ends_where_it_belongs() {
-    const TEST: &str = "every_kind_of_packet_ends_where_it_belongs";
+fn every_kind_of_packet_gets_its_verdict() {
+    const TEST: &str = "every_kind_of_packet_gets_its_verdict";
     on_link(TEST, |link| {
-        // A socket stays in the namespace it was made in.
+        // A socket stays in the namespace in which it was created.
         let sender = link.at_sender(|| RawSender::new(SENDER)).unwrap();
         for (verify, policy) in [(CHECKSUM_UNVERIFIED, ChecksumPolicy::Auto), (CHECKSUM_DROP, ChecksumPolicy::Always)] {
             let group = "239.1.2.3".parse().unwrap();
@@ -207,7 +208,7 @@ fn every_kind_of_packet_ends_where_it_belongs() {
                 ..XdpOptions::new(ENGINE, PORT)
             };
             let Some(mut receiver) = receiver(TEST, &options) else { return };
-            // Shorter than an Ethernet header nothing can be sent, and here the interface stands alone.
+            // Skip packets that are too short to send, and cases that need a VLAN or a bridge.
             let sendable = |case: &crate::packets::Case| {
                 case.verify_checksum == verify && case.packet.len() > 14 && !case.needs_links()
             };
@@ -227,15 +228,15 @@ fn every_kind_of_packet_ends_where_it_belongs() {
 }
 
 #[test]
-fn overload_is_attributed_and_passes() {
-    const TEST: &str = "overload_is_attributed_and_passes";
+fn overload_drops_are_counted_and_ingest_recovers() {
+    const TEST: &str = "overload_drops_are_counted_and_ingest_recovers";
     on_link(TEST, |link| {
         let options = XdpOptions { frames: 256, rx_ring: 128, fill_ring: 256, ..XdpOptions::new(ENGINE, PORT) };
         let Some(mut receiver) = receiver(TEST, &options) else { return };
         link.at_sender(|| send("198.18.0.1:8082", 0, 5_000));
         receiver.check_balance();
         let lost = receiver.total(Counter::KERNEL_RX_DROPPED) + receiver.total(Counter::KERNEL_RX_RING_FULL);
-        assert!(lost > 500, "lost {lost}"); // the link itself may lose most
+        assert!(lost > 500, "lost {lost}"); // the link itself may drop most packets
         let before = receiver.received.len();
         link.at_sender(|| send("198.18.0.1:8082", 0, 50));
         receiver.step_until("after the overload", |r| r.received.len() == before + 150);
@@ -244,8 +245,8 @@ fn overload_is_attributed_and_passes() {
 }
 
 #[test]
-fn refused_while_paused_and_drained_to_the_last() {
-    const TEST: &str = "refused_while_paused_and_drained_to_the_last";
+fn pause_refuses_packets_and_drain_loses_none() {
+    const TEST: &str = "pause_refuses_packets_and_drain_loses_none";
     on_link(TEST, |link| {
         let options = XdpOptions::new(ENGINE, PORT);
         let Some(mut receiver) = receiver(TEST, &options) else { return };
@@ -253,7 +254,7 @@ fn refused_while_paused_and_drained_to_the_last() {
         receiver.program.set_switch(Switch::Refuse).unwrap();
         receiver.state.set(State::Paused);
         link.at_sender(|| send("198.18.0.1:8082", 0, 70));
-        receiver.step_until("what was steered before", |r| r.received.len() == 300);
+        receiver.step_until("the events steered before the pause", |r| r.received.len() == 300);
         receiver.check_balance();
         let refused: u64 = receiver.verdicts().iter().map(|(_, verdicts)| verdicts.refused()).sum();
         assert_eq!(refused, 70);
@@ -283,14 +284,14 @@ fn a_closed_interface_can_be_opened_at_once() {
             let modes = &receiver.modes;
             assert!(modes.iter().all(|got| got.mode == Mode::NativeCopy), "round {round}: {modes:?}");
             link.at_sender(|| send("198.18.0.1:8082", 0, 32));
-            receiver.step_until("this time's", |r| r.received.len() == 96);
+            receiver.step_until("this round's events", |r| r.received.len() == 96);
         }
     });
 }
 
 #[test]
-fn generic_mode_works_where_it_is_asked_for() {
-    const TEST: &str = "generic_mode_works_where_it_is_asked_for";
+fn generic_mode_works_when_configured() {
+    const TEST: &str = "generic_mode_works_when_configured";
     on_link(TEST, |link| {
         let options = XdpOptions { attach: Attach::Generic, ..XdpOptions::new(ENGINE, PORT) };
         let Some(mut receiver) = receiver(TEST, &options) else { return };
@@ -307,13 +308,13 @@ fn one_queue_alone_leaves_the_other_to_the_kernel() {
     on_link(TEST, |link| {
         let options = XdpOptions { queues: Some(vec![1]), ..XdpOptions::new(ENGINE, PORT) };
         let Some(mut receiver) = receiver(TEST, &options) else { return };
-        let behind = UdpSocket::bind("198.18.0.1:8082").unwrap();
-        behind.set_nonblocking(true).unwrap();
+        let kernel_socket = UdpSocket::bind("198.18.0.1:8082").unwrap();
+        kernel_socket.set_nonblocking(true).unwrap();
         link.at_sender(|| send("198.18.0.1:8082", 0, 100));
         receiver.check_balance();
         let unserved = receiver.program.verdicts(0).unwrap();
         let mut bytes = [0; 2048];
-        let by_kernel = std::iter::from_fn(|| behind.recv(&mut bytes).ok()).count() as u64;
+        let by_kernel = std::iter::from_fn(|| kernel_socket.recv(&mut bytes).ok()).count() as u64;
         assert!(by_kernel > 0);
         assert_eq!((by_kernel, unserved.steered()), (unserved.count(Verdict::NoSocket), 0));
         assert_eq!(by_kernel + receiver.steered(), 100);
@@ -321,8 +322,8 @@ fn one_queue_alone_leaves_the_other_to_the_kernel() {
 }
 
 #[test]
-fn addresses_are_followed_and_the_interfaces_end_is_noticed() {
-    const TEST: &str = "addresses_are_followed_and_the_interfaces_end_is_noticed";
+fn address_changes_and_interface_removal_are_detected() {
+    const TEST: &str = "address_changes_and_interface_removal_are_detected";
     on_link(TEST, |link| {
         let options = XdpOptions::new(ENGINE, PORT);
         let Some(mut receiver) = receiver(TEST, &options) else { return };
@@ -344,7 +345,7 @@ fn addresses_are_followed_and_the_interfaces_end_is_noticed() {
             ip(&format!("link del {ENGINE}")).unwrap();
             let start = Instant::now();
             while !receiver.watch.poll().unwrap().contains(&NetEvent::LinkRemoved) {
-                assert!(start.elapsed() < Duration::from_secs(2), "not noticed");
+                assert!(start.elapsed() < Duration::from_secs(2), "the link's removal was not detected");
                 receiver.step();
             }
             load.join().unwrap();
@@ -354,7 +355,7 @@ fn addresses_are_followed_and_the_interfaces_end_is_noticed() {
     });
 }
 
-/// Load until the link is gone.
+/// Sends datagrams until the link is removed.
 fn send_until_refused() {
     let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
     let datagram = datagram(0, 3);
@@ -367,14 +368,14 @@ fn a_packet_wakes_a_sleeping_agent() {
     on_link(TEST, |link| {
         let options = XdpOptions::new(ENGINE, PORT);
         let Some(mut receiver) = receiver(TEST, &options) else { return };
-        assert!(!receiver.sleep(Duration::from_millis(20)), "woken by nothing");
+        assert!(!receiver.sleep(Duration::from_millis(20)), "woke up without a packet");
         for round in 1..=5 {
             std::thread::scope(|scope| {
                 let load = scope.spawn(|| {
-                    std::thread::sleep(Duration::from_millis(100)); // by then it sleeps
+                    std::thread::sleep(Duration::from_millis(100)); // let the agent fall asleep
                     link.at_sender(|| send("198.18.0.1:8082", 0, 1));
                 });
-                assert!(receiver.sleep(Duration::from_secs(5)), "slept through a packet");
+                assert!(receiver.sleep(Duration::from_secs(5)), "a packet did not wake the agent");
                 load.join().unwrap();
             });
             receiver.step_until("the packet", |r| r.received.len() == 3 * round);
@@ -401,12 +402,12 @@ fn an_interface_that_is_down_comes_back() {
 }
 
 #[test]
-fn a_stale_program_is_replaced_and_a_strangers_left_alone() {
-    const TEST: &str = "a_stale_program_is_replaced_and_a_strangers_left_alone";
+fn a_stale_program_is_replaced_and_a_third_party_one_is_kept() {
+    const TEST: &str = "a_stale_program_is_replaced_and_a_third_party_one_is_kept";
     on_link(TEST, |link| {
         let options = XdpOptions::new(ENGINE, PORT);
         let index = nic::Interface::named(ENGINE).unwrap().index as i32;
-        // Attached over netlink a program outlives its process, as one of an older kernel's would.
+        // A program attached over netlink outlives its process, as it would on a kernel without XDP links.
         let attach = |object: &[u8]| -> libbpf_rs::Result<()> {
             let object = ObjectBuilder::default().open_memory(object)?.load()?;
             let program = object.progs().next().expect("a program");
@@ -420,7 +421,7 @@ fn a_stale_program_is_replaced_and_a_strangers_left_alone() {
         assert_eq!((setup.stale_removed.len(), setup.modes[0].mode), (1, Mode::NativeCopy), "{:?}", setup.modes);
         let mut receiver = Receiver::new(setup);
         link.at_sender(|| send("198.18.0.1:8082", 0, 10));
-        receiver.step_until("after the stale one", |r| r.received.len() == 30);
+        receiver.step_until("events after replacing the stale program", |r| r.received.len() == 30);
 
         let second = nic::open(&options).unwrap();
         assert!(second.modes[0].reason.contains("an engine that is running"), "{:?}", second.modes);
@@ -433,28 +434,28 @@ fn a_stale_program_is_replaced_and_a_strangers_left_alone() {
         assert!(setup.program.is_none() && setup.queues.is_empty());
         for got in &setup.modes {
             assert_eq!(got.mode, Mode::Socket);
-            assert!(got.reason.contains("somebody else's"), "{got:?}");
+            assert!(got.reason.contains("third-party"), "{got:?}");
             assert!(got.reason.contains(&before[0].program_id.to_string()), "{got:?}");
         }
         let required = XdpOptions { require: Require::Native, ..options };
         let error = nic::open(&required).map(|_| ()).unwrap_err().to_string();
-        assert!(error.contains("native is required") && error.contains("somebody else's"), "{error}");
+        assert!(error.contains("native is required") && error.contains("third-party"), "{error}");
         assert_eq!(nic::Interface::named(ENGINE).unwrap().attached, before);
     });
 }
 
 #[test]
-fn without_rights_every_queue_is_the_kernel_sockets() {
-    const TEST: &str = "without_rights_every_queue_is_the_kernel_sockets";
+fn without_capabilities_all_queues_use_the_kernel_socket() {
+    const TEST: &str = "without_capabilities_all_queues_use_the_kernel_socket";
     on_link(TEST, |_link| {
         let none = CapabilitySets {
             effective: CapabilitySet::empty(),
             permitted: CapabilitySet::empty(),
             inheritable: CapabilitySet::empty(),
         };
-        rustix::thread::set_capabilities(None, none).expect("capabilities can be given up"); // this thread's alone
+        rustix::thread::set_capabilities(None, none).expect("capabilities can be dropped"); // affects only this thread
         let options = XdpOptions::new(ENGINE, PORT);
-        let setup = nic::open(&options).expect("no rights are no error");
+        let setup = nic::open(&options).expect("missing capabilities cause a fallback, not an error");
         assert!(setup.program.is_none() && setup.queues.is_empty());
         assert_eq!(setup.modes.len(), 2);
         assert!(
@@ -467,7 +468,7 @@ fn without_rights_every_queue_is_the_kernel_sockets() {
     });
 }
 
-/// Set for the process that [`a_killed_engine_leaves_nothing_attached`] kills.
+/// Environment variable that is set for the child process of [`a_killed_engine_leaves_nothing_attached`].
 const VICTIM_VARIABLE: &str = "EVENTSTREAM_TEST_VICTIM";
 
 #[test]
@@ -482,9 +483,10 @@ fn a_killed_engine_leaves_nothing_attached() {
             .spawn()
             .unwrap(); // in this thread's namespace
         let lines = io::BufReader::new(victim.stdout.take().unwrap()).lines();
-        let said = lines.map_while(Result::ok).find(|line| line.starts_with("opened:")).expect("the victim speaks");
-        if said != "opened: native-copy" {
-            skipped(TEST, &said);
+        let output =
+            lines.map_while(Result::ok).find(|line| line.starts_with("opened:")).expect("the child reports its mode");
+        if output != "opened: native-copy" {
+            skipped(TEST, &output);
         }
         link.at_sender(|| send("198.18.0.1:8082", 0, 1_000));
         victim.kill().unwrap();
@@ -496,20 +498,20 @@ fn a_killed_engine_leaves_nothing_attached() {
     });
 }
 
-/// Not a test of its own: opens the interface, says so and waits to be killed.
+/// Child process of the test above: opens the interface, prints its mode and waits to be killed.
 #[test]
 fn victim() {
     let Ok(interface) = std::env::var(VICTIM_VARIABLE) else { return };
     let setup = nic::open(&XdpOptions::new(&interface, PORT)).unwrap();
     let got = &setup.modes[0];
-    let said = if got.mode == Mode::NativeCopy { "native-copy" } else { &got.reason };
-    println!("\nopened: {said}"); // the harness may have begun a line
+    let output = if got.mode == Mode::NativeCopy { "native-copy" } else { &got.reason };
+    println!("\nopened: {output}"); // the test harness may have started a line
     std::thread::sleep(Duration::from_secs(60));
 }
 
 #[test]
-fn zero_copy_cannot_be_had_here_and_its_requirement_says_why() {
-    const TEST: &str = "zero_copy_cannot_be_had_here_and_its_requirement_says_why";
+fn requiring_unavailable_zero_copy_reports_the_reason() {
+    const TEST: &str = "requiring_unavailable_zero_copy_reports_the_reason";
     on_link(TEST, |_link| {
         let options = XdpOptions { require: Require::Zerocopy, ..XdpOptions::new(ENGINE, PORT) };
         let error = nic::open(&options).map(|_| ()).unwrap_err().to_string();

@@ -1,7 +1,8 @@
-//! The steering program takes only the host's own traffic, and follows what the host has: MAC addresses, a bridge, other
-//! sockets on the engine's port. What it leaves arrives where it would without the engine.
+//! Tests that the steering program takes only the host's own traffic, and tracks changes to MAC addresses, bridges and
+//! other sockets on the engine's port. All other traffic must arrive as it would without the engine.
 //!
-//! Each test has a veth pair between two namespaces of its own. Without the rights for that it says so and passes.
+//! Each test creates a veth pair between two private namespaces. Without the required privileges, it is skipped with a
+//! message.
 
 use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -15,14 +16,14 @@ use crate::link::{ENGINE, Link, RawSender, SENDER, ip, with_link};
 use crate::packets::{OWN_V4, PORT, UdpPacket, VLAN};
 use crate::receiver::Receiver;
 
-/// Runs a test, or says why not.
+/// Runs a test on a new veth pair, or reports why it is skipped.
 fn on_link(test: &str, body: impl FnOnce(Link) + Send) {
     if let Err(reason) = with_link(1, body) {
         skipped(test, &reason);
     }
 }
 
-/// Opens the interface; `None`, said, where the host has no AF_XDP for us.
+/// Opens the interface. If AF_XDP is unavailable, reports the test as skipped and returns `None`.
 fn receiver(test: &str, options: &XdpOptions) -> Option<Receiver> {
     let setup = nic::open(options).expect("the interface exists");
     if setup.program.is_none() {
@@ -36,13 +37,13 @@ fn count(receiver: &Receiver, verdict: Verdict) -> u64 {
     receiver.verdicts().iter().map(|(_, verdicts)| verdicts.count(verdict)).sum()
 }
 
-/// What the control thread does at each look.
+/// Updates the program's maps from the host's state, as the control thread does.
 fn follow(receiver: &mut Receiver) {
     receiver.watch.poll().unwrap();
     receiver.program.follow(&receiver.watch).unwrap();
 }
 
-/// A socket of another service, and how many datagrams it has got.
+/// A socket that stands in for another service on the host.
 struct Service(UdpSocket);
 
 impl Service {
@@ -69,8 +70,8 @@ fn send(link: &Link, to: &'static str, count: usize) {
 }
 
 #[test]
-fn packets_to_a_bridge_or_a_new_address_are_ours_and_a_virtual_machines_are_not() {
-    const TEST: &str = "packets_to_a_bridge_or_a_new_address_are_ours_and_a_virtual_machines_are_not";
+fn only_packets_to_the_hosts_mac_addresses_are_steered() {
+    const TEST: &str = "only_packets_to_the_hosts_mac_addresses_are_steered";
     on_link(TEST, |link| {
         let Some(mut receiver) = receiver(TEST, &XdpOptions::new(ENGINE, PORT)) else { return };
         let sender = link.at_sender(|| RawSender::new(SENDER)).unwrap();
@@ -110,7 +111,7 @@ fn packets_from_the_hosts_own_addresses_are_left_to_the_kernel() {
         };
         check(&mut receiver, 1, Verdict::IpHeader);
         check(&mut receiver, 255, Verdict::IpHeader);
-        // An address that only shares the sender's bit in the filter.
+        // This address maps to the same filter bit as the sender's, but is not the same address.
         ip("addr add 198.19.0.7/32 dev lo").unwrap();
         check(&mut receiver, 7, Verdict::Steered);
         ip("addr add 198.18.0.7/32 dev lo").unwrap();
@@ -152,7 +153,8 @@ fn another_service_keeps_the_datagrams_to_its_address() {
     const TEST: &str = "another_service_keeps_the_datagrams_to_its_address";
     on_link(TEST, |link| {
         ip(&format!("addr add 198.18.0.5/24 dev {ENGINE}")).unwrap();
-        // The engine's own socket is on all addresses, or on loopback; then on its own, where nobody need be asked.
+        // Bind the engine to the wildcard, to loopback, and to a specific address, which needs no check for other
+        // sockets.
         for address in ["::", "127.0.0.1", "198.18.0.1"] {
             let udp_address: IpAddr = address.parse().unwrap();
             let options = XdpOptions { udp_address, ..XdpOptions::new(ENGINE, PORT) };
@@ -160,13 +162,13 @@ fn another_service_keeps_the_datagrams_to_its_address() {
             let Some(mut receiver) = receiver(TEST, &options) else { return };
             send(&link, "198.18.0.5:8082", 20);
             send(&link, "198.18.0.1:8082", 20);
-            receiver.step_until("our own", |r| r.steered() == 20);
+            receiver.step_until("the engine's datagrams", |r| r.steered() == 20);
             assert_eq!((service.received(), count(&receiver, Verdict::OtherAddress)), (20, 20), "{address}");
             drop(service);
             if address == "198.18.0.1" {
                 continue;
             }
-            // Now the address is nobody's, and then again a service's.
+            // The address is steered while it is unused, and released when a service binds it again.
             let expected = |receiver: &mut Receiver, verdict| {
                 let start = Instant::now();
                 let before = count(receiver, verdict);
@@ -186,8 +188,8 @@ fn another_service_keeps_the_datagrams_to_its_address() {
 }
 
 #[test]
-fn a_broadcast_is_the_kernels_to_give_to_everybody() {
-    const TEST: &str = "a_broadcast_is_the_kernels_to_give_to_everybody";
+fn broadcasts_pass_to_the_kernel() {
+    const TEST: &str = "broadcasts_pass_to_the_kernel";
     on_link(TEST, |link| {
         ip(&format!("addr add 198.18.3.1/24 broadcast 198.18.3.255 dev {ENGINE}")).unwrap();
         link.at_sender(|| {
@@ -206,8 +208,8 @@ fn a_broadcast_is_the_kernels_to_give_to_everybody() {
 }
 
 #[test]
-fn a_checksum_that_a_local_sender_left_unfinished_is_the_kernels_to_judge() {
-    const TEST: &str = "a_checksum_that_a_local_sender_left_unfinished_is_the_kernels_to_judge";
+fn partial_checksums_pass_to_the_kernel() {
+    const TEST: &str = "partial_checksums_pass_to_the_kernel";
     on_link(TEST, |link| {
         if let Err(reason) = ip(&format!("link add macvlan0 link {ENGINE} address 02:00:00:00:00:08 type macvlan")) {
             return skipped(TEST, &reason);
@@ -234,8 +236,8 @@ fn a_checksum_that_a_local_sender_left_unfinished_is_the_kernels_to_judge() {
 }
 
 #[test]
-fn a_driver_that_refuses_the_program_says_why() {
-    const TEST: &str = "a_driver_that_refuses_the_program_says_why";
+fn the_drivers_reason_for_rejecting_the_program_is_reported() {
+    const TEST: &str = "the_drivers_reason_for_rejecting_the_program_is_reported";
     on_link(TEST, |link| {
         ip(&format!("link set {ENGINE} mtu 9000")).unwrap();
         link.at_sender(|| ip(&format!("link set {SENDER} mtu 9000"))).unwrap();
@@ -250,8 +252,8 @@ fn a_driver_that_refuses_the_program_says_why() {
 }
 
 #[test]
-fn a_missing_right_is_named() {
-    const TEST: &str = "a_missing_right_is_named";
+fn a_missing_capability_is_named() {
+    const TEST: &str = "a_missing_capability_is_named";
     on_link(TEST, |_link| {
         let own = rustix::thread::capabilities(None).unwrap();
         let needed = [
@@ -272,9 +274,9 @@ fn a_missing_right_is_named() {
             let setup = nic::open(&options);
             rustix::thread::set_capabilities(None, own).unwrap();
             let got = setup.unwrap().modes[0].clone();
-            // CAP_SYS_ADMIN was missing, too, which stands for two of them.
-            let said = got.reason.split("the process lacks ").nth(1).unwrap_or_default();
-            assert_eq!(said.split(';').next(), Some(name), "{got:?}");
+            // CAP_SYS_ADMIN was dropped too, because it can replace CAP_BPF and CAP_PERFMON.
+            let output = got.reason.split("the process lacks ").nth(1).unwrap_or_default();
+            assert_eq!(output.split(';').next(), Some(name), "{got:?}");
         }
     });
 }

@@ -1,4 +1,5 @@
-//! The engine process while its interface changes: carrier, queues and name. And the fallback from XDP to the kernel socket.
+//! Tests the engine process while its interface's carrier, queues or name change, and its fallback from XDP to the
+//! kernel socket.
 
 use std::net::UdpSocket;
 use std::process::Command;
@@ -95,7 +96,7 @@ fn is_threaded(interface: &str) -> bool {
 fn threaded_napi_is_restored_after_a_rename() {
     with_host("threaded_napi_is_restored_after_a_rename", 1, |_link| {
         let setup = || Setup::default().wrapped_by(&WITH_SYSFS).config("layout: {napi_cpus: [0]}\n");
-        // NAPI threads are found by the interface's name, in all namespaces: other tests must not have these names.
+        // NAPI threads are matched by interface name across all namespaces, so no other test may use these names.
         let (old, new) = ("napi-a", "napi-b");
         let rename = |from: &str, to: &str| {
             ip(&format!("link set {from} down")).unwrap();
@@ -107,7 +108,7 @@ fn threaded_napi_is_restored_after_a_rename() {
         let engine = setup().interface(old).start();
         assert!(is_threaded(old));
 
-        // The engine notices the rename while the interface is down, when veth refuses the setting.
+        // The engine detects the rename while the interface is down, which is when veth rejects the setting.
         rename(old, new);
         assert_logged(&engine, "no longer exists under this name");
         up(new);

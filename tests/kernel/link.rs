@@ -1,5 +1,6 @@
-//! Two ends of a veth pair, each in a network namespace of its own: the engine's is this thread's, the sender's that of
-//! a second thread. Nothing has a name outside, and all of it ends with the two threads, however the test ends.
+//! A veth pair with each end in a separate network namespace. The engine's end belongs to the test's thread, and the
+//! sender's end to a second thread. The namespaces are anonymous, so they disappear with the threads even if the test
+//! fails.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -23,13 +24,13 @@ impl Link {
     pub fn at_sender<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let (done, result) = channel();
         self.jobs
-            .send(Box::new(move || done.send(work()).expect("the test waits")))
-            .expect("the sender's thread lives");
-        result.recv().expect("the sender's work ends")
+            .send(Box::new(move || done.send(work()).expect("the test is waiting for the result")))
+            .expect("the sender's thread is running");
+        result.recv().expect("the sender's job completes")
     }
 }
 
-/// Runs `body` between the two ends. `Err` says why there can be none.
+/// Creates the veth pair and runs `body` in the engine's namespace. Returns an error if the pair cannot be created.
 pub fn with_link(queues: u32, body: impl FnOnce(Link) + Send) -> Result<(), String> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(move || {
@@ -54,7 +55,8 @@ pub fn with_link(queues: u32, body: impl FnOnce(Link) + Send) -> Result<(), Stri
     })
 }
 
-/// Runs `body` on a link whose engine end has loopback too, as an engine process needs. Reports a skip if there can be no link.
+/// Like [`with_link`], but also brings up loopback, which an engine process needs. Reports the test as skipped if the
+/// link cannot be created.
 pub fn with_host(test: &str, queues: u32, body: impl FnOnce(Link) + Send) {
     let outcome = with_link(queues, |link| {
         ip("link set lo up").unwrap();
@@ -66,16 +68,16 @@ pub fn with_host(test: &str, queues: u32, body: impl FnOnce(Link) + Send) {
 }
 
 fn enter_new_namespace() -> Result<(), String> {
-    // SAFETY: a new network namespace leaves this thread's descriptors and memory as they are.
+    // SAFETY: unsharing the network namespace does not affect this thread's file descriptors or memory.
     unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNET) }
-        .map_err(|error| format!("no network namespace: {error}"))
+        .map_err(|error| format!("cannot create a network namespace: {error}"))
 }
 
 fn connect(link: &Link, queues: u32, sender_thread: i32) -> Result<(), String> {
     let ends = format!("numrxqueues {queues} numtxqueues {queues}");
     ip(&format!("link add {ENGINE} {ends} type veth peer name {SENDER} {ends} netns {sender_thread}"))?;
-    // Fixed and known to each other, and without addresses the kernel would make by itself some seconds later: nothing
-    // but the test's own packets and addresses.
+    // Use static addresses and neighbor entries, and disable address generation, so that only the test's own packets
+    // and addresses appear.
     ip(&format!("link set {ENGINE} address {ENGINE_MAC} addrgenmode none mtu 3000 up"))?;
     ip(&format!("addr add 198.18.0.1/24 dev {ENGINE}"))?;
     ip(&format!("addr add fd00::1/64 dev {ENGINE} nodad"))?;
@@ -88,7 +90,7 @@ fn connect(link: &Link, queues: u32, sender_thread: i32) -> Result<(), String> {
     })
 }
 
-/// Sends whole Ethernet frames out of an interface, whatever is in them.
+/// Sends arbitrary raw Ethernet frames from an interface.
 pub struct RawSender {
     socket: OwnedFd,
     to: libc::sockaddr_ll,
@@ -112,7 +114,7 @@ impl RawSender {
     }
 
     pub fn send(&self, packet: &[u8]) -> io::Result<()> {
-        // SAFETY: both pointers come with the length of what they point to, and both outlive the call.
+        // SAFETY: each pointer is passed with the length of its target, and both targets outlive the call.
         let sent = unsafe {
             libc::sendto(
                 self.socket.as_raw_fd(),

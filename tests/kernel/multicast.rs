@@ -85,7 +85,8 @@ impl<'a> Run<'a> {
         Self { link, engine, subscriber, expected_count: 0 }
     }
 
-    /// Sends a whole and a fragmented datagram for each sender and destination, and checks their topic; "" if they must not arrive.
+    /// Sends a whole and a fragmented datagram for each sender and destination, and checks their topic. An empty topic
+    /// means that they must not arrive.
     fn check(&mut self, cases: &[(&'static str, &str, &str)]) {
         let mut expected = Vec::new();
         for (from, to, topic) in cases {
@@ -124,7 +125,7 @@ impl<'a> Run<'a> {
 #[test]
 fn inputs_on_one_port_receive_exactly_their_own_groups() {
     on_two_links("inputs_on_one_port_receive_exactly_their_own_groups", |link| {
-        // Another process has joined a group, and the inputs' source-specific groups for every source.
+        // Another socket joins an unrelated group, and joins the inputs' source-specific groups for all sources.
         let other = UdpSocket::bind("[::]:0").unwrap();
         let index = netdevice::name_to_index(&other, ENGINE).unwrap();
         for group in ["239.0.0.9", "232.0.0.1"] {
@@ -162,7 +163,11 @@ fn inputs_on_one_port_receive_exactly_their_own_groups() {
                 (A, "198.18.0.1", "unicast"),
             ]);
             let ended = run.finish();
-            assert_eq!(ended.count("/datagrams/steered"), if has_xdp { 6 } else { 0 }, "the whole datagrams of link A");
+            assert_eq!(
+                ended.count("/datagrams/steered"),
+                if has_xdp { 6 } else { 0 },
+                "only the unfragmented datagrams on link A are steered"
+            );
             let inputs = ended.report["ledger"]["inputs"].as_array().unwrap();
             let events: Vec<u64> = inputs.iter().map(|input| input["events"].as_u64().unwrap()).collect();
             assert_eq!(events, [4, 4, 4, 2, 2, 2, 0]);
@@ -175,7 +180,7 @@ fn a_reload_adds_moves_and_removes_groups() {
     on_two_links("a_reload_adds_moves_and_removes_groups", |link| {
         let (one, two) = ("multicast_groups: [239.0.0.1]", "multicast_groups: [239.0.0.2]");
         for has_xdp in [false, true] {
-            // A unicast socket on loopback must not keep the groups out.
+            // A unicast socket bound to loopback must not block multicast.
             let mut run = Run::start(link, has_xdp, "127.0.0.1", &inputs(&[("plain", "")]));
             run.reload(&inputs(&[("a", one)]));
             run.check(&[(A, "239.0.0.2", ""), (A, "239.0.0.1", "a")]);
@@ -193,7 +198,7 @@ fn a_reload_adds_moves_and_removes_groups() {
                 rustix::net::socket(rustix::net::AddressFamily::INET, rustix::net::SocketType::DGRAM, None).unwrap();
             sockopt::set_socket_reuseaddr(&shared, true).unwrap();
             let address = std::net::SocketAddr::from(([127, 0, 0, 1], PORT));
-            assert!(rustix::net::bind(&shared, &address).is_err(), "the port is still the engine's alone");
+            assert!(rustix::net::bind(&shared, &address).is_err(), "no other socket may share the engine's port");
             run.finish();
         }
     });
@@ -205,7 +210,7 @@ fn groups_of_the_interface_go_to_ports_without_groups_of_their_own() {
         let xdp = "xdp: {multicast_groups: [239.0.0.5]}\n";
         let mut run = Run::start(link, true, "::", &(inputs(&[("plain", "")]) + xdp));
         run.check(&[(A, "239.0.0.5", "plain")]);
-        // More groups than one socket may join, and than one poll reports.
+        // Use more groups than one socket can join, and more than one poll can report.
         let groups: Vec<String> = (1..=150).map(|last| format!("239.0.1.{last}")).collect();
         run.reload(&(inputs(&[("own", &format!("multicast_groups: [{}]", groups.join(", ")))]) + xdp));
         let cases: Vec<_> = groups.iter().map(|group| (A, group.as_str(), "own")).collect();
@@ -241,7 +246,7 @@ fn groups_are_rejoined_when_their_interface_returns() {
         run.engine.wait_until("the new interface", |report| failures(report) == 0);
         run.check(&cases);
 
-        // A visit to another namespace keeps the interface's index, but not its groups.
+        // Moving the interface to another namespace and back keeps its index, but drops its groups.
         let thread = rustix::thread::gettid().as_raw_nonzero().get();
         let sender = link.at_sender(|| rustix::thread::gettid().as_raw_nonzero().get());
         ip(&format!("link set engine-b netns {sender}")).unwrap();

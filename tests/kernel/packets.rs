@@ -1,7 +1,7 @@
-//! Packets for the steering tests: a builder, and one table of cases with the verdict each must get.
+//! A packet builder, and a table of steering test cases with their expected verdicts.
 //!
-//! The table is run twice, by the steer crate's own tests on the pure decision and by `steering` on the program in
-//! the kernel, so that both are held to the same expectations.
+//! The steer crate's tests run the table against the pure decision function, and `steering` runs it against the program
+//! in the kernel, so both must meet the same expectations.
 
 use eventstream_steer::Verdict;
 use eventstream_steer::maps::{
@@ -13,18 +13,18 @@ pub const PORT: u16 = 8082;
 pub const OWN_V4: AddressKey = v4_mapped([198, 18, 0, 1]);
 pub const OWN_V6: AddressKey = [0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
 pub const GROUP_V4: AddressKey = v4_mapped([239, 1, 2, 3]);
-/// Packet bytes a 2048-byte UMEM frame holds behind its headroom.
+/// Maximum packet size in a 2048-byte UMEM frame, after the headroom.
 pub const FRAME_ROOM: u32 = 1_792;
 
 /// The interface's own MAC address.
 pub const OWN_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
-/// That of the bridge it is a port of.
+/// MAC address of the bridge that the interface belongs to.
 pub const BRIDGE_MAC: [u8; 6] = [2, 0, 0, 0, 0, 7];
-/// The VLAN that the host has, in each of the ways in [`OWN_TAGS`].
+/// The host's VLAN id, used with each tag combination in [`OWN_TAGS`].
 pub const VLAN: u16 = 42;
 const OWN_TAGS: [&[u16]; 4] = [&[0x8100], &[0x88a8], &[0x88a8, 0x8100], &[0x8100, 0x8100]];
 
-/// The links that the host has on the interface.
+/// Returns the keys of the host's links on the interface.
 pub fn own_links() -> Vec<LinkKey> {
     let tags = |types: &[u16]| types.iter().fold(0, |tags, kind| with_tag(tags, *kind == 0x88a8, VLAN));
     let of_vlan = |tags: VlanTags| [link_key(tags, None), link_key(tags, Some(mac(OWN_MAC)))];
@@ -39,25 +39,25 @@ pub enum Checksum {
     Wrong,
 }
 
-/// A UDP packet to be built; the fields are what a sender could choose.
+/// A builder for UDP packets, with the fields that a sender controls.
 #[derive(Clone, Debug)]
 pub struct UdpPacket {
-    /// Where Ethernet takes it.
+    /// Destination MAC address.
     pub mac: [u8; 6],
-    /// Ethernet types of the VLAN tags, outermost first.
+    /// EtherTypes of the VLAN tags, outermost first.
     pub tags: Vec<u16>,
-    /// In all of the tags.
+    /// VLAN id used in every tag.
     pub vlan: u16,
     /// Last byte of the sender's address: 198.18.0.2 or fd00::2.
     pub source: u8,
-    /// Destination; IPv4 if v4-mapped.
+    /// Destination address. An IPv4-mapped address produces an IPv4 packet.
     pub destination: AddressKey,
-    /// IPv4 option bytes, a multiple of four.
+    /// Length of the IPv4 options in bytes. Must be a multiple of four.
     pub option_bytes: usize,
     pub port: u16,
     pub payload: Vec<u8>,
     pub checksum: Checksum,
-    /// Bytes behind the IP packet.
+    /// Number of padding bytes after the IP packet.
     pub padding: usize,
 }
 
@@ -108,7 +108,7 @@ impl UdpPacket {
             Checksum::Absent => 0,
             Checksum::Right => udp_checksum(&addresses, &packet[udp_at..]),
             Checksum::Wrong => match udp_checksum(&addresses, &packet[udp_at..]) ^ 0x0100 {
-                0 => 0x0200, // zero would say that there is none
+                0 => 0x0200, // zero would mean no checksum
                 wrong => wrong,
             },
         };
@@ -143,7 +143,7 @@ impl UdpPacket {
     }
 }
 
-/// The checksum by the book, word by big-endian word: an oracle for the summing under test.
+/// Reference implementation of the UDP checksum, which sums one big-endian word at a time.
 fn udp_checksum(addresses: &[u8], udp: &[u8]) -> u16 {
     let mut sum = 17 + udp.len() as u64;
     for part in [addresses, udp] {
@@ -160,19 +160,19 @@ fn udp_checksum(addresses: &[u8], udp: &[u8]) -> u16 {
     }
 }
 
-/// A packet and what must become of it.
+/// A packet and its expected verdict.
 pub struct Case {
     pub name: String,
     pub packet: Vec<u8>,
-    /// How checksums are verified, as the program's configuration says it.
+    /// The checksum policy to configure in the program.
     pub verify_checksum: u32,
     pub refuse: bool,
     pub verdict: Verdict,
 }
 
 impl Case {
-    #[allow(dead_code)] // each test file compiles this one, and only some have an interface that stands alone
-    /// Whether its verdict depends on a VLAN or a bridge that the host has.
+    #[allow(dead_code)] // not every test binary that includes this file uses it
+    /// Returns whether the verdict depends on one of the host's VLANs or on its bridge.
     pub fn needs_links(&self) -> bool {
         let is_tagged = matches!(self.packet[12..14], [0x81, 0x00] | [0x88, 0xa8]);
         let is_in_own_vlan =
@@ -185,7 +185,8 @@ fn case(name: &str, packet: Vec<u8>, verdict: Verdict) -> Case {
     Case { name: name.into(), packet, verify_checksum: CHECKSUM_UNVERIFIED, refuse: false, verdict }
 }
 
-/// Every verdict that depends on the packet and the switches; [`Verdict::NoSocket`] depends on the queue.
+/// Returns cases for every verdict that depends on the packet and the configuration. [`Verdict::NoSocket`] depends on
+/// the queue instead.
 pub fn cases() -> Vec<Case> {
     let mut all = steered_cases();
     all.extend(passed_cases());
@@ -199,12 +200,12 @@ pub fn cases() -> Vec<Case> {
     all
 }
 
-/// Networks that may send to [`PORT`] where [`sender_cases`] are tried: prefix length and first address.
+/// The networks allowed on [`PORT`] for [`sender_cases`], as prefix length and base address.
 pub const SENDERS: [(u32, AddressKey); 2] = [(96 + 28, v4_mapped([198, 18, 0, 0])), (124, FIRST_V6)];
 const FIRST_V6: AddressKey = [0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// Packets from within these networks and from without, and what must become of them where senders are looked up.
-#[allow(dead_code)] // as for `Case::needs_links`
+/// Returns packets from inside and outside [`SENDERS`], with their expected verdicts when the sender check is enabled.
+#[allow(dead_code)] // see `Case::needs_links`
 pub fn sender_cases() -> Vec<(String, Vec<u8>, Verdict)> {
     let mut all = Vec::new();
     for (own, tags, option_bytes) in
@@ -214,13 +215,13 @@ pub fn sender_cases() -> Vec<(String, Vec<u8>, Verdict)> {
             let packet = UdpPacket { source, tags: tags.to_vec(), option_bytes, ..UdpPacket::new(own, 64) };
             all.push((format!("from {source} to {own:?}, tags {tags:x?}"), packet.build(), verdict));
         }
-        let stranger = UdpPacket { source: 16, tags: tags.to_vec(), ..UdpPacket::new(own, 64) };
-        let elsewhere = UdpPacket { port: PORT + 1, ..stranger.clone() };
-        all.push(("a stranger to another port".into(), elsewhere.build(), Verdict::OtherPort));
-        let other_host = UdpPacket { mac: [2, 0, 0, 0, 0, 9], ..stranger.clone() };
-        all.push(("a stranger to another host".into(), other_host.build(), Verdict::OtherMac));
-        let large = UdpPacket { payload: vec![0; 2_000], ..stranger };
-        all.push(("a stranger's packet above the room".into(), large.build(), Verdict::SourceRefused));
+        let blocked = UdpPacket { source: 16, tags: tags.to_vec(), ..UdpPacket::new(own, 64) };
+        let elsewhere = UdpPacket { port: PORT + 1, ..blocked.clone() };
+        all.push(("blocked sender to another port".into(), elsewhere.build(), Verdict::OtherPort));
+        let other_host = UdpPacket { mac: [2, 0, 0, 0, 0, 9], ..blocked.clone() };
+        all.push(("blocked sender to another host".into(), other_host.build(), Verdict::OtherMac));
+        let large = UdpPacket { payload: vec![0; 2_000], ..blocked };
+        all.push(("oversized packet from a blocked sender".into(), large.build(), Verdict::SourceRefused));
     }
     all
 }
@@ -243,7 +244,7 @@ fn steered_cases() -> Vec<Case> {
     let padded = UdpPacket { padding: 18, ..UdpPacket::new(OWN_V4, 0) };
     all.push(case("padded to 60 bytes", padded.build(), Verdict::Steered));
     let full = UdpPacket::new(OWN_V4, FRAME_ROOM as usize - 42);
-    all.push(case("exactly the frame's room", full.build(), Verdict::Steered));
+    all.push(case("exactly fills the frame", full.build(), Verdict::Steered));
     all
 }
 
@@ -300,29 +301,33 @@ fn passed_cases() -> Vec<Case> {
     all
 }
 
-/// By MAC address and VLAN.
+/// Returns the cases for MAC address and VLAN matching.
 fn link_cases() -> Vec<Case> {
     let mut all = Vec::new();
     let mut add = |name: &str, packet: UdpPacket, verdict| all.push(case(name, packet.build(), verdict));
     let [v4, v6, group] = [OWN_V4, OWN_V6, GROUP_V4].map(|own| UdpPacket::new(own, 64));
-    let (of_group, everybody) = ([0x01, 0x00, 0x5e, 1, 2, 3], [0xff; 6]);
+    let (of_group, broadcast) = ([0x01, 0x00, 0x5e, 1, 2, 3], [0xff; 6]);
     for (name, own) in [("v4", &v4), ("v6", &v6)] {
         let to = |mac| UdpPacket { mac, ..own.clone() };
         add(&format!("{name}, the bridge's address"), to(BRIDGE_MAC), Verdict::Steered);
         add(&format!("{name}, a machine behind the bridge"), to([2, 0, 0, 0, 0, 9]), Verdict::OtherMac);
         add(&format!("{name}, a group's MAC address"), to(of_group), Verdict::OtherMac);
-        add(&format!("{name}, everybody's MAC address"), to(everybody), Verdict::OtherMac);
+        add(&format!("{name}, broadcast MAC address"), to(broadcast), Verdict::OtherMac);
         let tagged = |vlan, tags: &[u16]| UdpPacket { vlan, tags: tags.to_vec(), ..own.clone() };
         add(&format!("{name}, priority tag"), tagged(0xe000, &[0x8100]), Verdict::Steered);
         add(&format!("{name}, own VLAN with priority"), tagged(0xe000 | VLAN, &[0x8100]), Verdict::Steered);
         add(&format!("{name}, other VLAN"), tagged(VLAN + 1, &[0x8100]), Verdict::OtherVlan);
-        add(&format!("{name}, own VLAN in a service tag within"), tagged(VLAN, &[0x8100, 0x88a8]), Verdict::OtherVlan);
+        add(
+            &format!("{name}, own VLAN with an inner service tag"),
+            tagged(VLAN, &[0x8100, 0x88a8]),
+            Verdict::OtherVlan,
+        );
         let both = UdpPacket { mac: BRIDGE_MAC, ..tagged(VLAN, &[0x8100]) };
         add(&format!("{name}, own VLAN, other address"), both, Verdict::OtherMac);
     }
     for (mac, tags, vlan, verdict) in [
         (of_group, &[][..], VLAN, Verdict::Steered),
-        (everybody, &[], VLAN, Verdict::Steered),
+        (broadcast, &[], VLAN, Verdict::Steered),
         (of_group, &[0x8100], VLAN, Verdict::Steered),
         (of_group, &[0x8100], VLAN + 1, Verdict::OtherVlan),
     ] {
@@ -347,10 +352,11 @@ fn length_cases() -> Vec<Case> {
         add("UDP length below its header", base.udp_at() + 4, [0, 7]);
         add("UDP length zero", base.udp_at() + 4, [0, 0]);
         add("IP length zero", length_at, [0, 0]);
-        add("IP length at most", length_at, [0xff, 0xff]);
+        add("maximum IP length", length_at, [0xff, 0xff]);
         let missing = right[..right.len() - 1].to_vec();
         all.push(case("one byte missing", missing, Verdict::LengthMismatch));
-        // From the first byte behind the Ethernet header (the kernel takes no shorter test packet) to the last of UDP's.
+        // Truncate at every length from the Ethernet header, which is the kernel's minimum, to the end of the UDP
+        // header.
         for byte_count in 14..base.udp_at() + 8 {
             let cut = right[..byte_count].to_vec();
             all.push(case(&format!("cut to {byte_count}"), cut, Verdict::Truncated));
@@ -362,16 +368,16 @@ fn length_cases() -> Vec<Case> {
         all.push(case("cut in a tag", cut, Verdict::Truncated));
     }
     let large = UdpPacket::new(OWN_V4, FRAME_ROOM as usize - 41);
-    all.push(case("one byte above the room", large.build(), Verdict::TooLarge));
+    all.push(case("one byte too large for the frame", large.build(), Verdict::TooLarge));
     let padded = UdpPacket { padding: 1_751, ..UdpPacket::new(OWN_V4, 0) };
-    all.push(case("padded above the room", padded.build(), Verdict::TooLarge));
+    all.push(case("padded beyond the frame size", padded.build(), Verdict::TooLarge));
     all
 }
 
 fn checksum_cases() -> Vec<Case> {
     let mut all = Vec::new();
     for own in [OWN_V4, OWN_V6] {
-        // All rests of eight, and the longest that fits.
+        // Cover every length modulo eight, and the largest sizes that fit.
         for payload_bytes in (0..=24).chain([1_471, 1_472, 1_700]) {
             for checksum in [Checksum::Absent, Checksum::Right, Checksum::Wrong] {
                 let packet = UdpPacket {

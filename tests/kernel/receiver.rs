@@ -1,4 +1,4 @@
-//! An engine reduced to its AF_XDP intake, stepped by the test.
+//! A minimal engine with only the AF_XDP ingest stage, which the test steps manually.
 
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,7 @@ pub struct Receiver {
     releaser: Releaser,
     /// Payload of each event received, in order.
     pub received: Vec<Vec<u8>>,
-    /// How long those with a stamp had been in the ring.
+    /// Time that each timestamped event waited in the rx ring, in nanoseconds.
     pub waited: Vec<u32>,
 }
 
@@ -53,7 +53,7 @@ impl Receiver {
         Self { program, watch, modes, interface, state, agents, events, frames, releaser, received, waited: Vec::new() }
     }
 
-    /// One round of all agents and of a dispatcher that ends every event at once.
+    /// Runs one cycle of every agent, and immediately completes all resulting events.
     pub fn step(&mut self) {
         let cycle = Cycle { now: kernel_now(), busy: true };
         for (_, agent) in &mut self.agents {
@@ -70,11 +70,15 @@ impl Receiver {
         self.releaser.flush();
     }
 
-    /// Steps until `condition`, at most five seconds.
+    /// Steps until `condition` holds. Panics after five seconds.
     pub fn step_until(&mut self, what: &str, mut condition: impl FnMut(&Self) -> bool) {
         let start = Instant::now();
         while !condition(self) {
-            assert!(start.elapsed() < Duration::from_secs(5), "{what}: not within 5 s, {:?}", self.verdicts());
+            assert!(
+                start.elapsed() < Duration::from_secs(5),
+                "timed out after 5 s waiting for {what}: {:?}",
+                self.verdicts()
+            );
             self.step();
         }
     }
@@ -84,7 +88,7 @@ impl Receiver {
         self.step_until("an idle agent", |r| r.agents.iter().all(|(_, agent)| agent.blocking() == Blocking::Allowed));
         let descriptors: Vec<_> = self.agents.iter().flat_map(|(_, agent)| agent.descriptors()).collect();
         let mut waiting: Vec<_> = descriptors.iter().map(|fd| PollFd::new(fd, PollFlags::IN)).collect();
-        let limit = limit.try_into().expect("a short time");
+        let limit = limit.try_into().expect("the timeout fits in a timespec");
         rustix::event::poll(&mut waiting, Some(&limit)).expect("poll") > 0
     }
 
@@ -110,17 +114,17 @@ impl Receiver {
         self.verdicts().iter().map(|(_, verdicts)| verdicts.steered()).sum()
     }
 
-    /// Waits until the program has seen so many of our packets and is done with them. Nothing is taken off the rings.
+    /// Waits until the program has steered `count` packets and they are in the rx rings. Does not read the rings.
     pub fn wait_until_steered(&mut self, count: u64) {
         let start = Instant::now();
         while self.steered() < count {
-            assert!(start.elapsed() < Duration::from_secs(5), "not within 5 s: {:?}", self.verdicts());
+            assert!(start.elapsed() < Duration::from_secs(5), "timed out after 5 s: {:?}", self.verdicts());
             std::thread::sleep(Duration::from_millis(1));
         }
         self.program.wait_for_runs();
     }
 
-    /// Every equation of the ledger that is about datagrams, queue by queue.
+    /// Checks all of the ledger's datagram equations for each queue.
     pub fn check_balance(&mut self) {
         self.program.wait_for_runs();
         loop {

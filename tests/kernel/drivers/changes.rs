@@ -1,4 +1,4 @@
-//! What happens to the NIC and to the engine under load: link, queues and driver change, the engine is killed, paused and drained.
+//! Tests disruptions under load: changes to the link, queues and driver, and killing, pausing or draining the engine.
 
 use std::fs;
 use std::process::Command;
@@ -13,9 +13,9 @@ use serde_json::Value;
 use super::wire::{ENGINE_MAC, Wire, ip};
 use super::{assert_all_steered, modes};
 
-/// Between two datagrams of a flood, in nanoseconds: the guest keeps up with it.
+/// Delay between the datagrams of a flood, in nanoseconds. The guest can sustain this rate.
 const PACE: u32 = 200_000;
-/// Few frames, so that a queue that loses some soon has none: 512 on each of four queues.
+/// A small UMEM of 512 frames per queue, so that a queue that leaks frames soon runs out.
 const FEW_FRAMES: &str = "xdp: {frames: 512, rx_ring: 512}\n";
 const ALL_FRAMES: u64 = 4 * 512;
 const ONE_DATA_THREAD: &str = "layout: {mode: shared, cpus: [3]}\n";
@@ -24,15 +24,15 @@ fn consumed(report: &Value) -> u64 {
     count(report, "/datagrams/consumed")
 }
 
-/// Waits until more datagrams have been taken in than there are frames: each frame has been used again.
+/// Waits until the engine has consumed more datagrams than it has frames, which shows that frames are reused.
 fn wait_for_every_frame(engine: &Engine, when: &str) {
     let before = consumed(&engine.status());
     engine.wait_until(&format!("datagrams in every frame {when}"), |report| consumed(report) > before + ALL_FRAMES);
 }
 
-/// Steered packets that the engine has yet to read.
+/// Returns the number of steered packets that the engine has not read yet.
 fn in_the_rings(report: &Value) -> u64 {
-    // A packet for which there was no frame was not steered.
+    // A packet that found no free frame is not counted as steered.
     let lost = sum(report, "/datagrams/kernel") - count(report, "/datagrams/kernel/fill_ring_empty");
     let taken = consumed(report) + lost;
     count(report, "/datagrams/steered").saturating_sub(taken)
@@ -40,7 +40,7 @@ fn in_the_rings(report: &Value) -> u64 {
 
 #[test]
 #[ignore = "runs in the emulated machine: cargo xtask vm"]
-fn a_link_that_goes_down_under_load_is_served_when_it_is_up() {
+fn a_link_that_goes_down_under_load_recovers() {
     let wire = Wire::to("nic1");
     let engine = Setup::default().interface("nic1").config(FEW_FRAMES).start();
     let flood = wire.flood(engine.udp_port(), 0, PACE);
@@ -51,7 +51,7 @@ fn a_link_that_goes_down_under_load_is_served_when_it_is_up() {
         ip("link set nic1 up");
     }
     wait_for_every_frame(&engine, "after the link was down");
-    assert!(wire.answers());
+    assert!(wire.responds_to_ping());
     assert_eq!(modes(&engine), ["xdp-native-zerocopy"; 4]);
     let sent = flood.stop();
     let ended = engine.drain();
@@ -59,7 +59,7 @@ fn a_link_that_goes_down_under_load_is_served_when_it_is_up() {
     assert!(ended.count("/datagrams/consumed") <= sent);
 }
 
-/// Four queues again, however a test ends.
+/// Guard that restores the NIC's four queues when the test finishes or fails.
 struct Queues;
 
 impl Queues {
@@ -74,7 +74,7 @@ impl Drop for Queues {
     }
 }
 
-/// The driver changes them only where no program is attached to itself.
+/// Uses generic XDP, because the driver cannot change its queues while a native program is attached.
 #[test]
 #[ignore = "runs in the emulated machine: cargo xtask vm"]
 fn queues_that_come_and_go_under_load_are_served_or_left_to_the_kernel() {
@@ -141,7 +141,7 @@ fn packets_in_the_rings_outlast_a_pause_and_a_drain() {
     let held = Held::data_thread(&engine);
     let waiting = in_the_rings(&wait_for_packets());
     rustix::process::kill_process(engine.pid(), rustix::process::Signal::TERM).unwrap();
-    // The engine refuses new packets before it waits for those it has.
+    // Give the engine time to stop steering, which it does before it waits for the packets in the rings.
     std::thread::sleep(Duration::from_millis(200));
     drop(held);
     let ended = engine.drain();
@@ -153,16 +153,16 @@ fn packets_in_the_rings_outlast_a_pause_and_a_drain() {
 
 #[test]
 #[ignore = "runs in the emulated machine: cargo xtask vm"]
-fn a_data_thread_that_stands_still_does_not_take_the_interface_from_the_host() {
+fn a_data_thread_that_stands_still_does_not_block_host_traffic() {
     let wire = Wire::to("nic1");
     let engine = Setup::default().interface("nic1").config(&[ONE_DATA_THREAD, FEW_FRAMES].concat()).start();
     assert_eq!(modes(&engine), ["xdp-native-zerocopy"; 4]);
     let flood = wire.flood(engine.udp_port(), 0, PACE);
     engine.wait_until("load", |report| consumed(report) > 1_000);
     let held = Held::data_thread(&engine);
-    assert!(engine.heard("stands still", PATIENCE).is_some());
+    assert!(engine.heard("a data thread has stalled", PATIENCE).is_some());
     // By now the flood has sent more packets than there are frames.
-    assert!((0..3).all(|_| wire.answers()), "the interface is offline");
+    assert!((0..3).all(|_| wire.responds_to_ping()), "the interface is offline");
     drop(held);
     engine.wait_until("zero-copy", |report| {
         report["queues"].as_array().unwrap().iter().all(|queue| queue["mode"] == "xdp-native-zerocopy")
@@ -188,11 +188,11 @@ fn a_driver_that_comes_back_is_served_again() {
         |path: &std::path::Path| fs::read_to_string(path.join("address")).is_ok_and(|text| text.trim() == ENGINE_MAC);
     let new =
         fs::read_dir("/sys/class/net").unwrap().flatten().map(|entry| entry.path()).find(|path| has_address(path));
-    let new = new.expect("the interface has another name now");
+    let new = new.expect("the interface has reappeared under another name");
     ip(&format!("link set {} name nic1", new.file_name().unwrap().to_str().unwrap()));
     ip("address add 198.18.50.1/24 dev nic1");
     ip("link set nic1 up");
-    assert!(engine.heard("AF_XDP serves the interface again", PATIENCE).is_some());
+    assert!(engine.heard("AF_XDP is active on the interface again", PATIENCE).is_some());
     wire.send(&engine, 1_000);
     assert_all_steered(engine, 2_000);
 }

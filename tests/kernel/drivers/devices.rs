@@ -1,7 +1,7 @@
-//! Devices over the NIC: a VLAN, a macvlan device, a bridge, a bond.
+//! Tests devices stacked on the NIC: a VLAN, a macvlan device, a bridge and a bond.
 //!
-//! The engine serves either the NIC itself, whose XDP program takes the packets for the device above as well, or the device, where only
-//! generic XDP sees them on the right queues.
+//! The engine can attach to the NIC, whose XDP program then also steers the upper device's packets. It can also attach
+//! to the upper device, where only generic XDP sees the packets on the right queues.
 
 use std::process::Command;
 
@@ -11,7 +11,7 @@ use eventstream_tests::engine_process::{Setup, count};
 use super::wire::{ENGINE_MAC, Wire, ip};
 use super::{assert_all_steered, modes};
 
-/// A device that goes with this; the NIC is then as before.
+/// Guard that deletes a network device on drop, and restores the NIC.
 struct Device(&'static str);
 
 impl Device {
@@ -29,7 +29,7 @@ impl Drop for Device {
     }
 }
 
-/// Sends to the device's address while the engine serves the NIC, and then while it serves the device.
+/// Checks that datagrams to the device's address are steered, first with the engine on the NIC and then on the device.
 fn assert_served_from_either(wire: &Wire, device: &str) {
     for (interface, mode) in [("nic1", "xdp-native-zerocopy"), (device, "xdp-generic-copy")] {
         let engine = Setup::default().interface(interface).start();
@@ -65,7 +65,7 @@ fn a_bridge_is_served_from_its_port_and_by_itself() {
     assert_served_from_either(&wire, "br9");
 }
 
-/// The second NIC as the only member of a bond.
+/// Creates a bond with the second NIC as its only member.
 fn bond() -> Device {
     ip("link set nic1 down");
     let bond =
@@ -76,7 +76,7 @@ fn bond() -> Device {
 
 #[test]
 #[ignore = "runs in the emulated machine: cargo xtask vm"]
-fn a_bond_is_served_where_its_packets_are_seen() {
+fn a_bond_uses_generic_xdp() {
     let _device = bond();
     let wire = Wire::to("bond9");
     let engine = Setup::default().interface("bond9").start();

@@ -1,4 +1,4 @@
-//! What the host gives the engine: NUMA nodes, huge pages, capabilities.
+//! Tests the engine's use of host resources: NUMA nodes, huge pages and capabilities.
 
 use eventstream_tests::client::PATIENCE;
 use eventstream_tests::engine_process::{Engine, Setup};
@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::wire::Wire;
 use super::{assert_all_steered, modes};
 
-/// The pools of the four queues, as the live report has them.
+/// Returns the pools of the four queues from a status report.
 fn umems(status: &Value) -> Vec<&Value> {
     let pools = status["memory"].as_array().unwrap();
     let umems: Vec<&Value> = pools.iter().filter(|pool| pool["owner"].as_str().unwrap().starts_with("xdp-")).collect();
@@ -35,7 +35,7 @@ fn memory_and_threads_are_on_the_nics_node() {
 
 #[test]
 #[ignore = "runs in the emulated machine: cargo xtask vm"]
-fn a_thread_on_another_node_than_the_nic_is_noted() {
+fn a_thread_on_another_node_is_reported() {
     let _wire = Wire::to("nic1");
     let layout = "layout: {mode: explicit, runners: [{name: rx, cpu: 0, agents: ['xdp-*']}, {name: rest, cpu: 3, agents: ['*']}]}\n";
     let engine = Setup::default().interface("nic1").config(layout).start();
@@ -44,7 +44,7 @@ fn a_thread_on_another_node_than_the_nic_is_noted() {
     engine.drain().assert_balanced();
 }
 
-/// An engine in a control group of its own, as in a container with this limit.
+/// Starts an engine in a separate cgroup with the given limit, as in a container.
 fn limited(file: &str, value: &str) -> Engine {
     let controller = file.split('.').next().unwrap();
     let script = format!(
@@ -81,16 +81,17 @@ fn huge_pages_that_a_control_group_forbids_are_replaced_by_small_ones() {
     assert_all_steered(engine, 1_000);
 }
 
-/// Those that the manual names, for an ordinary user.
+/// Runs as an unprivileged user with only the capabilities that the manual lists.
 #[test]
 #[ignore = "runs in the emulated machine: cargo xtask vm"]
-fn an_ordinary_user_with_the_capabilities_for_it_has_zero_copy() {
+fn an_ordinary_user_with_capabilities_gets_zero_copy() {
     let wire = Wire::to("nic1");
-    let rights = "-all,+net_admin,+net_raw,+bpf,+perfmon,+ipc_lock";
-    // The control socket and the report are in the folder of the configuration. Busybox has a setpriv that can do less.
+    let caps = "-all,+net_admin,+net_raw,+bpf,+perfmon,+ipc_lock";
+    // The control socket and the report are in the configuration's directory. Use the full path, because BusyBox's
+    // setpriv lacks some options.
     let script = format!(
-        "chown 65534 \"${{4%/*}}\"; exec /usr/sbin/setpriv --reuid 65534 --regid 65534 --clear-groups --bounding-set={rights} \
-         --inh-caps={rights} --ambient-caps={rights} -- \"$@\""
+        "chown 65534 \"${{4%/*}}\"; exec /usr/sbin/setpriv --reuid 65534 --regid 65534 --clear-groups --bounding-set={caps} \
+         --inh-caps={caps} --ambient-caps={caps} -- \"$@\""
     );
     let engine = Setup::default().interface("nic1").wrapped_by(&["sh", "-c", &script, "sh"]).start();
     assert_eq!(modes(&engine), ["xdp-native-zerocopy"; 4], "{:?}", engine.modes());

@@ -1,7 +1,8 @@
-//! The engine on the drivers of real NICs: zero-copy, four queues, two NUMA nodes, the kernel's own packet generator.
+//! Tests the engine on real NIC drivers, with zero-copy, four queues, two NUMA nodes and pktgen.
 //!
-//! These run in the emulated machine of `cargo xtask vm`, whose NICs `nic0` and `nic1` are joined by a wire: the engine serves
-//! `nic1`, and `nic0` sends from a network namespace of its own. It is slow, so loads are small and every packet must arrive.
+//! These tests run in the VM of `cargo xtask vm`, whose NICs `nic0` and `nic1` are connected to each other. The engine
+//! listens on `nic1`, and `nic0` sends from a separate network namespace. The VM is slow, so the loads are small and
+//! every packet must arrive.
 
 mod changes;
 mod devices;
@@ -16,7 +17,7 @@ fn modes(engine: &Engine) -> Vec<String> {
     engine.modes().into_iter().map(|(mode, _)| mode).collect()
 }
 
-/// Every datagram was taken in by AF_XDP, and nothing else was.
+/// Drains the engine, and checks that it received exactly `datagrams` datagrams, all through AF_XDP.
 fn assert_all_steered(engine: Engine, datagrams: u64) {
     let ended_at = |report: &serde_json::Value| {
         count(report, "/datagrams/consumed") + count(report, "/datagrams/socket_received") >= datagrams
@@ -26,7 +27,7 @@ fn assert_all_steered(engine: Engine, datagrams: u64) {
     ended.assert_balanced();
     let ledger = &ended.report["ledger"]["datagrams"];
     let unserved = ended.count("/datagrams/passed_reasons/passed_no_socket");
-    assert_eq!(unserved, 0, "datagrams came on a queue without a socket: {ledger:#}");
+    assert_eq!(unserved, 0, "datagrams arrived on a queue without a socket: {ledger:#}");
     let counts = ["steered", "consumed"].map(|name| ended.count(&format!("/datagrams/{name}")));
     assert_eq!(counts, [datagrams; 2], "{ledger:#}");
 }
@@ -35,7 +36,7 @@ fn assert_all_steered(engine: Engine, datagrams: u64) {
 #[ignore = "runs in the emulated machine: cargo xtask vm"]
 fn every_kernel_steers() {
     let wire = Wire::to("nic1");
-    // The second program has all that the first leaves out: prefixes, a table of sources, atomic additions.
+    // The second configuration enables the remaining BPF features: the prefix map, the source table and atomic adds.
     for config in ["", "udp: {allow: [0.0.0.0/0], rate_per_source: 1000000}\n"] {
         let engine = Setup::default().interface("nic1").config(config).start();
         let modes = engine.modes();
@@ -57,14 +58,14 @@ fn the_kernels_generator_floods_four_zero_copy_queues() {
         engine.wait_until("all events", |report| count(report, "/events/accepted") >= sent);
     }
     wire.send_pktgen(&engine, 2_000);
-    engine.wait_until("those of the load generator", |report| count(report, "/events/accepted") >= sent + 2_000);
+    engine.wait_until("the load generator's events", |report| count(report, "/events/accepted") >= sent + 2_000);
     assert_eq!(sent, 40_000);
     assert_all_steered(engine, sent + 2_000);
 }
 
 #[test]
 #[ignore = "runs in the emulated machine: cargo xtask vm"]
-fn without_zero_copy_and_without_the_driver_four_queues_are_steered() {
+fn without_zero_copy_native_and_generic_xdp_steer_four_queues() {
     let wire = Wire::to("nic1");
     for (config, mode) in [("{zero_copy: false}", "xdp-native-copy"), ("{mode: generic}", "xdp-generic-copy")] {
         let engine = Setup::default().interface("nic1").config(&format!("xdp: {config}\n")).start();

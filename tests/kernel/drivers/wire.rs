@@ -1,4 +1,4 @@
-//! The wire between the emulated machine's two NICs, and what goes over it.
+//! Sets up the connection between the VM's two NICs, and generates traffic on it.
 
 use std::fs;
 use std::process::{Child, Command};
@@ -12,24 +12,24 @@ use eventstream_tests::engine_process::Engine;
 
 const ENGINE_IP: &str = "198.18.50.1";
 pub const ENGINE_MAC: &str = "52:54:00:00:00:02";
-/// What the guest's emulated CPUs send without loss, in datagrams a second.
+/// The rate that the guest's emulated CPUs can send without loss, in datagrams per second.
 const RATE: u32 = 2_000;
 
 pub fn ip(arguments: &str) -> String {
     capture(Command::new("ip").args(arguments.split_whitespace())).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// The wire: one end has the engine's address, the other is the senders' in a namespace of its own. Dropped, both NICs are in this
-/// namespace again, without addresses.
+/// The connection between the two NICs. One end has the engine's address, and the other is in the senders' namespace.
+/// Dropping it returns both NICs to this namespace and removes their addresses.
 pub struct Wire(Link);
 
 impl Wire {
-    /// With the engine's address on `interface`: the second NIC, or a device over it.
+    /// Connects the NICs, with the engine's address on `interface`: the second NIC or a device stacked on it.
     pub fn to(interface: &str) -> Self {
         Self::between("nic0", interface)
     }
 
-    /// The same with the senders' address on `peer`: the first NIC, or a VLAN on it.
+    /// Like `to`, but puts the senders' address on `peer`: the first NIC or a VLAN on it.
     pub fn between(peer: &str, interface: &str) -> Self {
         ip("netns add senders");
         ip("link set nic0 netns senders");
@@ -55,43 +55,44 @@ impl Wire {
             peer_ip6: "fd00::2".parse().unwrap(),
         });
         let deadline = Instant::now() + PATIENCE;
-        while !wire.answers() {
-            assert!(Instant::now() < deadline, "the wire carries nothing");
+        while !wire.responds_to_ping() {
+            assert!(Instant::now() < deadline, "the engine's address does not respond to ping");
         }
         wire
     }
 
-    /// Runs a line of shell at the senders' end.
+    /// Returns a command that runs a shell line in the senders' namespace.
     fn senders(&self, line: &str) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.0.namespace, "sh", "-c", line]);
         command
     }
 
-    pub fn answers(&self) -> bool {
+    pub fn responds_to_ping(&self) -> bool {
         self.senders(&format!("ping -c 1 -W 5 {ENGINE_IP}")).output().unwrap().status.success()
     }
 
-    /// Sends datagrams of one event each over ordinary sockets; none is lost on the way to the NIC.
+    /// Sends single-event datagrams through ordinary sockets, and checks that the link dropped none.
     pub fn send(&self, engine: &Engine, datagrams: u32) {
         let load = format!("--datagram-rate {RATE} --events-per-datagram 1 --count {datagrams} --seconds 60");
         let sent = Blast::datagrams(&self.0, engine.udp_port(), &load).finish();
         assert_eq!((sent.datagrams, sent.link_dropped), (u64::from(datagrams), 0));
     }
 
-    /// The load generator's way to the kernel's.
+    /// Sends datagrams using the load generator's pktgen mode.
     pub fn send_pktgen(&self, engine: &Engine, datagrams: u32) {
-        // Of the emulated machine's own.
+        // The network is private to the VM.
         let load = format!("pktgen --i-own-this-network --rate {RATE} --count {datagrams} --seconds 60");
         assert_eq!(Blast::packets(&self.0, engine.udp_port(), &load).finish().datagrams, u64::from(datagrams));
     }
 
-    /// Starts the kernel's generator: 64 senders, one datagram each `delay_ns`. It ends after `count`, or with 0 when it is stopped.
+    /// Starts pktgen with 64 senders and one datagram every `delay_ns`. It sends `count` datagrams, or runs until
+    /// stopped if `count` is 0.
     pub fn flood(&self, port: u16, count: u32, delay_ns: u32) -> Flood<'_> {
         self.flood_with(port, count, delay_ns, 0)
     }
 
-    /// The same with each packet sent `copies` times more.
+    /// Like `flood`, but repeats each packet `copies` more times.
     pub fn flood_with(&self, port: u16, count: u32, delay_ns: u32, copies: u32) -> Flood<'_> {
         let settings = [
             format!("clone_skb {copies}"),
@@ -123,7 +124,7 @@ impl Wire {
 
 impl Drop for Wire {
     fn drop(&mut self) {
-        // Its NIC comes back to the first namespace.
+        // Deleting the namespace returns its NIC to the initial namespace.
         let _ = Command::new("ip").args(["netns", "delete", &self.0.namespace]).status();
         let _ = Command::new("ip").args(["address", "flush", "dev", &self.0.iface]).status();
         let deadline = Instant::now() + PATIENCE;
@@ -133,21 +134,21 @@ impl Drop for Wire {
     }
 }
 
-/// The kernel's generator at work. Dropped, it is stopped.
+/// A running pktgen flood. Dropping it stops the flood.
 pub struct Flood<'a> {
     wire: &'a Wire,
-    /// Its write to the generator returns when the last packet is sent.
+    /// The shell that started pktgen. It exits when the last packet has been sent.
     writer: Child,
 }
 
 impl Flood<'_> {
-    /// Waits for a flood's own end; returns how many datagrams it has sent.
+    /// Waits for the flood to finish, and returns the number of datagrams sent.
     pub fn finish(mut self) -> u64 {
         assert!(self.writer.wait().unwrap().success());
         self.sent()
     }
 
-    /// Ends a flood; returns how many datagrams it has sent.
+    /// Stops the flood, and returns the number of datagrams sent.
     pub fn stop(mut self) -> u64 {
         self.end();
         self.sent()
@@ -158,11 +159,11 @@ impl Flood<'_> {
         let _ = self.writer.wait();
     }
 
-    /// By the generator's own count: `pkts-sofar: 20000  errors: 0`.
+    /// Parses the number of packets sent from pktgen's status: `pkts-sofar: 20000  errors: 0`.
     fn sent(&self) -> u64 {
-        let said = capture(&mut self.wire.senders("cat /proc/net/pktgen/nic0")).unwrap();
-        let mut words = said.split_whitespace().skip_while(|word| *word != "pkts-sofar:").skip(1);
-        words.next().and_then(|count| count.parse().ok()).unwrap_or_else(|| panic!("no count in {said}"))
+        let output = capture(&mut self.wire.senders("cat /proc/net/pktgen/nic0")).unwrap();
+        let mut words = output.split_whitespace().skip_while(|word| *word != "pkts-sofar:").skip(1);
+        words.next().and_then(|count| count.parse().ok()).unwrap_or_else(|| panic!("no count in {output}"))
     }
 }
 

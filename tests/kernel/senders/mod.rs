@@ -1,8 +1,9 @@
-//! Only networks that may send are heard, and no sender beyond its rate: by XDP, and by the kernel's socket alone.
+//! Tests the network allow lists and the per-source rate limit, both with XDP and with only the kernel socket.
 //!
-//! Each test has a veth pair between two namespaces of its own. Without the rights for that it says so and passes.
+//! Each test creates a veth pair between two private namespaces. Without the required privileges, it is skipped with a
+//! message.
 
-mod crowd;
+mod flood;
 mod networks;
 mod rate;
 
@@ -13,22 +14,22 @@ use eventstream_tests::skipped;
 
 use crate::link::{ENGINE, Link, SENDER, ip, with_link};
 
-/// The two ways in.
+/// The receive path under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum ReceivePath {
     Xdp,
     Socket,
 }
 
-/// The UDP port of an input, in namespaces where nobody else has it.
+/// UDP port of the test input. It is always free, because the namespaces are private.
 const INPUT: u16 = 5_140;
 
-/// Runs a test over each way in, or says why not.
-fn over_each_way(test: &str, queues: u32, body: impl Fn(Way, &Link) + Send + Sync) {
-    for way in [Way::Xdp, Way::Socket] {
+/// Runs a test once per receive path, or reports why it is skipped.
+fn for_each_path(test: &str, queues: u32, body: impl Fn(ReceivePath, &Link) + Send + Sync) {
+    for path in [ReceivePath::Xdp, ReceivePath::Socket] {
         let run = |link: Link| {
             ip("link set lo up").unwrap();
-            body(way, &link);
+            body(path, &link);
         };
         if let Err(reason) = with_link(queues, run) {
             skipped(test, &reason);
@@ -36,10 +37,10 @@ fn over_each_way(test: &str, queues: u32, body: impl Fn(Way, &Link) + Send + Syn
     }
 }
 
-/// An engine; `None`, said, where the host has no AF_XDP for us.
-fn start(test: &str, way: Way, config: &str) -> Option<Engine> {
+/// Starts an engine. If the test needs AF_XDP and it is unavailable, reports the test as skipped and returns `None`.
+fn start(test: &str, path: ReceivePath, config: &str) -> Option<Engine> {
     let setup = Setup::default().config(config);
-    if way == Way::Socket {
+    if path == ReceivePath::Socket {
         return Some(setup.start());
     }
     let engine = setup.interface(ENGINE).start();
@@ -51,7 +52,7 @@ fn start(test: &str, way: Way, config: &str) -> Option<Engine> {
     Some(engine)
 }
 
-/// A socket of the sender's that has one of its addresses, and sends to the engine's port.
+/// Returns a socket in the sender's namespace that is bound to `from` and connected to the engine's `port`.
 fn sender(link: &Link, from: &str, port: u16) -> UdpSocket {
     let from = from.to_owned();
     link.at_sender(move || {
@@ -63,11 +64,11 @@ fn sender(link: &Link, from: &str, port: u16) -> UdpSocket {
     })
 }
 
-/// Datagrams that the engine has taken in, refused by network and by rate: by the way's own counters.
-fn taken_in(way: Way, ended: &Ended) -> [u64; 3] {
-    let names = match way {
-        Way::Xdp => ["steered", "source_refused", "source_over_rate"],
-        Way::Socket => ["socket_received", "socket_source_refused", "socket_source_over_rate"],
+/// Returns the numbers of datagrams that one receive path accepted, refused by network, and refused by rate.
+fn ingest_counts(path: ReceivePath, ended: &Ended) -> [u64; 3] {
+    let names = match path {
+        ReceivePath::Xdp => ["steered", "source_refused", "source_over_rate"],
+        ReceivePath::Socket => ["socket_received", "socket_source_refused", "socket_source_over_rate"],
     };
     names.map(|name| ended.count(&format!("/datagrams/{name}")))
 }

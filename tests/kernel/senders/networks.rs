@@ -1,4 +1,4 @@
-//! Each port hears its own networks, also after a reload, and holds fragments to the same rule.
+//! Tests that each port accepts only its allowed networks, including after a reload and for fragmented datagrams.
 
 use std::net::UdpSocket;
 
@@ -6,12 +6,13 @@ use eventstream::frame::Priority;
 use eventstream_tests::client::{PATIENCE, event};
 use eventstream_tests::engine_process::{Engine, count};
 
-use super::{INPUT, SENDER, Way, ip, over_each_way, sender, start, taken_in};
+use super::{INPUT, ReceivePath, SENDER, for_each_path, ingest_counts, ip, sender, start};
 
-/// Datagrams from each address to each port, in each round.
+/// Number of datagrams per round from each address to each port.
 const COUNT: u64 = 50;
 const ADDRESSES: [&str; 4] = ["198.18.0.2", "198.18.0.70", "fd00::2", "fd00::70"];
-/// Networks with the first address of each family, and with the second. Both have loopback, for the probe after a reload.
+/// `LOW` contains the first address of each family, and `HIGH` the second. Both include loopback, for the probe after a
+/// reload.
 const LOW: &str = "[198.18.0.0/26, 'fd00::/122', 127.0.0.1]";
 const HIGH: &str = "[198.18.0.64/26, 'fd00::70', 127.0.0.1]";
 
@@ -21,14 +22,14 @@ fn config(own: &str, input: &str) -> String {
     )
 }
 
-/// Returns when the new networks are in force. `heard` counts the events so far, probes included.
-fn reload(engine: &Engine, way: Way, config: &str, heard: &mut u64) {
+/// Reloads, and waits until the new networks take effect. `heard` counts the events so far, including probes.
+fn reload(engine: &Engine, path: ReceivePath, config: &str, heard: &mut u64) {
     engine.rewrite_config(config);
     engine.ask(&["reload"]);
-    if way == Way::Xdp {
+    if path == ReceivePath::Xdp {
         return;
     }
-    // The agent of the sockets takes new rules in its housekeeping, just before it publishes the counter that shows this probe.
+    // The UDP agent loads new rules during housekeeping, just before it publishes the counter that includes this probe.
     let probe = event(Priority::High, "probe", b"");
     UdpSocket::bind("127.0.0.1:0").unwrap().send_to(&probe, ("127.0.0.1", engine.udp_port())).unwrap();
     *heard += 1;
@@ -36,14 +37,14 @@ fn reload(engine: &Engine, way: Way, config: &str, heard: &mut u64) {
 }
 
 #[test]
-fn each_port_hears_its_own_networks() {
-    const TEST: &str = "each_port_hears_its_own_networks";
-    over_each_way(TEST, 1, |way, link| {
+fn each_port_accepts_only_its_allowed_networks() {
+    const TEST: &str = "each_port_accepts_only_its_allowed_networks";
+    for_each_path(TEST, 1, |path, link| {
         link.at_sender(|| {
             ip(&format!("addr add 198.18.0.70/24 dev {SENDER}")).unwrap();
             ip(&format!("addr add fd00::70/64 dev {SENDER} nodad")).unwrap();
         });
-        let Some(engine) = start(TEST, way, &config(LOW, HIGH)) else { return };
+        let Some(engine) = start(TEST, path, &config(LOW, HIGH)) else { return };
         let frame_senders = ADDRESSES.map(|address| sender(link, address, engine.udp_port()));
         let input_senders = ADDRESSES.map(|address| sender(link, address, INPUT));
         let mut heard = 0;
@@ -58,21 +59,21 @@ fn each_port_hears_its_own_networks() {
             engine.wait_until(&format!("{heard} events"), |report| count(report, "/events/accepted") >= *heard);
         };
         send_all(100, 4, &mut heard);
-        // Longer than the MTU: fragments, which XDP leaves to the kernel's socket.
+        // These exceed the MTU and are fragmented, so XDP passes them to the kernel socket.
         send_all(5_000, 4, &mut heard);
-        reload(&engine, way, &config(HIGH, LOW), &mut heard);
+        reload(&engine, path, &config(HIGH, LOW), &mut heard);
         send_all(100, 4, &mut heard);
-        reload(&engine, way, &config("all", "all"), &mut heard);
+        reload(&engine, path, &config("all", "all"), &mut heard);
         send_all(100, 8, &mut heard);
-        // The control thread names senders at its next look, and a drain does not wait for that.
+        // The control thread logs refused senders at its next poll, and a drain does not wait for that.
         assert!(engine.heard("may not send to the port", PATIENCE).is_some(), "{:#?}", engine.log());
-        let events = 20 * COUNT + if way == Way::Socket { 2 } else { 0 };
+        let events = 20 * COUNT + if path == ReceivePath::Socket { 2 } else { 0 };
         let ended = engine.drain();
         ended.assert_balanced();
         let datagrams = &ended.report["ledger"]["datagrams"];
-        let of_sockets = taken_in(Way::Socket, &ended);
-        if way == Way::Xdp {
-            assert_eq!(taken_in(way, &ended), [16 * COUNT, 8 * COUNT, 0], "{datagrams:#}");
+        let of_sockets = ingest_counts(ReceivePath::Socket, &ended);
+        if path == ReceivePath::Xdp {
+            assert_eq!(ingest_counts(path, &ended), [16 * COUNT, 8 * COUNT, 0], "{datagrams:#}");
             assert_eq!(of_sockets, [4 * COUNT, 4 * COUNT, 0], "fragments: {datagrams:#}");
         } else {
             assert_eq!(of_sockets, [events, 12 * COUNT, 0], "{datagrams:#}");

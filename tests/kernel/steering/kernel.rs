@@ -1,4 +1,4 @@
-//! The XDP programs in the kernel: loaded through libbpf, run by `BPF_PROG_TEST_RUN`, their maps read and written.
+//! Helpers that load the XDP programs with libbpf, run them with `BPF_PROG_TEST_RUN`, and access their maps.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
@@ -17,18 +17,18 @@ pub const XDP_PASS: u32 = 2;
 pub const XDP_TX: u32 = 3;
 pub const XDP_REDIRECT: u32 = 4;
 
-/// Names the folder of a rebuilt `steer.bpf.o` and `blast.bpf.o`, or a steering object, to test instead of the
-/// committed ones.
+/// Environment variable that overrides the committed objects. Set it to a steering object, or to a directory with
+/// `steer.bpf.o` and `blast.bpf.o`.
 const OBJECT_VARIABLE: &str = "EVENTSTREAM_STEER_OBJECT";
 
-/// Why no XDP program can be loaded here, found by loading the smallest there is. A rejected program of ours then is a
-/// failure and never taken for missing rights.
-pub fn missing_rights() -> Option<String> {
+/// Loads a trivial XDP program, and returns the reason if that fails. If it succeeds, a rejection of our own programs
+/// is a real failure rather than missing privileges.
+pub fn missing_privileges() -> Option<String> {
     let refused = refusal(&[insn(0xb7, 0, XDP_PASS as i32), insn(0x95, 0, 0)])?; // r0 = XDP_PASS; exit
     Some(format!("XDP programs cannot be loaded: {refused}"))
 }
 
-/// Why packets cannot be stamped here, found in the same way.
+/// Probes for `bpf_xdp_adjust_meta`, and returns the reason if timestamps are unavailable.
 pub fn missing_stamps() -> Option<String> {
     let call = [insn(0xb7, 2, 0), insn(0x85, 0, libbpf_sys::BPF_FUNC_xdp_adjust_meta as i32)]; // r2 = 0; call
     let refused = refusal(&[call[0], call[1], insn(0xb7, 0, XDP_PASS as i32), insn(0x95, 0, 0)])?;
@@ -36,7 +36,7 @@ pub fn missing_stamps() -> Option<String> {
 }
 
 fn insn(code: u8, register: u8, imm: i32) -> libbpf_sys::bpf_insn {
-    // SAFETY: an instruction is plain integers, for which all zeroes is a value.
+    // SAFETY: an instruction consists of plain integers, so all zeros is a valid value.
     let mut insn: libbpf_sys::bpf_insn = unsafe { std::mem::zeroed() };
     insn.code = code;
     insn.set_dst_reg(register);
@@ -44,9 +44,9 @@ fn insn(code: u8, register: u8, imm: i32) -> libbpf_sys::bpf_insn {
     insn
 }
 
-/// The kernel's answer to an XDP program it does not take.
+/// Tries to load an XDP program, and returns the error if the kernel rejects it.
 fn refusal(insns: &[libbpf_sys::bpf_insn]) -> Option<io::Error> {
-    // SAFETY: name, licence and instructions live through the call, the count is theirs, and no options is allowed.
+    // SAFETY: the name, license and instructions outlive the call, the count matches, and the options may be null.
     let fd = unsafe {
         libbpf_sys::bpf_prog_load(
             libbpf_sys::BPF_PROG_TYPE_XDP,
@@ -60,7 +60,7 @@ fn refusal(insns: &[libbpf_sys::bpf_insn]) -> Option<io::Error> {
     if fd < 0 {
         return Some(io::Error::from_raw_os_error(-fd));
     }
-    // SAFETY: the descriptor was just made and nobody else has it.
+    // SAFETY: the descriptor was just created, and nothing else owns it.
     drop(unsafe { OwnedFd::from_raw_fd(fd) });
     None
 }
@@ -68,7 +68,7 @@ fn refusal(insns: &[libbpf_sys::bpf_insn]) -> Option<io::Error> {
 fn bytes(committed: &[u8], file_name: &str) -> Vec<u8> {
     match std::env::var_os(OBJECT_VARIABLE) {
         Some(path) if std::path::Path::new(&path).is_dir() => {
-            std::fs::read(std::path::Path::new(&path).join(file_name)).expect("object in the folder")
+            std::fs::read(std::path::Path::new(&path).join(file_name)).expect("the directory contains the object")
         }
         Some(path) if file_name == "steer.bpf.o" => std::fs::read(path).expect("steering object"),
         _ => committed.to_vec(),
@@ -82,14 +82,17 @@ fn load(committed: &[u8], file_name: &str) -> Object {
         .unwrap_or_else(|error| panic!("the kernel refuses {file_name}: {error:?}"))
 }
 
-/// Sets one of an object's read-only numbers, as a loader does before it loads.
+/// Sets a read-only global in an object that has not been loaded yet.
 fn set_global(object: &mut OpenObject, bytes: &[u8], name: &str, value: &[u8]) {
-    let btf = Btf::from_raw("globals", bytes).expect("an object").expect("its types");
+    let btf = Btf::from_raw("globals", bytes).expect("an object").expect("the object has BTF");
     let section: DataSec = btf.type_by_name(".rodata").expect("read-only data");
     let is_it = |info: &VarSecInfo| btf.type_by_id::<Var>(info.ty).is_some_and(|var| var.name() == Some(name.as_ref()));
     let at = section.iter().find(is_it).unwrap_or_else(|| panic!("no global {name}")).offset as usize;
-    let mut data = object.maps_mut().find(|map| map.name().as_encoded_bytes().ends_with(b".rodata")).expect("its map");
-    data.initial_value_mut().expect("a value")[at..at + value.len()].copy_from_slice(value);
+    let mut data = object
+        .maps_mut()
+        .find(|map| map.name().as_encoded_bytes().ends_with(b".rodata"))
+        .expect("the object has a .rodata map");
+    data.initial_value_mut().expect("the map has an initial value")[at..at + value.len()].copy_from_slice(value);
 }
 
 fn map<'obj>(object: &'obj mut Object, name: &str) -> MapMut<'obj> {
@@ -103,10 +106,10 @@ fn program<'obj>(object: &'obj Object, name: &str) -> ProgramMut<'obj> {
         .unwrap_or_else(|| panic!("no program {name} in the object"))
 }
 
-/// Where a test packet is said to come from.
+/// The interface and queue on which a test packet appears to arrive.
 #[derive(Clone, Copy, Default)]
 pub struct Receiver {
-    /// Zero: the loopback device, which has one queue.
+    /// Index of the interface. Zero selects the loopback device, which has one queue.
     pub interface_index: u32,
     pub queue: u32,
 }
@@ -115,7 +118,7 @@ fn run(program: &ProgramMut<'_>, packet: &[u8], from: Receiver, out: Option<&mut
     run_to(program, packet, from, out).0
 }
 
-/// The action, and how many bytes of metadata and packet came out.
+/// Runs the program, and returns the XDP action and the length of the output, including metadata.
 fn run_to(program: &ProgramMut<'_>, packet: &[u8], from: Receiver, out: Option<&mut [u8]>) -> (u32, usize) {
     // struct xdp_md: data, data_end, data_meta, ingress_ifindex, rx_queue_index, egress_ifindex.
     let words = [0, packet.len() as u32, 0, from.interface_index, from.queue, 0];
@@ -130,7 +133,7 @@ fn run_to(program: &ProgramMut<'_>, packet: &[u8], from: Receiver, out: Option<&
     (output.return_value, output.data.map_or(0, |data| data.len()))
 }
 
-/// What the steering program counted in one row.
+/// The steering program's counters for one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Counts {
     pub runs: u64,
@@ -160,14 +163,14 @@ impl Steer {
         Self(object.load().expect("a program with stamps"))
     }
 
-    /// With a rate for each source, and room for `sources` of them.
+    /// Loads the program with a per-source rate limit, and capacity for `sources` addresses.
     pub fn load_with_rate(rate: SourceRate, sources: u32) -> Self {
         let bytes = bytes(STEER_OBJECT, "steer.bpf.o");
         let mut object = ObjectBuilder::default().open_memory(&bytes).expect("an object");
         set_global(&mut object, &bytes, maps::SOURCE_INTERVAL_NS, &rate.interval_ns.to_ne_bytes());
         set_global(&mut object, &bytes, maps::SOURCE_BURST_NS, &rate.burst_ns.to_ne_bytes());
         let mut map = object.maps_mut().find(|map| map.name() == maps::SOURCES).expect("the map of sources");
-        map.set_max_entries(sources).expect("another size");
+        map.set_max_entries(sources).expect("the map can be resized");
         Self(object.load().expect("a program with a rate"))
     }
 
@@ -218,7 +221,8 @@ impl Steer {
         run(&program(&self.0, maps::STEER_PROGRAM), packet, from, None)
     }
 
-    /// The action, and what the program laid before the packet; the packet itself must be as it was.
+    /// Runs the program, and returns the XDP action and the metadata that it wrote. Checks that the packet is
+    /// unchanged.
     pub fn run_with_metadata(&self, packet: &[u8]) -> (u32, Vec<u8>) {
         let mut out = vec![0; packet.len() + 256];
         let program = program(&self.0, maps::STEER_PROGRAM);
@@ -268,11 +272,11 @@ impl Blast {
             .expect("states")
             .expect("one entry")
             .iter()
-            .map(|value| blast::BlastState::from_bytes(value).expect("a state's size"))
+            .map(|value| blast::BlastState::from_bytes(value).expect("the value has the size of a BlastState"))
             .collect()
     }
 
-    /// Stamps one copy of the template and gives it back.
+    /// Stamps one copy of the template, and returns the XDP action and the packet.
     pub fn run(&self, template: &[u8]) -> (u32, Vec<u8>) {
         let mut out = vec![0; template.len()];
         let program = program(&self.0, blast::BLAST_PROGRAM);
@@ -280,7 +284,7 @@ impl Blast {
         (action, out)
     }
 
-    /// Sends `count` stamped copies out of the interface. `Err`: the kernel runs programs, and refuses live frames.
+    /// Transmits `count` stamped copies on the interface. Returns an error if the kernel does not permit live frames.
     pub fn send(&self, template: &[u8], interface_index: u32, count: u32) -> Result<(), String> {
         const BPF_F_TEST_XDP_LIVE_FRAMES: u32 = 1 << 1;
         let words = [0, template.len() as u32, 0, interface_index, 0, 0];

@@ -1,13 +1,13 @@
-//! The XDP programs in the kernel do what the shared decision says, for every verdict and counter, and the load program
-//! sends what it counts.
+//! Tests that the steering program in the kernel matches the shared decision function for every verdict and counter,
+//! and that the load generator's counts are accurate.
 //!
-//! Runs without a NIC: packets are handed to the program by `BPF_PROG_TEST_RUN`. Without the rights to load programs
-//! each test says so in a line that starts with `SKIPPED:` and ends well.
+//! No NIC is needed, because `BPF_PROG_TEST_RUN` supplies the packets. Without the privileges to load programs, each
+//! test prints a line starting with `SKIPPED:` and passes.
 
+mod fixtures;
 mod kernel;
 mod senders;
 mod stamping;
-mod surroundings;
 
 use eventstream::runtime::clock::kernel_now;
 use eventstream_steer::maps::{
@@ -22,12 +22,12 @@ use proptest::prelude::*;
 use crate::packets::{
     BRIDGE_MAC, Case, Checksum, FRAME_ROOM, GROUP_V4, OWN_MAC, OWN_V4, OWN_V6, PORT, UdpPacket, VLAN, cases, own_links,
 };
+use fixtures::{XskSocket, with_veth_pair};
 use kernel::{Counts, Receiver, Steer, XDP_DROP, XDP_PASS, XDP_REDIRECT};
-use surroundings::{XskSocket, with_veth_pair};
 
-/// True, after a line that says why, if this machine cannot run the test.
+/// Returns whether this machine cannot run the test, and prints the reason if so.
 fn is_skipped(test: &str) -> bool {
-    let Some(reason) = kernel::missing_rights() else {
+    let Some(reason) = kernel::missing_privileges() else {
         return false;
     };
     skipped(test, &reason);
@@ -43,10 +43,10 @@ fn config(refuse: bool, verify_checksum: u32) -> SteerConfig {
     }
 }
 
-/// The policy the program's maps are filled with.
-struct Same(SteerConfig);
+/// A policy that matches the contents of the program's maps.
+struct MapPolicy(SteerConfig);
 
-impl Policy for Same {
+impl Policy for MapPolicy {
     fn config(&self) -> SteerConfig {
         self.0
     }
@@ -91,7 +91,8 @@ fn action(verdict: Verdict) -> u32 {
     }
 }
 
-/// Runs the packet and checks the action, and that exactly the verdict's counter and the run counter moved.
+/// Runs the program on a packet. Checks the XDP action, and that only the verdict's counter and the run counter
+/// increased.
 fn check(steer: &mut Steer, packet: &[u8], verdict: Verdict, what: &str) {
     let before = steer.counts(0);
     let got = steer.run(packet, Receiver::default());
@@ -118,8 +119,8 @@ fn every_case_gets_its_verdict_and_its_counter() {
 }
 
 #[test]
-fn without_a_socket_in_the_map_our_packets_pass_and_are_counted_so() {
-    if is_skipped("without_a_socket_in_the_map_our_packets_pass_and_are_counted_so") {
+fn packets_pass_and_are_counted_if_the_queue_has_no_socket() {
+    if is_skipped("packets_pass_and_are_counted_if_the_queue_has_no_socket") {
         return;
     }
     let mut steer = configured();
@@ -150,7 +151,7 @@ fn steered_packets_that_are_due_are_stamped_and_no_others() {
     }
     let socket = XskSocket::new().expect("AF_XDP socket");
     steer.add_socket(0, &socket);
-    // The test stays on no CPU, and each CPU counts for itself: all that is steered tells which packets may be due.
+    // The test is not pinned, and each CPU has its own counter, so the number of timestamps can only be bounded.
     let (mut stamped, mut newest) = (0, 0);
     for steered in 1..=200 {
         let before = kernel_now();
@@ -159,7 +160,8 @@ fn steered_packets_that_are_due_are_stamped_and_no_others() {
         if metadata.is_empty() {
             continue;
         }
-        let time = stamped_time(metadata[..].try_into().expect("a stamp's size")).expect("a stamp");
+        let time =
+            stamped_time(metadata[..].try_into().expect("the metadata has the size of a timestamp")).expect("a stamp");
         assert!(time > newest && (before..=kernel_now()).contains(&time), "packet {steered}: {time}");
         (stamped, newest) = (stamped + 1, time);
     }
@@ -183,13 +185,13 @@ fn an_unconfigured_program_passes_everything() {
     steer.add_port(PORT);
     check(&mut steer, &packet, Verdict::OtherAddress, "no address");
     steer.add_address(&OWN_V4);
-    check(&mut steer, &packet, Verdict::TooLarge, "no room");
+    check(&mut steer, &packet, Verdict::TooLarge, "no frame size");
 }
 
-/// What loads the program without saying more than earlier versions did gets what they did.
+/// A loader from an earlier version sets no MAC address, and must get the earlier behavior.
 #[test]
-fn without_an_own_mac_address_any_and_any_vlan_are_ours() {
-    if is_skipped("without_an_own_mac_address_any_and_any_vlan_are_ours") {
+fn an_unset_mac_address_disables_the_link_check() {
+    if is_skipped("an_unset_mac_address_disables_the_link_check") {
         return;
     }
     let mut steer = configured();
@@ -202,8 +204,8 @@ fn without_an_own_mac_address_any_and_any_vlan_are_ours() {
 }
 
 #[test]
-fn each_queue_is_counted_in_its_own_row_and_those_beyond_in_one() {
-    const TEST: &str = "each_queue_is_counted_in_its_own_row_and_those_beyond_in_one";
+fn each_queue_has_a_counter_row_and_excess_queues_share_one() {
+    const TEST: &str = "each_queue_has_a_counter_row_and_excess_queues_share_one";
     if is_skipped(TEST) {
         return;
     }
@@ -231,7 +233,7 @@ fn each_queue_is_counted_in_its_own_row_and_those_beyond_in_one() {
     }
 }
 
-/// Packets near the edge of every check: a well-formed one with a few bytes changed, cut or padded.
+/// Generates packets near the boundary of each check, by mutating, truncating or padding a valid packet.
 fn packets_to_try() -> impl Strategy<Value = Vec<u8>> {
     let tag = prop_oneof![Just(0x8100_u16), Just(0x88a8)];
     let destination = prop_oneof![Just(OWN_V4), Just(OWN_V6), Just(GROUP_V4), any::<[u8; 16]>()];
@@ -241,7 +243,7 @@ fn packets_to_try() -> impl Strategy<Value = Vec<u8>> {
     let to = prop_oneof![8 => Just(OWN_MAC), 1 => Just(BRIDGE_MAC), 1 => Just([0xff; 6]), 1 => any::<[u8; 6]>()];
     let vlan = prop_oneof![8 => Just(VLAN), 1 => Just(0), 1 => any::<u16>()];
     let base = (to, prop::collection::vec(tag, 0..4), vlan, destination, checksum, port, payload);
-    // Half of the changes hit a field that decides, or set a value that means something there.
+    // Half of the mutations target a field that affects the verdict, or use a significant value.
     let position = prop_oneof![0_usize..120, prop::sample::select(vec![12, 13, 14, 16, 17, 18, 20, 23, 38, 39])];
     let value =
         prop_oneof![any::<u8>(), prop::sample::select(vec![0, 6, 17, 43, 44, 60, 0x08, 0x45, 0x46, 0x60, 0x81, 0xdd])];
@@ -285,10 +287,10 @@ fn program_and_pure_decision_agree_on_changed_packets() {
             let (steer, expected) = &mut *steer_cell.borrow_mut();
             let config = config(refuse, verify_checksum);
             steer.configure(config);
-            let verdict = decide(&packet[..], &Same(config));
+            let verdict = decide(&packet[..], &MapPolicy(config));
             prop_assert_eq!(steer.run(&packet, Receiver::default()), action(verdict));
             **expected = expected.plus(verdict);
-            // Passing is one action for many reasons: look at the counters often enough to name the packet.
+            // Many verdicts map to XDP_PASS, so check the counters often enough to identify the failing packet.
             if verdict.is_passed() || expected.runs % 64 == 0 {
                 prop_assert_eq!(&steer.counts(0), &**expected);
             }

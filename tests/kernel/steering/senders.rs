@@ -1,4 +1,4 @@
-//! Limits on senders, in the kernel's own program.
+//! Tests the sender limits of the steering program in the kernel.
 
 use std::time::{Duration, Instant};
 
@@ -6,17 +6,17 @@ use eventstream_steer::Verdict;
 use eventstream_steer::maps::{CHECKSUM_UNVERIFIED, SteerConfig};
 use eventstream_steer::senders::SourceRate;
 
+use super::fixtures::XskSocket;
 use super::kernel::{Receiver, Steer, XDP_DROP, XDP_REDIRECT};
-use super::surroundings::XskSocket;
 use super::{check, config, configure, configured, is_skipped};
 use crate::packets::{OWN_V4, OWN_V6, PORT, SENDERS, UdpPacket, sender_cases};
 
-/// So slow that no test lives to see a second packet of a source's rate.
-const ONCE: SourceRate = SourceRate { interval_ns: 1_000_000_000_000, burst_ns: 3_000_000_000_000 };
+/// A rate so low that a source's allowance never refills during a test.
+const NO_REFILL: SourceRate = SourceRate { interval_ns: 1_000_000_000_000, burst_ns: 3_000_000_000_000 };
 
 #[test]
-fn packets_from_networks_that_may_not_send_are_dropped() {
-    if is_skipped("packets_from_networks_that_may_not_send_are_dropped") {
+fn packets_from_disallowed_networks_are_dropped() {
+    if is_skipped("packets_from_disallowed_networks_are_dropped") {
         return;
     }
     let mut steer = configured();
@@ -25,8 +25,8 @@ fn packets_from_networks_that_may_not_send_are_dropped() {
     for (prefix_bits, address) in SENDERS {
         steer.add_network(PORT, prefix_bits, &address);
     }
-    let stranger = UdpPacket { source: 16, ..UdpPacket::new(OWN_V4, 64) }.build();
-    check(&mut steer, &stranger, Verdict::Steered, "nobody is looked up");
+    let blocked = UdpPacket { source: 16, ..UdpPacket::new(OWN_V4, 64) }.build();
+    check(&mut steer, &blocked, Verdict::Steered, "sender check disabled");
     steer.configure(SteerConfig { check_networks: 1, ..config(false, CHECKSUM_UNVERIFIED) });
     for (name, packet, verdict) in sender_cases() {
         check(&mut steer, &packet, verdict, &name);
@@ -35,7 +35,7 @@ fn packets_from_networks_that_may_not_send_are_dropped() {
     let other_port = UdpPacket { port: PORT + 1, ..UdpPacket::new(OWN_V4, 64) }.build();
     check(&mut steer, &other_port, Verdict::SourceRefused, "a port without an entry");
     steer.add_network(PORT + 1, 0, &[0; 16]);
-    check(&mut steer, &other_port, Verdict::Steered, "a port for everybody");
+    check(&mut steer, &other_port, Verdict::Steered, "a port open to all senders");
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn a_source_above_its_rate_is_dropped_and_no_other_is() {
     if is_skipped("a_source_above_its_rate_is_dropped_and_no_other_is") {
         return;
     }
-    let mut steer = configure(Steer::load_with_rate(ONCE, 1_024));
+    let mut steer = configure(Steer::load_with_rate(NO_REFILL, 1_024));
     let socket = XskSocket::new().expect("AF_XDP socket");
     steer.add_socket(0, &socket);
     for own in [OWN_V4, OWN_V6] {
@@ -58,8 +58,8 @@ fn a_source_above_its_rate_is_dropped_and_no_other_is() {
 }
 
 #[test]
-fn a_source_that_is_known_is_looked_up_again_for_another_port_and_after_a_change_of_the_lists() {
-    if is_skipped("a_source_that_is_known_is_looked_up_again_for_another_port_and_after_a_change_of_the_lists") {
+fn a_cached_source_is_rechecked_when_the_port_or_lists_change() {
+    if is_skipped("a_cached_source_is_rechecked_when_the_port_or_lists_change") {
         return;
     }
     let mut steer = configure(Steer::load_with_rate(SourceRate::new(1_000_000, 1_000), 1_024));
@@ -69,14 +69,14 @@ fn a_source_that_is_known_is_looked_up_again_for_another_port_and_after_a_change
     steer.configure(lists(1));
     steer.add_network(PORT, 0, &[0; 16]);
     let to = |port| UdpPacket { port, ..UdpPacket::new(OWN_V4, 64) }.build();
-    check(&mut steer, &to(PORT), Verdict::Steered, "everybody may send there");
+    check(&mut steer, &to(PORT), Verdict::Steered, "port open to all senders");
     steer.add_port(PORT + 1);
-    check(&mut steer, &to(PORT + 1), Verdict::SourceRefused, "nobody may send there");
+    check(&mut steer, &to(PORT + 1), Verdict::SourceRefused, "port without allowed networks");
     steer.add_port(PORT);
-    check(&mut steer, &to(PORT), Verdict::Steered, "it is still admitted there");
+    check(&mut steer, &to(PORT), Verdict::Steered, "still allowed on the first port");
     steer.refuse_network(PORT, 0, &[0; 16]);
     steer.configure(lists(2));
-    check(&mut steer, &to(PORT), Verdict::SourceRefused, "the new lists refuse it");
+    check(&mut steer, &to(PORT), Verdict::SourceRefused, "refused by the new lists");
 }
 
 #[test]
@@ -98,17 +98,17 @@ fn a_source_gets_its_rate_over_time() {
             action => assert_eq!(action, XDP_DROP),
         }
     }
-    // A pause of this test longer than the burst loses what the source could have sent in it: at least one burst has passed.
+    // If the test stalls for longer than the burst window, it loses allowance. So require only more than one burst.
     let most = BURST + (start.elapsed().as_nanos() / INTERVAL.as_nanos()) as u32;
     assert!((BURST + 1..=most).contains(&admitted), "{admitted} of at most {most}");
 }
 
 #[test]
-fn more_sources_than_there_is_room_for_are_all_heard() {
-    if is_skipped("more_sources_than_there_is_room_for_are_all_heard") {
+fn a_full_source_table_refuses_no_sender() {
+    if is_skipped("a_full_source_table_refuses_no_sender") {
         return;
     }
-    let mut steer = configure(Steer::load_with_rate(ONCE, 64));
+    let mut steer = configure(Steer::load_with_rate(NO_REFILL, 64));
     let socket = XskSocket::new().expect("AF_XDP socket");
     steer.add_socket(0, &socket);
     let mut packet = UdpPacket::new(OWN_V4, 64).build();

@@ -1,4 +1,4 @@
-//! The load program: every byte it stamps, every counter it keeps, and that what it sends arrives.
+//! Tests the XDP load generator: the bytes that it stamps, its counters, and the delivery of its packets.
 
 use std::collections::HashMap;
 
@@ -9,8 +9,8 @@ use eventstream_steer::blast::{
 };
 use eventstream_steer::maps::{MODE_REFUSE, SteerConfig, v4_mapped};
 
+use super::fixtures::with_veth_pair;
 use super::kernel::{Blast, Steer, XDP_DROP, XDP_TX};
-use super::surroundings::with_veth_pair;
 use super::{is_skipped, skipped};
 
 pub const ENDPOINTS: Endpoints = Endpoints {
@@ -29,7 +29,7 @@ fn template(config: &BlastConfig) -> Vec<u8> {
     packet
 }
 
-/// An event as it stands in a stamped datagram.
+/// An event parsed from a stamped datagram.
 #[derive(Debug, PartialEq, Eq)]
 struct Event {
     flags: u8,
@@ -38,7 +38,7 @@ struct Event {
     sequence: u64,
 }
 
-/// Reads a datagram as a receiver would, from lengths alone.
+/// Parses a datagram's events as a receiver would, using only the length fields.
 fn events(packet: &[u8], config: &BlastConfig) -> Vec<Event> {
     let datagram = Datagram::locate(packet).expect("a whole datagram");
     let mut rest = &packet[datagram.payload_at..][..datagram.payload_bytes];
@@ -76,20 +76,20 @@ fn expected(config: &BlastConfig, producer: u64, sequence: u64) -> Event {
     }
 }
 
-/// Stamps `datagrams` datagrams one by one and checks every event, then the counters against what was seen.
+/// Stamps `datagrams` datagrams one at a time, and checks every event and the program's counters.
 fn check_stamping(config: BlastConfig, datagrams: u64) -> BlastState {
     let config = BlastConfig { producer: PRODUCER, ..config };
     let mut blast = Blast::load();
     blast.configure(&config);
     let template = template(&config);
-    // By CPU: the test may be moved to another one between runs, and each numbers its own events.
+    // Track each CPU separately. The test may migrate between runs, and each CPU has its own sequence numbers.
     let mut seen: HashMap<u64, BlastState> = HashMap::new();
     for _ in 0..datagrams {
         let before = blast.states();
         let (action, packet) = blast.run(&template);
         let after = blast.states();
         assert_eq!(action, XDP_TX);
-        let cpu = (0..before.len()).find(|&cpu| before[cpu] != after[cpu]).expect("a moved state");
+        let cpu = (0..before.len()).find(|&cpu| before[cpu] != after[cpu]).expect("one CPU's state has changed");
         let state = seen.entry(cpu as u64).or_default();
         check_datagram(&config, cpu as u64, &events(&packet, &config), state);
         state.random = after[cpu].random;
@@ -106,7 +106,7 @@ fn check_stamping(config: BlastConfig, datagrams: u64) -> BlastState {
     sum
 }
 
-/// Checks one datagram's events and adds them to `state` as the program must have.
+/// Checks one datagram's events, and updates `state` as the program should have.
 fn check_datagram(config: &BlastConfig, cpu: u64, events: &[Event], state: &mut BlastState) {
     assert_eq!(events.len(), config.events as usize);
     let is_malformed = events.last().unwrap().flags & 0x10 != 0;
@@ -145,8 +145,8 @@ fn check_datagram(config: &BlastConfig, cpu: u64, events: &[Event], state: &mut 
 }
 
 #[test]
-fn every_stamped_event_is_what_its_sequence_says() {
-    if is_skipped("every_stamped_event_is_what_its_sequence_says") {
+fn every_stamped_event_matches_its_sequence_number() {
+    if is_skipped("every_stamped_event_matches_its_sequence_number") {
         return;
     }
     let config = BlastConfig::new(23, 64, true).unwrap();
@@ -161,8 +161,8 @@ fn every_stamped_event_is_what_its_sequence_says() {
 }
 
 #[test]
-fn duplicates_and_malformed_datagrams_come_in_their_shares() {
-    if is_skipped("duplicates_and_malformed_datagrams_come_in_their_shares") {
+fn duplicates_and_malformed_datagrams_have_the_configured_rates() {
+    if is_skipped("duplicates_and_malformed_datagrams_have_the_configured_rates") {
         return;
     }
     let config = BlastConfig::new(23, 64, true).unwrap();
@@ -190,7 +190,7 @@ fn a_packet_that_does_not_fit_the_configuration_is_dropped_and_counted() {
     assert_eq!(states.iter().map(|state| state.datagrams).sum::<u64>(), 0);
 }
 
-/// Sends live frames over a veth pair to a steering program that refuses, and so counts, what arrives.
+/// Sends live frames over a veth pair to a steering program that drops and counts them.
 fn send(count: u32, config: BlastConfig) -> Result<(BlastState, u64), String> {
     with_veth_pair(2, |pair| {
         let mut steer = Steer::load();
@@ -231,7 +231,7 @@ fn live_frames_arrive_at_a_steering_peer() {
     match send(20_000, config.with_mix(1_000, PRIORITY_UNIFORM, 100, 10).unwrap()) {
         Ok((sent, arrived)) => {
             assert_eq!(sent.datagrams, 20_000);
-            // The rest, if any, is what the link dropped: it is busy when the machine is.
+            // The link may drop the rest when the machine is busy.
             assert!(arrived >= 10_000, "{arrived} of {sent:?}");
         }
         Err(reason) => skipped(TEST, &reason),

@@ -1,4 +1,4 @@
-//! What a test needs around the program: a network namespace with a veth pair, and AF_XDP sockets to steer into.
+//! Test fixtures: a network namespace with a veth pair, and AF_XDP sockets to steer into.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -7,7 +7,7 @@ use std::process::Command;
 pub const UMEM_FRAME_BYTES: usize = 4_096;
 const RING_ENTRIES: libc::c_int = 64;
 
-/// An AF_XDP socket that is bound to nothing: to stand in a socket map it needs a UMEM and an rx ring, no device.
+/// An unbound AF_XDP socket. To be added to a socket map, it needs a UMEM and an rx ring, but no device.
 pub struct XskSocket {
     fd: OwnedFd,
     _umem: Vec<u8>,
@@ -15,12 +15,12 @@ pub struct XskSocket {
 
 impl XskSocket {
     pub fn new() -> io::Result<Self> {
-        // SAFETY: takes three integers.
+        // SAFETY: the call takes only integer arguments.
         let fd = unsafe { libc::socket(libc::AF_XDP, libc::SOCK_RAW | libc::SOCK_CLOEXEC, 0) };
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the descriptor was just made and nobody else has it.
+        // SAFETY: the descriptor was just created, and nothing else owns it.
         let fd = unsafe { OwnedFd::from_raw_fd(fd) };
         let umem = vec![0_u8; 2 * UMEM_FRAME_BYTES];
         let registration = libc::xdp_umem_reg {
@@ -45,7 +45,7 @@ impl AsRawFd for XskSocket {
 }
 
 fn set_option<T>(fd: &OwnedFd, option: libc::c_int, value: &T) -> io::Result<()> {
-    // SAFETY: the pointer and the length are those of a live `T`, which is plain integers.
+    // SAFETY: the pointer and length describe a live `T`, which consists of plain integers.
     let result = unsafe {
         libc::setsockopt(
             fd.as_raw_fd(),
@@ -58,21 +58,21 @@ fn set_option<T>(fd: &OwnedFd, option: libc::c_int, value: &T) -> io::Result<()>
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Ends of the veth pair, by interface index.
+/// The interface indices of the two ends of the veth pair.
 #[derive(Clone, Copy)]
 pub struct Pair {
     pub receiver: u32,
     pub sender: u32,
 }
 
-/// Runs `body` on a thread in a network namespace of its own that holds a veth pair with `queues` queues. Thread and
-/// pair end together. `Err` says why there can be no namespace.
+/// Runs `body` on a new thread, in a private network namespace with a veth pair of `queues` queues. The pair is removed
+/// when the thread exits. Returns an error if the setup fails.
 pub fn with_veth_pair<T: Send>(queues: u32, body: impl FnOnce(Pair) -> T + Send) -> Result<T, String> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
-            // SAFETY: a new network namespace leaves this thread's descriptors and memory as they are.
+            // SAFETY: unsharing the network namespace does not affect this thread's file descriptors or memory.
             unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNET) }
-                .map_err(|error| format!("no network namespace: {error}"))?;
+                .map_err(|error| format!("cannot create a network namespace: {error}"))?;
             let queues = queues.to_string();
             ip(&[
                 "link",
@@ -113,7 +113,7 @@ fn ip(arguments: &[&str]) -> Result<(), String> {
 }
 
 fn index_of(name: &std::ffi::CStr) -> Result<u32, String> {
-    // SAFETY: the name ends in NUL and lives through the call.
+    // SAFETY: the name is NUL-terminated and outlives the call.
     match unsafe { libc::if_nametoindex(name.as_ptr()) } {
         0 => Err(format!("{name:?}: {}", io::Error::last_os_error())),
         index => Ok(index),
