@@ -1,15 +1,15 @@
-# A host with a NIC of four queues and CPUs to give away: 16 CPUs on one NUMA node, 0 and 1 left to the system, the
-# NIC's interrupts and the control plane. Keys that are not here have the defaults of configs/default.yaml.
-# Boot such a host with isolcpus=2-15 nohz_full=2-15, and steer the NIC's interrupts to CPUs 0 and 1.
+# Example for a dedicated host with a four-queue NIC and 16 CPUs on one NUMA node. CPUs 0 and 1 are reserved for the
+# operating system, NIC interrupts and the control plane. All other keys have the defaults in configs/default.yaml.
+# Boot the host with isolcpus=2-15 nohz_full=2-15, and route the NIC's interrupts to CPUs 0 and 1.
 
 xdp:
   interface: eth0
   queues: [0, 1, 2, 3]
-  # A driver without zero-copy is found out at start, not under load.
+  # Fail at startup if the driver does not support zero-copy, instead of running slowly under load.
   require: zerocopy
 
 udp:
-  # Only fragments and queues that are not steered come this way.
+  # One socket is enough, because it receives only fragments and traffic on queues that are not steered.
   sockets: 1
 
 tcp:
@@ -23,7 +23,7 @@ workers:
 layout:
   mode: explicit
   cpus: [2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]
-  # Every thread has its CPU to itself: spinning costs nobody anything and saves the wake-up.
+  # Each thread has its own CPU, so spinning avoids wake-up latency without slowing down other work.
   idle: busy_spin
   runners:
     - {name: rx-0, cpu: 2, agents: [xdp-0]}
@@ -35,9 +35,9 @@ layout:
     - {name: realtime-1, cpu: 8, agents: [realtime-1]}
     - {name: transact-0, cpu: 9, agents: [transactional-0]}
     - {name: transact-1, cpu: 10, agents: [transactional-1]}
-    # Large writes seldom: it can sleep between its windows.
+    # The batch worker makes large, infrequent writes, so it can sleep between windows.
     - {name: batch, cpu: 11, idle: backoff, agents: ["batch-*"]}
-    # The rest mostly waits for system calls, and shares a CPU.
+    # The remaining agents mostly wait for system calls, so they share one CPU.
     - {name: sockets, cpu: 12, idle: backoff, agents: ["udp-*", "tcp-*", dead-letter]}
 
 topics:

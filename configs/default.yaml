@@ -1,31 +1,35 @@
-# Every key of EventStreamCore's configuration, with its default. A configuration file needs only the keys that it changes.
-# The last line of each comment gives the allowed values. The engine refuses other keys and values, and names file, line and
-# column. Numbers may be written 1_000_000. `eventstream run --check-config --config FILE` prints the resulting agents,
-# queues, CPUs and memory, and starts nothing.
-# Sizes and durations may have a unit, such as 10GiB or 7d. ${NAME} in a value is an environment variable; $${ is a literal ${.
+# This file lists every configuration key with its default value. Your own file needs only the keys that you change.
+# The last line of each comment gives the allowed values. Unknown keys and invalid values are errors, reported with the
+# file, line and column. To check a file and print the resulting agents, queues, CPUs and memory without starting the
+# engine, run `eventstream run --check-config --config FILE`.
+#
+# Numbers can contain underscores, as in 1_000_000. Sizes and durations can have a unit, such as 10GiB or 7d.
+# ${NAME} in a value expands to an environment variable. Write $${ for a literal ${.
 
-# Addresses and ports for incoming events.
+# Addresses and ports for events in the engine's own protocol. For syslog and other formats, see `inputs`.
 listen:
-  # Address of the kernel's UDP socket. `::` takes IPv6 and IPv4, `0.0.0.0` IPv4 alone. XDP steers the port on the same
-  # addresses, except where another socket has it; with a loopback address, on all of the host's.
+  # Address of the kernel UDP socket. `::` accepts IPv6 and IPv4, and `0.0.0.0` accepts only IPv4. XDP steers the same
+  # addresses, except those on which another socket has bound the port. If this is a loopback address, XDP steers all of
+  # the host's addresses.
   # IPv4 or IPv6 address
   udp_address: "::"
 
-  # UDP port, for XDP and the kernel socket alike.
+  # UDP port, used by both XDP and the kernel socket.
   # 0..=65535 (port, 0: any free one)
   udp_port: 8082
 
-  # Address of the TCP listener. Local by default: TCP clients may do more than publish.
+  # Address of the TCP listener. The default is loopback, because TCP clients can read events as well as publish them.
   # IPv4 or IPv6 address
   tcp_address: 127.0.0.1
 
-  # TCP port.
+  # TCP port for publishers and subscribers.
   # 0..=65535 (port, 0: any free one)
   tcp_port: 8081
 
-# UDP past the kernel's network stack. Firewall rules and tcpdump do not see the datagrams that are steered this way.
+# Receives UDP through AF_XDP, bypassing the kernel's network stack. Firewall rules and tcpdump do not see these
+# datagrams.
 xdp:
-  # The interface whose UDP port is steered. null: no XDP; only the kernel socket serves the port.
+  # Network interface to receive from with XDP. null turns XDP off, so that only the kernel socket is used.
   # null or the name of a network interface
   interface: null
 
@@ -33,554 +37,585 @@ xdp:
   # all | [queue, ...], each 0..=1023 (receive queue)
   queues: all
 
-  # The mode that every queue must reach, or the engine does not start. With `any` each queue takes the best mode it can get,
-  # and the start-up prints which and why.
+  # Slowest acceptable XDP mode. The engine does not start unless every queue supports it. With `any`, each queue uses
+  # the fastest mode available, and the engine prints the mode and the reason at startup.
   # any | native | zerocopy
   require: any
 
-  # Where the XDP program is attached: in the driver (native), in the generic hook, or in the driver if that works (auto).
+  # Where to attach the XDP program: in the driver (native) or in the kernel's generic hook (generic). auto tries the
+  # driver first.
   # auto | native | generic
   mode: auto
 
-  # Whether a queue's socket may share its frames with the driver (zero-copy), where the driver can do that. A queue that shares
-  # them receives nothing for anybody while its frames do not come back; with `false` that cannot happen, at the price of a copy.
+  # Whether to use zero-copy mode if the driver supports it. In that mode, a stalled engine blocks all of the host's
+  # traffic on the queue until it returns the frames. `false` avoids that risk, at the cost of one copy per packet.
   # true | false
   zero_copy: true
 
-  # Bytes of one UMEM frame. The kernel keeps 256 of them for itself: 2048 holds packets of 1792 bytes, enough for an
-  # MTU of 1500; longer ones go to the kernel socket.
+  # Size of one UMEM frame. The kernel reserves 256 bytes, so 2048 holds packets of up to 1792 bytes, which is enough
+  # for an MTU of 1500. Larger packets go to the kernel socket.
   # a power of two in 2048..=4096 (bytes)
   frame_bytes: 2048
 
-  # Frames in the UMEM of each queue. 4096 frames of 2048 bytes are 8 MiB, which stay in the cache: with four times as many a
-  # queue received a third fewer packets. The queue's fill ring is as deep.
+  # Number of UMEM frames per queue, and the size of the queue's fill ring. The default uses 8 MiB, which fits in the
+  # CPU cache. More frames absorb longer bursts, but can lower the peak packet rate.
   # a power of two in 64..=1048576 (frames)
   frames: 4096
 
-  # Descriptors in the rx ring of each queue, at most `frames`. With as many as frames, a queue bridges the longest pause of its
-  # reader that the frames allow. 8192 were slower.
+  # Size of each queue's RX ring, at most `frames`. Setting it equal to `frames` lets the queue absorb the longest
+  # possible pause in reading. Larger rings can be slower.
   # a power of two in 64..=65536 (descriptors)
   rx_ring: 4096
 
-  # Whether XDP verifies the UDP checksum. `always` drops datagrams with a wrong one. `auto` leaves them to the kernel, which
-  # accepts those of local senders that have none yet, and does not verify on veth, where most are such.
+  # Whether XDP verifies UDP checksums. `always` drops datagrams with a bad checksum. `auto` passes them to the kernel,
+  # which accepts datagrams from local senders whose checksum has not been computed yet. On veth, where that is the
+  # usual case, `auto` skips verification.
   # auto | always | never
   verify_udp_checksum: auto
 
-  # Multicast groups to join on the interface, for listen.udp_port and for inputs without groups or an address of their own.
+  # Multicast groups to join on the interface. They apply to listen.udp_port, and to inputs that have neither their own
+  # groups nor their own address.
   # up to 256 multicast addresses
   multicast_groups: []
 
-  # The highest priority that events from this input may have; a higher one is lowered to it.
+  # Maximum priority of events received through XDP. Higher priorities are lowered to this value.
   # batch | low | medium | high | critical
   max_priority: critical
 
-# The kernel's UDP socket. The port is always bound there too, for fragments, for queues that are not steered and for
-# hosts without XDP.
+# The kernel UDP socket. It is always open, and receives fragments, datagrams on queues that are not steered, and all
+# datagrams if XDP is off.
 udp:
-  # Networks that may send to listen.udp_port, by XDP and the kernel socket alike. This host's own senders need 127.0.0.0/8 or ::1,
-  # too. Datagrams from elsewhere are dropped, and counted as `source_refused`. Up to 1024 in all lists, with those of `inputs`. Can be
-  # reloaded.
+  # Networks that may send to listen.udp_port, through either XDP or the kernel socket. To allow local senders, include
+  # 127.0.0.0/8 or ::1. Other datagrams are dropped and counted as `source_refused`. This list and those under `inputs`
+  # can have 1024 entries in total. Can be reloaded.
   # all | [network, ...], such as 10.0.0.0/8 or fd00::/8
   allow: all
 
-  # Datagrams that one address may send in a second, to all UDP ports together, so that one sender cannot starve the others. What
-  # comes above it is dropped, and counted as `source_over_rate`.
+  # Rate limit for each sender address, across all UDP ports, so that one sender cannot starve the others. Excess
+  # datagrams are dropped and counted as `source_over_rate`.
   # 0..=10000000 (datagrams a second, 0: any number)
   rate_per_source: 0
 
-  # Datagrams that an address may send at once, after a pause.
+  # Number of datagrams that an address may send in one burst before the rate limit applies.
   # 0..=10000000 (datagrams, 0: those of one second)
   burst_per_source: 0
 
-  # Sockets on the port (SO_REUSEPORT), each with an agent of its own. More than one helps only with a CPU for each. Broadcast and
-  # multicast datagrams all come to the first.
+  # Number of sockets on the port (SO_REUSEPORT), each with its own agent. Extra sockets help only if each has a CPU.
+  # The first socket handles all broadcast and multicast datagrams.
   # 1..=64 (sockets)
   sockets: 1
 
-  # The most datagrams taken with one recvmmsg call.
+  # Maximum number of datagrams per recvmmsg call.
   # 1..=1024 (datagrams)
   batch: 64
 
-  # UDP_GRO: the kernel hands over several datagrams of one sender as one. That is faster, but the kernel then also counts a
-  # dropped run as one, so `socket_dropped` is a lower bound. `auto` means off, so that every datagram is accounted for.
+  # Whether the kernel coalesces datagrams from one sender into one buffer (UDP_GRO). This is faster, but the kernel
+  # counts a dropped buffer as one datagram, so `socket_dropped` becomes a lower bound. `auto` means off, so that every
+  # datagram is accounted for.
   # auto | on | off
   gro: auto
 
-  # SO_RCVBUF of each socket. Without CAP_NET_ADMIN the kernel cuts it to net.core.rmem_max.
+  # Receive buffer size of each socket (SO_RCVBUF). Without CAP_NET_ADMIN, the kernel caps it at net.core.rmem_max.
   # 4096..=1073741824 (bytes)
   receive_buffer_bytes: 8388608
 
-  # Slots in each socket's frame pool, at least twice `batch`. A slot takes only as much memory as was ever written to it.
+  # Number of slots in each socket's frame pool, at least twice `batch`. Only the parts of a slot that have been written
+  # to use physical memory.
   # a power of two in 16..=16384 (slots of 64 KiB)
   slots: 256
 
-  # As xdp.max_priority.
+  # Maximum priority of events received on the kernel socket. Higher priorities are lowered to this value.
   # batch | low | medium | high | critical
   max_priority: critical
 
-# TCP clients.
+# The TCP server for publishers and subscribers.
 tcp:
-  # Whether there is a TCP listener at all.
+  # Whether to listen for TCP connections.
   # true | false
   enabled: true
 
-  # Agents that connections are spread over. One serves thousands of connections.
+  # Number of agents that share the connections. One agent can serve thousands of connections.
   # 1..=16 (agents)
   agents: 1
 
-  # Connections open at once, over all agents; the next one is closed at once. Each needs a file descriptor; the
-  # engine raises its limit of open files as far as it may.
+  # Maximum number of open connections, across all agents. Further connections are closed immediately. Each connection
+  # needs a file descriptor, so the engine raises its open file limit as far as it is allowed to.
   # 1..=1000000 (connections)
   max_connections: 16384
 
-  # Bytes read from one connection before the next gets its turn, so that a fast sender does not starve the others.
+  # Maximum number of bytes to read from one connection before moving to the next, so that a fast sender cannot starve
+  # the others.
   # 4096..=16777216 (bytes)
   connection_budget_bytes: 65536
 
-  # Slots in each agent's frame pool. Idle connections hold none. A class may hold a quarter of them, shared evenly by its
-  # workers. While one of them holds its share, the engine does not read connections whose next frame is of that class;
-  # it reads all others. At least four slots for each worker of a class.
+  # Number of slots in each agent's frame pool. Idle connections use none. Each class can hold a quarter of the slots,
+  # divided evenly among its workers, and each worker needs at least four. While a worker holds its full share, the
+  # engine stops reading connections whose next frame is in that worker's class.
   # a power of two in 16..=16384 (slots of 64 KiB)
   slots: 256
 
-  # Slots of limits.frame_bytes in each agent, for frames larger than 64 KiB: the number of such frames that can be in
-  # progress. With 3 or more, one stays reserved for each class that has none. 0 is allowed only if limits.frame_bytes is at most
-  # 64 KiB. All together may take 4 GiB.
+  # Number of frames larger than 64 KiB that each agent can have in progress. Each needs a slot of limits.frame_bytes.
+  # With 3 or more, one slot is reserved for each class that holds none. 0 is allowed only if limits.frame_bytes is at
+  # most 64 KiB. Large slots can use up to 4 GiB in total.
   # 0..=1024 (slots)
   large_slots: 8
 
-  # How long a connection that announced a large frame waits for a large slot; then the engine closes it with an error. Keep it
-  # above large_fill_ms, so that the slot of a stalled connection comes free before others give up.
+  # How long a connection waits for a large slot before the engine closes it with an error. Keep this above
+  # large_fill_ms, so that a stalled connection loses its slot before the waiting connections time out.
   # 1..=60000 (ms)
   large_wait_ms: 10000
 
-  # How long a connection with a large slot may take for each 64 KiB of its frame. The engine closes a slower one with an
-  # error, and its slot goes to the next. With 5000 a frame of 1 MiB has 80 s in all, one of 16 MiB has 21 minutes (13 kB/s).
-  # Time that a fast part saves does not extend the next. Time in which the engine itself does not read does not count.
+  # Time limit for receiving each 64 KiB of a large frame. The engine closes a slower connection with an error, and
+  # frees its slot. At 5000 (13 kB/s), a 1 MiB frame can take 80 s, and a 16 MiB frame 21 minutes. Unused time does not
+  # carry over to the next 64 KiB. The timer pauses while the engine is not reading.
   # 10..=600000 (ms)
   large_fill_ms: 5000
 
-  # How long a client may leave acknowledgements unread once its socket is full. Meanwhile the engine does not read from it;
-  # then it closes the connection with an error, and counts the remaining acknowledgements as acks_undeliverable. A drain
-  # waits half of drain.timeout_ms.
+  # How long a client may leave acknowledgements unread once its socket buffer is full. The engine stops reading from
+  # the client during this time. It then closes the connection with an error, and counts the unsent acknowledgements as
+  # acks_undeliverable. During a graceful shutdown, the limit is half of drain.timeout_ms.
   # 1..=600000 (ms)
   ack_wait_ms: 10000
 
-  # Memory of each agent for bytes that were read but not published yet: unfinished frames, and up to 64 KiB a connection of
-  # frames that wait for credit. It is allocated at the start. When it is full, further bytes stay in the kernel.
+  # Size of each agent's buffer for data that has been read but not yet published: incomplete frames, and up to 64 KiB
+  # per connection of frames that are waiting for credit. It is allocated at startup. When it is full, further data
+  # stays in the kernel.
   # 65536..=4294967296 (bytes)
   carry_bytes: 16777216
 
-  # The engine closes a connection that has sent nothing for this time. Subscribers are exempt.
+  # The engine closes connections that have sent nothing for this long. Subscribers are exempt.
   # 0..=86400000 (ms, 0: never)
   idle_timeout_ms: 0
 
-  # As xdp.max_priority.
+  # Maximum priority of events received over TCP. Higher priorities are lowered to this value.
   # batch | low | medium | high | critical
   max_priority: critical
 
-# TLS for the TCP port of `listen`: with a certificate it takes TLS clients only. A reload reads the files again, and open connections
-# go on; if a file is wrong, the engine keeps what it has. A TCP input has its own `tls`.
+# TLS for listen.tcp_port. If you set a certificate, the port accepts only TLS connections. A reload rereads the files
+# without closing connections, and keeps the current certificate if a file is invalid. Each TCP input has its own `tls`.
 tls:
-  # The engine's certificate in PEM form, followed by those between it and its authority. null: no TLS.
+  # PEM file with the engine's certificate, followed by any intermediate certificates. null turns TLS off.
   # null or an absolute path
   cert_file: null
 
-  # The certificate's private key in PEM form, without a password.
+  # PEM file with the certificate's private key, which must not be encrypted.
   # null or an absolute path
   key_file: null
 
-  # Certificates of authorities in PEM form. If given, the engine refuses clients without a certificate of one of them.
+  # PEM file with CA certificates. If set, clients must present a certificate signed by one of these CAs.
   # null or an absolute path
   client_ca_file: null
 
-  # The oldest version that clients may use.
+  # Minimum TLS version that clients may use.
   # TLSv1.2 | TLSv1.3
   min_version: TLSv1.3
 
-  # How long a client may take for its handshake.
+  # Time limit for a client to complete the TLS handshake.
   # 100..=600000 (ms)
   handshake_timeout_ms: 10000
 
-  # Unfinished handshakes of each TCP agent's clients. For one more, the engine closes the oldest, so that clients that stall cannot keep
-  # others out. Each takes up to 64 KiB.
+  # Maximum number of handshakes in progress per TCP agent. At the limit, the engine closes the oldest, so that stalled
+  # clients cannot lock others out. Each handshake uses up to 64 KiB.
   # 1..=65536 (handshakes)
   max_handshakes: 256
 
-# Identities of clients, for the TCP port and the admin port. docs/access.md shows how to add users. A reload reads the file again and applies it at once,
-# also to open connections; whether there is one at all needs a restart.
+# Authentication and permissions for the TCP port and the admin port. See docs/access.md. A reload rereads the users
+# file and applies it immediately, even to open connections. Turning the users file on or off needs a restart.
 access:
-  # Users with their tokens or certificates, and their rights. `eventstream user` edits the file. null: there are no identities, and
-  # every client may do everything.
+  # File that lists users with their tokens or certificates and their permissions. Edit it with `eventstream user`. null
+  # turns authentication off, so that every client has full access.
   # null or an absolute path
   users_file: null
 
-  # Whether clients without an identity may do everything. null: only while there is no users_file, with a warning for each of the two
-  # ports that listens beyond loopback. true: always, without a warning. false: never; without a users_file the engine then refuses to
-  # listen beyond loopback.
+  # Whether unauthenticated clients have full access. null: only if there is no users_file, with a warning if the TCP
+  # port or admin port listens beyond loopback. true: always, without a warning. false: never; without a users_file, the
+  # engine then refuses to listen beyond loopback.
   # null | true | false
   allow_anonymous: null
 
-  # How long a client may take until it has authenticated. Until then the engine keeps some 6 KiB for it at most.
+  # Time limit for a client to authenticate. Until it does, the engine uses at most about 6 KiB for it.
   # 100..=600000 (ms)
   auth_timeout_ms: 10000
 
-  # Failed attempts to authenticate that an address, or an IPv6 network of 64 bits, has within a minute. Further ones are refused unread.
+  # Maximum number of failed authentication attempts per minute from one address or IPv6 /64 network. Further attempts
+  # are rejected without being checked.
   # 0..=1000000 (attempts a minute, 0: any number)
   max_auth_failures: 100
 
-# Ports whose datagrams or lines are events as they are, without the engine's frames: syslog, flow records, metrics, feeds.
-# docs/inputs.md has ready examples. A reload applies changes. Each entry has:
-#   udp_port or tcp_port   XDP steers a UDP port like that of `listen`; the kernel socket serves it where XDP does not.
-#   format                 datagram: each is an event, without a copy. lines: each line is one. Empty lines are none.
-#   framing                TCP only: auto (default) | newline | nul | octet_count. See docs/tcp-inputs.md.
-#   tls                    TCP only: the keys of `tls`, with min_version 1.2 by default
+# Ports that turn raw datagrams or lines into events, for syslog, flow records, metrics and feeds. See docs/inputs.md
+# for examples. Can be reloaded. Each entry has these keys:
+#   udp_port or tcp_port   the port. Like listen.udp_port, a UDP port uses XDP where possible
+#   format                 datagram: one event per datagram, without a copy. lines: one event per non-empty line
+#   framing                TCP only: auto (default) | newline | nul | octet_count. See docs/tcp-inputs.md
+#   tls                    TCP only: the same keys as `tls`, but min_version defaults to 1.2
 #   proxies                TCP only: networks whose connections start with a PROXY protocol header
-#   topic                  may contain {source} (the sender's address), {port} and {input}. At most 255 bytes in the end.
-#   priority               medium unless given: batch | low | medium | high | critical
-#   id                     drops copies within dedup.window_ms: {at: 4, bytes: 8} compares that field of the payload,
-#                          `payload` all of it. Inputs with the same `topic` share their ids. The group may also have:
+#   topic                  can contain {source} (the sender's address), {port} and {input}. At most 255 bytes
+#                          after expansion
+#   priority               batch | low | medium (default) | high | critical
+#   id                     drops duplicates within dedup.window_ms. {at: 4, bytes: 8} compares that field of the
+#                          payload, and `payload` compares the whole payload. Inputs with the same `topic` share
+#                          their ids. docs/feeds.md explains these optional keys:
 #                            scope     topic (default) | sender: each sender address has its own ids
-#                            sequence  auto (default) | big_endian | little_endian | decimal | off: how to read the field as a
-#                                      sequence number, whose gaps are reported
+#                            sequence  auto (default) | big_endian | little_endian | decimal | off: how to read
+#                                      the field as a sequence number, in order to report gaps
 #                            reset     true: a number that is reused after a sequence reset is not a duplicate
-#                            payload   true: instead of `at` and `bytes`. docs/feeds.md explains all of these.
-#   address                where to listen, if not at the address of `listen`. The kernel socket alone serves such an input.
-#   multicast_groups       groups to join for it. Inputs with different groups may share a port: see docs/multicast.md.
+#                            payload   true: use the whole payload instead of `at` and `bytes`
+#   address                address to listen on, instead of the one under `listen`. Turns off XDP for this input
+#   multicast_groups       groups to join. Inputs with different groups can share a port. See docs/multicast.md
 #   multicast_sources      receive the groups only from these senders (source-specific multicast)
-#   multicast_interface    where to join them; by default the interface of `address`, xdp.interface, or that of the group's route
-#   allow                  networks that may send to its port, like udp.allow: [10.0.0.0/8, 'fd00::/8']
-#   name                   for {input}, reports and metrics; udp-514 unless given
+#   multicast_interface    interface on which to join the groups. Defaults to the interface of `address`, then
+#                          xdp.interface, then the interface of the route to the group
+#   allow                  networks that may send to this port, as in udp.allow: [10.0.0.0/8, 'fd00::/8']
+#   name                   name used in {input}, reports and metrics. The default has the form udp-514
 # up to 64 inputs
 inputs: []
 
-# Largest sizes. A frame above them is malformed, and counted as such.
+# Size limits. A frame that exceeds them is counted as malformed.
 limits:
-  # The largest value of a frame's length field. One UDP datagram holds less. The spill pools and both parts of the dead letter
-  # queue must have room for two such frames.
+  # Maximum value of a frame's length field. Over UDP, the datagram size is the tighter limit. The spill pools and both
+  # parts of the dead letter queue must each be able to hold two frames of this size.
   # 64..=16777216 (bytes)
   frame_bytes: 1048576
 
-  # The longest topic.
+  # Maximum length of a topic.
   # 1..=65535 (bytes)
   topic_bytes: 255
 
-# The rings between the stages. They absorb bursts. Depths from 2 Ki to 64 Ki made no difference in speed on one machine, and cost
-# up to 8 % on another with smaller caches.
+# Capacity of the rings between stages. Deeper rings absorb longer bursts, but can be slower on CPUs with small caches.
 queues:
-  # Each ingest agent's ring to its dispatcher.
+  # Capacity of the ring from each ingest agent to its dispatcher.
   # a power of two in 512..=4194304 (events)
   mpsc_depth: 65536
 
-  # Each ring from a dispatcher to a worker. Half of it is for TCP: the agents share that many credits, the number of their
-  # events that may be accepted and not finished. At least 8 for each agent. One class may hold a quarter of an agent's
-  # credits.
+  # Capacity of each ring from a dispatcher to a worker. Half of this number is divided among the TCP agents as credits,
+  # which limit the TCP events in flight. Each agent needs at least 8 credits, and one class can hold a quarter of an
+  # agent's credits.
   # a power of two in 64..=1048576 (events)
   spsc_depth: 16384
 
-# Dispatchers, each with a queue and a fixed set of sources of its own. One keeps up with several NIC queues.
+# Number of dispatchers. Each has its own queue and a fixed set of sources. One dispatcher can keep up with several NIC
+# queues.
 # 1..=8 (dispatchers)
 dispatchers: 1
 
-# Topics with a fixed class. All others take their class from each event's priority. Can be reloaded.
+# Topics with a fixed class. For all other topics, each event's priority determines its class. Can be reloaded.
 #   name      the topic
-#   class     realtime | transactional | batch; or instead
-#   priority  batch | low | medium | high | critical: the class that this priority leads to
-#   dedup     true | false; default: as dedup.classes says
-#   order     relaxed (default): the topic's later events overtake one that waits for a retry. strict: they wait for it, and take
-#             room in the retry queue
-#   window    for class batch: any of max_events, max_bytes and max_ms; the rest is as under `batch`. At most 30 different ones
-# For example
+#   class     realtime | transactional | batch
+#   priority  alternative to `class`: selects the class for batch | low | medium | high | critical
+#   dedup     true | false. The default follows dedup.classes
+#   order     relaxed (default): later events overtake an event that is waiting for a retry.
+#             strict: later events wait behind it in the retry queue
+#   window    batch class only: overrides max_events, max_bytes or max_ms of `batch`. Up to 30 different sizes
+# For example:
 #   - {name: sensor/temp, class: realtime}
 #   - {name: orders/new, class: transactional, dedup: true, order: strict}
 #   - {name: clicks, class: batch, window: {max_events: 1000, max_ms: 500}}
 # up to 1000000 topics
 topics: []
 
-# Windows: events of a batch topic that the handler gets together. A window closes at the first of three limits. Its events are
-# copied to memory of its own, which is allocated only if some topic has windows. Topics without an entry share windows by their
-# hash.
+# Windows, which pass several batch events to the handler in one call. A window closes when it reaches max_events,
+# max_bytes or max_ms. Events are copied to window memory, which is allocated only if some topic uses windows. Topics
+# that are not listed under `topics` are hashed to shared windows.
 batch:
-  # Events in a window. 1 means no windows: the handler gets events one by one, without a copy, which is the fastest for
-  # handlers that gain nothing from many at once.
+  # Maximum number of events in a window. 1 turns windows off: the handler receives events one at a time, without a
+  # copy, which is fastest unless the handler benefits from batching.
   # 1..=65536 (events)
   max_events: 1
 
-  # Bytes of the frames in a window. With windows, at most half of memory_bytes.
+  # Maximum total size of the frames in a window. If windows are on, this must be at most half of memory_bytes.
   # 1024..=1073741824 (bytes)
   max_bytes: 1048576
 
-  # How long a window stays open after its first event, and so the longest delay that it causes.
+  # Maximum time that a window stays open after its first event. This bounds the delay that windows add.
   # 1..=3600000 (ms)
   max_ms: 100
 
-  # Window memory of each batch worker, with a place for one event in every 128 bytes. When it is full, the engine closes the
-  # window that would be due next.
+  # Window memory per batch worker. It holds at most one event per 128 bytes. When it is full, the engine closes the
+  # window that is due next.
   # 262144..=4294967296 (bytes)
   memory_bytes: 8388608
 
-  # Windows of each batch worker, open or waiting for a retry. For one more, the engine closes the window that would be due next.
+  # Maximum number of windows per batch worker that are open or waiting for a retry. At the limit, the engine closes the
+  # window that is due next.
   # a power of two in 16..=65536 (windows)
   windows: 1024
 
-# Workers of each class. Events with the same topic, class and source always go to the same worker.
+# Number of workers for each class. Events with the same topic, class and source always go to the same worker.
 workers:
-  # Handle events at once; no retries, no log.
+  # Realtime workers handle events immediately, and do not retry them or write them to the event log.
   # 1..=16 (workers)
   realtime: 1
 
-  # Deduplicate, handle with retries, log.
+  # Transactional workers deduplicate events, handle them with retries, and write them to the event log.
   # 1..=16 (workers)
   transactional: 1
 
-  # Handle with retries, one by one or in windows; log.
+  # Batch workers handle events singly or in windows, with retries, and write them to the event log.
   # 1..=16 (workers)
   batch: 1
 
-  # A worker that has events and finishes none for this time counts as stalled.
+  # A worker counts as stalled if it has events but completes none for this long.
   # 10..=600000 (ms)
   stall_ms: 1000
 
 # Retries in the transactional and batch workers.
 retry:
-  # Calls of the handler for one event, the first included. After the last one fails, the event is dead-lettered.
+  # Maximum number of handler calls per event, including the first. If they all fail, the event is dead-lettered.
   # 1..=100 (attempts)
   max_attempts: 3
 
-  # Pause before the second attempt. It doubles with each further attempt.
+  # Delay before the first retry. It doubles with each further retry.
   # 1..=60000 (ms)
   backoff_initial_ms: 10
 
-  # The longest pause.
+  # Maximum delay between attempts.
   # 1..=3600000 (ms)
   backoff_max_ms: 1000
 
-  # Events of one worker that wait for their next attempt, or in a topic of strict order behind one that does. One more is
-  # dead-lettered as retry_overflow.
+  # Maximum number of events per worker that are waiting for a retry, or are held behind one by strict order. Further
+  # events are dead-lettered as retry_overflow.
   # a power of two in 16..=65536 (events)
   queue_depth: 1024
 
-# Memory for copies of events whose worker holds its share of a frame pool. When it is full too, datagram events wait
-# (control.burst_ms) or are dead-lettered as link_full. TCP events stay in their slots, and the engine stops reading events of that class; only those for a
-# stalled worker are dead-lettered.
+# Spill pools, to which events are copied when their worker already holds its share of a frame pool. When a spill pool
+# is full, UDP events wait (see control.burst_ms) or are dead-lettered as link_full. TCP events stay in their slots, and
+# the engine stops reading events of that class. TCP events are dead-lettered only if their worker has stalled.
 spill:
-  # Bytes for each class, at least two frames of limits.frame_bytes.
+  # Size of each class's spill pool, at least twice limits.frame_bytes.
   # 65536..=4294967296 (bytes)
   bytes_per_class: 4194304
 
 # Deduplication by event id. Events without an id are never duplicates.
 dedup:
-  # How long an id is remembered, unless the table fills: then a gauge says how long it really is.
+  # How long an id is remembered. If the table fills up, ids are forgotten sooner, and the gauge effective_window_ns
+  # shows the actual time.
   # 1..=86400000 (ms)
   window_ms: 60000
 
-  # Ids in the table. It covers the whole window up to capacity / window new ids a second, here 17 thousand.
+  # Number of ids that the table holds. To cover the whole window, it must be at least the rate of new ids times the
+  # window. The defaults cover about 17,000 ids per second.
   # a power of two in 1024..=268435456 (ids)
   capacity: 1048576
 
-  # Deduplicated classes. A topic's own `dedup` takes precedence.
+  # Classes whose events are deduplicated. A topic's own `dedup` setting takes precedence.
   # up to 3 classes
   classes: [transactional]
 
-  # Where a client's id must be unique. global: among all events. topic: among those of its topic, so that a user cannot suppress events
-  # of topics that it may not publish to. null: global, with a warning if there are users. Inputs keep their own scope.
+  # Scope in which a client's event ids must be unique. global: across all topics. topic: within each topic, so that a
+  # user cannot suppress events on topics that it may not publish to. null: global, with a warning if there are users.
+  # Inputs have their own scope.
   # null | global | topic
   scope: null
 
-# For ids made of an 8-byte producer number and an 8-byte sequence: counts missing, late and repeated sequences.
+# Counts missing, late and repeated sequence numbers, for event ids that consist of an 8-byte producer number and an
+# 8-byte sequence number.
 gap_tracking:
-  # Off by default: ids made in another way would be counted as gaps.
+  # Whether to track gaps. This is off by default, because ids in any other format would be reported as gaps.
   # true | false
   enabled: false
 
-  # Producers that are followed at once. For one more, the engine forgets the one that has been silent longest.
+  # Maximum number of producers to track. At the limit, the engine evicts the producer that has been silent longest.
   # a power of two in 64..=1048576 (producers)
   producers: 4096
 
-# The dead letter queue. Failed and shed events have room of their own, so that a flood of one does not push out the other. When
-# the room is full, the engine evicts the oldest and counts them.
+# The dead letter queue. Failed events and shed events have separate limits, so that a flood of one kind cannot evict
+# the other. At a limit, the engine evicts the oldest dead letters and counts them.
 dlq:
-  # For events that failed: rejected, or out of retries.
+  # Memory for events that were rejected or ran out of retries. Used if storage.directory is not set.
   # 65536..=68719476736 (bytes)
   failed_memory_bytes: 8388608
 
-  # For events that were shed: by state, or because their worker had no room.
+  # Memory for events that were shed in an overload state, or because their worker had no capacity. Used if
+  # storage.directory is not set.
   # 65536..=68719476736 (bytes)
   shed_memory_bytes: 8388608
 
-  # With storage.directory the letters are on disk instead: bytes for failed events, including the room that is reserved for a
-  # full disk. At least eight frames of limits.frame_bytes.
+  # Disk space for failed events if storage.directory is set, including a reserve for when the disk is full. At least
+  # eight times limits.frame_bytes.
   # 1048576..=1125899906842624 (bytes)
   failed_disk_bytes: 1073741824
 
-  # The same for events that were shed.
+  # Disk space for shed events, with the same rules as failed_disk_bytes.
   # 1048576..=1125899906842624 (bytes)
   shed_disk_bytes: 1073741824
 
-  # The highest rate at which shed events are kept. Beyond it they are lost, and counted: copying them must not cost the CPU time
-  # that shedding is to save.
+  # Maximum rate at which shed events are stored. Events beyond this rate are counted as lost, because copying them
+  # would use the CPU time that shedding is meant to save.
   # 0..=68719476736 (bytes/s)
   shed_bytes_per_s: 67108864
 
-# The data directory: the event log with all transactional and batch events, the dead letters, and positions of durable
+# On-disk storage for the event log (all transactional and batch events), dead letters, and the positions of durable
 # subscriptions.
 storage:
-  # The data directory. null: nothing is kept on disk. Only one engine can use it at a time.
+  # The data directory. Only one engine can use it at a time. null: nothing is stored on disk.
   # null or an absolute path
   directory: null
 
-  # When records are synced to disk. always: at once, together with all others written by then. every: fsync_every_ms after the
-  # first record that is not synced, and sooner when many wait or the engine drains. never: the kernel decides, and a crash of
-  # the machine costs an unknown number of events. With `always` the engine fills the next segment's file with zeros ahead of time,
-  # which makes each sync faster but writes every byte twice and takes room for one more segment.
+  # When to sync records to disk.
+  #   always  immediately, together with all other records written so far. To speed up syncs, the engine fills the
+  #           next segment with zeros in advance, which writes every byte twice and needs space for one more segment.
+  #   every   fsync_every_ms after the first unsynced record, or sooner if many are waiting or during shutdown.
+  #   never   when the kernel decides to. If the machine crashes, an unknown number of events is lost.
   # always | every | never
   fsync: every
 
-  # The interval of `every`.
+  # Sync interval for `fsync: every`.
   # 1..=60000 (ms)
   fsync_every_ms: 5
 
-  # Largest size of a segment file. Segments are deleted whole. At least two frames of limits.frame_bytes.
+  # Maximum size of a segment file, at least twice limits.frame_bytes. Retention deletes whole segments.
   # 1048576..=4294967296 (bytes)
   segment_bytes: 134217728
 
-  # Memory of each stream for records that are not durable yet; the engine takes up to twice as much. At least two frames of
-  # limits.frame_bytes.
+  # Size of each stream's buffer for records that are not yet durable, at least twice limits.frame_bytes. The engine
+  # uses up to twice this much memory.
   # 1048576..=4294967296 (bytes)
   buffer_bytes: 33554432
 
-  # Largest size of a stream; beyond it the engine deletes the oldest segments. At least two segments.
+  # Maximum size of each stream, at least two segments. Above this size, the engine deletes the oldest segments.
   # 2097152..=1125899906842624 (bytes)
   retention_bytes: 10737418240
 
-  # The engine deletes a segment when its last record is older than this, by a clock that does not follow steps of the system
-  # clock. At least dedup.window_ms. It applies to the replicated stream only if your file sets it.
+  # The engine deletes a segment when its last record is older than this. Changes to the system clock do not affect the
+  # age. Must be at least dedup.window_ms. Applies to the replicated stream only if you set it explicitly.
   # 0..=315360000000 (ms, 0: never)
   retention_age_ms: 604800000
 
-  # When the disk has less free space than this, the engine deletes the oldest segments of all streams, whatever their size and
-  # age. `eventstream doctor` suggests a value.
+  # When the disk has less free space than this, the engine deletes the oldest segments across all streams, regardless
+  # of the other retention limits. `eventstream doctor` suggests a value.
   # 0..=1125899906842624 (bytes, 0: off)
   min_free_bytes: 0
 
-  # Streams for some topics, with offsets, syncs and retention of their own. Each has a name, its topics (`+` stands for one level,
-  # `#` for the rest), and optionally fsync, fsync_every_ms, retention_bytes and retention_age_ms in place of those above. A
-  # topic goes to the first stream that matches, otherwise to the stream `default`.
+  # Additional streams, each with its own offsets, syncs and retention. A stream has a name and topic filters (`+`
+  # matches one level, and `#` matches all remaining levels). It can override fsync, fsync_every_ms, retention_bytes and
+  # retention_age_ms. An event goes to the first stream that matches its topic, or else to the stream `default`. For
+  # example:
   #   - {name: orders, topics: ['orders/#'], fsync: always}
   # up to 64 streams
   streams: []
 
-# Topics that several engines keep together: what their publishers are told to be replicated survives the loss of a host. docs/cluster.md
-# says how to begin. Nodes that differ in the topics, the stream, `dedup` or `limits` refuse each other.
+# Replicates topics across several engines, so that events acknowledged as replicated survive the loss of a host. See
+# docs/cluster.md. Nodes refuse to connect to each other if their topics, stream, `dedup` or `limits` differ.
 cluster:
-  # Filters of the topics. Their events are logged and deduplicated whatever their priority is.
+  # Filters for the topics to replicate. Their events are logged and deduplicated regardless of priority.
   # up to 256 topic filters
   topics: []
 
-  # Which of `nodes` this host is.
+  # This host's id in `nodes`.
   # null or 1..=65535 (id of a node)
   node: null
 
-  # The first members, the same list on each: three, or five to survive the loss of two. An id belongs to one data directory for ever.
-  # Later, an entry overrides the address that its node joined with. For example {id: 1, address: 10.0.0.1:7400}
+  # The initial members, identical on every node. Use three nodes, or five to survive the loss of two. An id is
+  # permanently tied to one data directory. After bootstrap, an entry overrides the address that its node joined with.
+  # For example: {id: 1, address: 10.0.0.1:7400}
   # up to 7 nodes
   nodes: []
 
-  # Where to listen for the other nodes, if not at this host's own address in `nodes`.
+  # Address to listen on for other nodes. null: this host's address in `nodes`.
   # null or an address with a port, such as 10.0.0.1:7400
   listen: null
 
-  # The stream's name for subscribers.
+  # Name of the replicated stream, as subscribers see it.
   # the name of a stream
   stream: replicated
 
-  # The oldest segments are deleted above this, but none that has events within dedup.window_ms.
+  # Maximum size of the replicated stream. Above this size, the engine deletes the oldest segments, except those with
+  # events younger than dedup.window_ms.
   # 2097152..=1125899906842624 (bytes)
   retention_bytes: 10737418240
 
-  # Memory for events that the leader has not answered yet. When it is full, TCP clients wait, and datagrams become dead letters.
+  # Memory for events that the leader has not yet acknowledged. When it is full, TCP clients wait and UDP events are
+  # dead-lettered.
   # 1048576..=4294967296 (bytes)
   buffer_bytes: 67108864
 
-  # A node that hears nothing of a leader for this time, or up to twice as long, stands for election.
+  # A node starts an election if it receives nothing from a leader for between one and two times this timeout.
   # 100..=60000 (ms)
   election_timeout_ms: 1000
 
-  # TLS between the nodes. Without it, whatever reaches the port can change the stream: then only the nodes may reach it.
-  # A reload reads the files again.
+  # TLS between nodes. Without it, anyone who can reach the cluster port can modify the stream, so you must restrict the
+  # port to the nodes. A reload rereads the files.
   tls:
-    # This node's certificate in PEM form, for the host in its address.
+    # PEM file with this node's certificate, which must be valid for the host in the node's address.
     # null or an absolute path
     cert_file: null
 
-    # The certificate's private key in PEM form, without a password.
+    # PEM file with the certificate's private key, which must not be encrypted.
     # null or an absolute path
     key_file: null
 
-    # The authority that has signed the certificates of all nodes, and of nothing else.
+    # The CA that signed all node certificates. Do not use this CA to sign anything else.
     # null or an absolute path
     ca_file: null
 
-# Subscriptions to events, over TCP.
+# Limits for subscribers on the TCP port.
 subscriptions:
-  # Subscriptions of one connection.
+  # Maximum number of subscriptions per connection.
   # 1..=1000000 (subscriptions)
   per_connection: 1024
 
-  # Bytes that may wait for one connection that does not read. Beyond them the engine drops and counts live events, or closes the
-  # connection, as its subscription says. It reads logged events from the log again.
+  # Maximum amount of data to buffer for a connection that is not reading. Beyond this limit, the engine either drops
+  # and counts live events or closes the connection, depending on the subscription's options. Stored events are reread
+  # from the event log later.
   # 65536..=1073741824 (bytes)
   backlog_bytes: 4194304
 
-  # Durable subscriptions and groups. Their positions are in one file, which the engine writes whole after changes.
+  # Maximum number of durable subscriptions and consumer groups. Their positions are stored in one file, which the
+  # engine rewrites in full after changes.
   # 1..=65536 (names)
   names: 1024
 
-# Which agents share which thread. The agents are xdp-N (one a steered queue), udp-N, tcp-N, dispatcher-N, realtime-N,
-# transactional-N, batch-N and dead-letter. configs/dedicated.yaml is an example of an explicit layout.
+# Assigns agents to threads. The agents are xdp-N (one per steered queue), udp-N, tcp-N, dispatcher-N, realtime-N,
+# transactional-N, batch-N and dead-letter. See configs/dedicated.yaml for an explicit layout.
 layout:
-  # shared: one thread, or one for each CPU in `cpus`. dedicated: a thread and CPU for each agent; the engine refuses to start
-  # with too few. explicit: as `runners` says. auto: dedicated if there are enough cores, otherwise agents share cores by stage.
-  # `eventstream topology` shows the result; docs/deploying.md says which CPUs are chosen.
+  # How to assign agents to threads. `eventstream topology` shows the result, and docs/deploying.md explains how CPUs
+  # are chosen.
+  #   auto       one thread per agent if there are enough cores; otherwise agents share cores by stage
+  #   shared     one thread, or one per CPU in `cpus`
+  #   dedicated  one thread and CPU per agent; the engine does not start if there are too few CPUs
+  #   explicit   the threads listed in `runners`
   # auto | shared | dedicated | explicit
   mode: auto
 
-  # CPUs for the data path; empty: all that the process may run on.
+  # CPUs for the data threads. If the list is empty, the engine chooses from all CPUs that the process may use.
   # up to 256 CPU numbers
   cpus: []
 
-  # NUMA node of the interface: its UMEM is allocated there, and its readers run there. null: as the firmware says.
+  # NUMA node of the interface. The UMEM is allocated on this node, and the XDP agents run on it. null: use the node
+  # that the firmware reports.
   # null or 0..=1023 (NUMA node)
   numa_node: null
 
-  # CPUs for the interface's NAPI threads, in the order of the queues; with fewer CPUs than queues they repeat. If any are given,
-  # the kernel polls the interface in threads (/sys/class/net/IFACE/threaded) until the engine ends. No spinning thread may
-  # share such a CPU. Empty: no change; the kernel usually polls in softirqs on the interrupt's CPU, and for veth on the sender's.
+  # CPUs for the interface's NAPI threads, in queue order. The list repeats if there are more queues than CPUs. Setting
+  # it turns on threaded NAPI (/sys/class/net/IFACE/threaded) until the engine exits. A spinning thread must not share
+  # these CPUs. If the list is empty, nothing changes: the kernel usually polls in softirqs on the interrupt's CPU, or
+  # for veth on the sender's CPU.
   # up to 256 CPU numbers
   napi_cpus: []
 
-  # What a thread does when its agents have no work. busy_spin has the lowest latency and takes the whole CPU. backoff spins,
-  # yields, then blocks until woken. auto: busy_spin where mode dedicated or explicit gives the thread a CPU of its own, backoff
-  # elsewhere.
+  # How a thread waits when its agents have no work. busy_spin has the lowest latency, but uses a whole CPU. backoff
+  # spins, then yields, then sleeps until it is woken. auto uses busy_spin if dedicated or explicit mode gives the
+  # thread its own CPU, and backoff otherwise.
   # auto | busy_spin | yield | backoff
   idle: auto
 
-  # How often an agent whose poll is a system call is polled while others on its thread are busy. An empty poll costs up
-  # to 0.4 us: at 50 us that is about 1 % of a CPU.
+  # Polling interval for agents that need a system call to poll, while other agents on the same thread are busy. An
+  # empty poll takes up to 0.4 us, which is about 1% of a CPU at an interval of 50 us.
   # 1..=10000 (us)
   poll_interval_us: 50
 
-  # The threads of mode explicit. Each has a name, the cpu to pin it to (null: not pinned), optionally its own idle, and agents by
-  # name. `xdp-*` stands for all agents of a kind, `*` for all that no other runner names.
+  # Threads for explicit mode. Each has a `name`, a `cpu` to pin it to (null: not pinned), an optional `idle`, and a
+  # list of `agents`. `xdp-*` matches all agents of one kind, and `*` matches all agents that no other runner lists. For
+  # example:
   #   - {name: rx0, cpu: 2, idle: busy_spin, agents: [xdp-0]}
   # up to 256 runners
   runners: []
 
-# The control plane: when events are shed, and how an operator reaches the engine.
+# The control socket, and the thresholds for load shedding.
 control:
-  # The operator's socket. null: /run/eventstream/control.sock; without the right to write there, below $XDG_RUNTIME_DIR, or
-  # without a session below /tmp/runtime-UID.
+  # Path of the socket that commands such as `eventstream status` connect to. null: /run/eventstream/control.sock. If
+  # that directory is not writable, the socket goes under $XDG_RUNTIME_DIR, or under /tmp/runtime-UID if there is no
+  # login session.
   # null or an absolute path
   socket: null
 
@@ -588,175 +623,180 @@ control:
   # 10..=10000 (ms)
   evaluate_ms: 100
 
-  # The shortest time in a state before a milder one may follow.
+  # Minimum time in an overload state before the engine steps back down.
   # 0..=600000 (ms)
   dwell_ms: 1000
 
-  # A burst of datagrams waits in the socket buffer or the RX ring while its worker is making progress. This is how long it may block
-  # events of other classes or priorities in the same buffer or ring. It is also how long queue depth, pool use or latency must stay
-  # above a threshold before the engine sheds. When the kernel drops datagrams that were waiting, both times end at once.
+  # A burst of datagrams waits in the socket buffer or RX ring while its worker is making progress. This is how long the
+  # burst may block other classes or priorities in the same buffer or ring. It is also how long queue depth, pool use or
+  # latency must stay above a threshold before the engine sheds events. Both timers expire immediately if the kernel
+  # drops datagrams during the wait.
   # 0..=600000 (ms, 0: datagrams never wait)
   burst_ms: 5000
 
-  # The engine leaves a state that sheds only if the busiest data thread, with the shed events added to its load, would be busy for at
-  # most this share of its time. Queues cannot tell, because they are short while events are shed. After 60 dwell times the
-  # engine tries anyway.
+  # The engine stops shedding only if its busiest data thread would be at most this busy with the shed events added
+  # back. Queue depth cannot show this, because queues are short while events are being shed. After 60 times dwell_ms,
+  # the engine tries to stop shedding anyway.
   # 0..=100 (percent, 0: not looked at)
   readmit_percent: 80
 
-  # State DROPPING: datagram events of batch and low priority go to the dead letter queue. The engine enters the state when one
-  # measurement reaches its `enter`, and leaves it when all are at or below their `leave`, which is always less. `off` ignores a
-  # measurement.
+  # Thresholds for the dropping state, which sheds UDP events of batch and low priority to the dead letter queue. The
+  # engine enters the state when any measurement reaches its `enter` value, and leaves it when all are at or below their
+  # `leave` values. `leave` must be less than `enter`. Set a measurement to `off` to ignore it.
   dropping:
-    # Fill of the fullest queue between two stages.
+    # Fill level of the fullest queue between two stages.
     queue_depth_percent:
-      # Above what bursts reach in ordinary load.
+      # Level at which shedding starts. The default is above the level that normal bursts reach.
       # 0..=100 (percent)
       enter: 75
-      # Well below, so that the state does not flap.
+      # Level at which shedding can stop. Keep it well below `enter`, so that the state does not flap.
       # 0..=100 (percent)
       leave: 50
-    # Share of a frame pool's slots that events in flight hold, in the fullest pool.
+    # Percentage of slots held by events in flight, in the fullest frame pool.
     pool_used_percent:
-      # A pool without free slots loses packets.
+      # Usage at which shedding starts. Packets are lost when a pool has no free slots.
       # 0..=100 (percent)
       enter: 90
-      # As above.
+      # Usage at which shedding can stop.
       # 0..=100 (percent)
       leave: 75
-    # Time from arrival to the handler for the events that a worker took last, at the slowest worker. An idle worker counts as 0.
+    # Time from arrival to the handler for the slowest worker's most recent events. An idle worker counts as 0.
     worker_latency_ms:
-      # Far above what scheduling alone costs on a busy machine.
+      # Latency at which shedding starts. The default is far above the scheduling delay on a busy machine.
       # 0..=3600000 (ms)
       enter: 100
-      # As above.
+      # Latency at which shedding can stop.
       # 0..=3600000 (ms)
       leave: 50
-    # Events that were lost, or dead-lettered as `link_full`, per million accepted in the interval. Shed events do not count, and
-    # neither do datagrams that the kernel dropped.
+    # Events lost or dead-lettered as `link_full`, per million accepted in the interval. This excludes shed events, and
+    # datagrams that the kernel dropped.
     loss_per_million:
-      # Some loss at the ceiling is ordinary, a tenth is overload.
+      # Loss rate at which shedding starts. Some loss is normal near full capacity, but 10% indicates an overload.
       # 0..=1000000 (per million)
       enter: 100000
-      # As above.
+      # Loss rate at which shedding can stop.
       # 0..=1000000 (per million)
       leave: 10000
 
-  # State EMERGENCY: of datagram events only critical ones are processed. Each `enter` is above that of dropping.
+  # Thresholds for the emergency state, which sheds all UDP events except critical ones. Each `enter` value must be
+  # higher than the corresponding value under `dropping`.
   emergency:
-    # As under dropping.
+    # Fill level of the fullest queue between two stages.
     queue_depth_percent:
-      # Nearly full in spite of dropping.
+      # Level at which the engine enters the emergency state.
       # 0..=100 (percent)
       enter: 95
-      # As under dropping.
+      # Level at which the engine can leave the emergency state.
       # 0..=100 (percent)
       leave: 80
-    # As under dropping.
+    # Percentage of slots held by events in flight, in the fullest frame pool.
     pool_used_percent:
-      # Nearly empty in spite of dropping.
+      # Usage at which the engine enters the emergency state.
       # 0..=100 (percent)
       enter: 98
-      # As under dropping.
+      # Usage at which the engine can leave the emergency state.
       # 0..=100 (percent)
       leave: 90
-    # As under dropping.
+    # Time from arrival to the handler for the slowest worker's most recent events. An idle worker counts as 0.
     worker_latency_ms:
-      # Events are seconds old.
+      # Latency at which the engine enters the emergency state.
       # 0..=3600000 (ms)
       enter: 2000
-      # As under dropping.
+      # Latency at which the engine can leave the emergency state.
       # 0..=3600000 (ms)
       leave: 1000
-    # As under dropping.
+    # Events lost or dead-lettered as `link_full`, per million accepted in the interval. This excludes shed events, and
+    # datagrams that the kernel dropped.
     loss_per_million:
-      # Half of the accepted events find no room.
+      # Loss rate at which the engine enters the emergency state.
       # 0..=1000000 (per million)
       enter: 500000
-      # As under dropping.
+      # Loss rate at which the engine can leave the emergency state.
       # 0..=1000000 (per million)
       leave: 200000
 
-# HTTP for metrics, health and the live ledger.
+# The HTTP server for metrics, health checks, the ledger and the monitoring page.
 admin:
   # Whether the engine serves HTTP.
   # true | false
   enabled: true
 
-  # Local by default. With `access.users_file` clients need a token and the right to what they ask for.
+  # Address to listen on. If access.users_file is set, clients need a token and the permission for each endpoint.
   # IPv4 or IPv6 address
   address: 127.0.0.1
 
-  # TCP port.
+  # Port of the HTTP server.
   # 0..=65535 (port, 0: any free one)
   port: 8080
 
-  # Names under which a reverse proxy serves this port. On loopback, without users and TLS, the engine refuses requests whose Host header
-  # is not localhost, an IP address or one of these.
+  # Host names under which a reverse proxy serves this port. If the port is on loopback and has neither users nor TLS,
+  # the engine rejects requests unless the Host header is localhost, an IP address or one of these names.
   # up to 64 host names
   hosts: []
 
-  # TLS for this port. The keys are those of the section `tls` above.
+  # TLS for the admin port. The keys are the same as in the top-level `tls` section.
   tls:
-    # The engine's certificate in PEM form, followed by those between it and its authority. null: no TLS.
+    # PEM file with the engine's certificate, followed by any intermediate certificates. null turns TLS off.
     # null or an absolute path
     cert_file: null
 
-    # The certificate's private key in PEM form, without a password.
+    # PEM file with the certificate's private key, which must not be encrypted.
     # null or an absolute path
     key_file: null
 
-    # Certificates of authorities in PEM form. If given, the engine refuses clients without a certificate of one of them.
+    # PEM file with CA certificates. If set, clients must present a certificate signed by one of these CAs.
     # null or an absolute path
     client_ca_file: null
 
-    # The oldest version that clients may use.
+    # Minimum TLS version that clients may use.
     # TLSv1.2 | TLSv1.3
     min_version: TLSv1.3
 
-    # How long a client may take for its handshake.
+    # Time limit for a client to complete the TLS handshake.
     # 100..=600000 (ms)
     handshake_timeout_ms: 10000
 
-    # Unfinished handshakes. For one more, the engine closes the oldest.
+    # Maximum number of handshakes in progress. At the limit, the engine closes the oldest.
     # 1..=65536 (handshakes)
     max_handshakes: 256
 
-# Ending: the engine takes in nothing new, and finishes the events in flight.
+# Graceful shutdown: the engine stops accepting events, and completes the events in flight.
 drain:
-  # The longest drain. Events that are still in flight then are reported as such. The engine stops waiting for an event log that
-  # cannot be written after a third of this time.
+  # Time limit for a graceful shutdown. Events that have not completed by then are reported as in flight. If the event
+  # log cannot be written, the engine stops waiting for it after a third of this time.
   # 100..=600000 (ms)
   timeout_ms: 5000
 
-# Messages on standard error. The engine never logs single events.
+# Logging to standard error. The engine never logs individual events.
 log:
-  # The least severe message that is logged, for all modules and for single ones: `info, ingest=debug`.
+  # Minimum level to log, optionally followed by overrides for modules. For example: `info, ingest=debug`.
   # error | warn | info | debug | trace, then any MODULE=LEVEL; modules: access, cluster, engine, ingest, nic, run, runtime, storage, subscribe, tls, topology, trace
   level: info
 
-  # Lines for people, or an object a line for programs.
+  # Log format: human-readable text, or one JSON object per line.
   # text | json
   format: text
 
-# Rights of the process, once everything is open. docs/access.md says which it keeps. A program that embeds the engine keeps its own.
+# Privileges of the process after startup. docs/access.md lists the capabilities that it keeps. These settings do not
+# affect an application that embeds the engine.
 process:
-  # The user to run as, for an engine that root starts: the process changes to it, and to its groups, before it opens any file. The
-  # user needs access to the data directory, the configuration, the certificates and the file for --report. null: nothing changes.
+  # User to run as when root starts the engine. The process switches to this user and its groups before it opens any
+  # file. The user needs access to the data directory, the configuration, the certificates and the --report file. null:
+  # do not switch users.
   # null or a user's name or number in quotes
   user: null
 
-  # Whether the process gives up system calls that the engine never makes, such as ptrace and mount. Before Linux 5.16 the kernel also
-  # turns off speculative execution past stores for it, which can cost speed.
+  # Whether to block system calls that the engine never needs, such as ptrace and mount. Before Linux 5.16, this also
+  # makes the kernel disable speculative store bypass for the process, which can reduce performance.
   # true | false
   filter_system_calls: true
 
-# The way of single events through the stages, as spans of OpenTelemetry.
+# Exports OpenTelemetry traces for a sample of events.
 tracing:
-  # Where a collector takes OTLP over HTTP. null: no event is traced.
+  # URL of a collector that accepts OTLP over HTTP. null turns tracing off.
   # null or an address such as http://127.0.0.1:4318
   endpoint: null
 
-  # Events that are traced on the way from a dispatcher to a worker, at most.
+  # Maximum rate of traced events for each pair of dispatcher and worker.
   # 1..=1000 (events a second)
   events_per_s: 10

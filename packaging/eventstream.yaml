@@ -1,7 +1,7 @@
-# Configuration of the service eventstream. /usr/share/doc/eventstream/examples/default.yaml explains every key. Keys that are not
-# here have the default values from there. After a change: systemctl reload eventstream
+# Configuration for the eventstream service. /usr/share/doc/eventstream/examples/default.yaml documents every key and
+# its default. To apply changes, run `systemctl reload eventstream`.
 
 storage:
-  # The event log and the dead letters. The service may write only here. For another directory, run
-  # `systemctl edit eventstream`, and add the section [Service] with ReadWritePaths=/the/other/directory.
+  # Directory for the event log and dead letters. The service cannot write anywhere else. To use another directory, run
+  # `systemctl edit eventstream` and add ReadWritePaths=/the/other/directory to the [Service] section.
   directory: /var/lib/eventstream
