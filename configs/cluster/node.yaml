@@ -1,4 +1,5 @@
-# One of three engines that keep orders together. The file is the same on each host, but for `node`. docs/cluster.md explains it.
+# One node of a three-node cluster that replicates the topics under orders/.
+# Use the same file on each host, and change only `node`. See docs/cluster.md.
 
 storage: {directory: /var/lib/eventstream}
 

@@ -1,4 +1,4 @@
-# The same events to three HTTP targets, each at its own pace: eventstream-gateway bridge --config configs/gateway/http.yaml
+# Three independent bridges to HTTP targets. Run: eventstream-gateway bridge --config configs/gateway/http.yaml
 # docs/bridges.md explains every key.
 engine:
   address: 127.0.0.1:8081
@@ -11,7 +11,7 @@ bridges:
       url: https://elasticsearch.example:9200
       format: elasticsearch
       index: logs-{2}                     # the topic's second level
-      json: true                          # payloads are JSON objects, and stay so
+      json: true                          # payloads are JSON objects; do not send them as strings
       # token_file: /etc/eventstream/elasticsearch.token
 
 - name: loki
@@ -24,7 +24,7 @@ bridges:
 
 - name: webhook
   filter: alarms/#
-  batch: {events: 1, wait_ms: 0}          # one request for each event
+  batch: {events: 1, wait_ms: 0}          # one request per event
   target:
     http:
       url: https://hooks.example/alarms

@@ -1,4 +1,4 @@
-# Flow records into Kafka topics: eventstream-gateway bridge --config configs/gateway/kafka.yaml
+# Writes flow records to Kafka. Run: eventstream-gateway bridge --config configs/gateway/kafka.yaml
 # docs/bridges.md explains every key.
 engine:
   address: 127.0.0.1:8081
@@ -8,10 +8,10 @@ bridges:
   filter: netflow/#
   target:
     kafka:
-      brokers: 127.0.0.1:9092               # some of them, with commas
+      brokers: 127.0.0.1:9092               # bootstrap brokers, comma-separated
       topic: '{1}'                          # the first level of the event's topic: netflow
       # compression: zstd
       # username: gateway
       # password_file: /etc/eventstream-gateway/kafka.password
-      # tls: {}                             # with the authorities that the system trusts
+      # tls: {}                             # uses the system's trusted CAs
       # settings: {sasl.mechanism: SCRAM-SHA-512, linger.ms: 20}

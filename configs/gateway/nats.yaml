@@ -1,5 +1,5 @@
-# Orders into a JetStream stream: eventstream-gateway bridge --config configs/gateway/nats.yaml
-# docs/bridges.md explains every key. The stream has to be there, with the subjects: nats stream add orders --subjects 'orders.>'
+# Writes orders to NATS JetStream. Run: eventstream-gateway bridge --config configs/gateway/nats.yaml
+# docs/bridges.md explains every key. Create the stream first: nats stream add orders --subjects 'orders.>'
 engine:
   address: 127.0.0.1:8081
 
@@ -8,6 +8,6 @@ bridges:
   filter: orders/#
   target:
     nats:
-      url: nats://127.0.0.1:4222            # others with commas
+      url: nats://127.0.0.1:4222            # one or more servers, comma-separated
       # subject: 'shop.{topic}'             # default: the topic, with dots between its levels
       # credentials_file: /etc/eventstream-gateway/nats.creds

@@ -1,5 +1,5 @@
-# Syslog messages into a PostgreSQL table: eventstream-gateway bridge --config configs/gateway/postgres.yaml
-# docs/bridges.md explains every key, and has the command that makes the table.
+# Writes syslog messages to PostgreSQL. Run: eventstream-gateway bridge --config configs/gateway/postgres.yaml
+# docs/bridges.md explains every key, and shows how to create the table and set up TLS and users.
 engine:
   address: 127.0.0.1:8081
   # token_file: /etc/eventstream/gateway.token

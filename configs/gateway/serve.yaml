@@ -1,4 +1,4 @@
-# HTTP for clients that do not speak the engine's protocol: eventstream-gateway serve --config configs/gateway/serve.yaml
+# Serves HTTP, WebSocket and gRPC clients. Run: eventstream-gateway serve --config configs/gateway/serve.yaml
 # docs/http.md explains every key.
 engine:
   address: 127.0.0.1:8081
@@ -11,4 +11,4 @@ listen:
 # status:
 #   address: 127.0.0.1:8091                  # /metrics and /readyz
 
-# origins: ['https://dashboard.example']    # pages that may use the gateway from a browser
+# origins: ['https://dashboard.example']    # sites whose pages may use the gateway

@@ -1,6 +1,6 @@
-# Three engines that replicate topics: kubectl apply --filename configs/kubernetes/cluster.yaml
+# A three-node cluster. Apply it with: kubectl apply --filename configs/kubernetes/cluster.yaml
 #
-# Change the image, and in the ConfigMap the topics. docs/cluster.md explains the cluster, docs/kubernetes.md these manifests.
+# First set the image, and the topics in the ConfigMap. See docs/cluster.md and docs/kubernetes.md.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -18,7 +18,8 @@ data:
   eventstream.yaml: |
     listen: {tcp_address: 0.0.0.0}
     admin: {address: 0.0.0.0}
-    # Only the NetworkPolicy protects the ports. For more, mount a Secret and set tls, access.users_file and cluster.tls.
+    # Only the NetworkPolicy protects the ports. To add authentication and encryption, mount a Secret
+    # and set tls, access.users_file and cluster.tls.
     access: {allow_anonymous: true}
     control: {socket: /run/eventstream/control.sock}
     storage: {directory: /var/lib/eventstream}
@@ -40,7 +41,7 @@ metadata:
   namespace: eventstream-cluster
 spec:
   clusterIP: None
-  # A pod is ready only when there is a leader, and an election needs the pods' names.
+  # A pod is ready only when there is a leader, but the pods must resolve each other's names to elect one.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: eventstream
@@ -78,7 +79,7 @@ metadata:
   name: eventstream
   namespace: eventstream-cluster
 spec:
-  # Two of three are a majority.
+  # A quorum needs two of the three nodes.
   maxUnavailable: 1
   selector:
     matchLabels:
@@ -108,7 +109,7 @@ spec:
         app.kubernetes.io/name: eventstream
     spec:
       automountServiceAccountToken: false
-      # drain.timeout_ms, and up to 40 s for the event log's last sync.
+      # Covers drain.timeout_ms, plus up to 40 s for the event log's final sync.
       terminationGracePeriodSeconds: 60
       affinity:
         podAntiAffinity:
@@ -151,7 +152,7 @@ spec:
               memory: 1Gi
             limits:
               memory: 2Gi
-          # After a crash the engine reads the end of its event log before it answers.
+          # After a crash, the engine scans the end of its event log before it responds.
           startupProbe:
             httpGet: {port: 8080, path: /livez}
             periodSeconds: 2
@@ -186,5 +187,5 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests:
-            # cluster.retention_bytes, storage.retention_bytes and the dead letters.
+            # Must hold cluster.retention_bytes, storage.retention_bytes and the dead letters.
             storage: 32Gi

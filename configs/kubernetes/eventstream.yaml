@@ -1,12 +1,13 @@
-# The engine on every node, on the node's own network: kubectl apply --filename configs/kubernetes/eventstream.yaml
+# Runs one engine per node, on the host network. Apply it with:
+#   kubectl apply --filename configs/kubernetes/eventstream.yaml
 #
-# Change the image, and in the ConfigMap the interface. Build the image with the Containerfile beside this file.
+# First set the image, and the interface in the ConfigMap. Build the image with the Containerfile in this directory.
 apiVersion: v1
 kind: Namespace
 metadata:
   name: eventstream
   labels:
-    # The host's network and XDP are not allowed otherwise.
+    # Host networking and XDP require the privileged level.
     pod-security.kubernetes.io/enforce: privileged
 ---
 apiVersion: v1
@@ -14,7 +15,7 @@ kind: ServiceAccount
 metadata:
   name: eventstream
   namespace: eventstream
-# The engine does not talk to Kubernetes.
+# The engine does not use the Kubernetes API.
 automountServiceAccountToken: false
 ---
 apiVersion: v1
@@ -28,7 +29,8 @@ data:
     xdp: {interface: eth0}
     storage: {directory: /var/lib/eventstream}
     log: {format: json}
-    # Lets Prometheus scrape the pods. Until you configure users, every host that reaches the node can read metrics and reports.
+    # Lets Prometheus scrape the pods. Until you configure users, any host that can reach the node
+    # can read metrics and reports.
     admin: {address: 0.0.0.0}
     # Create the Secret eventstream-access first: see docs/kubernetes.md.
     # access: {users_file: /etc/eventstream-access/users.yaml}
@@ -57,7 +59,7 @@ spec:
       automountServiceAccountToken: false
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
-      # drain.timeout_ms, and up to 40 s for the event log's last sync.
+      # Covers drain.timeout_ms, plus up to 40 s for the event log's final sync.
       terminationGracePeriodSeconds: 60
       securityContext:
         seccompProfile:
@@ -76,14 +78,15 @@ spec:
               containerPort: 8080
               hostPort: 8080
           securityContext:
-            # Kubernetes gives capabilities to root alone.
+            # Kubernetes grants added capabilities only to root.
             runAsUser: 0
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
-              # BPF, PERFMON: loading the XDP program. NET_ADMIN: attaching it. NET_RAW: AF_XDP sockets. IPC_LOCK: their memory.
-              # For ports below 1024, such as that of syslog, add NET_BIND_SERVICE.
+              # BPF and PERFMON are needed to load the XDP program, NET_ADMIN to attach it, NET_RAW to open AF_XDP
+              # sockets, and IPC_LOCK to lock their memory.
+              # For ports below 1024, such as syslog's port 514, add NET_BIND_SERVICE.
               add: [BPF, PERFMON, NET_ADMIN, NET_RAW, IPC_LOCK]
           resources:
             requests:
@@ -91,7 +94,7 @@ spec:
               memory: 512Mi
             limits:
               memory: 2Gi
-          # After a crash the engine reads the end of its event log before it answers.
+          # After a crash, the engine scans the end of its event log before it responds.
           startupProbe:
             httpGet: {host: 127.0.0.1, port: 8080, path: /livez}
             periodSeconds: 2
@@ -124,12 +127,12 @@ spec:
           secret:
             secretName: eventstream-access
             optional: true
-        # Events stay on their node.
+        # Each node stores its own events.
         - name: data
           hostPath:
             path: /var/lib/eventstream
             type: DirectoryOrCreate
-        # The socket of `eventstream status` and its like.
+        # Holds the control socket, which commands such as `eventstream status` use.
         - name: control
           emptyDir:
             medium: Memory

@@ -1,6 +1,6 @@
 # promtool test rules configs/prometheus/alerts.test.yaml
 #
-# In each test `bad` has the trouble and `good` has not. The expected samples are all alerts that fire.
+# In each test, the instance `bad` has the fault and `good` does not. The expected samples list every alert that fires.
 rule_files: [alerts.yaml]
 evaluation_interval: 1m
 tests:
@@ -69,7 +69,7 @@ tests:
         eval_time: 7m
         exp_samples: [{labels: '{alertname="EventStreamEventsLost", instance="bad", reason="log_disk"}', value: 1}]
 
-  - name: events missing at their sender, and others that were only late
+  - name: sequence gaps, and events that were only late
     interval: 1m
     input_series:
       - {series: 'eventstream_gap_missing_total{instance="bad"}', values: '2x5 4x5'}
@@ -109,7 +109,7 @@ tests:
         eval_time: 10m
         exp_samples: [{labels: '{alertname="EventStreamMalformedDatagrams", instance="bad"}', value: 1}]
 
-  - name: dead letters that keep coming, and some that came once
+  - name: a steady flow of dead letters, and a single burst
     interval: 1m
     input_series:
       - {series: 'eventstream_dead_letters_received_total{instance="bad"}', values: '0+2x30'}
@@ -129,7 +129,7 @@ tests:
         eval_time: 25m
         exp_samples: [{labels: '{alertname="EventStreamConsumerLags", instance="bad"}', value: 1}]
 
-  - name: a disk with little room
+  - name: a nearly full disk
     interval: 1m
     input_series:
       - {series: 'eventstream_data_disk_free_bytes{instance="bad"}', values: '9x10'}
@@ -141,7 +141,7 @@ tests:
         eval_time: 7m
         exp_samples: [{labels: '{alertname="EventStreamDiskNearlyFull", instance="bad"}', value: 1}]
 
-  - name: a disk that takes nothing
+  - name: a disk that cannot be written
     interval: 1m
     input_series:
       - {series: 'eventstream_disk_troubles{instance="bad"}', values: '1x5'}

@@ -1,6 +1,6 @@
-# Alerts for Prometheus. Name this file under `rule_files` in prometheus.yml, and change limits and times as you need them.
+# Prometheus alert rules. Add this file to `rule_files` in prometheus.yml, and adjust the thresholds as needed.
 #
-# docs/metrics.md explains each metric and reason, docs/ledger.md what helps against losses.
+# docs/metrics.md explains each metric and reason. docs/ledger.md explains how to prevent each kind of loss.
 groups:
   - name: eventstream-losses
     rules:
@@ -9,24 +9,24 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The kernel dropped {{ $value | humanize }} packets in 5 minutes, because it had no free UMEM frame.
-          description: Workers hold frames for too long, or there are too few. Raise xdp.frames, or make the handler cheaper.
+          description: Workers hold frames for too long, or there are too few frames. Raise xdp.frames, or speed up the handler.
 
       - alert: EventStreamRingFull
         expr: increase(eventstream_kernel_rx_ring_full_total[5m]) > 0
         labels: {severity: warning}
         annotations:
           summary: The kernel dropped {{ $value | humanize }} packets in 5 minutes, because an AF_XDP ring was full.
-          description: The engine did not read the ring in time. Give it more CPUs or receive queues, or make the handler cheaper.
+          description: The engine did not read the ring in time. Give it more CPUs or receive queues, or speed up the handler.
 
       - alert: EventStreamRedirectFailed
         expr: increase(eventstream_kernel_redirect_failed_total[5m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanize }} packets in 5 minutes did not reach the AF_XDP socket that they were steered to."
-          description: The interface's driver does not work with native XDP. The engine changes to generic XDP by itself.
+          description: The interface's driver does not work with native XDP. The engine falls back to generic XDP automatically.
 
       - alert: EventStreamSocketBufferFull
-        # What the filter of a pause refuses is no loss by load.
+        # Excludes datagrams that the socket filter refuses while the engine is paused.
         expr: increase(eventstream_datagrams_socket_dropped_total[5m]) - increase(eventstream_datagrams_socket_refused_total[5m]) > 0
         labels: {severity: warning}
         annotations:
@@ -38,30 +38,30 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanize }} accepted events were lost in 5 minutes: {{ $labels.reason }}."
-          description: They were neither processed nor kept as dead letters. docs/ledger.md says what helps against each reason.
+          description: They were neither processed nor stored as dead letters. docs/ledger.md lists the fix for each reason.
 
       - alert: EventStreamSenderGaps
-        # The metric falls again when a missing event arrives late.
+        # The metric decreases when a missing event arrives late.
         expr: delta(eventstream_gap_missing_total[5m]) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanize }} events are missing in the sequence numbers of their senders."
+          summary: "{{ $value | humanize }} events are missing, according to their senders' sequence numbers."
           description: They were lost before the engine could count them, in the network or in datagrams that the kernel dropped.
 
       - alert: EventStreamFeedGaps
         expr: increase(eventstream_input_sequence_missing_total[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanize }} messages in 5 minutes are missing in the sequence of input {{ $labels.input }}."
-          description: No input of the feed received them. The log names the sender, and docs/feeds.md explains the rules.
+          summary: "Input {{ $labels.input }} missed {{ $value | humanize }} messages in 5 minutes, according to their sequence numbers."
+          description: None of the feed's inputs received them. The engine's log shows the sender. See docs/feeds.md.
 
       - alert: EventStreamFeedUntracked
         expr: increase(eventstream_input_sequence_untracked_total[5m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Sequence gaps of input {{ $labels.input }} may go unnoticed.
+          summary: Sequence gaps on input {{ $labels.input }} may go unnoticed.
           description: Its ids are not numbers, or its feed has too many senders or gaps. docs/feeds.md lists the limits.
 
   - name: eventstream-events
@@ -71,32 +71,32 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: TCP input {{ $labels.input }} refused {{ $value | humanize }} messages or connections in 5 minutes.
-          description: The engine's log has the sender and the reason. See docs/tcp-inputs.md.
+          description: The engine's log shows the sender and the reason. See docs/tcp-inputs.md.
 
       - alert: EventStreamMalformedDatagrams
         expr: increase(eventstream_datagrams_malformed_total[5m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "A sender keeps sending datagrams that are not valid: {{ $labels.reason }}."
-          description: The engine rejects such datagrams whole. docs/metrics.md explains the reason. Correct the sender.
+          summary: "A sender keeps sending malformed datagrams: {{ $labels.reason }}."
+          description: The engine rejects the whole datagram. Look up the reason in docs/metrics.md, and fix the sender.
 
       - alert: EventStreamDeadLettersGrow
         expr: increase(eventstream_dead_letters_received_total[5m]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Events have gone to the dead letter queue for 10 minutes.
+          summary: The dead letter queue has been receiving events for 10 minutes.
           description: "`eventstream dlq stats` shows the reasons. When the queue is full, the engine deletes the oldest dead letters."
 
       - alert: EventStreamConsumerLags
-        # Lag alone says little, because it depends on the load; a consumer that keeps up does not have it for long.
+        # Brief lag is normal under load, so alert only if the lag does not shrink.
         expr: eventstream_subscription_lag_events > 1000 and delta(eventstream_subscription_lag_events[10m]) >= 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Subscription {{ $labels.name }} ({{ $labels.kind }}) is {{ $value | humanize }} events behind, and does not catch up."
-          description: "`eventstream subscriptions list` shows its members. Events that the log's retention removes are lost to it."
+          summary: "Subscription {{ $labels.name }} ({{ $labels.kind }}) is {{ $value | humanize }} events behind and is not catching up."
+          description: "`eventstream subscriptions list` shows its members. It will miss any events that retention deletes before it reads them."
 
   - name: eventstream-cluster
     rules:
@@ -105,8 +105,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: This node knows no leader, so events of replicated topics wait or become dead letters.
-          description: "`eventstream cluster status` names the missing nodes. Start them, or repair the network."
+          summary: This node has no leader, so events of replicated topics wait or become dead letters.
+          description: "`eventstream cluster status` lists the missing nodes. Start them, or repair the network."
 
       - alert: EventStreamClusterNodeUnavailable
         expr: eventstream_cluster_unavailable{reason!="no_leader"} == 1
@@ -121,7 +121,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.node }} is unreachable, so the cluster survives one failure less.
+          summary: Node {{ $labels.node }} is unreachable, so the cluster can tolerate one fewer failure.
           description: Start its engine. If its disk is lost, run `eventstream cluster replace`.
 
       - alert: EventStreamClusterMemberLags
@@ -137,8 +137,8 @@ groups:
         expr: eventstream_cluster_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: The certificate of cluster.tls expires in less than 14 days, or has expired.
-          description: Other nodes will refuse new connections with it. Replace the files, then run `eventstream reload`.
+          summary: The cluster.tls certificate expires in less than 14 days, or has expired.
+          description: Other nodes refuse new connections with an expired certificate. Replace the files, then run `eventstream reload`.
 
   - name: eventstream-engine
     rules:
@@ -147,8 +147,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The file system of storage.directory has {{ $value | humanizePercentage }} of its room left.
-          description: Make room, or lower storage.retention_bytes. On a full disk the engine acknowledges nothing that has to be logged.
+          summary: The file system of storage.directory has only {{ $value | humanizePercentage }} free space.
+          description: Free some space, or lower storage.retention_bytes. On a full disk, the engine cannot log or acknowledge transactional and batch events.
 
       - alert: EventStreamDiskFails
         expr: eventstream_disk_troubles > 0
@@ -156,23 +156,23 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The engine cannot write to its data directory.
-          description: "`eventstream status` shows the error. Until the disk works again, publishers over TCP wait."
+          description: "`eventstream status` shows the error. TCP publishers are blocked until the disk works again."
 
       - alert: EventStreamWorkerStalled
         expr: eventstream_links_stalled > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: A worker has events and finishes none.
-          description: Its handler does not return, or waits for something. Its new events become dead letters.
+          summary: A worker is stalled. It has queued events but is not completing any.
+          description: Its handler is blocked or does not return. New events for this worker become dead letters.
 
       - alert: EventStreamInterfaceDown
         expr: eventstream_interface_up == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Interface {{ $labels.interface }} is down, missing or without carrier, so the engine receives nothing on it.
-          description: "`eventstream top` shows which. Check the cable, the switch port and `ip link`."
+          summary: Interface {{ $labels.interface }} is down, is missing or has no carrier, so the engine receives nothing on it.
+          description: "`eventstream top` shows the cause. Check the cable, the switch port and `ip link`."
 
       - alert: EventStreamMulticastNotJoined
         expr: eventstream_multicast_groups_unjoined > 0
@@ -188,4 +188,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Queue {{ $labels.queue }} of {{ $labels.interface }} is served by the kernel's UDP socket, which is slower than XDP.
-          description: "`eventstream status --json` shows the reason under queues. docs/deploying.md says what XDP needs."
+          description: "`eventstream status --json` shows the reason under queues. docs/deploying.md lists the requirements for XDP."

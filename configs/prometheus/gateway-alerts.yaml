@@ -8,11 +8,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Bridge {{ $labels.bridge }} cannot deliver events.
-          description: The gateway's /readyz and log show the cause. Events wait in the engine's log until its retention removes them.
+          description: The gateway's /readyz and log show the cause. Events wait in the engine's log until retention deletes them.
 
       - alert: EventStreamBridgeRejectsEvents
         expr: increase(eventstream_gateway_events_rejected_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: The target of bridge {{ $labels.bridge }} rejects events.
+          summary: The target of bridge {{ $labels.bridge }} is rejecting events.
           description: "`eventstream dlq list` shows the reasons. Replay the dead letters when the cause is fixed."
