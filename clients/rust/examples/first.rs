@@ -1,4 +1,4 @@
-//! The example of docs/clients.md.
+//! The introductory example from docs/clients.md.
 
 use eventstream_client::{Error, Message, Publisher};
 

@@ -1,4 +1,4 @@
-//! Publishes numbered events and says what became of them: publish [ADDRESS]
+//! Publishes numbered events and prints the count of each ack status. Usage: `publish [ADDRESS]`
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Prints what comes under a filter, from now on: subscribe [FILTER [ADDRESS]]
+//! Prints new events that match a topic filter. Usage: `subscribe [FILTER [ADDRESS]]`
 
 use eventstream_client::{Delivery, Error, Subscriber, Subscription};
 

@@ -1,4 +1,4 @@
-//! Sends numbered events over UDP, as many to a datagram as fit: udp [ADDRESS]
+//! Sends numbered events over UDP, packing as many as possible into each datagram. Usage: `udp [ADDRESS]`
 
 use eventstream_client::{Error, Message, Priority, UdpPublisher};
 
@@ -10,6 +10,6 @@ fn main() -> Result<(), Error> {
         publisher.publish(Message::new("sensor/temp", &payload).priority(Priority::High))?;
     }
     publisher.flush()?;
-    println!("sent, as far as anybody knows");
+    println!("sent (UDP does not confirm delivery)");
     Ok(())
 }

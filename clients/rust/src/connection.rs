@@ -1,5 +1,5 @@
-//! Connections to an engine: over TCP, with or without TLS, or within a process. Two threads may use one, of which one reads and the other
-//! writes.
+//! Connections to an engine over TCP, TLS or an in-process socket pair. A reader thread and a writer thread may share
+//! one connection.
 
 use std::fmt;
 use std::io;
@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use crate::error::Failure;
 use crate::heartbeat::{ATTEMPT_TIMEOUT, Watch};
-use crate::reconnect::{self, CONNECT_TIMEOUT, LONGEST_DELAY, LONGEST_DELAY_OF_SEVERAL};
+use crate::reconnect::{self, BACKOFF_MAX, CLUSTER_BACKOFF_MAX, CONNECT_TIMEOUT};
 #[cfg(feature = "tls")]
 use crate::tls::{Tls, TlsStream};
 
-/// Makes connections to an engine in the same process.
+/// Callback that opens a connection to an engine in the same process.
 pub(crate) type LocalConnect = Arc<dyn Fn() -> io::Result<UnixStream> + Send + Sync>;
 
-/// Addresses of an engine, or of all nodes of a cluster. Each attempt takes the next one.
+/// The address of an engine, or the addresses of all cluster nodes. Connection attempts use them in round-robin order.
 #[derive(Clone)]
 pub(crate) struct Addresses {
     all: Arc<[String]>,
@@ -26,7 +26,7 @@ pub(crate) struct Addresses {
 }
 
 impl Addresses {
-    /// With commas between them.
+    /// Parses a comma-separated list of addresses.
     pub fn new(text: &str) -> Self {
         Self { all: text.split(',').map(|address| address.trim().to_owned()).collect(), next: Arc::default() }
     }
@@ -36,7 +36,7 @@ impl Addresses {
     }
 
     fn take_next(&self) -> &str {
-        // Relaxed: it orders nothing.
+        // Relaxed: the counter does not synchronize any other data.
         &self.all[self.next.fetch_add(1, Ordering::Relaxed) % self.all.len()]
     }
 }
@@ -47,7 +47,7 @@ impl fmt::Display for Addresses {
     }
 }
 
-/// How the engine is reached.
+/// The transport and addresses used to connect to the engine.
 #[derive(Clone)]
 pub(crate) enum Target {
     Tcp(Addresses),
@@ -78,9 +78,9 @@ impl Target {
         if addresses.all.len() > 1 { Watch::SeveralAddresses } else { Watch::OneAddress }
     }
 
-    /// Between two attempts.
-    pub fn longest_delay(&self) -> Duration {
-        if self.watch() == Watch::SeveralAddresses { LONGEST_DELAY_OF_SEVERAL } else { LONGEST_DELAY }
+    /// Returns the maximum backoff between connection attempts.
+    pub fn backoff_max(&self) -> Duration {
+        if self.watch() == Watch::SeveralAddresses { CLUSTER_BACKOFF_MAX } else { BACKOFF_MAX }
     }
 
     pub fn connect(&self) -> Result<Connection, Failure> {
@@ -112,7 +112,8 @@ impl Connection {
         }
     }
 
-    /// Makes closing discard unsent bytes, so that they cannot arrive long after they were sent over another connection.
+    /// Makes closing the socket discard unsent bytes, so that they cannot arrive long after they were resent on another
+    /// connection.
     pub fn discard_unsent(&self) {
         let socket = match self {
             Self::Tcp(stream) => stream,

@@ -1,7 +1,8 @@
-//! Events that a subscription is done with, and of which the engine may not have heard.
+//! Tracks events that the subscriber has acked, in case the engine missed the ack and redelivers them.
 //!
-//! Each event that comes is looked for here, and each that is done is added, so both are made cheap: an event from behind the last one
-//! done is none of them, and a hash with a random key stands for epoch, offset and topic, which tells streams apart.
+//! Every incoming event is looked up here and every acked event is inserted, so both operations must be cheap. The
+//! lookup is skipped for events beyond the highest acked position. An event is stored as a randomly keyed hash of its
+//! epoch, offset and topic. The topic distinguishes events from different streams.
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::{BuildHasher as _, BuildHasherDefault, Hasher, RandomState};
@@ -13,11 +14,12 @@ pub(crate) struct Name(u64);
 
 #[derive(Debug, Default)]
 pub(crate) struct DoneEvents {
-    /// The first `indexed` of `order`. The others are entered only when an event is redelivered, which is rare.
-    names: HashSet<Name, BuildHasherDefault<AsItIs>>,
+    /// Index of the first `indexed` entries of `order`. The rest are added only when an event is redelivered, which is
+    /// rare.
+    names: HashSet<Name, BuildHasherDefault<IdentityHasher>>,
     indexed: usize,
     order: VecDeque<Name>,
-    /// The highest epoch and offset that was ever added.
+    /// The highest epoch and offset added so far.
     last: (u32, u64),
     key: RandomState,
 }
@@ -36,11 +38,11 @@ impl DoneEvents {
         self.names.contains(&self.name(event, offset))
     }
 
-    /// Adds an event. Only the last `most` are kept.
-    pub fn add(&mut self, event: &Event, offset: u64, most: usize) {
+    /// Adds an event, keeping only the latest `capacity` entries.
+    pub fn add(&mut self, event: &Event, offset: u64, capacity: usize) {
         self.last = self.last.max((event.epoch, offset));
         self.order.push_back(self.name(event, offset));
-        if self.order.len() > most
+        if self.order.len() > capacity
             && let Some(oldest) = self.order.pop_front()
             && self.indexed > 0
         {
@@ -50,11 +52,11 @@ impl DoneEvents {
     }
 }
 
-/// Names are hashes already.
+/// A pass-through hasher for keys that are already hashes.
 #[derive(Default)]
-struct AsItIs(u64);
+struct IdentityHasher(u64);
 
-impl Hasher for AsItIs {
+impl Hasher for IdentityHasher {
     fn finish(&self) -> u64 {
         self.0
     }

@@ -1,4 +1,4 @@
-//! Where an engine is, and by what it knows this client.
+//! The engine's address and the client's credentials.
 
 use std::fmt;
 use std::fs;
@@ -9,7 +9,7 @@ use crate::error::Error;
 #[cfg(feature = "tls")]
 use crate::tls::Tls;
 
-/// The address of an engine's TCP port, and what this client shows there: a token, a certificate, both or nothing.
+/// The address of an engine's TCP port, with an optional token and client certificate for authentication.
 ///
 /// ```no_run
 /// use eventstream_client::{Endpoint, Options, Publisher, Subscriber, Subscription};
@@ -28,8 +28,10 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// An address such as `127.0.0.1:8081`. Of a cluster, those of all nodes with commas between them: the client goes to the next one when one
-    /// does not answer, or does not serve what it asks for.
+    /// Creates an endpoint from an address such as `127.0.0.1:8081`.
+    ///
+    /// For a cluster, pass the addresses of all nodes, separated by commas. The client fails over to the next node if
+    /// one does not respond or cannot serve the request.
     pub fn new(address: impl Into<String>) -> Self {
         Self {
             address: address.into(),
@@ -39,26 +41,28 @@ impl Endpoint {
         }
     }
 
-    /// The token that `eventstream user add` has printed. An engine whose clients need none ignores it.
+    /// Sets the token printed by `eventstream user add`. The token is ignored if the engine does not require
+    /// authentication.
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = Some(Token::Text(Secret(token.into())));
         self
     }
 
-    /// The same from a file, which is read for each connection, so that a new token is used without a restart.
+    /// Reads the token from a file. The file is read for each connection, so the token can be rotated without a
+    /// restart.
     pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.token = Some(Token::File(path.into()));
         self
     }
 
-    /// For an engine whose TCP port takes TLS clients.
+    /// Enables TLS. The engine's TCP port must be configured for TLS.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: Tls) -> Self {
         self.tls = Some(tls);
         self
     }
 
-    /// Finds out before the first connection what is wrong with files and names.
+    /// Validates the token and the TLS settings, so that mistakes are reported before the first connection.
     pub(crate) fn checked(&self) -> Result<(Target, Option<Token>), Error> {
         if let Some(token) = &self.token {
             token.read().map_err(Error::Usage)?;
@@ -73,7 +77,7 @@ impl Endpoint {
     }
 }
 
-/// A token's text, which is in no message.
+/// A token that is redacted from debug output and error messages.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Secret(pub String);
 
@@ -83,7 +87,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Where a client has its token from.
+/// The source of the client's token.
 #[derive(Clone, Debug)]
 pub(crate) enum Token {
     Text(Secret),
@@ -99,9 +103,9 @@ impl Token {
             },
             Self::File(path) => {
                 let text = fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
-                // As editors save it.
+                // Editors may add a byte order mark and a trailing newline.
                 match text.trim_start_matches('\u{feff}').trim() {
-                    "" => Err(format!("{}: there is no token in it", path.display())),
+                    "" => Err(format!("{}: the token file is empty", path.display())),
                     token => Ok(Secret(token.to_owned())),
                 }
             }

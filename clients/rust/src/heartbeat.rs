@@ -1,46 +1,47 @@
-//! Decides from an engine's heartbeats when to give up a connection. No sockets, no clock.
+//! Uses the engine's heartbeats to decide when to abandon a connection. This module does no I/O and reads no clock.
 //!
-//! An engine that is paused or applies backpressure keeps sending heartbeats, but may leave the greeting of a new connection
-//! unanswered. So only a client with several addresses has a deadline for the greeting, and missing it never counts towards
-//! `give_up_after`.
+//! An engine that is paused or applying backpressure keeps sending heartbeats, but may not reply to the greeting on a
+//! new connection. The greeting therefore has a deadline only if the client has several addresses, and a missed
+//! deadline never counts towards `give_up_after`.
 
 use std::time::Duration;
 
 use crate::error::Error;
 use crate::wire;
 
-/// Name of the feature, and of the notice in an announcement.
+/// Name of the heartbeat feature, which is also the notice name that the client announces.
 pub(crate) const FEATURE: &str = "heartbeat";
-/// With several addresses: time for connecting, for the TLS handshake, and for the greeting.
+/// Timeout for each of connecting, the TLS handshake and the greeting, when the client has several addresses.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
-/// With several addresses: silence after which the client fails over. Engines send a heartbeat every second.
+/// Idle timeout after which a client with several addresses fails over. Engines send a heartbeat every second.
 pub(crate) const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same with one address. Reconnecting early gains little there, and events that are sent again may be processed twice.
+/// Idle timeout for a client with one address. It is longer because reconnecting early gains little, and resent events
+/// may be processed twice.
 const SINGLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a waiting reader checks its deadline.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Heartbeats in a row that report `unavailable` before the client tries another node. Most elections take less.
+/// Number of consecutive `unavailable` heartbeats before the client tries another node. Most elections finish sooner.
 const UNAVAILABLE_MAX: u32 = 3;
 pub(crate) const UNAVAILABLE: &str = "the node cannot serve the replicated stream";
 
-/// How a client watches its connections.
+/// How a client monitors the liveness of its connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Watch {
-    /// Not at all: the engine is in this process, or the caller owns the socket.
+    /// No monitoring, because the engine is in this process or the caller owns the socket.
     #[default]
     Off,
     OneAddress,
     SeveralAddresses,
 }
 
-/// Heartbeats of one connection.
+/// Heartbeat state of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Heartbeats {
     watch: Watch,
-    /// Whether the engine will send heartbeats. `None` before its greeting.
+    /// Whether the engine will send heartbeats. `None` until the engine has replied to the greeting.
     are_expected: Option<bool>,
     received: u32,
-    /// The latest heartbeats that reported `unavailable`, with no progress between them.
+    /// Number of consecutive `unavailable` heartbeats since the client last made progress.
     unavailable: u32,
 }
 
@@ -49,7 +50,7 @@ impl Heartbeats {
         Self { watch, ..Self::default() }
     }
 
-    /// Notes the engine's features. Returns whether to announce `heartbeat`.
+    /// Records the engine's features. Returns whether the client should announce `heartbeat`.
     pub fn greeted(&mut self, features: &[String]) -> bool {
         let offers = |name| features.iter().any(|feature| feature == name);
         *self.are_expected.insert(self.watch != Watch::Off && offers("announce") && offers(FEATURE))
@@ -71,22 +72,23 @@ impl Heartbeats {
         self.unavailable > 0
     }
 
-    /// Notes that the client is not held up by the cluster.
+    /// Records that the client is making progress, which resets the count of `unavailable` heartbeats.
     pub fn note_progress(&mut self) {
         self.unavailable = 0;
     }
 
-    /// Whether the node has been unavailable for so long that another one should be tried.
+    /// Returns whether the node has been unavailable long enough to try another one.
     pub fn should_fail_over(&self) -> bool {
         self.watch == Watch::SeveralAddresses && self.unavailable >= UNAVAILABLE_MAX
     }
 
-    /// Whether a client with several addresses still waits for the first sign that this node reads the connection.
+    /// Returns whether a client with several addresses is still waiting for the first sign that this node is
+    /// responsive.
     pub fn is_probing(&self) -> bool {
         self.watch == Watch::SeveralAddresses && self.received == 0 && self.are_expected != Some(false)
     }
 
-    /// Returns why the connection has to be given up, if it has been silent for too long.
+    /// Returns an error message if the connection has been idle for too long.
     pub fn timed_out(&self, silence: Duration) -> Option<String> {
         let limit = match self.watch {
             _ if self.is_probing() => ATTEMPT_TIMEOUT,

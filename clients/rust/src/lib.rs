@@ -15,30 +15,30 @@
 //! # Ok::<(), eventstream_client::Error>(())
 //! ```
 //!
-//! The modules, from the bytes up; each uses only those above it:
+//! Each module uses only the modules listed above it:
 //!
 //! ```text
-//! error        what can go wrong, and what to do about it
-//! types        what is handed out: events, notices, acknowledgements
-//! wire         bytes to frames and back: the only place that knows the layout
-//! heartbeat    when a silent connection is given up: no sockets, no clock
-//! reconnect    when to try again, and when no more; sockets
-//! tls          encryption and certificates; only with the feature `tls`
-//! connection   what bytes go over: TCP, with or without TLS, or a socket pair
-//! endpoint     where the engine is, and the token by which it knows this client
-//! signal       conditions to wait for, which cost nothing while no thread waits
-//! ordinals     items by their ordinals
-//! message      what is published, and its id
-//! receipt      what becomes of it, once it is known
-//! publishing   what is unacknowledged, and what has to be sent: no sockets, no clock
-//! subscription what is asked for when a client subscribes
-//! done         events that are done, and of which the engine may not have heard
-//! positions    where a subscription resumes in each stream
-//! subscribing  where a subscription is, and how it goes on: no sockets, no clock
-//! session      one connection of it, for programs with sockets of their own
-//! publisher    publishing over a thread of its own
-//! subscriber   subscribing over the thread that reads
-//! udp          frames packed into datagrams
+//! error        error types and messages
+//! types        events, notices and acknowledgements
+//! wire         frame encoding and decoding
+//! heartbeat    detection of dead connections (no I/O)
+//! reconnect    TCP setup and reconnect backoff
+//! tls          encryption and certificates (feature `tls`)
+//! connection   TCP, TLS and socket pair transports
+//! endpoint     the engine's address and the client's credentials
+//! signal       a condition variable that is cheap when no thread is waiting
+//! ordinals     a map keyed by frame ordinal
+//! message      messages to publish, and their event ids
+//! receipt      the pending result of a published event
+//! publishing   the publisher's state machine (no I/O)
+//! subscription subscription options
+//! done         recently acked events, for filtering redeliveries
+//! positions    the resume position in each stream
+//! subscribing  the subscriber's state machine (no I/O)
+//! session      a subscription for callers that manage their own sockets
+//! publisher    the TCP publisher, with background threads
+//! subscriber   the TCP subscriber, driven by the calling thread
+//! udp          the UDP publisher, which packs frames into datagrams
 //! ```
 #![forbid(unsafe_code)]
 

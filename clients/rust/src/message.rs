@@ -17,7 +17,7 @@ pub struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// A message of medium priority. The publisher makes its event id.
+    /// Creates a message with medium priority. The publisher generates its event id.
     pub fn new(topic: &'a str, payload: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
         Self { topic, payload: payload.as_ref(), priority: Priority::Medium, id: None }
     }
@@ -31,7 +31,7 @@ impl<'a> Message<'a> {
         Self { id: Some(id), ..self }
     }
 
-    /// Appends the message's frame with the current time. Returns its event id.
+    /// Appends the message's frame to `out`, stamped with the current time. Returns the event id.
     pub(crate) fn encode(&self, out: &mut Vec<u8>, ids: &mut EventIds, flags: u8) -> Result<[u8; 16], Error> {
         check_topic(self.topic)?;
         let id = self.id.unwrap_or_else(|| ids.next());
@@ -43,7 +43,7 @@ impl<'a> Message<'a> {
     }
 }
 
-/// Event ids of one producer: eight random bytes and an eight-byte counter.
+/// Generates a producer's event ids, which consist of eight random bytes and an eight-byte counter.
 #[derive(Debug)]
 pub(crate) struct EventIds {
     producer: u64,

@@ -1,18 +1,18 @@
-//! Items by their ordinals, which are given in order and taken out in nearly the same.
+//! A map keyed by ordinal, for items that are inserted in order and removed in roughly the same order.
 //!
-//! They are in a ring, so adding and taking is a matter of nanoseconds. An item that stays while many later ones are taken would make
-//! the ring grow; it moves to a map.
+//! Items are stored in a ring, so insertion and removal take nanoseconds. An item that outlives many later items would
+//! make the ring grow, so it is moved to a `BTreeMap`.
 //!
-//! Invariant: the ring has at most twice as many places as there are items, beside [`SLACK`].
+//! Invariant: the ring's length is at most twice the number of items, plus [`SLACK`].
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// Places that may be empty without an item having to move.
+/// Number of extra empty slots allowed in the ring before items are moved to the map.
 const SLACK: usize = 1024;
 
 #[derive(Debug)]
 pub(crate) struct ByOrdinal<T> {
-    /// From the ordinal `first` on; `None` where the item was taken.
+    /// Items starting at ordinal `first`. A removed item leaves a `None`.
     ring: VecDeque<Option<T>>,
     first: u64,
     overtaken: BTreeMap<u64, T>,
@@ -31,7 +31,7 @@ impl<T> ByOrdinal<T> {
     }
 
     #[cfg(test)]
-    pub fn places(&self) -> usize {
+    pub fn slot_count(&self) -> usize {
         self.ring.len() + self.overtaken.len()
     }
 
@@ -45,12 +45,12 @@ impl<T> ByOrdinal<T> {
         }
     }
 
-    /// Takes out the item with this ordinal, if there is one and `is_it`.
-    pub fn take_if(&mut self, ordinal: u64, is_it: impl FnOnce(&T) -> bool) -> Option<T> {
+    /// Removes and returns the item with this ordinal, if it exists and satisfies the predicate.
+    pub fn take_if(&mut self, ordinal: u64, predicate: impl FnOnce(&T) -> bool) -> Option<T> {
         let taken = match ordinal.checked_sub(self.first) {
-            Some(index) => self.ring.get_mut(usize::try_from(index).ok()?)?.take_if(|item| is_it(item))?,
+            Some(index) => self.ring.get_mut(usize::try_from(index).ok()?)?.take_if(|item| predicate(item))?,
             None => {
-                self.overtaken.get(&ordinal).filter(|item| is_it(item))?;
+                self.overtaken.get(&ordinal).filter(|item| predicate(item))?;
                 self.overtaken.remove(&ordinal)?
             }
         };
@@ -66,7 +66,7 @@ impl<T> ByOrdinal<T> {
         self.overtaken.iter().map(|(ordinal, item)| (*ordinal, item)).chain(in_ring)
     }
 
-    /// Takes out all items, in order. The next ordinal is 0.
+    /// Removes and returns all items in order, and resets the next ordinal to 0.
     pub fn take_all(&mut self) -> impl Iterator<Item = T> + use<T> {
         let Self { ring, overtaken, .. } = std::mem::take(self);
         overtaken.into_values().chain(ring.into_iter().flatten())

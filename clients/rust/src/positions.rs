@@ -1,7 +1,8 @@
-//! Positions of a subscription whose client keeps them: one in each stream that it reads.
+//! Client-side resume positions of a subscription, one per stream.
 //!
-//! A position in a cluster's stream is valid on every node. Any other is valid only in the log that it is from. An engine without the
-//! feature `resume` does not say which stream an event is from, so there a subscription can resume in one stream only.
+//! A position in a replicated stream is valid on every node. Any other position is valid only in the log that it came
+//! from. An engine without the `resume` feature does not tag events with their stream, so a subscription to such an
+//! engine can resume only a single stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,12 +14,12 @@ use crate::error::Error;
 use crate::subscription::{Start, Subscription};
 use crate::types::{Event, Gap, Position};
 
-/// Stands for the stream to which the filter's topics go, when no engine has named it.
+/// Placeholder name for the stream that stores the filter's topics, used when no engine has reported the real name.
 const UNNAMED: &str = "";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Stream {
-    /// Identity of the log. `None`: the stream is replicated, or the engine did not say.
+    /// Identity of the log. `None` if the stream is replicated or the engine did not report its log.
     log: Option<Arc<str>>,
     name: String,
 }
@@ -32,19 +33,19 @@ struct Progress {
 
 #[derive(Debug, Default)]
 pub(crate) struct Positions {
-    /// Streams of the current connection, by the index that its events carry.
+    /// Streams of the current connection, indexed by the stream tag in each event.
     current: Vec<(Stream, Progress)>,
-    /// Streams of other logs, in case the subscription returns to them.
+    /// Positions in other logs, kept in case the subscription reconnects to one of those logs.
     parked: BTreeMap<Stream, Progress>,
     /// Identity of the current engine's own log.
     log: Option<Arc<str>>,
-    /// Events of the current connection carry the index of their stream.
+    /// Whether events on the current connection are tagged with their stream index.
     is_tagged: bool,
-    /// The current connection started at a position of an earlier one.
+    /// Whether the current connection resumed from an earlier connection's position.
     is_resumed: bool,
-    /// Untagged events came from several streams.
+    /// Whether untagged events have arrived from more than one stream.
     is_mixed: bool,
-    /// Events were read from a log that the current engine does not have.
+    /// Whether events were read from a log that the current engine does not have.
     has_left_log: bool,
     is_truncated: bool,
 }
@@ -54,7 +55,7 @@ impl Positions {
         if self.is_mixed { Err(Error::CannotResume) } else { Ok(()) }
     }
 
-    /// Selects the positions that are valid at the engine of a new connection.
+    /// Selects the positions that are valid on a newly connected engine.
     pub fn connect(&mut self, request: &Subscription, log: Option<Arc<str>>, is_tagged: bool) -> Result<(), Error> {
         let is_here = |stream: &Stream| stream.log.is_none() || stream.log == log;
         self.has_left_log |= self.current.iter().any(|(stream, progress)| progress.has_delivered && !is_here(stream));
@@ -82,14 +83,14 @@ impl Positions {
         if let Start::At(at) = &request.start
             && !self.parked.is_empty()
         {
-            // The start is a position in another log.
+            // The requested start position belongs to another log.
             (payload["start"], payload["stream"]) = ("earliest".into(), at.stream.clone().into());
         }
         payload["resume"] = known.map(|(stream, next)| (stream.name.clone(), json!(next))).collect();
         payload
     }
 
-    /// Handles the refusal `truncated`. Returns whether to subscribe again, at `first_valid`.
+    /// Handles a `truncated` error. Returns whether to resubscribe at `first_valid`.
     pub fn truncate(&mut self, first_valid: (u32, u64)) -> bool {
         let untagged = self.current.first_mut().filter(|_| !self.is_tagged);
         let Some(next) = untagged.and_then(|(_, progress)| progress.next.as_mut()) else { return false };
@@ -97,7 +98,8 @@ impl Positions {
         true
     }
 
-    /// Handles the response that accepts the subscription. If events may be missing, returns whether the log was truncated.
+    /// Handles the response that accepts the subscription. Returns `Some` if events may have been missed, with `true`
+    /// if the log was truncated.
     pub fn granted(&mut self, response: &Map<String, Value>) -> Option<bool> {
         if self.is_tagged {
             let before = std::mem::take(&mut self.current);
@@ -119,7 +121,8 @@ impl Positions {
         self.is_resumed
     }
 
-    /// Moves past an event, and clears its tag. Returns false if it was delivered before.
+    /// Advances the position past an event, and clears the event's stream tag. Returns false if the event was already
+    /// delivered.
     pub fn advance(&mut self, event: &mut Event, offset: u64) -> bool {
         let index = if self.is_tagged { std::mem::take(&mut event.node) } else { 0 };
         let Some((_, progress)) = self.current.get_mut(usize::from(index)) else { return true };
@@ -133,7 +136,7 @@ impl Positions {
         true
     }
 
-    /// Moves past a gap.
+    /// Advances the position past a gap.
     pub fn skip(&mut self, gap: &Gap) {
         match self.current.iter_mut().find(|(stream, _)| stream.untagged_name() == gap.stream) {
             Some((_, progress)) => progress.next = Some((gap.epoch, gap.end)),
@@ -143,7 +146,7 @@ impl Positions {
 }
 
 impl Stream {
-    /// The name for an engine that does not know [`UNNAMED`].
+    /// Returns the stream name to send to an engine, replacing [`UNNAMED`] with the default stream.
     fn untagged_name(&self) -> &str {
         if self.name == UNNAMED { DEFAULT_STREAM } else { &self.name }
     }

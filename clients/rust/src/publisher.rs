@@ -1,7 +1,7 @@
-//! Publishes over TCP.
+//! The TCP publisher.
 //!
-//! One thread connects when there is something to publish, and writes. A second one reads while there is a connection. Callers hand frames
-//! over under a lock that no thread holds while it waits for a socket.
+//! One thread connects on demand and writes frames. A second thread reads responses while the connection is open.
+//! Callers queue frames under a lock that is never held during socket I/O.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::Shutdown;
@@ -25,12 +25,12 @@ use crate::wire::FLAG_ACK;
 
 const READ_BYTES: usize = 1 << 16;
 
-/// Options of a [`Publisher`].
+/// Options for a [`Publisher`].
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The largest number of unacknowledged events; beyond it [`Publisher::publish`] waits.
+    /// Maximum number of unacknowledged events. [`Publisher::publish`] blocks when the limit is reached.
     pub max_outstanding: usize,
-    /// After this time without an engine, waiting events fail with [`Error::Unreachable`]. `None`: never.
+    /// How long to retry connecting before pending events fail with [`Error::Unreachable`]. `None` retries forever.
     pub give_up_after: Option<Duration>,
 }
 
@@ -40,10 +40,11 @@ impl Default for Options {
     }
 }
 
-/// Publishes events and gets an acknowledgement for each. May be shared between threads.
+/// Publishes events and receives an acknowledgement for each. A publisher can be shared between threads.
 ///
-/// After a broken connection it reconnects, and sends unacknowledged events again under the same ids, so that an engine that deduplicates
-/// processes them once. Dropping it closes the connection at once; call [`flush`](Self::flush) first to wait for acknowledgements.
+/// If the connection is lost, the publisher reconnects and resends unacknowledged events with the same ids, so an
+/// engine with deduplication enabled processes each event once. Dropping the publisher closes the connection
+/// immediately. Call [`flush`](Self::flush) first to wait for acknowledgements.
 ///
 /// ```no_run
 /// use eventstream_client::{Message, Publisher, Status};
@@ -59,21 +60,21 @@ impl Default for Options {
 /// ```
 #[derive(Debug)]
 pub struct Publisher {
-    shared: Arc<Shared>,
+    shared: Arc<PublisherInner>,
     thread: Option<JoinHandle<()>>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct PublisherInner {
     target: Target,
     token: Option<Token>,
     options: Options,
     state: Mutex<State>,
     /// Signals that there is something to send, or that the publisher is closed.
     has_work: Signal,
-    /// Signals that events were acknowledged or failed.
-    has_room: Signal,
-    /// Signals that all were.
+    /// Signaled when events are acknowledged or fail.
+    has_capacity: Signal,
+    /// Signaled when no events are outstanding.
     is_settled: Signal,
 }
 
@@ -83,16 +84,17 @@ struct State {
     ids: EventIds,
     receipts: Receipts,
     is_closed: bool,
-    /// The current connection, so that closing can shut it down.
+    /// The current connection, kept here so that dropping the publisher can shut it down.
     stream: Option<Arc<Connection>>,
-    /// Why the current connection ended.
+    /// The failure that closed the current connection.
     failure: Option<Failure>,
-    /// The current connection ended because the engine did not respond to the greeting.
+    /// Whether the current connection was closed because the engine did not reply to the greeting.
     is_unanswered: bool,
 }
 
 impl Publisher {
-    /// Makes a publisher to an address such as `127.0.0.1:8081`. It connects when there is something to publish.
+    /// Creates a publisher for an address such as `127.0.0.1:8081`. The connection is opened when the first event is
+    /// published.
     pub fn new(address: &str) -> Result<Self, Error> {
         Self::with_options(address, Options::default())
     }
@@ -101,19 +103,20 @@ impl Publisher {
         Self::connect(&Endpoint::new(address), options)
     }
 
-    /// The same for an engine that clients show a token or a certificate.
+    /// Creates a publisher for an endpoint, which can include a token or a client certificate.
     pub fn connect(engine: &Endpoint, options: Options) -> Result<Self, Error> {
         let (target, token) = engine.checked()?;
         Self::to(target, token, options)
     }
 
-    /// The same for an engine whose TCP port takes TLS clients.
+    /// Creates a publisher that connects over TLS.
     #[cfg(feature = "tls")]
     pub fn with_tls(address: &str, options: Options, tls: Tls) -> Result<Self, Error> {
         Self::connect(&Endpoint::new(address).tls(tls), options)
     }
 
-    /// The same for an engine in this process, which takes one end of a socket pair. `connect` gives the other, for each connection.
+    /// Creates a publisher for an engine in this process. For each connection, `connect` must give the engine one end
+    /// of a socket pair and return the other.
     pub fn within_process(
         connect: impl Fn() -> std::io::Result<UnixStream> + Send + Sync + 'static,
         options: Options,
@@ -123,7 +126,7 @@ impl Publisher {
 
     fn to(target: Target, token: Option<Token>, options: Options) -> Result<Self, Error> {
         if options.max_outstanding == 0 {
-            return Err(Error::Usage("max_outstanding is at least 1".into()));
+            return Err(Error::Usage("max_outstanding must be at least 1".into()));
         }
         let state = State {
             publishing: Publishing::new(target.watch()),
@@ -134,13 +137,13 @@ impl Publisher {
             failure: None,
             is_unanswered: false,
         };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(PublisherInner {
             target,
             token,
             options,
             state: Mutex::new(state),
             has_work: Signal::default(),
-            has_room: Signal::default(),
+            has_capacity: Signal::default(),
             is_settled: Signal::default(),
         });
         let thread = thread::Builder::new().name("eventstream-publisher".into());
@@ -152,11 +155,12 @@ impl Publisher {
         Ok(Self { shared, thread: Some(thread) })
     }
 
-    /// Publishes an event. Waits only if `max_outstanding` events are unacknowledged. The receipt gets the acknowledgement.
+    /// Publishes an event and returns a receipt for its acknowledgement. Blocks only if `max_outstanding` events are
+    /// unacknowledged.
     pub fn publish(&self, message: Message<'_>) -> Result<Receipt, Error> {
-        let Shared { options, has_room, has_work, .. } = &*self.shared;
+        let PublisherInner { options, has_capacity, has_work, .. } = &*self.shared;
         let mut state =
-            self.shared.wait(has_room, |state| state.publishing.outstanding() >= options.max_outstanding)?;
+            self.shared.wait(has_capacity, |state| state.publishing.outstanding() >= options.max_outstanding)?;
         let mut frame = state.publishing.spare_buffer();
         let id = message.encode(&mut frame, &mut state.ids, FLAG_ACK)?;
         let (settler, receipt) = state.receipts.issue(id);
@@ -165,12 +169,12 @@ impl Publisher {
         Ok(receipt)
     }
 
-    /// Waits until every event is acknowledged or has failed. The receipts have the results.
+    /// Blocks until every event has been acknowledged or has failed. Check the receipts for the individual results.
     pub fn flush(&self) -> Result<(), Error> {
         self.shared.wait(&self.shared.is_settled, |state| state.publishing.outstanding() > 0).map(|_| ())
     }
 
-    /// Number of events without a result.
+    /// Returns the number of events that have been neither acknowledged nor failed.
     pub fn outstanding(&self) -> usize {
         self.shared.lock().publishing.outstanding()
     }
@@ -191,19 +195,19 @@ impl Drop for Publisher {
     }
 }
 
-impl Shared {
+impl PublisherInner {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits while `condition` holds, or until it is closed.
+    /// Blocks while `condition` holds. Fails if the publisher is closed.
     fn wait(&self, signal: &Signal, condition: impl Fn(&State) -> bool) -> Result<MutexGuard<'_, State>, Error> {
         let state = signal.wait_while(self.lock(), |state| condition(state) && !state.is_closed);
         if state.is_closed { Err(Error::Closed) } else { Ok(state) }
     }
 
     fn run(&self) {
-        let mut attempts = Attempts::new(self.options.give_up_after, self.target.longest_delay());
+        let mut attempts = Attempts::new(self.options.give_up_after, self.target.backoff_max());
         while self.wait_for_work() {
             attempts.begin(Instant::now());
             match self.serve(&mut attempts) {
@@ -218,13 +222,13 @@ impl Shared {
         self.fail(&Error::Closed);
     }
 
-    /// False: it is closed.
+    /// Blocks until there are events to publish. Returns false if the publisher is closed.
     fn wait_for_work(&self) -> bool {
         let is_idle = |state: &State| !state.is_closed && state.publishing.outstanding() == 0;
         !self.has_work.wait_while(self.lock(), is_idle).is_closed
     }
 
-    /// One connection, until it breaks or the publisher is closed.
+    /// Opens a connection and runs it until it fails or the publisher is closed.
     fn serve(&self, attempts: &mut Attempts) -> Result<(), Failure> {
         let token = self.token.as_ref().map(Token::read).transpose().map_err(Failure::Broken)?;
         let stream = Arc::new(self.target.connect()?);
@@ -250,7 +254,7 @@ impl Shared {
         if served.is_err() {
             stream.discard_unsent();
         }
-        let served = served.map_err(|failure| failure.or_ended_by(state.publishing.ended_by()));
+        let served = served.map_err(|failure| failure.or_close_reason(state.publishing.close_reason()));
         state.publishing.connection_lost();
         state.stream = None;
         served
@@ -272,7 +276,7 @@ impl Shared {
             }
             state.publishing.take_output(&mut output);
             drop(state);
-            // The reading thread finds out that the connection broke, and why.
+            // If the write fails, the reader thread detects the broken connection and reports the cause.
             can_write = stream.write_all(&output).is_ok();
         }
     }
@@ -282,12 +286,12 @@ impl Shared {
         let mut state = self.lock();
         state.failure = Some(failure);
         self.has_work.wake(state);
-        // The writing thread may be blocked by an engine that does not read.
+        // Unblock the writer thread, which may be stuck if the engine has stopped reading.
         let _ = stream.shutdown(Shutdown::Both);
     }
 
     fn read_until_failure(&self, mut stream: &Connection) -> Failure {
-        let (mut buffer, mut heard) = (vec![0; READ_BYTES], Instant::now());
+        let (mut buffer, mut last_read_at) = (vec![0; READ_BYTES], Instant::now());
         loop {
             let count = match stream.read(&mut buffer) {
                 Ok(0) => return Failure::Broken("the engine closed the connection".into()),
@@ -295,19 +299,21 @@ impl Shared {
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
                     let mut state = self.lock();
-                    let Some(reason) = state.publishing.heartbeats().timed_out(heard.elapsed()) else { continue };
+                    let Some(reason) = state.publishing.heartbeats().timed_out(last_read_at.elapsed()) else {
+                        continue;
+                    };
                     state.is_unanswered = state.publishing.heartbeats().is_probing();
                     return Failure::Broken(reason);
                 }
                 Err(error) => return error.into(),
             };
-            heard = Instant::now();
+            last_read_at = Instant::now();
             let mut state = self.lock();
             let had_output = state.publishing.has_output();
             let received = state.publishing.receive(&buffer[..count]);
             let can_write = !had_output && state.publishing.has_output();
             let is_searching = state.publishing.is_searching();
-            self.were_settled(state);
+            self.wake_waiters(state);
             if can_write {
                 self.has_work.wake(self.lock());
             }
@@ -337,13 +343,13 @@ impl Shared {
     fn fail(&self, error: &Error) {
         let mut state = self.lock();
         state.publishing.fail_all(error);
-        self.were_settled(state);
+        self.wake_waiters(state);
     }
 
     /// Wakes threads that wait for events to be acknowledged or to fail.
-    fn were_settled(&self, state: MutexGuard<'_, State>) {
+    fn wake_waiters(&self, state: MutexGuard<'_, State>) {
         let is_settled = state.publishing.outstanding() == 0;
-        self.has_room.wake(state);
+        self.has_capacity.wake(state);
         if is_settled {
             self.is_settled.wake(self.lock());
         }

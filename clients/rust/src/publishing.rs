@@ -1,7 +1,8 @@
-//! The publishing half of the protocol, without sockets or a clock: unacknowledged events, and bytes to send.
+//! The publisher's state machine, which tracks unacknowledged events and pending output. It does no I/O and reads no
+//! clock.
 //!
-//! Invariants: a publication is settled once, by its acknowledgement or an error; until then each new connection sends it
-//! again, in the order of publishing, with the same bytes and so under the same id.
+//! Invariants: each publication is settled exactly once, by an acknowledgement or an error. Until then, every new
+//! connection resends it in publish order, with the same bytes and therefore the same id.
 
 use serde_json::{Map, Value};
 
@@ -12,7 +13,8 @@ use crate::ordinals::ByOrdinal;
 use crate::receipt::Settler;
 use crate::wire::{self, Decoder};
 
-/// Buffers of settled frames are used again up to this size. Their number is bounded by that of outstanding events.
+/// Maximum capacity of a frame buffer that is kept for reuse. The number of buffers is bounded by the number of
+/// outstanding events.
 const SPARE_BYTES_MAX: usize = 1024;
 
 #[derive(Debug)]
@@ -20,41 +22,41 @@ struct Publication {
     id: [u8; 16],
     frame: Vec<u8>,
     settler: Settler,
-    /// Position of its frame in the stream of this connection.
+    /// Byte position of the frame in the current connection's output.
     start: u64,
 }
 
 /// State of one connection.
 #[derive(Debug, Default)]
 struct Connection {
-    /// Frames that were put into the output so far. The next one has this ordinal.
+    /// Number of event frames queued so far, which is also the next frame's ordinal.
     frames: u64,
     output: Vec<u8>,
-    /// Bytes that were put into the output so far.
+    /// Number of bytes queued so far.
     position: u64,
     is_writing: bool,
-    /// By which the engine will know this client, once it has said that it asks for one.
+    /// The token to send if the engine requires authentication.
     token: Option<Secret>,
     has_authenticated: bool,
     is_greeted: bool,
     /// The engine's reason for closing the connection, if it gave one.
-    ended_by: Option<String>,
+    close_reason: Option<String>,
     decoder: Decoder,
     heartbeats: Heartbeats,
     /// Ordinal of the oldest unacknowledged event at the last heartbeat.
     oldest: Option<u64>,
 }
 
-/// State over all connections, which follow each other.
+/// Publisher state that persists across reconnects.
 #[derive(Debug, Default)]
 pub(crate) struct Publishing {
-    /// By the ordinals of their frames on the current connection. Events published while nothing is sent come last, with ordinals that no
-    /// frame has yet.
+    /// Unacknowledged events, keyed by frame ordinal on the current connection. Events published while sending is
+    /// paused come last, with ordinals that are not yet in use.
     waiting: ByOrdinal<Publication>,
     spare: Vec<Vec<u8>>,
     watch: Watch,
-    /// The client has left an unavailable node. It sends nothing until it finds one that is available, because each node would keep
-    /// another copy of the events.
+    /// Whether the client has left an unavailable node and is searching for an available one. No events are sent during
+    /// the search, because each node would keep its own copy of them.
     is_searching: bool,
     connection: Connection,
 }
@@ -68,31 +70,31 @@ impl Publishing {
         &self.connection.heartbeats
     }
 
-    /// Whether the connection is to be given up, because the node cannot serve the replicated stream.
+    /// Returns whether to abandon the connection because the node cannot serve the replicated stream.
     pub fn is_searching(&self) -> bool {
         self.is_searching && self.connection.heartbeats.received() > 0
     }
 
-    /// Published, and neither acknowledged nor failed.
+    /// Returns the number of events that have been neither acknowledged nor failed.
     pub fn outstanding(&self) -> usize {
         self.waiting.len()
     }
 
-    /// The engine has answered on this connection.
+    /// Returns whether the handshake has completed on this connection.
     pub fn is_greeted(&self) -> bool {
         self.connection.is_greeted
     }
 
-    pub fn ended_by(&self) -> Option<&str> {
-        self.connection.ended_by.as_deref()
+    pub fn close_reason(&self) -> Option<&str> {
+        self.connection.close_reason.as_deref()
     }
 
-    /// An empty buffer for the next event's frame.
+    /// Returns an empty buffer for the next event's frame.
     pub fn spare_buffer(&mut self) -> Vec<u8> {
         self.spare.pop().unwrap_or_default()
     }
 
-    /// Adds an event's frame. It is sent over the current connection, or else over the next one.
+    /// Queues an event's frame for the current connection, or for the next one if there is none.
     pub fn publish(&mut self, id: [u8; 16], frame: Vec<u8>, settler: Settler) {
         let mut publication = Publication { id, frame, settler, start: 0 };
         if self.connection.is_writing {
@@ -101,8 +103,10 @@ impl Publishing {
         self.waiting.push(publication);
     }
 
-    /// Starts a new connection. With a token, events wait until the engine has said whether it asks for one. With several addresses they
-    /// wait for its first heartbeat, so that none is left in the socket of a node that is paused.
+    /// Starts a new connection.
+    ///
+    /// With a token, events are held until the engine reports whether it requires authentication. With several
+    /// addresses, they are held until the first heartbeat, so that no event is stranded in the socket of a paused node.
     pub fn connection_made(&mut self, token: Option<Secret>) -> Result<(), Error> {
         let heartbeats = Heartbeats::new(self.watch);
         let waits = token.is_some() || heartbeats.is_probing();
@@ -115,9 +119,9 @@ impl Publishing {
         Ok(())
     }
 
-    /// All unacknowledged frames are sent again.
+    /// Starts sending events, beginning with all unacknowledged frames.
     fn begin_writing(&mut self) {
-        if self.connection.is_writing || self.connection.ended_by.is_some() {
+        if self.connection.is_writing || self.connection.close_reason.is_some() {
             return;
         }
         (self.connection.is_writing, self.is_searching) = (true, false);
@@ -130,7 +134,7 @@ impl Publishing {
     fn greeted(&mut self, payload: &[u8]) -> Result<(), Error> {
         let connection = &mut self.connection;
         if connection.is_greeted {
-            return Ok(()); // the response to the announcement
+            return Ok(()); // This is the response to the announcement.
         }
         let features = wire::texts(&wire::decode_json(payload)?, "features");
         let before = connection.output.len();
@@ -152,7 +156,7 @@ impl Publishing {
 
     fn heartbeat(&mut self, payload: &[u8]) -> Result<(), Error> {
         let connection = &mut self.connection;
-        // Events of topics that are not replicated are acknowledged without a leader.
+        // Topics that are not replicated are acked even without a leader, so check for progress.
         let oldest = self.waiting.iter().next().map(|(ordinal, _)| ordinal);
         if std::mem::replace(&mut connection.oldest, oldest) != oldest || oldest.is_none() {
             connection.heartbeats.note_progress();
@@ -174,13 +178,13 @@ impl Publishing {
         !self.connection.output.is_empty()
     }
 
-    /// Takes the bytes to send. The buffer is reused.
+    /// Moves the pending output into `buffer`, and keeps the old buffer for reuse.
     pub fn take_output(&mut self, buffer: &mut Vec<u8>) {
         buffer.clear();
         std::mem::swap(buffer, &mut self.connection.output);
     }
 
-    /// Handles received bytes. An error means that a new connection would fail, too.
+    /// Handles received bytes. Errors are final: a new connection would fail in the same way.
     pub fn receive(&mut self, data: &[u8]) -> Result<(), Error> {
         for frame in self.connection.decoder.feed(data)? {
             match frame.topic.as_str() {
@@ -189,13 +193,13 @@ impl Publishing {
                 wire::HEARTBEAT => self.heartbeat(&frame.payload)?,
                 wire::ERROR => self.refused(&wire::decode_json(&frame.payload)?)?,
                 _ if wire::is_notice(&frame) => {}
-                topic => return Err(Error::Protocol(format!("unexpected frame of topic {topic}"))),
+                topic => return Err(Error::Protocol(format!("unexpected frame with topic {topic}"))),
             }
         }
         Ok(())
     }
 
-    /// Fails all unacknowledged events, and gives up the connection.
+    /// Fails all unacknowledged events and resets the connection state.
     pub fn fail_all(&mut self, error: &Error) {
         for publication in self.waiting.take_all() {
             publication.settler.settle(Err(error.clone()));
@@ -207,7 +211,7 @@ impl Publishing {
         for (ordinal, answer) in wire::decode_acks(payload)? {
             let has_frame = ordinal < self.connection.frames;
             let Some(publication) = self.waiting.take_if(ordinal, |one| has_frame && one.id == answer.id) else {
-                let message = format!("acknowledgement for frame {ordinal}, which asked for none");
+                let message = format!("unexpected acknowledgement for frame {ordinal}, which did not request one");
                 return Err(Error::Protocol(message));
             };
             self.settle(publication, Ok(answer));
@@ -224,11 +228,12 @@ impl Publishing {
         }
     }
 
-    /// An error from the engine: it reads no further, acknowledges the events that it has accepted, and closes the connection.
+    /// Handles an error frame. After sending one, the engine stops reading, acks the events it has accepted, and closes
+    /// the connection.
     fn refused(&mut self, error: &Map<String, Value>) -> Result<(), Error> {
         let (code, message) = wire::code_and_message(error);
-        let was_known = self.connection.has_authenticated && self.connection.is_greeted;
-        match Failure::of_access(&code, &message, was_known) {
+        let was_authenticated = self.connection.has_authenticated && self.connection.is_greeted;
+        match Failure::of_access(&code, &message, was_authenticated) {
             Some(Failure::Final(error)) => return Err(error),
             Some(Failure::Broken(reason)) => {
                 self.end(reason);
@@ -240,7 +245,7 @@ impl Publishing {
         if !self.connection.is_greeted || !is_fatal {
             return Err(Error::Protocol(format!("the engine refused this client ({code}): {message}")));
         }
-        self.end(format!("the engine closes the connection ({code}): {message}"));
+        self.end(format!("the engine is closing the connection ({code}): {message}"));
         if code != "malformed" {
             return Ok(());
         }
@@ -254,7 +259,7 @@ impl Publishing {
     }
 
     fn end(&mut self, reason: String) {
-        self.connection.ended_by = Some(reason);
+        self.connection.close_reason = Some(reason);
         self.connection.is_writing = false;
         self.connection.output.clear();
     }
@@ -276,9 +281,9 @@ impl Connection {
 }
 
 impl Failure {
-    /// The failure, with the engine's own reason for closing the connection if it gave one.
-    pub fn or_ended_by(self, ended_by: Option<&str>) -> Self {
-        match (self, ended_by) {
+    /// Replaces a retryable failure's message with the engine's reason for closing the connection, if it gave one.
+    pub fn or_close_reason(self, close_reason: Option<&str>) -> Self {
+        match (self, close_reason) {
             (Self::Broken(_), Some(reason)) => Self::Broken(reason.to_owned()),
             (failure, _) => failure,
         }

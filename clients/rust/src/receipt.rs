@@ -1,9 +1,9 @@
-//! Receipts: the result of a published event, once it is known.
+//! Receipts, which hold the eventual result of a published event.
 //!
-//! A thread waits for one with [`Receipt::wait`], a task with `.await`. The receipts of [`BLOCK`] events in a row share their memory: each
-//! would otherwise cost an allocation, and a cache miss on both threads.
+//! A thread waits with [`Receipt::wait`], and an async task with `.await`. Each run of [`BLOCK`] consecutive receipts
+//! shares one allocation. Otherwise every receipt would cost an allocation and a cache miss on both threads.
 //!
-//! Invariant: a [`Settler`] settles its receipt once; one that is dropped instead says [`Error::Closed`].
+//! Invariant: a [`Settler`] settles its receipt exactly once. Dropping an unused settler yields [`Error::Closed`].
 
 use std::fmt;
 use std::pin::Pin;
@@ -17,7 +17,7 @@ use crate::types::Acknowledgement;
 
 type Outcome = Result<Acknowledgement, Error>;
 
-/// Receipts that share a [`Block`].
+/// Number of receipts that share a [`Block`].
 const BLOCK: usize = u64::BITS as usize;
 
 #[derive(Debug, Default)]
@@ -28,19 +28,19 @@ struct Block {
 
 #[derive(Debug)]
 struct Results {
-    /// For each receipt that is settled, its place in `distinct`.
-    places: [Option<u8>; BLOCK],
-    /// Outcomes without their ids. Mostly there is one.
+    /// Index into `distinct` of each settled receipt's outcome.
+    outcome_indexes: [Option<u8>; BLOCK],
+    /// The distinct outcomes, with their ids cleared. There is usually only one.
     distinct: Vec<Outcome>,
-    /// A bit for each receipt that a thread has waited for.
+    /// Bitmap of the receipts that a thread has waited on.
     awaited: u64,
-    /// Tasks that wait, each with the index of its receipt.
+    /// Wakers of waiting tasks, each with the index of its receipt.
     wakers: Vec<(usize, Waker)>,
 }
 
 impl Default for Results {
     fn default() -> Self {
-        Self { places: [None; BLOCK], distinct: Vec::new(), awaited: 0, wakers: Vec::new() }
+        Self { outcome_indexes: [None; BLOCK], distinct: Vec::new(), awaited: 0, wakers: Vec::new() }
     }
 }
 
@@ -52,11 +52,11 @@ impl Block {
     fn settle(&self, index: usize, outcome: Outcome) {
         let outcome = with_id(outcome, [0; 16]);
         let mut results = self.lock();
-        let place = results.distinct.iter().position(|known| *known == outcome).unwrap_or_else(|| {
+        let outcome_index = results.distinct.iter().position(|known| *known == outcome).unwrap_or_else(|| {
             results.distinct.push(outcome);
             results.distinct.len() - 1
         });
-        results.places[index] = Some(place as u8);
+        results.outcome_indexes[index] = Some(outcome_index as u8);
         if results.awaited >> index & 1 == 0 && results.wakers.is_empty() {
             return;
         }
@@ -70,7 +70,8 @@ fn with_id(outcome: Outcome, id: [u8; 16]) -> Outcome {
     outcome.map(|acknowledgement| Acknowledgement { id, ..acknowledgement })
 }
 
-/// Gets the result of one published event, also as a future. Drop it if you do not need the result.
+/// A handle to the result of one published event, which can also be awaited as a future. Drop it if you do not need the
+/// result.
 #[derive(Clone)]
 pub struct Receipt {
     id: [u8; 16],
@@ -79,7 +80,7 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// The event id.
+    /// Returns the event id.
     pub fn id(&self) -> [u8; 16] {
         self.id
     }
@@ -90,15 +91,15 @@ impl Receipt {
         self.outcome(&results).unwrap_or(Err(Error::Closed))
     }
 
-    /// Waits for at most `patience`. `None`: there is no result yet.
-    pub fn wait_for(&self, patience: Duration) -> Option<Outcome> {
-        if patience.is_zero() {
+    /// Waits for the acknowledgement for at most `timeout`. Returns `None` if the timeout expires.
+    pub fn wait_for(&self, timeout: Duration) -> Option<Outcome> {
+        if timeout.is_zero() {
             return self.outcome(&self.block.lock());
         }
-        self.outcome(&self.block.is_known.wait_while_for(self.awaited(), patience, |results| self.is_open(results)))
+        self.outcome(&self.block.is_known.wait_while_for(self.awaited(), timeout, |results| self.is_open(results)))
     }
 
-    /// The results, which now know that a thread waits for this one.
+    /// Locks the results and records that a thread is waiting on this receipt.
     fn awaited(&self) -> MutexGuard<'_, Results> {
         let mut results = self.block.lock();
         results.awaited |= 1 << self.index;
@@ -106,11 +107,11 @@ impl Receipt {
     }
 
     fn is_open(&self, results: &Results) -> bool {
-        results.places[self.index].is_none()
+        results.outcome_indexes[self.index].is_none()
     }
 
     fn outcome(&self, results: &Results) -> Option<Outcome> {
-        Some(with_id(results.distinct[usize::from(results.places[self.index]?)].clone(), self.id))
+        Some(with_id(results.distinct[usize::from(results.outcome_indexes[self.index]?)].clone(), self.id))
     }
 }
 
@@ -135,10 +136,10 @@ impl fmt::Debug for Receipt {
     }
 }
 
-/// The end that sets the result.
+/// The sending half of a [`Receipt`], which sets its result.
 #[derive(Debug)]
 pub(crate) struct Settler {
-    /// `None` once it has.
+    /// `None` once the result has been set.
     block: Option<Arc<Block>>,
     index: usize,
 }
@@ -161,7 +162,7 @@ impl Drop for Settler {
     }
 }
 
-/// Makes the receipts of one publisher.
+/// Allocates the receipts for one publisher.
 #[derive(Debug, Default)]
 pub(crate) struct Receipts {
     block: Arc<Block>,

@@ -1,4 +1,4 @@
-//! One connection of a subscription, for programs that have sockets of their own: bytes in, deliveries and bytes out.
+//! A single-connection subscription for callers that manage their own sockets.
 
 use std::sync::Arc;
 
@@ -8,16 +8,16 @@ use crate::subscribing::Subscribing;
 use crate::subscription::Subscription;
 use crate::types::Delivery;
 
-/// The protocol of a subscription without a socket, a thread or a clock. [`Subscriber`](crate::Subscriber) has all three; use a session to serve
-/// many subscriptions from one thread.
+/// The subscription protocol without any socket, thread or clock. Use it instead of [`Subscriber`](crate::Subscriber)
+/// to serve many subscriptions from one thread.
 ///
-/// Connect to the engine. Then send what [`take_output`](Self::take_output) returns, first and after each other call, and pass on what the engine
-/// sends. When the connection ends, so does the session.
+/// Connect to the engine and send the bytes from [`take_output`](Self::take_output), both initially and after every
+/// other call. Pass all received bytes to the session. A session cannot be reused after its connection closes.
 #[derive(Debug)]
 pub struct Session(Subscribing);
 
 impl Session {
-    /// With the token by which the engine knows the client, if it asks for one.
+    /// Creates a session. The token is sent if the engine requires authentication.
     pub fn new(subscription: Subscription, token: Option<&str>) -> Result<Self, Error> {
         let mut state = Subscribing::new(subscription)?;
         state.connection_made(token.map(|token| Secret(token.to_owned())))?;
@@ -29,11 +29,11 @@ impl Session {
         self.0.take_output()
     }
 
-    /// Handles received bytes. After an error the session is over.
+    /// Handles received bytes. The session cannot be used after an error.
     pub fn receive(&mut self, data: &[u8]) -> Result<(), Error> {
         self.0.receive(data).map_err(|failure| match failure {
             Failure::Final(error) => error,
-            // A subscriber would reconnect to find out whether a denial is final. A session cannot.
+            // A `Subscriber` would reconnect to check whether the denial is permanent, but a session cannot reconnect.
             Failure::Broken(reason) => self.0.take_denial().unwrap_or(Error::Socket(reason)),
         })
     }
@@ -47,22 +47,22 @@ impl Session {
         self.0.next_delivery()
     }
 
-    /// The stream of the event log that a durable or group subscription reads, if the engine names it.
+    /// Returns the stream that a durable or group subscription reads, if the engine reported it.
     pub fn stream(&self) -> Option<&str> {
         self.0.streams().0.as_deref()
     }
 
-    /// The identity of the engine's event log, if it keeps one.
+    /// Returns the identity of the engine's event log, if it has one.
     pub fn log(&self) -> Option<Arc<str>> {
         self.0.log()
     }
 
-    /// Marks events of a durable or group subscription as done, by their offsets.
+    /// Acks the events at these offsets on a durable or group subscription.
     pub fn done(&mut self, offsets: &[u64]) -> Result<(), Error> {
         self.0.done_at(offsets)
     }
 
-    /// Restarts `ack_wait_ms` for events that take longer.
+    /// Restarts the `ack_wait_ms` timer for events that need more time.
     pub fn working(&mut self, offsets: &[u64]) -> Result<(), Error> {
         self.0.working_at(offsets)
     }

@@ -1,10 +1,10 @@
-//! A condition that threads wait for, which costs no system call to signal while none waits.
+//! A condition variable that can be signaled without a system call when no thread is waiting.
 //!
-//! [`Condvar`] enters the kernel for each notification, also when no thread waits or all that do have been woken and not run yet. With one
-//! for each event that was most of what a publisher did.
+//! [`Condvar`] enters the kernel on every notification, even if no thread is waiting or all waiters have already been
+//! woken. At one notification per event, those calls would dominate the publisher's CPU time.
 //!
-//! Invariant: no waiting thread is missed. It says that it waits while it has the lock of the condition, and gives that back only when it
-//! can be woken; and only with that lock is the word taken back.
+//! Invariant: no wakeup is lost. A waiter sets `is_awaited` while holding the mutex, and releases the mutex only once
+//! it can be woken. The flag is also cleared only under the mutex.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, MutexGuard, PoisonError};
@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 #[derive(Debug, Default)]
 pub(crate) struct Signal {
     changed: Condvar,
-    /// A thread has begun to wait since the last wake. Used only with the condition's lock, hence `Relaxed`.
+    /// Whether a thread has started waiting since the last wakeup. Accessed only under the mutex, so `Relaxed` is
+    /// sufficient.
     is_awaited: AtomicBool,
 }
 
@@ -27,18 +28,18 @@ impl Signal {
         guard
     }
 
-    /// The same, for at most `patience`.
+    /// Waits while the condition holds, for at most `timeout`.
     pub fn wait_while_for<'l, T>(
         &self,
         mut guard: MutexGuard<'l, T>,
-        patience: Duration,
+        timeout: Duration,
         condition: impl Fn(&T) -> bool,
     ) -> MutexGuard<'l, T> {
-        if patience.is_zero() || !condition(&guard) {
+        if timeout.is_zero() || !condition(&guard) {
             return guard;
         }
         let began = Instant::now();
-        while let Some(left) = patience.checked_sub(began.elapsed())
+        while let Some(left) = timeout.checked_sub(began.elapsed())
             && condition(&guard)
         {
             self.is_awaited.store(true, Ordering::Relaxed);
@@ -47,7 +48,7 @@ impl Signal {
         guard
     }
 
-    /// Gives back the lock with which the condition was changed, and wakes all waiting threads. Returns whether there were any.
+    /// Releases the mutex guard and wakes all waiting threads. Returns whether any thread was waiting.
     pub fn wake<T>(&self, changed: MutexGuard<'_, T>) -> bool {
         let is_awaited = self.is_awaited.load(Ordering::Relaxed);
         self.is_awaited.store(false, Ordering::Relaxed);

@@ -1,7 +1,7 @@
-//! Subscribes over TCP.
+//! The TCP subscriber.
 //!
-//! Each subscription has its own connection. The thread that takes deliveries reads it, so nothing is read ahead, and the engine notices a
-//! slow subscriber. Other threads use a [`Handle`].
+//! Each subscription has its own connection, which is read by the thread that consumes the deliveries. There is no
+//! read-ahead, so a slow subscriber applies backpressure to the engine. Other threads use a [`Handle`].
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::Shutdown;
@@ -22,14 +22,16 @@ use crate::subscription::Subscription;
 use crate::tls::Tls;
 use crate::types::{Delivery, Event};
 
-/// How long an event that is done may wait for others, to be sent with them.
-const GATHER: Duration = Duration::from_millis(1);
-/// How long an engine that does not answer can hold up the end of a subscription.
-const FINISH: Duration = Duration::from_secs(1);
-/// Bytes of one read. The subscriber reports done events before each read, so a durable one is a sixth slower with 64 KiB.
+/// Maximum time that an ack is delayed so that it can be batched with others.
+const ACK_DELAY: Duration = Duration::from_millis(1);
+/// Maximum time to wait for an unresponsive engine when closing a subscription.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Read buffer size, in bytes. Acks are flushed before each read, so a 64 KiB buffer makes a durable subscriber one
+/// sixth slower.
 const READ_BYTES: usize = 256 << 10;
 
-/// A subscription, as an iterator over its deliveries. It continues after broken connections, and ends when it is closed or after an error.
+/// An iterator over the deliveries of a subscription. It reconnects automatically, and stops after an error or when it
+/// is closed.
 ///
 /// ```no_run
 /// use eventstream_client::{Delivery, Subscriber, Subscription};
@@ -48,12 +50,12 @@ pub struct Subscriber {
     target: Target,
     token: Option<Token>,
     handle: Handle,
-    /// Read by this thread only.
+    /// The current connection. Only the subscriber's own thread reads from it.
     stream: Option<Arc<Connection>>,
     attempts: Attempts,
     retry_at: Instant,
-    /// When the connection was made, or last had data.
-    heard_at: Instant,
+    /// When the connection was opened or last received data.
+    last_read_at: Instant,
     buffer: Vec<u8>,
 }
 
@@ -67,27 +69,28 @@ pub struct Handle {
 
 #[derive(Debug)]
 struct Inner {
-    shared: Mutex<Shared>,
-    /// Signals that it is closed, or that done events wait to be sent.
+    shared: Mutex<SubscriberState>,
+    /// Signaled when the subscription is closed or acks are waiting to be sent.
     has_changed: Signal,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct SubscriberState {
     state: Subscribing,
     stream: Option<Arc<Connection>>,
     is_closed: bool,
-    /// There is a thread that sends done events in time. It begins with the first event that waits for others.
+    /// Whether the thread that flushes acks is running. It starts when the first ack is delayed for batching.
     has_sender: bool,
 }
 
 impl Subscriber {
-    /// Subscribes, and returns when the engine has accepted. Gives up after 30 seconds without an engine, now or later.
+    /// Subscribes, and blocks until the engine accepts. The subscriber fails whenever the engine is unreachable for 30
+    /// seconds.
     pub fn new(address: &str, subscription: Subscription) -> Result<Self, Error> {
         Self::with_patience(address, subscription, Options::default().give_up_after)
     }
 
-    /// The same, but gives up after `give_up_after` without an engine, or never.
+    /// Like [`new`](Self::new), but fails when the engine is unreachable for `give_up_after`. `None` retries forever.
     pub fn with_patience(
         address: &str,
         subscription: Subscription,
@@ -96,7 +99,7 @@ impl Subscriber {
         Self::connect(&Endpoint::new(address), subscription, give_up_after)
     }
 
-    /// The same for an engine that clients show a token or a certificate.
+    /// Subscribes to an endpoint, which can include a token or a client certificate.
     pub fn connect(
         engine: &Endpoint,
         subscription: Subscription,
@@ -106,7 +109,7 @@ impl Subscriber {
         Self::to(target, token, subscription, give_up_after)
     }
 
-    /// The same for an engine whose TCP port takes TLS clients.
+    /// Subscribes over TLS.
     #[cfg(feature = "tls")]
     pub fn with_tls(
         address: &str,
@@ -124,15 +127,15 @@ impl Subscriber {
         give_up_after: Option<Duration>,
     ) -> Result<Self, Error> {
         let state = Subscribing::new(subscription)?.with_watch(target.watch());
-        let shared = Mutex::new(Shared { state, stream: None, is_closed: false, has_sender: false });
+        let shared = Mutex::new(SubscriberState { state, stream: None, is_closed: false, has_sender: false });
         let mut subscriber = Self {
-            attempts: Attempts::new(give_up_after, target.longest_delay()),
+            attempts: Attempts::new(give_up_after, target.backoff_max()),
             target,
             token,
             handle: Handle { inner: Arc::new(Inner { shared, has_changed: Signal::default() }), log: None },
             stream: None,
             retry_at: Instant::now(),
-            heard_at: Instant::now(),
+            last_read_at: Instant::now(),
             buffer: vec![0; READ_BYTES],
         };
         while !subscriber.handle.lock().state.is_granted() {
@@ -145,7 +148,7 @@ impl Subscriber {
         self.handle.clone()
     }
 
-    /// Marks events of a durable or group subscription as done, so that the engine does not deliver them again.
+    /// Acks events on a durable or group subscription, so that the engine does not redeliver them.
     pub fn done(&self, events: &[&Event]) -> Result<(), Error> {
         self.handle.done(events)
     }
@@ -155,34 +158,37 @@ impl Subscriber {
         self.handle.reject(event, reason)
     }
 
-    /// Restarts `ack_wait_ms` for events that take longer.
+    /// Restarts the `ack_wait_ms` timer for events that need more time.
     pub fn working(&self, events: &[&Event]) -> Result<(), Error> {
         self.handle.working(events)
     }
 
-    /// The stream of the event log that a durable or group subscription reads, if the engine names it.
+    /// Returns the stream that a durable or group subscription reads, if the engine reported it.
     pub fn stream(&self) -> Option<String> {
         self.handle.lock().state.streams().0.clone()
     }
 
-    /// Streams with topics of the filter that a durable or group subscription does not read.
+    /// Returns the streams that contain topics matching the filter, but are not read by this durable or group
+    /// subscription.
     pub fn left_out(&self) -> Vec<String> {
         self.handle.lock().state.streams().1.clone()
     }
 
-    /// The identity of the event log that the last delivery is from. Together with stream, epoch and offset it names one event among those
-    /// of all engines. `None`: the engine keeps no log, or is older.
+    /// Returns the identity of the event log that the last delivery came from.
+    ///
+    /// The log, stream, epoch and offset together identify an event across all engines. Returns `None` if the engine
+    /// has no log or is too old to report it.
     pub fn log(&self) -> Option<Arc<str>> {
         self.handle.lock().state.log()
     }
 
-    /// The next delivery. `None` if there is none within `patience`, or if the subscription is closed.
-    pub fn next_within(&mut self, patience: Duration) -> Result<Option<Delivery>, Error> {
-        self.wait_for_next(Some(patience))
+    /// Returns the next delivery, or `None` if `timeout` expires or the subscription is closed.
+    pub fn next_within(&mut self, timeout: Duration) -> Result<Option<Delivery>, Error> {
+        self.wait_for_next(Some(timeout))
     }
 
-    fn wait_for_next(&mut self, patience: Option<Duration>) -> Result<Option<Delivery>, Error> {
-        // Most deliveries are there already, and need no clock.
+    fn wait_for_next(&mut self, timeout: Option<Duration>) -> Result<Option<Delivery>, Error> {
+        // Read the clock lazily, because most deliveries are already buffered.
         let mut began = None;
         loop {
             {
@@ -194,8 +200,7 @@ impl Subscriber {
                     return Ok(Some(delivery));
                 }
             }
-            let left =
-                patience.map(|patience| patience.saturating_sub(began.get_or_insert_with(Instant::now).elapsed()));
+            let left = timeout.map(|timeout| timeout.saturating_sub(began.get_or_insert_with(Instant::now).elapsed()));
             if left.is_some_and(|left| left.is_zero()) {
                 return Ok(None);
             }
@@ -207,10 +212,10 @@ impl Subscriber {
     }
 
     /// Waits for data on the connection, or makes a new connection.
-    fn step(&mut self, patience: Option<Duration>) -> Result<(), Error> {
+    fn step(&mut self, timeout: Option<Duration>) -> Result<(), Error> {
         let stepped = match self.stream.clone() {
-            Some(stream) => self.receive(&stream, patience),
-            None => self.open(patience),
+            Some(stream) => self.receive(&stream, timeout),
+            None => self.open(timeout),
         };
         match stepped {
             Ok(()) => Ok(()),
@@ -219,21 +224,21 @@ impl Subscriber {
         }
     }
 
-    fn open(&mut self, patience: Option<Duration>) -> Result<(), Failure> {
+    fn open(&mut self, timeout: Option<Duration>) -> Result<(), Failure> {
         let now = Instant::now();
         self.attempts.begin(now);
         let wait = self.retry_at.saturating_duration_since(now);
         if !wait.is_zero() {
-            self.handle.sleep(patience.map_or(wait, |patience| patience.min(wait)));
+            self.handle.sleep(timeout.map_or(wait, |timeout| timeout.min(wait)));
             return Ok(());
         }
         let token = self.token.as_ref().map(Token::read).transpose().map_err(Failure::Broken)?;
         let stream = Arc::new(self.target.connect()?);
         if self.target.watch() == Watch::SeveralAddresses {
-            // A write that blocks holds the lock, and would keep the reading thread from failing over.
+            // A blocked write holds the lock, which would prevent the reader thread from failing over.
             stream.set_write_timeout(Some(FAILOVER_TIMEOUT))?;
         }
-        (self.stream, self.heard_at) = (Some(stream.clone()), Instant::now());
+        (self.stream, self.last_read_at) = (Some(stream.clone()), Instant::now());
         let mut shared = self.handle.lock();
         if shared.is_closed {
             return Ok(());
@@ -244,10 +249,10 @@ impl Subscriber {
         Ok(())
     }
 
-    fn receive(&mut self, mut stream: &Connection, patience: Option<Duration>) -> Result<(), Failure> {
-        // The engine may deliver more only when it knows what is done.
+    fn receive(&mut self, mut stream: &Connection, timeout: Option<Duration>) -> Result<(), Failure> {
+        // Flush acks first, because the engine may be waiting for them before it delivers more.
         self.handle.lock().send();
-        stream.set_read_timeout(Some(patience.map_or(CHECK_INTERVAL, |patience| patience.min(CHECK_INTERVAL))))?;
+        stream.set_read_timeout(Some(timeout.map_or(CHECK_INTERVAL, |timeout| timeout.min(CHECK_INTERVAL))))?;
         let count = match stream.read(&mut self.buffer) {
             Ok(0) => return Err(Failure::Broken("the engine closed the connection".into())),
             Ok(count) => count,
@@ -257,7 +262,7 @@ impl Subscriber {
             Err(error) if error.kind() == ErrorKind::Interrupted => return Ok(()),
             Err(error) => return Err(error.into()),
         };
-        self.heard_at = Instant::now();
+        self.last_read_at = Instant::now();
         let mut shared = self.handle.lock();
         shared.state.receive(&self.buffer[..count])?;
         shared.send();
@@ -270,7 +275,7 @@ impl Subscriber {
     fn check_silence(&mut self) -> Result<(), Failure> {
         let shared = self.handle.lock();
         let heartbeats = shared.state.heartbeats();
-        let Some(reason) = heartbeats.timed_out(self.heard_at.elapsed()) else { return Ok(()) };
+        let Some(reason) = heartbeats.timed_out(self.last_read_at.elapsed()) else { return Ok(()) };
         if heartbeats.is_probing() {
             self.attempts.postpone();
         }
@@ -307,19 +312,20 @@ impl Drop for Subscriber {
 }
 
 impl Handle {
-    /// Returns a handle for events from `log`, as [`Subscriber::log`] named it at their delivery. Its `done`, `reject` and `working` do
-    /// nothing while the subscription reads another log, where the same offsets belong to other events.
+    /// Returns a handle for events from `log`, the value of [`Subscriber::log`] when they were delivered.
     ///
-    /// Use it if you hold events while you take further deliveries: a reconnect can lead to a replaced data directory or another node.
+    /// The handle's `done`, `reject` and `working` methods do nothing while the subscription is reading a different
+    /// log, where the same offsets refer to different events. Use it if you hold on to events while receiving more,
+    /// because a reconnect can reach another node or a replaced data directory.
     pub fn for_log(&self, log: Arc<str>) -> Self {
         Self { inner: self.inner.clone(), log: Some(log) }
     }
 
-    /// Marks events of a durable or group subscription as done, so that the engine does not deliver them again.
+    /// Acks events on a durable or group subscription, so that the engine does not redeliver them.
     pub fn done(&self, events: &[&Event]) -> Result<(), Error> {
         let Some(mut shared) = self.lock_in_log() else { return Ok(()) };
         shared.state.done(events)?;
-        if shared.state.has_gathered_enough() || !self.has_sender(&mut shared) {
+        if shared.state.should_flush_acks() || !self.has_sender(&mut shared) {
             shared.send();
         } else {
             self.inner.has_changed.wake(shared);
@@ -335,7 +341,7 @@ impl Handle {
         Ok(())
     }
 
-    /// Restarts `ack_wait_ms` for events that take longer.
+    /// Restarts the `ack_wait_ms` timer for events that need more time.
     pub fn working(&self, events: &[&Event]) -> Result<(), Error> {
         let Some(mut shared) = self.lock_in_log() else { return Ok(()) };
         shared.state.working(events)?;
@@ -343,12 +349,13 @@ impl Handle {
         Ok(())
     }
 
-    /// Whether there is a connection over which the engine delivers. Without one the subscription waits for the engine.
+    /// Returns whether the subscription is active on a connection. Returns false while the subscriber is reconnecting.
     pub fn is_subscribed(&self) -> bool {
         self.lock().state.is_granted()
     }
 
-    /// Ends the subscription, also while another thread iterates over it. A durable one keeps its position.
+    /// Closes the subscription, even while another thread is iterating over it. A durable subscription keeps its
+    /// position.
     pub fn close(&self) {
         let mut shared = self.lock();
         shared.is_closed = true;
@@ -357,41 +364,41 @@ impl Handle {
         self.inner.has_changed.wake(shared);
         if let Some(stream) = stream {
             if is_kept_by_engine {
-                // An engine that does not hear of the last events that are done delivers them again.
+                // Flush the final acks, or the engine will redeliver those events.
                 let _ = finish(&stream, &last);
             }
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
 
-    /// Whether a thread sends done events in time; starts it if there is none.
-    fn has_sender(&self, shared: &mut Shared) -> bool {
+    /// Starts the thread that flushes acks, if necessary. Returns whether the thread is running.
+    fn has_sender(&self, shared: &mut SubscriberState) -> bool {
         if !shared.has_sender {
             let handle = self.clone();
             let sender = thread::Builder::new().name("eventstream-done".into());
-            shared.has_sender = sender.spawn(move || handle.send_in_time()).is_ok();
+            shared.has_sender = sender.spawn(move || handle.flush_acks_periodically()).is_ok();
         }
         shared.has_sender
     }
 
-    /// Sends done events that neither others nor the next read have taken along.
-    fn send_in_time(&self) {
+    /// Flushes acks that were not already sent with a full batch or before a read.
+    fn flush_acks_periodically(&self) {
         loop {
-            let is_idle = |shared: &Shared| !shared.is_closed && !shared.state.gathers();
+            let is_idle = |shared: &SubscriberState| !shared.is_closed && !shared.state.has_pending_acks();
             if self.inner.has_changed.wait_while(self.lock(), is_idle).is_closed {
                 return;
             }
-            thread::sleep(GATHER);
+            thread::sleep(ACK_DELAY);
             self.lock().send();
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Shared> {
+    fn lock(&self) -> MutexGuard<'_, SubscriberState> {
         self.inner.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns `None` if this handle is for another log than the subscription reads.
-    fn lock_in_log(&self) -> Option<MutexGuard<'_, Shared>> {
+    /// Locks the state, or returns `None` if the subscription is reading a different log than this handle is bound to.
+    fn lock_in_log(&self) -> Option<MutexGuard<'_, SubscriberState>> {
         Some(self.lock()).filter(|shared| self.log.as_ref().is_none_or(|log| shared.state.reads(log)))
     }
 
@@ -400,11 +407,11 @@ impl Handle {
     }
 }
 
-/// Sends the last bytes, and lets the engine end the connection. One that is closed with unread deliveries is reset, and the engine can lose
-/// what it has not read.
+/// Sends the final bytes and waits for the engine to close the connection. Closing a socket with unread data resets the
+/// connection, which could discard bytes that the engine has not read yet.
 fn finish(mut stream: &Connection, last: &[u8]) -> std::io::Result<()> {
-    let deadline = Instant::now() + FINISH;
-    stream.set_write_timeout(Some(FINISH))?;
+    let deadline = Instant::now() + CLOSE_TIMEOUT;
+    stream.set_write_timeout(Some(CLOSE_TIMEOUT))?;
     stream.write_all(last)?;
     stream.shutdown(Shutdown::Write)?;
     let mut unread = vec![0; READ_BYTES];
@@ -419,12 +426,12 @@ fn finish(mut stream: &Connection, last: &[u8]) -> std::io::Result<()> {
     Ok(())
 }
 
-impl Shared {
-    /// Sends under the lock. Requests and done records are few enough to fit into the socket's buffer.
+impl SubscriberState {
+    /// Sends pending output while holding the lock. Requests and acks are small enough to fit in the socket buffer.
     fn send(&mut self) {
         let output = self.state.take_output();
         if let Some(stream) = self.stream.as_ref().filter(|_| !output.is_empty()) {
-            // After any other error, the reading thread finds out why the connection broke.
+            // For errors other than a timeout, the reader thread detects the broken connection and reports the cause.
             let written = (&**stream).write_all(&output);
             if written.is_err_and(|error| matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)) {
                 let _ = stream.shutdown(Shutdown::Both);

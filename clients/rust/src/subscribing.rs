@@ -1,16 +1,17 @@
-//! The subscribing half of the protocol, without sockets or a clock: a subscription's position, and how it resumes.
+//! The subscriber's state machine, which tracks a subscription's position across reconnects. It does no I/O and reads
+//! no clock.
 //!
-//! After a broken connection a subscription resumes from
+//! After a reconnect, the resume point depends on the kind of subscription:
 //!
 //! ```text
-//! live             now, after the notice `Reconnected`; there is no position
-//! logged           the last event received from each stream, which `positions` knows; no event is delivered twice
-//! durable, group   the engine's position: events that are not done are redelivered. Those done here while the engine
-//!                  did not hear of it are not handed out again
+//! live             the current time, after a `Reconnected` notice; there is no position
+//! logged           after the last event received from each stream (see `positions`); no event is delivered twice
+//! durable, group   the position stored by the engine; unacknowledged events are redelivered, but the client
+//!                  filters out events whose acks were lost
 //! ```
 //!
-//! Invariant of a logged subscription: it delivers the events of each stream from its start on, each once and in order, except where a
-//! `Gap` or `Reconnected` comes between them.
+//! Invariant: a logged subscription delivers each stream's events exactly once and in order from its start position,
+//! except across a `Gap` or `Reconnected` notice.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,39 +23,39 @@ use crate::endpoint::Secret;
 use crate::error::{Error, Failure};
 use crate::heartbeat::{self, Heartbeats, UNAVAILABLE, Watch};
 use crate::positions::Positions;
-use crate::subscription::{Keeper, SUB, Start, Subscription};
+use crate::subscription::{PositionOwner, SUB, Start, Subscription};
 use crate::types::{Delivery, Event, Gap};
 use crate::wire::{self, Decoder, Frame};
 
-/// The engine's default.
+/// The engine's default for `max_in_flight`.
 const MAX_IN_FLIGHT: u32 = 1024;
-/// Done events that wait to be sent together at most.
-const GATHERED_MAX: usize = 1024;
+/// Maximum number of acks to batch before sending.
+const ACK_BATCH_MAX: usize = 1024;
 
 /// State of one connection.
 #[derive(Debug, Default)]
 struct Connection {
     decoder: Decoder,
     output: Vec<u8>,
-    /// Offsets of events that are done, to be sent.
+    /// Offsets of acks that are waiting to be sent.
     done: Vec<u64>,
-    /// Events that were delivered and are not done.
-    undone: usize,
-    /// By which the engine will know this client, once it has said that it asks for one.
+    /// Number of events that have been delivered but not acked.
+    unacked_count: usize,
+    /// The token to send if the engine requires authentication.
     token: Option<Secret>,
     has_authenticated: bool,
-    /// What is asked for depends on the engine's greeting.
-    asks_later: bool,
+    /// Whether the subscribe request is deferred until the engine's greeting arrives.
+    is_subscribe_deferred: bool,
     is_greeted: bool,
     is_granted: bool,
-    /// All topics of the subscription are replicated, so any node can serve it.
+    /// Whether all of the subscription's topics are replicated, so that any node can serve it.
     is_replicated: bool,
-    /// Bytes of the longest frame that the engine takes.
+    /// Maximum frame size that the engine accepts, in bytes.
     max_frame: usize,
-    /// The engine's features, as it lists them.
+    /// The features that the engine advertised.
     features: Vec<String>,
     heartbeats: Heartbeats,
-    /// The engine's reason for closing it, if that concerns the client's identity or permissions.
+    /// The authentication or permission error for which the engine closed the connection, if any.
     denial: Option<Error>,
 }
 
@@ -62,11 +63,11 @@ struct Connection {
 struct Rejected {
     name: Name,
     reason: String,
-    /// Sent over this connection: the event is delivered again only when its dead letter is replayed.
-    is_told: bool,
+    /// Whether the rejection was sent on this connection. If so, a redelivery can only be a replay of the dead letter.
+    is_sent: bool,
 }
 
-/// State over all connections, which follow each other.
+/// Subscriber state that persists across reconnects.
 #[derive(Debug)]
 pub(crate) struct Subscribing {
     request: Subscription,
@@ -74,13 +75,13 @@ pub(crate) struct Subscribing {
     watch: Watch,
     positions: Positions,
     done: DoneEvents,
-    /// Rejected events of which the engine may not have heard, with the reasons.
+    /// Recent rejections, kept in case the engine did not receive them.
     rejected: VecDeque<Rejected>,
-    /// The stream that a durable or group subscription reads, and further ones with topics of the filter.
+    /// The stream that a durable or group subscription reads, and the other streams that match its filter.
     streams: (Option<String>, Vec<String>),
     /// The identity of the engine's event log.
     log: Option<Arc<str>>,
-    /// The log of the last accepted subscription. `done` and `rejected` are positions in it.
+    /// The log of the last accepted subscription. The positions in `done` and `rejected` refer to this log.
     granted_log: Option<Arc<str>>,
     was_granted: bool,
     connection: Connection,
@@ -112,7 +113,7 @@ impl Subscribing {
         &self.connection.heartbeats
     }
 
-    /// The engine delivers on this connection.
+    /// Returns whether the engine has accepted the subscription on this connection.
     pub fn is_granted(&self) -> bool {
         self.connection.is_granted
     }
@@ -134,40 +135,42 @@ impl Subscribing {
         self.granted_log.as_deref() == Some(log)
     }
 
-    /// A new connection.
+    /// Resets the state for a new connection and queues the greeting.
     pub fn connection_made(&mut self, token: Option<Secret>) -> Result<(), Error> {
         self.positions.check_resumable()?;
         let heartbeats = Heartbeats::new(self.watch);
-        let asks_later = token.is_some() || self.takes_over() || self.request.is_logged() || heartbeats.is_probing();
-        self.connection = Connection { token, asks_later, heartbeats, ..Connection::default() };
+        let is_subscribe_deferred =
+            token.is_some() || self.takes_over() || self.request.is_logged() || heartbeats.is_probing();
+        self.connection = Connection { token, is_subscribe_deferred, heartbeats, ..Connection::default() };
         wire::encode_hello(&mut self.connection.output)?;
-        if asks_later { Ok(()) } else { self.subscribe() }
+        if is_subscribe_deferred { Ok(()) } else { self.subscribe() }
     }
 
-    /// On the first connection only: two clients would take the name from each other for ever.
+    /// Returns whether to request a takeover. Only the first connection does, or two clients could take the
+    /// subscription from each other forever.
     fn takes_over(&self) -> bool {
         self.request.takes_over && !self.was_granted
     }
 
-    fn knows(&self, feature: &str) -> bool {
+    fn supports(&self, feature: &str) -> bool {
         self.connection.features.iter().any(|known| known == feature)
     }
 
     fn subscribe(&mut self) -> Result<(), Error> {
         let mut payload = self.positions.payload(&self.request);
-        // An engine that does not know the key would end the connection.
-        if self.takes_over() && self.knows("take_over") {
+        // An engine that does not support this key would close the connection.
+        if self.takes_over() && self.supports("take_over") {
             payload["take_over"] = true.into();
         }
         wire::encode_subscribe(&mut self.connection.output, &payload)
     }
 
-    /// What the engine delivers again is not handed out from here.
+    /// Resets the connection state, and discards buffered deliveries that the engine will redeliver.
     pub fn connection_lost(&mut self) {
         if self.request.is_kept_by_engine() {
             self.deliveries.clear();
         }
-        self.rejected.iter_mut().for_each(|rejected| rejected.is_told = false);
+        self.rejected.iter_mut().for_each(|rejected| rejected.is_sent = false);
         self.connection = Connection::default();
     }
 
@@ -179,19 +182,21 @@ impl Subscribing {
         std::mem::take(output)
     }
 
-    /// Whether done events wait to be sent.
-    pub fn gathers(&self) -> bool {
+    /// Returns whether any acks are waiting to be sent.
+    pub fn has_pending_acks(&self) -> bool {
         !self.connection.done.is_empty()
     }
 
-    /// Whether they should wait no longer: the engine delivers more only for events that are done, so it has to hear of them while the
-    /// user has as many others.
-    pub fn has_gathered_enough(&self) -> bool {
-        let Connection { done, undone, .. } = &self.connection;
-        done.len() >= GATHERED_MAX.min(*undone)
+    /// Returns whether the pending acks should be sent now.
+    ///
+    /// The engine delivers more events only as it receives acks. To avoid a stall, acks are sent once there are as many
+    /// of them as unacknowledged events.
+    pub fn should_flush_acks(&self) -> bool {
+        let Connection { done, unacked_count, .. } = &self.connection;
+        done.len() >= ACK_BATCH_MAX.min(*unacked_count)
     }
 
-    /// Whether the engine has to hear what is done.
+    /// Returns whether the engine stores the position, and therefore needs acks.
     pub fn is_kept_by_engine(&self) -> bool {
         self.request.is_kept_by_engine()
     }
@@ -200,11 +205,11 @@ impl Subscribing {
         self.deliveries.pop_front()
     }
 
-    /// Marks events as done.
+    /// Acks events.
     pub fn done(&mut self, events: &[&Event]) -> Result<(), Error> {
-        let (offsets, under_way_max) = (self.offsets(events)?, self.under_way_max());
+        let (offsets, in_flight_max) = (self.offsets(events)?, self.in_flight_max());
         for (event, offset) in events.iter().zip(&offsets) {
-            self.done.add(event, *offset, under_way_max);
+            self.done.add(event, *offset, in_flight_max);
         }
         if self.connection.is_granted {
             self.connection.settle(&offsets);
@@ -212,8 +217,8 @@ impl Subscribing {
         Ok(())
     }
 
-    /// The engine has no more than this under way, so no older one can be unheard of.
-    fn under_way_max(&self) -> usize {
+    /// Returns the engine's in-flight limit, which also bounds the number of acks that it can have missed.
+    fn in_flight_max(&self) -> usize {
         self.request.max_in_flight.unwrap_or(MAX_IN_FLIGHT) as usize
     }
 
@@ -226,23 +231,23 @@ impl Subscribing {
         offsets.ok_or_else(|| Error::Usage("only logged events can be acknowledged".into()))
     }
 
-    /// Marks events of this connection as done by their offsets alone.
+    /// Acks events from the current connection by offset.
     pub fn done_at(&mut self, offsets: &[u64]) -> Result<(), Error> {
         self.offsets(&[])?;
         self.connection.settle(offsets);
         Ok(())
     }
 
-    /// Rejects an event of this connection by its offset alone.
+    /// Rejects an event from the current connection by offset.
     pub fn reject_at(&mut self, offset: u64, reason: &str) -> Result<(), Error> {
         self.offsets(&[])?;
         self.need("reject")?;
-        self.connection.undone = self.connection.undone.saturating_sub(1);
+        self.connection.unacked_count = self.connection.unacked_count.saturating_sub(1);
         wire::encode_reject(&mut self.connection.output, SUB, offset, reason)
     }
 
     fn need(&self, feature: &str) -> Result<(), Error> {
-        let is_missing = self.connection.is_granted && !self.knows(feature);
+        let is_missing = self.connection.is_granted && !self.supports(feature);
         if is_missing { Err(Error::Unsupported(feature.to_owned())) } else { Ok(()) }
     }
 
@@ -251,20 +256,20 @@ impl Subscribing {
         let offsets = self.offsets(&[event])?;
         self.need("reject")?;
         for offset in offsets {
-            let (name, is_told) = (self.done.name(event, offset), self.connection.is_granted);
-            self.rejected.push_back(Rejected { name, reason: reason.to_owned(), is_told });
-            if self.rejected.len() > self.under_way_max() {
+            let (name, is_sent) = (self.done.name(event, offset), self.connection.is_granted);
+            self.rejected.push_back(Rejected { name, reason: reason.to_owned(), is_sent });
+            if self.rejected.len() > self.in_flight_max() {
                 self.rejected.pop_front();
             }
             if self.connection.is_granted {
-                self.connection.undone = self.connection.undone.saturating_sub(1);
+                self.connection.unacked_count = self.connection.unacked_count.saturating_sub(1);
                 wire::encode_reject(&mut self.connection.output, SUB, offset, reason)?;
             }
         }
         Ok(())
     }
 
-    /// Asks for more time for events. Without a connection this does nothing, since they will be redelivered.
+    /// Requests more time for events. Does nothing while disconnected, because the events will be redelivered.
     pub fn working(&mut self, events: &[&Event]) -> Result<(), Error> {
         let offsets = self.offsets(events)?;
         self.working_at(&offsets)
@@ -285,10 +290,10 @@ impl Subscribing {
         while let Some(mut frame) = self.connection.decoder.next_frame()? {
             match (frame.place.take(), frame.topic.as_str()) {
                 (Some(place), _) => self.delivered(frame.into_event(place))?,
-                (None, wire::OK) => self.answered(&wire::decode_json(&frame.payload)?)?,
+                (None, wire::OK) => self.handle_ok(&wire::decode_json(&frame.payload)?)?,
                 (None, wire::ERROR) => self.refused(&wire::decode_json(&frame.payload)?)?,
                 (None, wire::HEARTBEAT) => self.heartbeat(&frame.payload)?,
-                (None, _) => self.noticed(&frame)?,
+                (None, _) => self.handle_notice(&frame)?,
             }
         }
         Ok(())
@@ -298,7 +303,8 @@ impl Subscribing {
         let Connection { heartbeats, is_granted, is_replicated, .. } = &mut self.connection;
         heartbeats.receive(payload)?;
         if *is_granted && heartbeats.received() > 1 {
-            // The engine has had time to redeliver what it did not know was rejected. Later it is a dead letter that was replayed.
+            // By now the engine has redelivered any event whose rejection was lost. A later delivery is a replayed dead
+            // letter.
             self.rejected.clear();
         }
         if *is_replicated && heartbeats.should_fail_over() { Err(Failure::Broken(UNAVAILABLE.into())) } else { Ok(()) }
@@ -315,7 +321,7 @@ impl Subscribing {
                 if let Some(reason) = self.rejection(&event, offset) {
                     return wire::encode_reject(&mut self.connection.output, SUB, offset, &reason);
                 }
-                self.connection.undone += 1;
+                self.connection.unacked_count += 1;
             }
             if self.request.is_logged() && !self.positions.advance(&mut event, offset) {
                 return Ok(());
@@ -325,23 +331,23 @@ impl Subscribing {
         Ok(())
     }
 
-    /// Why an event was rejected, if the engine has not heard of it.
+    /// Returns the rejection reason if the event was rejected and the rejection must be resent.
     fn rejection(&mut self, event: &Event, offset: u64) -> Option<String> {
-        if self.rejected.is_empty() || !self.knows("reject") {
+        if self.rejected.is_empty() || !self.supports("reject") {
             return None;
         }
         let name = self.done.name(event, offset);
-        let rejected = self.rejected.iter_mut().find(|rejected| rejected.name == name && !rejected.is_told)?;
-        rejected.is_told = true;
+        let rejected = self.rejected.iter_mut().find(|rejected| rejected.name == name && !rejected.is_sent)?;
+        rejected.is_sent = true;
         Some(rejected.reason.clone())
     }
 
     fn greeted(&mut self, payload: &Map<String, Value>) -> Result<(), Error> {
         self.connection.features = wire::texts(payload, "features");
         if let Some(Secret(token)) = self.connection.token.take()
-            && self.knows("auth")
+            && self.supports("auth")
         {
-            // The answer is a further greeting, of an engine that knows this client.
+            // The engine replies with a second greeting once the client is authenticated.
             self.connection.has_authenticated = true;
             return wire::encode_auth(&mut self.connection.output, &token);
         }
@@ -349,38 +355,39 @@ impl Subscribing {
         self.log = payload.get("log").and_then(Value::as_str).map(Arc::from);
         let max_frame = payload.get("max_frame").and_then(Value::as_u64).and_then(|bytes| usize::try_from(bytes).ok());
         self.connection.max_frame = max_frame.unwrap_or(wire::FRAME_BYTES_MAX);
-        let taken_over =
-            (matches!(self.request.keeper, Keeper::Durable(_)) && self.knows("announce")).then_some("taken_over");
+        let taken_over = (matches!(self.request.position_owner, PositionOwner::Durable(_))
+            && self.supports("announce"))
+        .then_some("taken_over");
         let heartbeat = self.connection.heartbeats.greeted(&self.connection.features).then_some(heartbeat::FEATURE);
         let notices: Vec<&str> = taken_over.into_iter().chain(heartbeat).collect();
         if !notices.is_empty() {
             wire::encode_announcement(&mut self.connection.output, &notices)?;
         }
         if self.request.is_logged() {
-            self.positions.connect(&self.request, self.log.clone(), self.knows("resume"))?;
+            self.positions.connect(&self.request, self.log.clone(), self.supports("resume"))?;
         }
-        if self.connection.asks_later { self.subscribe() } else { Ok(()) }
+        if self.connection.is_subscribe_deferred { self.subscribe() } else { Ok(()) }
     }
 
-    fn answered(&mut self, payload: &Map<String, Value>) -> Result<(), Error> {
+    fn handle_ok(&mut self, payload: &Map<String, Value>) -> Result<(), Error> {
         if !self.connection.is_greeted {
             return self.greeted(payload);
         }
         if payload.contains_key("version") {
-            return Ok(()); // of the announcement
+            return Ok(()); // This is the response to the announcement.
         }
         if self.connection.is_granted {
-            return Err(Error::Protocol("unexpected answer".into()));
+            return Err(Error::Protocol("unexpected response from the engine".into()));
         }
         if let Some(stream) = payload.get("stream").and_then(Value::as_str) {
             self.streams = (Some(stream.to_owned()), wire::texts(payload, "left_out"));
         }
         if let Some(log) = payload.get("log").and_then(Value::as_str) {
-            // Of a cluster, which each of its nodes names alike.
+            // For a replicated stream, every node reports the same log identity.
             self.log = Some(log.into());
         }
         if self.granted_log != self.log {
-            // In another log, the same positions belong to other events.
+            // The same positions refer to different events in another log.
             (self.granted_log, self.done) = (self.log.clone(), DoneEvents::default());
             self.rejected.clear();
         }
@@ -405,47 +412,47 @@ impl Subscribing {
             return Err(Error::Protocol(format!("the engine refused this client ({code}): {message}")).into());
         }
         if self.connection.is_granted {
-            let told = format!("the engine closes the connection ({code}): {message}");
+            let reason = format!("the engine is closing the connection ({code}): {message}");
             let is_fatal = error.get("fatal").and_then(Value::as_bool) == Some(true);
-            return Err(if is_fatal { Failure::Broken(told) } else { Error::Protocol(told).into() });
+            return Err(if is_fatal { Failure::Broken(reason) } else { Error::Protocol(reason).into() });
         }
         let first_valid = first_valid(error);
         if code == "truncated" && first_valid.is_some_and(|first_valid| self.positions.truncate(first_valid)) {
             return Ok(self.subscribe()?);
         }
-        // Older engines refuse a new name with `not_kept` while leadership changes.
+        // Older engines reject a new subscription name with `not_kept` during a leadership change.
         let is_unsaved = code == "not_kept" && message.contains("cluster's log") && !message.contains("more names");
         if code == "not_leader" || code == "busy" || is_unsaved {
-            // Another address may lead to the leader, or this node leads later.
+            // Retry: the next address may be the leader, or this node may become the leader.
             return Err(Failure::Broken(message));
         }
         if code == "durable_in_use" && self.was_granted {
-            // The connection that broke: the engine has not noticed yet.
-            return Err(Failure::Broken(format!("the engine still has the last connection: {message}")));
+            // The engine has not yet detected that the previous connection is dead.
+            return Err(Failure::Broken(format!("the engine has not yet closed the previous connection: {message}")));
         }
         Err(Error::SubscriptionRefused { code, message, first_valid }.into())
     }
 
-    fn noticed(&mut self, frame: &Frame) -> Result<(), Error> {
+    fn handle_notice(&mut self, frame: &Frame) -> Result<(), Error> {
         match frame.topic.as_str() {
             wire::TAKEN_OVER => {
-                let message = "another client has taken the name".to_owned();
+                let message = "another client has taken over the durable subscription".to_owned();
                 return Err(Error::SubscriptionRefused { code: "taken_over".to_owned(), message, first_valid: None });
             }
             wire::GAP | wire::DROPPED | wire::ACK => {}
-            _ if wire::is_notice(frame) => return Ok(()), // of a newer engine
+            _ if wire::is_notice(frame) => return Ok(()), // Ignore unknown notices from a newer engine.
             _ => {}
         }
         let payload = wire::decode_json(&frame.payload)?;
         let number = |key: &str| {
             let number = payload.get(key).and_then(Value::as_u64);
-            number.ok_or_else(|| Error::Protocol(format!("a frame of topic {} without {key:?}", frame.topic)))
+            number.ok_or_else(|| Error::Protocol(format!("received a {} frame without {key:?}", frame.topic)))
         };
         match frame.topic.as_str() {
             wire::GAP => {
                 let stream = payload.get("stream").and_then(Value::as_str).unwrap_or_default().to_owned();
-                let epoch =
-                    u32::try_from(number("epoch")?).map_err(|_| Error::Protocol("an epoch above 2^32".into()))?;
+                let epoch = u32::try_from(number("epoch")?)
+                    .map_err(|_| Error::Protocol("received an epoch above 2^32".into()))?;
                 let (start, end) = (number("from")?, number("to")?);
                 let gap = Gap { stream, epoch, start, end, count: number("count")? };
                 if self.request.is_logged() {
@@ -458,7 +465,7 @@ impl Subscribing {
                 self.deliveries.push_back(Delivery::Dropped(number("count")?));
                 Ok(())
             }
-            topic => Err(Error::Protocol(format!("unexpected frame of topic {topic}"))),
+            topic => Err(Error::Protocol(format!("unexpected frame with topic {topic}"))),
         }
     }
 }
@@ -466,7 +473,7 @@ impl Subscribing {
 impl Connection {
     fn settle(&mut self, offsets: &[u64]) {
         self.done.extend_from_slice(offsets);
-        self.undone = self.undone.saturating_sub(offsets.len());
+        self.unacked_count = self.unacked_count.saturating_sub(offsets.len());
     }
 }
 

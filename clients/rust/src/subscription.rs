@@ -1,63 +1,65 @@
-//! Options of a subscription.
+//! Subscription options.
 
 use serde_json::{Map, Value, json};
 
 use crate::error::Error;
 use crate::types::{Class, Position};
 
-/// Each subscription has a connection of its own, so that one that is not read does not delay others.
+/// The subscription id. It is constant because each subscription has its own connection, so that a slow one cannot
+/// delay others.
 pub(crate) const SUB: u32 = 1;
 const NAME_BYTES_MAX: usize = 64;
 
 /// Where a subscription starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// With events that end from now on.
+    /// Start with events that complete from now on.
     Live,
-    /// With the first record in the log.
+    /// Start at the first record in the log.
     Earliest,
-    /// With the last record in the log that matches.
+    /// Start at the last matching record in the log.
     Latest,
-    /// At this position, in its stream only.
+    /// Start at this position, and read only its stream.
     At(Position),
-    /// With the first record logged at this time or later, in nanoseconds since the UNIX epoch.
+    /// Start at the first record logged at or after this time, in nanoseconds since the UNIX epoch.
     Time(u64),
 }
 
-/// Options of a subscription. The engine chooses what is not set.
+/// Options for a subscription. The engine's defaults apply to options that are not set.
 #[derive(Clone, Debug)]
 pub struct Subscription {
     filter: String,
     pub(crate) start: Start,
     classes: Vec<Class>,
-    pub(crate) keeper: Keeper,
+    pub(crate) position_owner: PositionOwner,
     resume_stream: Option<String>,
-    /// Only this one is read.
+    /// The only stream to read, if set.
     stream: Option<String>,
     pub(crate) takes_over: bool,
     pub(crate) max_in_flight: Option<u32>,
-    /// Something was set that only groups have.
+    /// Whether an option was set that is valid only for consumer groups.
     is_for_group: bool,
-    /// Further keys of the request.
+    /// Additional keys for the subscribe request.
     more: Map<String, Value>,
 }
 
-/// Where the position is kept.
+/// Where the subscription's position is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Keeper {
+pub(crate) enum PositionOwner {
     Client,
     Durable(String),
     Group(String),
 }
 
 impl Subscription {
-    /// Subscribes to topics that match `filter`: `+` stands for one level, and `#` at the end for all that follow.
+    /// Subscribes to topics that match `filter`. `+` matches one level, and a trailing `#` matches all remaining
+    /// levels.
     pub fn new(filter: &str) -> Self {
         Self {
             filter: filter.to_owned(),
             start: Start::Live,
             classes: Vec::new(),
-            keeper: Keeper::Client,
+            position_owner: PositionOwner::Client,
             resume_stream: None,
             stream: None,
             takes_over: false,
@@ -75,53 +77,58 @@ impl Subscription {
         Self { classes: classes.to_vec(), ..self }
     }
 
-    /// Makes the subscription durable: the engine keeps its position under this name of 1 to 64 letters, digits, `_`, `.` and `-`.
+    /// Makes the subscription durable, so that the engine stores its position under `name`. The name must consist of 1
+    /// to 64 letters, digits, `_`, `.` or `-`.
     pub fn durable(self, name: &str) -> Self {
-        Self { keeper: Keeper::Durable(name.to_owned()), ..self }
+        Self { position_owner: PositionOwner::Durable(name.to_owned()), ..self }
     }
 
-    /// Joins a group: the engine keeps the position under this name, and its members share the events.
+    /// Joins a consumer group. The engine stores the position under `name`, and distributes events among the group's
+    /// members.
     pub fn group(self, name: &str) -> Self {
-        Self { keeper: Keeper::Group(name.to_owned()), ..self }
+        Self { position_owner: PositionOwner::Group(name.to_owned()), ..self }
     }
 
-    /// For a group: sends the events of a topic to one member, in order.
+    /// Delivers all events of a topic to the same group member, in order. Valid only for consumer groups.
     pub fn by_topic(self) -> Self {
         Self { is_for_group: true, ..self }.with("key", "topic".into())
     }
 
-    /// Sets the largest number of delivered events that are not done.
+    /// Sets the maximum number of events that may be delivered but not yet acked.
     pub fn max_in_flight(self, count: u32) -> Self {
         Self { max_in_flight: Some(count), ..self }.with("max_in_flight", count.into())
     }
 
-    /// For a group: sets the time after which an event that is not done is redelivered.
+    /// Sets the timeout after which an unacknowledged event is redelivered. Valid only for consumer groups.
     pub fn ack_wait_ms(self, milliseconds: u32) -> Self {
         Self { is_for_group: true, ..self }.with("ack_wait_ms", milliseconds.into())
     }
 
-    /// For a group: sets the number of deliveries after which an event goes to the dead letter queue.
+    /// Sets the number of delivery attempts after which an event goes to the dead letter queue. Valid only for consumer
+    /// groups.
     pub fn max_deliveries(self, count: u32) -> Self {
         Self { is_for_group: true, ..self }.with("max_deliveries", count.into())
     }
 
-    /// Makes the engine disconnect a live subscriber that does not read, instead of dropping events.
+    /// Makes the engine disconnect a live subscriber that falls behind, instead of dropping events.
     pub fn disconnect_when_slow(self) -> Self {
         self.with("slow", "disconnect".into())
     }
 
-    /// Names the stream with the subscription's topics, in which it resumes after a broken connection. Only engines without the feature
-    /// `resume` need this.
+    /// Sets the stream in which to resume after a reconnect. It must be the stream that stores the subscription's
+    /// topics. Needed only for engines without the `resume` feature.
     pub fn resume_stream(self, stream: &str) -> Self {
         Self { resume_stream: Some(stream.to_owned()), ..self }
     }
 
-    /// Subscribes only to events in this stream of `storage.streams`. A new durable name or group keeps it.
+    /// Restricts the subscription to one stream from `storage.streams`. A new durable subscription or group stays bound
+    /// to that stream.
     pub fn stream(self, stream: &str) -> Self {
         Self { stream: Some(stream.to_owned()), ..self }.with("stream", stream.into())
     }
 
-    /// Takes the durable name from another connection, which the engine closes. Applies only to this subscription's first connection.
+    /// Takes over the durable subscription from another connection, which the engine then closes. Applies only to the
+    /// first connection, not to reconnects.
     pub fn take_over(self) -> Self {
         Self { takes_over: true, ..self }
     }
@@ -132,43 +139,46 @@ impl Subscription {
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {
-        let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+        let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
         let is_name = |name: &str| {
-            (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_letter) && !name.starts_with('.')
+            (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_name_byte) && !name.starts_with('.')
         };
-        let complaint = match &self.keeper {
-            Keeper::Durable(name) | Keeper::Group(name) if !is_name(name) => {
+        let message = match &self.position_owner {
+            PositionOwner::Durable(name) | PositionOwner::Group(name) if !is_name(name) => {
                 format!(
-                    "{name:?} is no name: 1 to {NAME_BYTES_MAX} letters, digits, `_`, `.` and `-`, the first no dot"
+                    "invalid name {name:?}: use 1 to {NAME_BYTES_MAX} letters, digits, `_`, `.` or `-`, and do \
+                     not start with a dot"
                 )
             }
-            Keeper::Client | Keeper::Durable(_) if self.is_for_group => {
-                "by_topic, ack_wait_ms and max_deliveries are for groups: name the group".into()
+            PositionOwner::Client | PositionOwner::Durable(_) if self.is_for_group => {
+                "by_topic, ack_wait_ms and max_deliveries require a consumer group: set a group name".into()
             }
-            Keeper::Client if self.max_in_flight.is_some() => {
-                "max_in_flight bounds what is delivered and not done: name a durable subscription or a group".into()
+            PositionOwner::Client if self.max_in_flight.is_some() => {
+                "max_in_flight limits unacknowledged events, so it requires a durable subscription or a group".into()
             }
-            Keeper::Client | Keeper::Group(_) if self.takes_over => "take_over is for a durable name: name it".into(),
+            PositionOwner::Client | PositionOwner::Group(_) if self.takes_over => {
+                "take_over requires a durable subscription: set a durable name".into()
+            }
             _ => match (&self.start, &self.stream) {
                 (Start::At(at), Some(stream)) if at.stream != *stream => {
-                    format!("the start is a position of stream {:?}, not of {stream:?}", at.stream)
+                    format!("the start position is in stream {:?}, but the subscription reads {stream:?}", at.stream)
                 }
                 _ => return Ok(()),
             },
         };
-        Err(Error::Usage(complaint))
+        Err(Error::Usage(message))
     }
 
     pub(crate) fn is_kept_by_engine(&self) -> bool {
-        self.keeper != Keeper::Client
+        self.position_owner != PositionOwner::Client
     }
 
-    /// Whether this client keeps the position.
+    /// Returns whether the subscription reads the log and the client tracks its position.
     pub(crate) fn is_logged(&self) -> bool {
         (self.start != Start::Live || self.stream.is_some()) && !self.is_kept_by_engine()
     }
 
-    /// The stream in which a logged subscription resumes at an older engine, if the user has named one.
+    /// Returns the stream that the user specified, if any. A logged subscription resumes there on an older engine.
     pub(crate) fn logged_stream(&self) -> Option<&str> {
         match (&self.start, &self.stream) {
             (Start::At(position), _) => Some(&position.stream),
@@ -193,10 +203,10 @@ impl Subscription {
             let names: Vec<&str> = self.classes.iter().map(|class| class.as_str()).collect();
             payload.insert("classes".into(), names.into());
         }
-        match &self.keeper {
-            Keeper::Client => None,
-            Keeper::Durable(name) => payload.insert("durable".into(), name.clone().into()),
-            Keeper::Group(name) => payload.insert("group".into(), name.clone().into()),
+        match &self.position_owner {
+            PositionOwner::Client => None,
+            PositionOwner::Durable(name) => payload.insert("durable".into(), name.clone().into()),
+            PositionOwner::Group(name) => payload.insert("group".into(), name.clone().into()),
         };
         payload.into()
     }

@@ -1,4 +1,4 @@
-//! TLS on a connection to an engine, with the feature `tls`.
+//! TLS support for engine connections. Requires the `tls` feature.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Shutdown, TcpStream};
@@ -16,14 +16,14 @@ use crate::error::{Error, Failure};
 use crate::reconnect;
 use crate::wire::encode_hello;
 
-/// Encrypted at once: four of the largest records.
+/// Maximum number of bytes encrypted per write: four full TLS records.
 const WRITE_BYTES: usize = 64 << 10;
 const READ_BYTES: usize = 64 << 10;
-/// Interval between attempts to read while another thread does.
-const OTHER_READS: Duration = Duration::from_millis(10);
+/// Delay before retrying a read while another thread is reading.
+const READ_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Certificates by which a client and its engine recognize each other. Files in PEM form are read for each connection, so that renewed ones are
-/// used without a restart.
+/// TLS settings: the trusted CAs and an optional client certificate. The PEM files are read for each connection, so
+/// certificates can be renewed without a restart.
 ///
 /// ```no_run
 /// use eventstream_client::{Message, Options, Publisher, Tls};
@@ -41,35 +41,36 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Trusts the authorities that the system trusts, and shows no certificate.
+    /// Creates settings that trust the system's CAs and use no client certificate.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Trusts the authorities in this file, and no others.
+    /// Trusts only the CAs in this file.
     pub fn ca_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.ca_file = Some(path.into());
         self
     }
 
-    /// The client's certificate and its private key, for an engine that asks for one.
+    /// Sets the client certificate and its private key, for an engine that requires one.
     pub fn client_certificate(mut self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         self.client = Some((certificate.into(), key.into()));
         self
     }
 
-    /// The name or address in the engine's certificate, if it is not the one that the client connects to.
+    /// Sets the name or IP address expected in the engine's certificate, if it differs from the address being connected
+    /// to.
     pub fn server_name(mut self, name: impl Into<String>) -> Self {
         self.server_name = Some(name.into());
         self
     }
 
-    /// The same for a connection to something else than an engine.
+    /// Returns these settings as a rustls configuration, for connecting to servers other than an engine.
     pub fn client_config(&self) -> Result<ClientConfig, Error> {
         self.config().map_err(Error::Usage)
     }
 
-    /// Finds out before the first connection what is wrong with files and names.
+    /// Validates the server name and the certificate files, so that mistakes are reported before the first connection.
     pub(crate) fn check(&self, address: &str) -> Result<(), Error> {
         self.name(address).and_then(|_| self.config()).map(|_| ()).map_err(Error::Usage)
     }
@@ -104,36 +105,38 @@ impl Tls {
             let system = rustls_native_certs::load_native_certs();
             roots.add_parsable_certificates(system.certs);
             return match roots.is_empty() {
-                true => Err("this system has no trusted authorities: name the file with the engine's".to_owned()),
+                true => Err("no trusted CAs were found on this system: pass the file with the engine's CA certificate"
+                    .to_owned()),
                 false => Ok(roots),
             };
         };
         eventstream_tls::authorities(path).map_err(in_file(path))
     }
 
-    /// Says hello to an engine over a connection of its own. Returns whether it answers within `patience`: one that is paused does not.
-    pub fn greet(&self, address: &str, patience: Duration) -> Result<bool, Error> {
-        let told = |failure| match failure {
+    /// Opens a new connection and sends a greeting. Returns whether the engine replies within `timeout`. A paused
+    /// engine does not reply.
+    pub fn greet(&self, address: &str, timeout: Duration) -> Result<bool, Error> {
+        let to_error = |failure| match failure {
             Failure::Final(error) => error,
             Failure::Broken(reason) => Error::Socket(reason),
         };
-        let stream = self.connect(address, reconnect::CONNECT_TIMEOUT).map_err(told)?;
+        let stream = self.connect(address, reconnect::CONNECT_TIMEOUT).map_err(to_error)?;
         let mut hello = Vec::new();
         encode_hello(&mut hello)?;
-        let answered = stream.socket.set_read_timeout(Some(patience)).and_then(|()| {
+        let answered = stream.socket.set_read_timeout(Some(timeout)).and_then(|()| {
             stream.write(&hello)?;
             stream.read(&mut [0; 64])
         });
         match answered {
             Ok(count) => Ok(count > 0),
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => Ok(false),
-            Err(error) => Err(told(error.into())),
+            Err(error) => Err(to_error(error.into())),
         }
     }
 
     pub(crate) fn connect(&self, address: &str, timeout: Duration) -> Result<TlsStream, Failure> {
-        let told = |what: String| Failure::Broken(format!("{address}: {what}"));
-        let (name, config) = (self.name(address).map_err(told)?, self.config().map_err(told)?);
+        let to_error = |what: String| Failure::Broken(format!("{address}: {what}"));
+        let (name, config) = (self.name(address).map_err(to_error)?, self.config().map_err(to_error)?);
         let mut socket = reconnect::connect(address, timeout)?;
         socket.set_read_timeout(Some(timeout))?;
         socket.set_write_timeout(Some(timeout))?;
@@ -142,9 +145,9 @@ impl Tls {
         while session.is_handshaking() {
             session.complete_io(&mut socket).map_err(|error| match error.kind() {
                 ErrorKind::WouldBlock | ErrorKind::TimedOut => {
-                    told("no answer to the TLS handshake; does this port speak TLS?".to_owned())
+                    to_error("the TLS handshake timed out; does this port speak TLS?".to_owned())
                 }
-                ErrorKind::UnexpectedEof => told("the connection was closed during the TLS handshake".to_owned()),
+                ErrorKind::UnexpectedEof => to_error("the connection was closed during the TLS handshake".to_owned()),
                 _ => error.into(),
             })?;
         }
@@ -158,14 +161,15 @@ fn in_file(path: &Path) -> impl Fn(String) -> String {
     move |why| format!("{}: {why}", path.display())
 }
 
-/// An encrypted connection. One thread may read while another writes: neither holds the session while it waits for the socket.
+/// A TLS connection. One thread may read while another writes, because neither holds the session lock during socket
+/// I/O.
 #[derive(Debug)]
 pub(crate) struct TlsStream {
     socket: TcpStream,
     session: Mutex<ClientConnection>,
-    /// What was read and is not decrypted yet. Held by the thread that reads.
+    /// Received bytes that have not been decrypted yet. Locked by the reading thread.
     received: Mutex<Received>,
-    /// Encrypted bytes. Held by the thread that writes, until they are sent: records have an order.
+    /// Encrypted output. The writing thread holds this lock until the bytes are sent, to keep TLS records in order.
     records: Mutex<Vec<u8>>,
 }
 
@@ -190,8 +194,9 @@ impl TlsStream {
             Ok(received) => received,
             Err(TryLockError::Poisoned(received)) => received.into_inner(),
             Err(TryLockError::WouldBlock) => {
-                // Another thread reads, maybe without a time limit. This one has one.
-                thread::sleep(OTHER_READS);
+                // Another thread is reading, possibly without a timeout. Do not block on the lock, because this caller
+                // has a deadline.
+                thread::sleep(READ_RETRY_DELAY);
                 return Err(ErrorKind::WouldBlock.into());
             }
         };
@@ -200,7 +205,7 @@ impl TlsStream {
                 let mut session = lock(&self.session);
                 match session.reader().read(buffer) {
                     Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                    // Without a farewell: the frames say whether one is cut off.
+                    // A missing `close_notify` is harmless, because the framing reveals truncation.
                     Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(0),
                     read => return read,
                 }
@@ -241,7 +246,7 @@ impl TlsStream {
     }
 
     pub fn shutdown(&self, how: Shutdown) -> io::Result<()> {
-        // A connection that is closed at once needs no farewell, and must not wait for a socket that is full.
+        // An immediate close skips `close_notify`, because it must not block on a full socket.
         if how == Shutdown::Write {
             let mut records = match self.records.try_lock() {
                 Ok(records) => records,

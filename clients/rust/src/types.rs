@@ -1,4 +1,4 @@
-//! Types of events, notices and acknowledgements.
+//! Event, notice and acknowledgement types.
 
 use std::borrow::Cow;
 
@@ -10,18 +10,18 @@ pub struct Acknowledgement {
     pub id: [u8; 16],
     pub status: Status,
     pub reason: Option<Cow<'static, str>>,
-    /// Whether the engine had this id already. The status is then the outcome of the first copy.
+    /// Whether the engine had already seen this id. If so, the status is the outcome of the first copy.
     pub is_duplicate: bool,
 }
 
 impl Acknowledgement {
-    /// Whether the event was processed: durable, written or processed.
+    /// Returns whether the event succeeded, meaning that its status is `Durable`, `Written` or `Processed`.
     pub fn is_ok(&self) -> bool {
         self.status <= Status::Processed
     }
 }
 
-/// An event or a notice of a subscription.
+/// An event or a notice received by a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delivery {
     Event(Event),
@@ -29,35 +29,37 @@ pub enum Delivery {
     Gap(Gap),
     /// Number of live events that the engine dropped because they were not read in time.
     Dropped(u64),
-    /// The subscription resumed after a broken connection, and events may be missing here: because it is live, because it read a stream of
-    /// another node's own log, or because the engine had cut off the end of its log after a crash (`is_truncated`).
+    /// The subscription resumed after a reconnect, and events may have been missed. This happens if the subscription is
+    /// live, if it was reading another node's local log, or if the engine truncated its log after a crash
+    /// (`is_truncated`).
     Reconnected {
         is_truncated: bool,
     },
 }
 
-/// One event of a subscription.
+/// An event received by a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     pub topic: String,
     pub payload: Vec<u8>,
     pub id: Option<[u8; 16]>,
-    /// By the publisher's clock.
+    /// Time at which the event was sent, by the publisher's clock, in nanoseconds.
     pub sent_time_ns: Option<u64>,
     pub priority: Priority,
     pub class: Class,
-    /// Number of this delivery; 1 for the first.
+    /// Delivery attempt number, starting at 1.
     pub delivery_count: u8,
     pub node: u16,
     pub epoch: u32,
-    /// Offset in the log, together with the epoch. `None` if the event is not logged.
+    /// The event's offset within its epoch of the log. `None` if the event is not logged.
     pub offset: Option<u64>,
-    /// By the engine's clock, which it reads once for all that it finds: a little early for the last of them.
+    /// Time at which the engine received the event, in nanoseconds. The engine reads its clock once per batch, so the
+    /// value is slightly early for the last events in a batch.
     pub received_time_ns: u64,
     pub sub: u32,
 }
 
-/// Offsets from `start` up to, but not including, `end` are no longer in the log.
+/// A range of offsets, from `start` inclusive to `end` exclusive, that is no longer in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gap {
     pub stream: String,

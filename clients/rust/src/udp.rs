@@ -1,7 +1,7 @@
-//! Events over UDP: packed into datagrams, never acknowledged.
+//! The UDP publisher, which packs events into datagrams and receives no acks.
 //!
-//! Invariant: a datagram has whole frames in the order of publishing, and at most `datagram_bytes` unless a single frame is larger. The event ids
-//! contain a counter, so that a receiver can tell what was lost.
+//! Invariant: a datagram contains whole frames in publish order, and exceeds `datagram_bytes` only if a single frame
+//! does. Event ids contain a counter, so a receiver can detect loss.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
@@ -12,18 +12,18 @@ use std::time::{Duration, Instant};
 use crate::error::Error;
 use crate::message::{EventIds, Message};
 
-/// Payload of a 1500-byte Ethernet packet with IPv6 and UDP headers.
+/// UDP payload size of a 1500-byte IPv6 packet.
 const DATAGRAM_BYTES: usize = 1452;
 const DATAGRAM_BYTES_MAX: usize = 65_507;
-/// How long a host may take to say that no process listens on a port. The own one does so at once.
-const REFUSAL_PATIENCE: Duration = Duration::from_millis(50);
+/// How long to wait for a "port unreachable" reply. The local host replies immediately.
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Options of a [`UdpPublisher`]: when it sends a datagram.
+/// Options that control when a [`UdpPublisher`] sends a datagram.
 #[derive(Clone, Debug)]
 pub struct UdpOptions {
-    /// A datagram is sent before it would be larger than this.
+    /// Maximum datagram size, in bytes. A single larger frame is sent in its own datagram.
     pub datagram_bytes: usize,
-    /// A datagram is sent at the latest this time after its first frame.
+    /// Maximum time that a frame waits for the datagram to fill up.
     pub linger: Duration,
 }
 
@@ -33,7 +33,7 @@ impl Default for UdpOptions {
     }
 }
 
-/// Packs events into datagrams. May be shared by any number of threads.
+/// Publishes events over UDP, packing several into each datagram. It can be shared between threads.
 ///
 /// ```
 /// use std::net::UdpSocket;
@@ -47,20 +47,20 @@ impl Default for UdpOptions {
 /// }
 /// publisher.flush()?;
 /// let mut datagram = [0; 1500];
-/// // Four bytes of length, three of header, id, time, topic and payload, three times.
+/// // Three frames, each with a length, header, id, timestamp, topic and payload.
 /// assert_eq!(engine.recv(&mut datagram).unwrap(), 3 * (4 + 3 + 16 + 8 + 11 + 4));
 /// # Ok::<(), eventstream_client::Error>(())
 /// ```
 #[derive(Debug)]
 pub struct UdpPublisher {
-    shared: Arc<Shared>,
+    shared: Arc<UdpInner>,
     thread: Option<JoinHandle<()>>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    /// Where the engine may be, best first, each with a socket of its family. They are not connected: if no process listens, a connected one
-    /// reports that instead of sending the next datagram.
+struct UdpInner {
+    /// Candidate engine addresses in order of preference, each with a socket of the same family. The sockets are left
+    /// unconnected, because a connected socket reports "port unreachable" instead of sending the next datagram.
     addresses: Vec<(UdpSocket, SocketAddr)>,
     options: UdpOptions,
     packed: Mutex<Packed>,
@@ -73,20 +73,21 @@ struct Packed {
     frame: Vec<u8>,
     ids: EventIds,
     due: Option<Instant>,
-    /// Error of a datagram that the timer sent, reported to the next caller.
+    /// An error from a send by the timer thread, to be returned to the next caller.
     failure: Option<Error>,
-    /// Index of the address where the engine is, once that is known.
+    /// Index of the chosen address, once probing has selected one.
     found: Option<usize>,
     is_closed: bool,
 }
 
 impl UdpPublisher {
-    /// Makes a publisher to an address such as `127.0.0.1:8082`.
+    /// Creates a publisher for an address such as `127.0.0.1:8082`.
     pub fn new(address: &str) -> Result<Self, Error> {
         Self::with_options(address, UdpOptions::default())
     }
 
-    /// The same for several addresses: it publishes to the first one whose host does not answer the first datagram with "port unreachable".
+    /// Creates a publisher that uses the first of `addresses` that does not reply to the first datagram with "port
+    /// unreachable".
     pub fn to_first_of(addresses: &[&str]) -> Result<Self, Error> {
         Self::to(addresses, UdpOptions::default())
     }
@@ -97,17 +98,18 @@ impl UdpPublisher {
 
     fn to(addresses: &[&str], options: UdpOptions) -> Result<Self, Error> {
         if !(1..=DATAGRAM_BYTES_MAX).contains(&options.datagram_bytes) {
-            return Err(Error::Usage(format!("datagram_bytes is 1 to {DATAGRAM_BYTES_MAX}")));
+            return Err(Error::Usage(format!("datagram_bytes must be between 1 and {DATAGRAM_BYTES_MAX}")));
         }
         let resolve = |address: &&str| {
-            let told = |error: std::io::Error| Error::Socket(format!("{address}: {error}"));
-            let found = address.to_socket_addrs().map_err(told)?.next();
-            let found = found.ok_or_else(|| Error::Socket(format!("{address}: the name has no address")))?;
-            Ok((UdpSocket::bind(any_of(&found)).map_err(told)?, found))
+            let socket_error = |error: std::io::Error| Error::Socket(format!("{address}: {error}"));
+            let found = address.to_socket_addrs().map_err(socket_error)?.next();
+            let found = found
+                .ok_or_else(|| Error::Socket(format!("{address}: the host name did not resolve to any address")))?;
+            Ok((UdpSocket::bind(any_of(&found)).map_err(socket_error)?, found))
         };
         let addresses = addresses.iter().map(resolve).collect::<Result<Vec<_>, Error>>()?;
         if addresses.is_empty() {
-            return Err(Error::Usage("name an address".into()));
+            return Err(Error::Usage("at least one address is required".into()));
         }
         let packed = Packed {
             frames: Vec::with_capacity(options.datagram_bytes),
@@ -118,7 +120,7 @@ impl UdpPublisher {
             found: (addresses.len() == 1).then_some(0),
             is_closed: false,
         };
-        let shared = Arc::new(Shared { addresses, options, packed: Mutex::new(packed), changed: Condvar::new() });
+        let shared = Arc::new(UdpInner { addresses, options, packed: Mutex::new(packed), changed: Condvar::new() });
         let thread = thread::Builder::new().name("eventstream-udp".into());
         let started = thread.spawn({
             let shared = shared.clone();
@@ -126,7 +128,9 @@ impl UdpPublisher {
         });
         Ok(Self {
             shared,
-            thread: Some(started.map_err(|error| Error::Socket(format!("starting a thread: {error}")))?),
+            thread: Some(
+                started.map_err(|error| Error::Socket(format!("cannot start the publisher's thread: {error}")))?,
+            ),
         })
     }
 
@@ -139,7 +143,7 @@ impl UdpPublisher {
         message.encode(frame, ids, 0)?;
         let frame_bytes = frame.len();
         if frame_bytes > DATAGRAM_BYTES_MAX {
-            let message = format!("no datagram holds a frame of {frame_bytes} bytes: publish it over TCP");
+            let message = format!("a frame of {frame_bytes} bytes does not fit in a datagram: publish it over TCP");
             return Err(Error::Usage(message));
         }
         if packed.frames.len() + frame_bytes > self.shared.options.datagram_bytes {
@@ -166,12 +170,12 @@ fn any_of(address: &SocketAddr) -> &'static str {
     if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }
 }
 
-/// Sends a datagram, and says whether its host answers that no process listens there.
+/// Sends a datagram and returns whether the host replied with "port unreachable".
 fn refuses(datagram: &[u8], address: &SocketAddr) -> std::io::Result<bool> {
     let socket = UdpSocket::bind(any_of(address))?;
     socket.connect(address)?;
     socket.send(datagram)?;
-    socket.set_read_timeout(Some(REFUSAL_PATIENCE))?;
+    socket.set_read_timeout(Some(REFUSAL_TIMEOUT))?;
     Ok(socket.recv(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused))
 }
 
@@ -187,7 +191,7 @@ impl Drop for UdpPublisher {
     }
 }
 
-impl Shared {
+impl UdpInner {
     fn lock(&self) -> MutexGuard<'_, Packed> {
         self.packed.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -197,22 +201,22 @@ impl Shared {
         if packed.frames.is_empty() {
             return Ok(());
         }
-        let told = |address: &SocketAddr, error: std::io::Error| Error::Socket(format!("{address}: {error}"));
+        let socket_error = |address: &SocketAddr, error: std::io::Error| Error::Socket(format!("{address}: {error}"));
         let sent = match packed.found {
             Some(found) => {
                 let (socket, address) = &self.addresses[found];
-                socket.send_to(&packed.frames, address).map(|_| ()).map_err(|error| told(address, error))
+                socket.send_to(&packed.frames, address).map(|_| ()).map_err(|error| socket_error(address, error))
             }
             None => {
                 let mut sent = Ok(());
                 for (index, (_, address)) in self.addresses.iter().enumerate() {
-                    // Of the last one, whatever it answers.
+                    // If every address refuses, the last one is used.
                     packed.found = Some(index);
                     match refuses(&packed.frames, address) {
                         Ok(true) => {}
                         Ok(false) => break,
                         Err(error) => {
-                            sent = Err(told(address, error));
+                            sent = Err(socket_error(address, error));
                             break;
                         }
                     }

@@ -1,7 +1,7 @@
-//! Encodes and decodes frames. Only this module knows the layout of version 1 of the protocol.
+//! Frame encoding and decoding for version 1 of the protocol. No other module depends on the wire layout.
 //!
-//! Invariants: the engine's parser accepts what [`encode`] writes, and [`Decoder`] gives the same frames however a stream is cut into
-//! pieces.
+//! Invariants: the engine's parser accepts everything that [`encode`] writes, and [`Decoder`] yields the same frames
+//! however the input is split.
 
 use eventstream_protocol::control::{self, DONE};
 pub(crate) use eventstream_protocol::control::{ACK, DROPPED, ERROR, GAP, HEARTBEAT, OK, TAKEN_OVER};
@@ -17,31 +17,31 @@ const FLAG_RESERVED: u8 = FLAGS_RESERVED & !FLAG_DELIVERY;
 
 /// The largest frame that an engine can be configured for.
 pub const FRAME_BYTES_MAX: usize = eventstream_protocol::FRAME_BYTES_MAX as usize;
-/// A delivered frame has 28 bytes more than the published one.
+/// Maximum size of a received frame. A delivered frame is 28 bytes larger than the published one.
 const RECEIVED_BYTES_MAX: usize = FRAME_BYTES_MAX + 1024;
 const ACK_BYTES: usize = 1 + 1 + 8 + 16;
 
-/// Offsets in one frame at most: 32 KiB.
+/// Maximum number of offsets per `$esc/done` frame (32 KiB).
 const FRAME_OFFSETS: usize = 4096;
-/// Length of an `$esc/done` without offsets.
+/// Length of an `$esc/done` frame with no offsets.
 const DONE_BYTES: usize = HEADER_BYTES + DONE.len() + 4;
 
-/// Longest reason that the engine keeps.
+/// Maximum length of a rejection reason that the engine stores, in characters.
 const REASON_CHARS_MAX: usize = 200;
 
-/// What goes before topic and payload.
+/// The frame fields that precede the topic and payload.
 #[derive(Clone, Copy, Debug)]
 pub struct Header {
     pub priority: Priority,
     pub id: Option<[u8; 16]>,
     pub sent_time_ns: Option<u64>,
-    /// Further flags, such as [`FLAG_ACK`].
+    /// Additional flags, such as [`FLAG_ACK`].
     pub flags: u8,
 }
 
-/// What the engine adds to an event for a subscriber.
+/// Metadata that the engine adds to an event when delivering it to a subscriber.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct DeliveryInfo {
     sub: u32,
     class: Class,
     delivery_count: u8,
@@ -51,7 +51,7 @@ pub(crate) struct Place {
     received_time_ns: u64,
 }
 
-/// One frame as it was received.
+/// A decoded frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
     pub topic: String,
@@ -59,12 +59,12 @@ pub(crate) struct Frame {
     pub priority: Priority,
     pub id: Option<[u8; 16]>,
     pub sent_time_ns: Option<u64>,
-    pub place: Option<Place>,
+    pub place: Option<DeliveryInfo>,
 }
 
-/// Whether a topic may be published. Its length is limited further by the engine's configuration.
+/// Checks that a topic is valid for publishing. The engine's configuration may impose a lower length limit.
 pub fn check_topic(topic: &str) -> Result<(), Error> {
-    let complaint = if topic.is_empty() || topic.len() > usize::from(u16::MAX) {
+    let message = if topic.is_empty() || topic.len() > usize::from(u16::MAX) {
         format!("a topic must have 1 to 65535 bytes, not {}", topic.len())
     } else if topic.contains('\0') {
         "a topic must not contain a NUL".into()
@@ -75,10 +75,10 @@ pub fn check_topic(topic: &str) -> Result<(), Error> {
     } else {
         return Ok(());
     };
-    Err(Error::Usage(complaint))
+    Err(Error::Usage(message))
 }
 
-/// Appends one frame. The topic is one that [`check_topic`] takes.
+/// Appends one frame to `out`. The topic must have passed [`check_topic`].
 pub fn encode(out: &mut Vec<u8>, header: &Header, topic: &str, payload: &[u8]) -> Result<(), Error> {
     let optional = header.id.map_or(0, |id| id.len()) + header.sent_time_ns.map_or(0, |_| 8);
     let length = HEADER_BYTES + optional + topic.len() + payload.len();
@@ -90,7 +90,7 @@ pub fn encode(out: &mut Vec<u8>, header: &Header, topic: &str, payload: &[u8]) -
     Ok(())
 }
 
-/// Appends a frame of this length, which is allowed.
+/// Appends a frame whose length has already been validated.
 fn append(out: &mut Vec<u8>, header: &Header, topic: &str, payload: &[u8], length: usize) {
     let id_flag = header.id.map_or(0, |_| FLAG_ID);
     let time_flag = header.sent_time_ns.map_or(0, |_| FLAG_TIME);
@@ -114,35 +114,36 @@ fn encode_control(out: &mut Vec<u8>, topic: &str, payload: &[u8]) -> Result<(), 
     encode(out, &CONTROL, topic, payload)
 }
 
-/// The greeting that each connection starts with.
+/// Appends the greeting that starts every connection.
 pub(crate) fn encode_hello(out: &mut Vec<u8>) -> Result<(), Error> {
     let payload = json!({"version": VERSION, "client": "eventstream-rust"});
     encode_control(out, control::HELLO, payload.to_string().as_bytes())
 }
 
-/// A further greeting, for engines that list `announce` among their features: the notices that this client understands.
+/// Appends a second greeting that lists the notices this client understands. The engine must support the `announce`
+/// feature.
 pub(crate) fn encode_announcement(out: &mut Vec<u8>, notices: &[&str]) -> Result<(), Error> {
     let payload = json!({"version": VERSION, "client": "eventstream-rust", "features": notices});
     encode_control(out, control::HELLO, payload.to_string().as_bytes())
 }
 
-/// Shows the token to an engine that lists `auth` among its features.
+/// Appends an auth frame with the token. The engine must support the `auth` feature.
 pub(crate) fn encode_auth(out: &mut Vec<u8>, token: &str) -> Result<(), Error> {
     encode_control(out, control::AUTH, json!({"token": token}).to_string().as_bytes())
 }
 
-/// Whether a frame belongs to the protocol. A client skips unknown ones, because the engine may be newer.
+/// Returns whether a frame is a control frame. Clients ignore unknown control frames, because the engine may be newer.
 pub(crate) fn is_notice(frame: &Frame) -> bool {
     frame.place.is_none() && frame.topic.starts_with(control::PREFIX)
 }
 
-/// Rejects one record, which becomes a dead letter.
+/// Appends a frame that rejects one record, which becomes a dead letter.
 pub(crate) fn encode_reject(out: &mut Vec<u8>, sub: u32, offset: u64, reason: &str) -> Result<(), Error> {
     let reason: String = reason.chars().take(REASON_CHARS_MAX).collect();
     encode_control(out, control::REJECT, json!({"sub": sub, "offset": offset, "reason": reason}).to_string().as_bytes())
 }
 
-/// Asks for more time for one record.
+/// Appends a frame that requests more time for one record.
 pub(crate) fn encode_working(out: &mut Vec<u8>, sub: u32, offset: u64) -> Result<(), Error> {
     encode_control(out, control::WORKING, json!({"sub": sub, "offset": offset}).to_string().as_bytes())
 }
@@ -151,7 +152,7 @@ pub(crate) fn encode_subscribe(out: &mut Vec<u8>, payload: &Value) -> Result<(),
     encode_control(out, control::SUBSCRIBE, payload.to_string().as_bytes())
 }
 
-/// Marks records of a subscription as done, in as many frames as it takes for an engine that takes frames of `frame_bytes`.
+/// Appends acks for the given offsets, split into frames of at most `frame_bytes`.
 pub(crate) fn encode_done(out: &mut Vec<u8>, sub: u32, offsets: &[u64], frame_bytes: usize) {
     let most = (frame_bytes.saturating_sub(DONE_BYTES) / 8).clamp(1, FRAME_OFFSETS);
     for offsets in offsets.chunks(most) {
@@ -161,9 +162,11 @@ pub(crate) fn encode_done(out: &mut Vec<u8>, sub: u32, offsets: &[u64], frame_by
     }
 }
 
-/// Ordinal and content of each answer in an `$esc/ack` frame.
+/// Decodes an `$esc/ack` payload into pairs of frame ordinal and acknowledgement.
 pub(crate) fn decode_acks(payload: &[u8]) -> Result<Vec<(u64, Acknowledgement)>, Error> {
-    let wrong = || Error::Protocol(format!("an acknowledgement frame of {} bytes", payload.len()));
+    let wrong = || {
+        Error::Protocol(format!("received an acknowledgement frame with an invalid length of {} bytes", payload.len()))
+    };
     if payload.is_empty() || !payload.len().is_multiple_of(ACK_BYTES) {
         return Err(wrong());
     }
@@ -173,42 +176,42 @@ pub(crate) fn decode_acks(payload: &[u8]) -> Result<Vec<(u64, Acknowledgement)>,
         let ordinal = u64::from_be_bytes(fields.take().ok_or_else(wrong)?);
         let id = fields.take().ok_or_else(wrong)?;
         let status = Status::from_wire(head & !STATUS_DUPLICATE);
-        let status =
-            status.ok_or_else(|| Error::Protocol(format!("an acknowledgement with the unknown status {head:#x}")))?;
+        let status = status
+            .ok_or_else(|| Error::Protocol(format!("received an acknowledgement with the unknown status {head:#x}")))?;
         let is_duplicate = head & STATUS_DUPLICATE != 0;
         Ok((ordinal, Acknowledgement { id, status, reason: status.reason(reason), is_duplicate }))
     };
     payload.chunks_exact(ACK_BYTES).map(decode).collect()
 }
 
-/// A control frame's payload.
+/// Parses a control frame's JSON payload.
 pub(crate) fn decode_json(payload: &[u8]) -> Result<Map<String, Value>, Error> {
     serde_json::from_slice(payload)
-        .map_err(|error| Error::Protocol(format!("a control frame without an object: {error}")))
+        .map_err(|error| Error::Protocol(format!("received a control frame that is not a JSON object: {error}")))
 }
 
-/// The texts in a list of a control frame.
+/// Returns the strings in the array at `key` of a control frame's payload.
 pub(crate) fn texts(payload: &Map<String, Value>, key: &str) -> Vec<String> {
     let list = payload.get(key).and_then(Value::as_array);
     list.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// Code and message of an error.
+/// Returns the code and message of an error frame.
 pub(crate) fn code_and_message(error: &Map<String, Value>) -> (String, String) {
     let text = |key: &str| error.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
     (text("code"), text("message"))
 }
 
-/// Decodes a stream of bytes, in any pieces, into frames.
+/// An incremental frame decoder that accepts input in chunks of any size.
 #[derive(Debug, Default)]
 pub(crate) struct Decoder {
     carry: Vec<u8>,
-    /// Where the next frame begins in it.
+    /// Position of the next frame in `carry`.
     position: usize,
 }
 
 impl Decoder {
-    /// The frames that these bytes complete.
+    /// Appends `data` and returns all complete frames.
     pub fn feed(&mut self, data: &[u8]) -> Result<Vec<Frame>, Error> {
         self.append(data);
         std::iter::from_fn(|| self.next_frame().transpose()).collect()
@@ -219,7 +222,7 @@ impl Decoder {
         self.carry.extend_from_slice(data);
     }
 
-    /// The next frame, if all its bytes were appended.
+    /// Returns the next frame, or `None` if it is incomplete.
     #[inline]
     pub fn next_frame(&mut self) -> Result<Option<Frame>, Error> {
         let Some((length, rest)) = self.carry[self.position..].split_first_chunk::<LENGTH_BYTES>() else {
@@ -227,16 +230,16 @@ impl Decoder {
         };
         let length = u32::from_be_bytes(*length) as usize;
         if length <= HEADER_BYTES || length > RECEIVED_BYTES_MAX {
-            return Err(Error::Protocol(format!("a frame of {length} bytes")));
+            return Err(Error::Protocol(format!("received a frame with an invalid length of {length} bytes")));
         }
         let Some(body) = rest.get(..length) else { return Ok(None) };
-        let frame = parse(body).ok_or_else(|| Error::Protocol("a frame that cannot be read".into()))?;
+        let frame = parse(body).ok_or_else(|| Error::Protocol("received a malformed frame".into()))?;
         self.position += LENGTH_BYTES + length;
         Ok(Some(frame))
     }
 }
 
-/// The rest of a frame's body.
+/// A cursor over the unparsed part of a frame's body.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -268,7 +271,7 @@ fn parse(body: &[u8]) -> Option<Frame> {
     Some(Frame { topic, payload: fields.0.to_vec(), priority, id, sent_time_ns, place })
 }
 
-fn place(fields: &mut Fields<'_>) -> Option<Place> {
+fn place(fields: &mut Fields<'_>) -> Option<DeliveryInfo> {
     let sub = u32::from_be_bytes(fields.take()?);
     let [class, delivery_count] = fields.take()?;
     let class = *Class::ALL.get(usize::from(class))?;
@@ -276,12 +279,12 @@ fn place(fields: &mut Fields<'_>) -> Option<Place> {
     let epoch = u32::from_be_bytes(fields.take()?);
     let offset = Some(u64::from_be_bytes(fields.take()?)).filter(|offset| *offset != u64::MAX);
     let received_time_ns = u64::from_be_bytes(fields.take()?);
-    Some(Place { sub, class, delivery_count, node, epoch, offset, received_time_ns })
+    Some(DeliveryInfo { sub, class, delivery_count, node, epoch, offset, received_time_ns })
 }
 
 impl Frame {
-    /// Makes an event of a delivered frame.
-    pub fn into_event(self, place: Place) -> Event {
+    /// Converts a delivered frame into an event.
+    pub fn into_event(self, place: DeliveryInfo) -> Event {
         Event {
             topic: self.topic,
             payload: self.payload,

@@ -1,33 +1,35 @@
-//! Errors. Each message says what happened and what to do about it.
+//! Error types. Each message describes the failure and how to fix it.
 
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
 
 use std::fmt;
 
-/// An error of this crate. It can be cloned, because several callers may wait for the same failed connection.
+/// The error type of this crate. It implements `Clone` because several callers may be waiting on the same failed
+/// connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Error {
-    /// The caller passed a value that is not allowed.
+    /// The caller passed an invalid argument.
     Usage(String),
     /// The client was closed. Events without an acknowledgement may or may not have been processed.
     Closed,
-    /// There was no connection for `give_up_after`; with the reason for which the last attempt failed.
+    /// No connection could be made within `give_up_after`. Contains the error from the last attempt.
     Unreachable(String),
     /// The server does not speak this version of the protocol.
     Protocol(String),
     /// The engine is too old for the requested feature.
     Unsupported(String),
-    /// The engine does not know this client, or does not serve it.
+    /// The engine could not authenticate this client, or denied it access.
     AccessRefused { code: String, message: String },
     /// The engine refused this event's frame as malformed, and did not process it.
     PublishRefused { code: String, message: String },
-    /// The engine refused a subscription. `first_valid` is the first valid epoch and offset, if the position was the reason.
+    /// The engine refused a subscription. If the start position was invalid, `first_valid` holds the first valid epoch
+    /// and offset.
     SubscriptionRefused { code: String, message: String, first_valid: Option<(u32, u64)> },
-    /// The connection of a subscription to several streams broke, so that no single position says where to resume.
+    /// A subscription to several streams lost its connection, and cannot resume from a single position.
     CannotResume,
-    /// An error of a socket.
+    /// A socket or TLS error.
     Socket(String),
 }
 
@@ -36,25 +38,35 @@ impl fmt::Display for Error {
         match self {
             Self::Usage(what) => f.write_str(what),
             Self::Closed => f.write_str("the client is closed; unacknowledged events may have been processed"),
-            Self::Unreachable(why) => write!(f, "no engine within `give_up_after`: {why}. Is the engine running?"),
-            Self::Protocol(what) => write!(f, "{what}; check that the address is an engine's, and that client and engine have matching versions"),
+            Self::Unreachable(why) => {
+                write!(f, "could not reach the engine within `give_up_after`: {why}. Is the engine running?")
+            }
+            Self::Protocol(what) => write!(
+                f,
+                "{what}; check that the address belongs to an engine, and that the client and engine versions are \
+             compatible"
+            ),
             Self::Unsupported(feature) => {
-                write!(f, "this engine does not support `{feature}`; use a newer engine, or do not acknowledge the event")
+                write!(
+                    f,
+                    "this engine does not support `{feature}`; use a newer engine, or do not acknowledge the event"
+                )
             }
             Self::AccessRefused { code, message } => {
-                write!(f, "the engine refuses this client ({code}): {message}; {}", advice(code))
+                write!(f, "the engine refused this client ({code}): {message}; {}", advice(code))
             }
             Self::PublishRefused { code, message } => write!(
                 f,
-                "the engine refuses this event ({code}): {message}. Change the event, or the engine's `limits`; do not \
-                 send it again as it is"
+                "the engine refused this event ({code}): {message}. Change the event or the engine's `limits`; do \
+                 not resend it unchanged"
             ),
             Self::SubscriptionRefused { code, message, .. } => {
                 write!(f, "subscription refused ({code}): {message}; {}", advice(code))
             }
             Self::CannotResume => f.write_str(
-                "the subscription reads several streams, each with offsets of its own, and its connection broke: subscribe \
-                 with a durable name, whose positions the engine keeps, or once for each stream with a position",
+                "the connection was lost, and the subscription cannot resume because it reads several streams \
+                 with separate offsets: use a durable subscription, or subscribe to each stream separately with a \
+                 start position",
             ),
             Self::Socket(what) => f.write_str(what),
         }
@@ -64,7 +76,7 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 impl Error {
-    /// Returns the error for an engine's code, if that concerns the client's identity or permissions.
+    /// Converts an engine error code to an error if it is an authentication or permission failure.
     pub(crate) fn of_denial(code: &str, message: &str) -> Option<Self> {
         let (code, message) = (code.to_owned(), message.to_owned());
         match code.as_str() {
@@ -77,27 +89,33 @@ impl Error {
 
 fn advice(code: &str) -> &'static str {
     match code {
-        "auth_failed" => "check the token: `eventstream user add` at the engine makes a new one",
-        "auth_required" => "set a token, or the certificate of this client",
-        "bad_filter" => "correct the filter: whole levels `+`, and `#` at the end",
-        "bad_request" => "the engine does not know what this client asks: use versions that belong together",
-        "durable_in_use" => "another connection has this durable name: close it, or use a group to share the work",
-        "group_mismatch" => "the group has another filter or other classes: ask for the same, or use another name",
-        "no_log" => {
-            "the engine keeps no event log: set `storage.directory`, or subscribe live, without durable or group"
+        "auth_failed" => "check the token, or create a new one with `eventstream user add` on the engine's host",
+        "auth_required" => "set a token or a client certificate",
+        "bad_filter" => "correct the filter: `+` must be a whole topic level, and `#` must come last",
+        "bad_request" => "the engine does not understand the request: use compatible client and engine versions",
+        "durable_in_use" => {
+            "another connection is using this durable subscription: close it, or use a consumer group to share the \
+         work"
         }
-        "no_such_stream" => "ask for a stream that is in the engine's `storage.streams`, or `default`",
-        "not_allowed" => "ask for less, or for the right in the engine's file of users",
-        "realtime_not_logged" => "realtime events are live only: leave the class out, or subscribe live",
-        "taken_over" => "the client that took it goes on; to share the work, use a group",
+        "group_mismatch" => {
+            "the group already exists with a different filter or classes: use the same settings, or another group name"
+        }
+        "no_log" => {
+            "the engine has no event log: set `storage.directory`, or use a live subscription without durable or \
+             group"
+        }
+        "no_such_stream" => "use `default` or a stream listed in the engine's `storage.streams`",
+        "not_allowed" => "narrow the subscription, or have the permission added to the engine's users file",
+        "realtime_not_logged" => "realtime events are not logged: remove that class, or use a live subscription",
+        "taken_over" => "another client has taken over the subscription; use a consumer group to share the work",
         "too_many_subscriptions" => "close subscriptions that are not needed",
-        "truncated" => "the position is not in the log any more: go on from `first_valid`, or from the earliest",
-        "unsupported" => "this engine does not serve subscriptions: use a newer one",
+        "truncated" => "the position is no longer in the log: resume from `first_valid` or from the earliest event",
+        "unsupported" => "this engine does not support subscriptions: upgrade the engine",
         _ => "see the engine's log",
     }
 }
 
-/// Why a connection cannot be used any more.
+/// The reason that a connection is no longer usable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
     /// A new connection may work.
@@ -107,18 +125,19 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    /// What an error of the engine says about this client's identity, if it does. `was_known`: it knew the client on this connection.
-    pub fn of_access(code: &str, message: &str, was_known: bool) -> Option<Self> {
+    /// Converts an engine error to a failure if it is an authentication error. `was_authenticated` is whether the client had
+    /// already authenticated on this connection.
+    pub fn of_access(code: &str, message: &str, was_authenticated: bool) -> Option<Self> {
         match code {
-            // The token may have been replaced: a new connection finds out.
-            "auth_required" if was_known => {}
+            // The token may have been rotated, so retry on a new connection.
+            "auth_required" if was_authenticated => {}
             "auth_required" | "auth_failed" => {
                 return Some(Error::AccessRefused { code: code.to_owned(), message: message.to_owned() }.into());
             }
             "too_many_attempts" => {}
             _ => return None,
         }
-        Some(Self::Broken(format!("the engine refuses this client ({code}): {message}")))
+        Some(Self::Broken(format!("the engine refused this client ({code}): {message}")))
     }
 }
 

@@ -1,4 +1,4 @@
-//! When clients give up a connection, and where a subscription resumes on the next one.
+//! Tests for failover between nodes, and for where a subscription resumes afterwards.
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ fn sent_topics(state: &mut Publishing) -> Vec<String> {
 }
 
 #[test]
-fn silence_counts_only_where_heartbeats_were_negotiated() {
+fn idle_timeout_applies_only_if_heartbeats_were_negotiated() {
     let limit = |watch, received: &[Vec<u8>]| {
         let mut state = publisher(watch);
         state.receive(&received.concat()).unwrap();
@@ -49,7 +49,7 @@ fn silence_counts_only_where_heartbeats_were_negotiated() {
     let (offered, beating) = ([greeting_of("a")], [greeting_of("a"), heartbeat(false)]);
     let cases: [&[Vec<u8>]; 4] = [&[], &[greeting()], &offered, &beating];
     assert_eq!(cases.map(|received| limit(Watch::SeveralAddresses, received)), [Some(3), None, Some(3), Some(5)]);
-    // The announcement may wait behind events that the engine does not read.
+    // With one address there is no greeting deadline, because the announcement may be queued behind unread events.
     assert_eq!(cases.map(|received| limit(Watch::OneAddress, received)), [None, None, None, Some(30)]);
 }
 
@@ -73,7 +73,7 @@ fn a_publisher_leaves_an_unavailable_node_and_sends_again_only_to_an_available_o
     }
 }
 
-/// Connects again, and returns the request.
+/// Reconnects and returns the subscribe request.
 fn reconnect(state: &mut Subscribing, greeting: &[u8], response: &[u8]) -> Value {
     state.connection_lost();
     state.connection_made(None).unwrap();
@@ -82,7 +82,7 @@ fn reconnect(state: &mut Subscribing, greeting: &[u8], response: &[u8]) -> Value
     serde_json::from_slice(&frames.iter().find(|frame| frame.topic == "$esc/subscribe").unwrap().payload).unwrap()
 }
 
-/// An event of the stream with this index.
+/// Returns an event frame tagged with a stream index.
 fn tagged(stream: u8, offset: u64) -> Vec<u8> {
     let mut frame = delivered(offset);
     frame[4 + 3 + 24 + 7] = stream;

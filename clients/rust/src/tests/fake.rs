@@ -1,4 +1,4 @@
-//! An engine that says what a test tells it to, with the bytes of the protocol's description and not the client's.
+//! A scripted mock engine. It builds frames from the protocol specification, independently of the client's encoder.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// Only a test that fails waits for so long.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+/// A generous timeout that only a failing test reaches.
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 pub const NOT_LOGGED: u64 = u64::MAX;
 
 pub fn frame(head: u8, optional: &[u8], topic: &[u8], payload: &[u8]) -> Vec<u8> {
@@ -25,8 +25,8 @@ pub fn greeting() -> Vec<u8> {
     control("$esc/ok", &json!({"version": 1, "features": ["ack", "subscribe"]}))
 }
 
-/// Of an engine that has yet to know the client.
-pub fn greeting_of_strangers() -> Vec<u8> {
+/// Returns the greeting that an engine sends to an unauthenticated client.
+pub fn unauthenticated_greeting() -> Vec<u8> {
     control("$esc/ok", &json!({"version": 1, "features": ["auth"]}))
 }
 
@@ -38,7 +38,7 @@ pub fn refusal(code: &str) -> Vec<u8> {
     control("$esc/error", &json!({"code": code, "message": "why", "sub": 1, "fatal": false}))
 }
 
-/// Of (status, reason, ordinal, id) each.
+/// Builds an ack frame from `(status, reason, ordinal, id)` tuples.
 pub fn ack(answers: &[(u8, u8, u64, [u8; 16])]) -> Vec<u8> {
     let one = |(status, reason, ordinal, id): &(u8, u8, u64, [u8; 16])| {
         [&[*status, *reason][..], &ordinal.to_be_bytes(), id].concat()
@@ -46,7 +46,7 @@ pub fn ack(answers: &[(u8, u8, u64, [u8; 16])]) -> Vec<u8> {
     frame(4, b"", b"$esc/ack", &answers.iter().flat_map(one).collect::<Vec<u8>>())
 }
 
-/// An event of the transactional class with an id and a time.
+/// A transactional event with an id and a timestamp.
 #[derive(Clone, Copy)]
 pub struct Delivered {
     pub offset: u64,
@@ -85,7 +85,7 @@ impl Peer {
         self.0.write_all(bytes).unwrap();
     }
 
-    /// Topic and payload of the next frame; none when the client has ended the connection.
+    /// Returns the topic and payload of the next frame, or `None` if the client has closed the connection.
     pub fn read(&mut self) -> Option<(String, Vec<u8>)> {
         let mut length = [0; 4];
         self.0.read_exact(&mut length).ok()?;
@@ -97,8 +97,8 @@ impl Peer {
         Some((String::from_utf8(topic.to_vec()).unwrap(), payload.to_vec()))
     }
 
-    /// Greets, and returns what subscription is asked for.
-    pub fn asked(&mut self) -> Value {
+    /// Completes the greeting and returns the client's subscribe request.
+    pub fn read_subscribe(&mut self) -> Value {
         let (topic, hello) = self.read().unwrap();
         let hello: Value = serde_json::from_slice(&hello).unwrap();
         assert_eq!((topic.as_str(), &hello["version"]), ("$esc/hello", &json!(1)));
@@ -109,7 +109,7 @@ impl Peer {
     }
 
     pub fn grant(&mut self) -> Value {
-        let request = self.asked();
+        let request = self.read_subscribe();
         self.send(&grant());
         request
     }
@@ -127,7 +127,8 @@ impl Peer {
 
 pub type Script = Box<dyn FnOnce(&mut Peer) + Send>;
 
-/// Runs one script for each connection, in order; each ends its connection. Then it accepts no more.
+/// A mock engine that runs one script per connection, in order, and stops accepting after the last. Each connection
+/// closes when its script returns.
 pub struct FakeEngine {
     pub address: String,
     thread: JoinHandle<()>,
@@ -140,14 +141,14 @@ impl FakeEngine {
         let thread = std::thread::spawn(move || {
             for script in scripts {
                 let (stream, _) = listener.accept().unwrap();
-                stream.set_read_timeout(Some(PATIENCE)).unwrap();
+                stream.set_read_timeout(Some(TIMEOUT)).unwrap();
                 script(&mut Peer(stream));
             }
         });
         Self { address, thread }
     }
 
-    /// After all scripts.
+    /// Waits for all scripts to finish, and propagates their panics.
     pub fn end(self) {
         if let Err(failure) = self.thread.join() {
             std::panic::resume_unwind(failure);

@@ -2,16 +2,16 @@
 
 use serde_json::json;
 
-use super::fake::{FakeEngine, PATIENCE, Peer, all_delivered, control};
+use super::fake::{FakeEngine, Peer, TIMEOUT, all_delivered, control};
 use crate::{Delivery, Event, Subscriber, Subscription};
 
 fn deliver(peer: &mut Peer, log: &str) {
-    peer.asked();
+    peer.read_subscribe();
     peer.send(&[control("$esc/ok", &json!({"sub": 1, "log": log})), all_delivered(0..3)].concat());
 }
 
 fn three_events(subscriber: &mut Subscriber) -> [Event; 3] {
-    [0, 1, 2].map(|offset| match subscriber.next_within(PATIENCE).unwrap() {
+    [0, 1, 2].map(|offset| match subscriber.next_within(TIMEOUT).unwrap() {
         Some(Delivery::Event(event)) if event.offset == Some(offset) => event,
         other => panic!("expected offset {offset}: {other:?}"),
     })

@@ -1,5 +1,4 @@
-//! Both halves of the protocol against the bytes of its description, and their threads against an engine that does what a
-//! test says.
+//! Tests for the protocol state machines, and for the threaded clients against a mock engine.
 
 mod failover;
 mod fake;

@@ -1,4 +1,4 @@
-//! Items are found by their ordinals, in whatever order they are taken out.
+//! Tests that items can be removed by ordinal in any order.
 
 use crate::ordinals::ByOrdinal;
 
@@ -9,9 +9,9 @@ fn filled(count: u64) -> ByOrdinal<u64> {
 }
 
 #[test]
-fn each_is_taken_once_and_only_if_it_is_the_one() {
+fn items_are_removed_once_and_only_if_the_predicate_matches() {
     let mut items = filled(100);
-    // 37 and 100 have no common factor, so each comes once.
+    // 37 and 100 are coprime, so each ordinal is visited once.
     for taken in 0..100 {
         let ordinal = taken * 37 % 100;
         assert_eq!(items.take_if(ordinal, |item| *item != ordinal), None);
@@ -23,13 +23,13 @@ fn each_is_taken_once_and_only_if_it_is_the_one() {
 }
 
 #[test]
-fn those_that_stay_keep_their_places_and_take_no_more() {
+fn long_lived_items_do_not_grow_the_ring() {
     let mut items = filled(10);
     for ordinal in 10..100_000 {
         items.push(ordinal);
         assert_eq!(items.take_if(ordinal, |_| true), Some(ordinal));
     }
-    assert!(items.places() < 2000, "{} places for 10 items", items.places());
+    assert!(items.slot_count() < 2000, "{} slots for 10 items", items.slot_count());
     assert_eq!(items.take_if(3, |item| *item == 3), Some(3));
     items.push(100_000);
     let left = [0, 1, 2, 4, 5, 6, 7, 8, 9, 100_000];

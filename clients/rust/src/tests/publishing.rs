@@ -1,4 +1,4 @@
-//! What is unacknowledged goes out again under the same id, and everything is settled once.
+//! Tests that unacknowledged events are resent with the same id, and that each event is settled once.
 
 use std::time::Duration;
 
@@ -54,12 +54,12 @@ impl Core {
         output
     }
 
-    /// Greeted; returns what else was sent.
+    /// Completes the greeting, and returns the bytes sent after the hello frame.
     fn connect(&mut self) -> Vec<u8> {
         self.state.connection_made(None).unwrap();
         let output = self.output();
         self.state.receive(&fake::greeting()).unwrap();
-        output.strip_prefix(&hello()[..]).expect("a greeting first").to_vec()
+        output.strip_prefix(&hello()[..]).expect("the output should start with a hello frame").to_vec()
     }
 }
 
@@ -74,7 +74,7 @@ fn frames<'a>(published: impl IntoIterator<Item = &'a Published>) -> Vec<u8> {
 }
 
 #[test]
-fn ids_are_of_one_producer_and_count() {
+fn ids_share_a_producer_prefix_and_increment() {
     let mut core = Core::new();
     let (first, second) = (core.publish(b"").receipt.id(), core.publish(b"").receipt.id());
     assert_eq!((&first[..8], &first[8..], second[15]), (&second[..8], &[0; 8][..], 1));
@@ -82,7 +82,7 @@ fn ids_are_of_one_producer_and_count() {
 }
 
 #[test]
-fn each_is_sent_once_on_a_connection_and_settled_by_its_ordinal() {
+fn events_are_sent_once_per_connection_and_settled_by_ordinal() {
     let mut core = Core::new();
     let first = core.publish(b"1");
     assert_eq!(core.connect(), first.frame);
@@ -92,8 +92,8 @@ fn each_is_sent_once_on_a_connection_and_settled_by_its_ordinal() {
     core.state.receive(&ack(&[(3, 0, 1, second.receipt.id())])).unwrap();
     assert_eq!((first.outcome(), second.status()), (None, Some(Status::Processed)));
     core.state.receive(&ack(&[(0x81, 0, 0, first.receipt.id())])).unwrap();
-    let told = first.receipt.wait().unwrap();
-    assert_eq!((told.status, told.is_duplicate, core.state.outstanding()), (Status::Durable, true, 0));
+    let result = first.receipt.wait().unwrap();
+    assert_eq!((result.status, result.is_duplicate, core.state.outstanding()), (Status::Durable, true, 0));
 }
 
 #[test]
@@ -106,14 +106,14 @@ fn a_new_connection_gets_unacknowledged_events_in_order() {
     core.state.connection_lost();
     published.push(core.publish(b"while away"));
     assert_eq!(core.connect(), frames(&published));
-    // Ordinals are counted anew.
+    // Ordinals restart at 0 on a new connection.
     let answers: Vec<_> = (0..).zip(&published).map(|(ordinal, one)| (1, 0, ordinal, one.receipt.id())).collect();
     core.state.receive(&ack(&answers)).unwrap();
     assert!(published.iter().all(|one| one.status() == Some(Status::Durable)));
 }
 
 #[test]
-fn an_answer_to_nothing_is_an_error_and_loses_no_other() {
+fn an_unexpected_ack_is_an_error_and_keeps_earlier_acks() {
     for wrong in 0..3 {
         let mut core = Core::new();
         let (first, second) = (core.publish(b""), core.publish(b""));
@@ -127,7 +127,7 @@ fn an_answer_to_nothing_is_an_error_and_loses_no_other() {
 }
 
 #[test]
-fn failing_all_settles_each_and_so_does_the_end() {
+fn fail_all_and_drop_settle_every_receipt() {
     let mut core = Core::new();
     let (first, second) = (core.publish(b""), core.publish(b""));
     core.connect();
@@ -141,7 +141,7 @@ fn failing_all_settles_each_and_so_does_the_end() {
 }
 
 #[test]
-fn the_frame_that_is_malformed_fails_and_the_others_go_out_again() {
+fn a_malformed_frame_fails_and_the_others_are_resent() {
     for is_last_byte in [false, true] {
         let mut core = Core::new();
         let published: Vec<_> = (0..4).map(|number| core.publish(&vec![0; 10 * number])).collect();
@@ -151,7 +151,7 @@ fn the_frame_that_is_malformed_fails_and_the_others_go_out_again() {
         let error = json!({"code": "malformed", "message": "too long", "at_byte": at_byte, "fatal": true});
         core.state.receive(&fake::control("$esc/error", &error)).unwrap();
         assert!(matches!(published[2].outcome(), Some(Err(Error::PublishRefused { .. }))));
-        // What came before is still answered; what is published now waits for the next connection.
+        // Earlier events are still acked. New events wait for the next connection.
         core.state.receive(&ack(&[(3, 0, 0, published[0].receipt.id())])).unwrap();
         let later = core.publish(b"later");
         assert!(!core.state.has_output());
@@ -170,14 +170,14 @@ fn a_malformed_stream_without_a_culprit_is_an_error() {
 }
 
 #[test]
-fn other_ends_are_remembered_and_settle_nothing() {
+fn other_fatal_errors_are_recorded_and_settle_nothing() {
     let mut core = Core::new();
     let published = core.publish(b"");
     core.connect();
-    assert_eq!(core.state.ended_by(), None);
+    assert_eq!(core.state.close_reason(), None);
     let error = json!({"code": "acks_unread", "message": "read", "at_byte": 9, "fatal": true});
     core.state.receive(&fake::control("$esc/error", &error)).unwrap();
-    assert!(core.state.ended_by().unwrap().contains("acks_unread"));
+    assert!(core.state.close_reason().unwrap().contains("acks_unread"));
     assert_eq!(published.outcome(), None);
     core.state.connection_lost();
     assert_eq!(core.connect(), published.frame);
@@ -196,18 +196,18 @@ fn auth(token: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_token_goes_before_the_events_where_the_engine_asks_for_one() {
+fn the_token_is_sent_before_events_if_the_engine_requires_it() {
     for asks in [true, false] {
         let mut core = Core::new();
         let published = [core.publish(b"1"), core.publish(b"2")];
         core.state.connection_made(Some(Secret("t".into()))).unwrap();
-        assert_eq!(core.output(), hello(), "no event before the engine has answered");
-        core.state.receive(&if asks { fake::greeting_of_strangers() } else { fake::greeting() }).unwrap();
+        assert_eq!(core.output(), hello(), "no event should be sent before the engine replies");
+        core.state.receive(&if asks { fake::unauthenticated_greeting() } else { fake::greeting() }).unwrap();
         let wanted = [if asks { auth("t") } else { Vec::new() }, frames(&published)].concat();
         assert_eq!((core.output(), core.state.is_greeted()), (wanted, !asks));
         core.state.receive(&fake::greeting()).unwrap();
         assert!(core.state.is_greeted());
-        // The engine's positions count the token's frame.
+        // The engine's byte positions include the auth frame.
         let at_byte = hello().len() + if asks { auth("t").len() } else { 0 } + published[0].frame.len();
         let error = json!({"code": "malformed", "message": "?", "at_byte": at_byte, "fatal": true});
         core.state.receive(&fake::control("$esc/error", &error)).unwrap();
@@ -217,21 +217,21 @@ fn a_token_goes_before_the_events_where_the_engine_asks_for_one() {
 }
 
 #[test]
-fn a_client_that_the_engine_does_not_know_ends_and_one_that_it_knew_comes_back() {
+fn auth_errors_are_final_unless_the_client_was_authenticated() {
     let refusal = |code: &str| fake::control("$esc/error", &json!({"code": code, "message": "why", "fatal": false}));
     for code in ["auth_required", "auth_failed"] {
         let mut core = Core::new();
-        let told = core.state.connection_made(None).and_then(|()| core.state.receive(&refusal(code)));
-        assert_eq!(told, Err(Error::AccessRefused { code: code.into(), message: "why".into() }));
+        let result = core.state.connection_made(None).and_then(|()| core.state.receive(&refusal(code)));
+        assert_eq!(result, Err(Error::AccessRefused { code: code.into(), message: "why".into() }));
     }
-    for (code, was_known) in [("too_many_attempts", false), ("auth_required", true)] {
+    for (code, was_authenticated) in [("too_many_attempts", false), ("auth_required", true)] {
         let mut core = Core::new();
         core.state.connection_made(Some(Secret("t".into()))).unwrap();
-        core.state.receive(&fake::greeting_of_strangers()).unwrap();
-        if was_known {
+        core.state.receive(&fake::unauthenticated_greeting()).unwrap();
+        if was_authenticated {
             core.state.receive(&fake::greeting()).unwrap();
         }
         core.state.receive(&refusal(code)).unwrap();
-        assert!(core.state.ended_by().is_some_and(|reason| reason.contains(code)));
+        assert!(core.state.close_reason().is_some_and(|reason| reason.contains(code)));
     }
 }

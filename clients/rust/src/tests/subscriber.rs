@@ -1,24 +1,24 @@
-//! Subscriptions and publishers over real sockets, against an engine that does what the test says.
+//! Tests for subscribers and publishers over real sockets, against a mock engine.
 
 use std::sync::mpsc;
 use std::time::Duration;
 
 use serde_json::json;
 
-use super::fake::{self, FakeEngine, NOT_LOGGED, PATIENCE, Peer, Script, all_delivered, delivered};
+use super::fake::{self, FakeEngine, NOT_LOGGED, Peer, Script, TIMEOUT, all_delivered, delivered};
 use crate::{Delivery, Error, Event, Message, Options, Publisher, Start, Subscriber, Subscription};
 
 fn script(work: impl FnOnce(&mut Peer) + Send + 'static) -> Script {
     Box::new(work)
 }
 
-/// Where nobody listens.
-fn nobody() -> String {
+/// Returns an address with no listener.
+fn unused_address() -> String {
     FakeEngine::start(Vec::new()).address
 }
 
 fn take(subscriber: &mut Subscriber, count: usize) -> Vec<Delivery> {
-    (0..count).map(|_| subscriber.next_within(PATIENCE).unwrap().expect("a delivery in time")).collect()
+    (0..count).map(|_| subscriber.next_within(TIMEOUT).unwrap().expect("timed out waiting for a delivery")).collect()
 }
 
 fn events(deliveries: &[Delivery]) -> Vec<&Event> {
@@ -33,7 +33,7 @@ fn offsets(deliveries: &[Delivery]) -> Vec<Option<u64>> {
 }
 
 #[test]
-fn a_logged_one_goes_on_where_it_was() {
+fn a_logged_subscription_resumes_at_its_position() {
     let first = script(|peer| {
         assert_eq!(peer.grant()["start"], "earliest");
         peer.send(&all_delivered([0, 1]));
@@ -53,7 +53,7 @@ fn a_logged_one_goes_on_where_it_was() {
 }
 
 #[test]
-fn a_live_one_says_that_it_was_away() {
+fn a_live_subscription_reports_a_reconnect() {
     let once = || {
         script(|peer| {
             peer.grant();
@@ -89,7 +89,7 @@ fn done_reaches_the_engine_while_no_thread_reads() {
 }
 
 #[test]
-fn events_that_are_done_one_by_one_are_reported_together() {
+fn individual_acks_are_batched() {
     const COUNT: u64 = 1000;
     let (sender, frames) = mpsc::channel();
     let engine = FakeEngine::start(vec![script(move |peer| {
@@ -115,7 +115,7 @@ fn events_that_are_done_one_by_one_are_reported_together() {
 }
 
 #[test]
-fn an_event_that_is_done_waits_for_no_other() {
+fn a_single_ack_is_flushed_without_further_calls() {
     let once = |ends: fn(&mut Peer)| {
         script(move |peer| {
             peer.grant();
@@ -128,7 +128,7 @@ fn an_event_that_is_done_waits_for_no_other() {
     let subscribe = || Subscriber::new(&engine.address, Subscription::new("a/#").durable("d")).unwrap();
     let mut subscriber = subscribe();
     let three = take(&mut subscriber, 3);
-    // No more calls: it is sent all the same, which the engine waits for.
+    // The engine waits for this ack, which must be flushed without any further calls.
     subscriber.done(&events(&three[..1])).unwrap();
     let mut other = subscribe();
     let three = take(&mut other, 3);
@@ -139,7 +139,7 @@ fn an_event_that_is_done_waits_for_no_other() {
 }
 
 #[test]
-fn closing_it_ends_an_iteration_in_another_thread() {
+fn close_stops_an_iterator_in_another_thread() {
     let engine = FakeEngine::start(vec![script(|peer| {
         peer.grant();
         peer.send(&delivered(0));
@@ -150,7 +150,7 @@ fn closing_it_ends_an_iteration_in_another_thread() {
     let (sender, taken) = mpsc::channel();
     let reading =
         std::thread::spawn(move || subscriber.map(Result::unwrap).for_each(|delivery| sender.send(delivery).unwrap()));
-    let first = taken.recv_timeout(PATIENCE).unwrap();
+    let first = taken.recv_timeout(TIMEOUT).unwrap();
     handle.close();
     reading.join().unwrap();
     assert_eq!((offsets(&[first]), taken.try_iter().count()), (vec![Some(0)], 0));
@@ -158,9 +158,9 @@ fn closing_it_ends_an_iteration_in_another_thread() {
 }
 
 #[test]
-fn refusals_and_strangers_are_errors_at_once() {
+fn refusals_and_foreign_servers_fail_immediately() {
     let refuse = script(|peer| {
-        peer.asked();
+        peer.read_subscribe();
         peer.send(&fake::refusal("no_log"));
         peer.wait_for_end();
     });
@@ -172,27 +172,27 @@ fn refusals_and_strangers_are_errors_at_once() {
 }
 
 #[test]
-fn without_an_engine_they_give_up() {
-    let patience = Some(Duration::from_millis(200));
-    let refused = Subscriber::with_patience(&nobody(), Subscription::new("a"), patience).unwrap_err();
+fn clients_give_up_when_the_engine_is_unreachable() {
+    let timeout = Some(Duration::from_millis(200));
+    let refused = Subscriber::with_patience(&unused_address(), Subscription::new("a"), timeout).unwrap_err();
     assert!(matches!(refused, Error::Unreachable(_)), "{refused:?}");
-    let options = Options { give_up_after: patience, ..Options::default() };
-    let publisher = Publisher::with_options(&nobody(), options).unwrap();
+    let options = Options { give_up_after: timeout, ..Options::default() };
+    let publisher = Publisher::with_options(&unused_address(), options).unwrap();
     for _ in 0..2 {
-        let told = publisher.publish(Message::new("t", "x")).unwrap().wait_for(PATIENCE).unwrap();
-        assert!(matches!(told, Err(Error::Unreachable(_))), "{told:?}");
+        let result = publisher.publish(Message::new("t", "x")).unwrap().wait_for(TIMEOUT).unwrap();
+        assert!(matches!(result, Err(Error::Unreachable(_))), "{result:?}");
     }
 }
 
 #[test]
 fn closing_a_publisher_fails_waiting_events() {
     let options = Options { give_up_after: None, max_outstanding: 1 };
-    let publisher = Publisher::with_options(&nobody(), options).unwrap();
+    let publisher = Publisher::with_options(&unused_address(), options).unwrap();
     let receipt = publisher.publish(Message::new("t", "x")).unwrap();
     assert_eq!((receipt.wait_for(Duration::from_millis(100)), publisher.outstanding()), (None, 1));
     drop(publisher);
     assert_eq!(receipt.wait(), Err(Error::Closed));
-    // In the middle of a connection on which nothing comes, too.
+    // Pending events also fail if the connection is open but the engine never replies.
     let engine = FakeEngine::start(vec![script(Peer::wait_for_end)]);
     let publisher = Publisher::new(&engine.address).unwrap();
     let receipt = publisher.publish(Message::new("t", &vec![0; 8 << 20])).unwrap();

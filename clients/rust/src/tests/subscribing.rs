@@ -1,9 +1,9 @@
-//! How a subscription goes on when its connection breaks.
+//! Tests for how a subscription resumes after its connection is lost.
 
 use serde_json::{Value, json};
 
 use super::fake::{
-    Delivered, NOT_LOGGED, ack, all_delivered, control, delivered, grant, greeting, greeting_of_strangers, refusal,
+    Delivered, NOT_LOGGED, ack, all_delivered, control, delivered, grant, greeting, refusal, unauthenticated_greeting,
 };
 use crate::endpoint::Secret;
 use crate::error::{Error, Failure};
@@ -25,22 +25,22 @@ impl Core {
         core
     }
 
-    /// What was asked, which is answered so.
+    /// Connects, feeds in the given response, and returns the subscribe request.
     fn connect_and(&mut self, answer: &[u8]) -> Result<Value, Failure> {
         self.0.connection_made(None)?;
         self.0.receive(&greeting())?;
         let frames = Decoder::default().feed(&self.0.take_output())?;
-        let [hello, asked] = &frames[..] else { panic!("{frames:?}") };
-        assert_eq!((hello.topic.as_str(), asked.topic.as_str()), ("$esc/hello", "$esc/subscribe"));
+        let [hello, read_subscribe] = &frames[..] else { panic!("{frames:?}") };
+        assert_eq!((hello.topic.as_str(), read_subscribe.topic.as_str()), ("$esc/hello", "$esc/subscribe"));
         self.0.receive(answer)?;
-        Ok(serde_json::from_slice(&asked.payload).unwrap())
+        Ok(serde_json::from_slice(&read_subscribe.payload).unwrap())
     }
 
     fn connect(&mut self) -> Value {
         self.connect_and(&grant()).unwrap()
     }
 
-    /// Over a new connection; returns where it begins.
+    /// Reconnects and returns the requested start position.
     fn reconnect(&mut self) -> Value {
         self.0.connection_lost();
         self.connect()["start"].clone()
@@ -63,7 +63,7 @@ impl Core {
         self.events().iter().filter_map(|event| event.offset).collect()
     }
 
-    /// Offsets of the done frames in the output.
+    /// Returns the offsets in the `$esc/done` frames of the pending output.
     fn done(&mut self) -> Vec<u64> {
         let frames = Decoder::default().feed(&self.0.take_output()).unwrap();
         let offsets = frames.iter().flat_map(|frame| frame.payload[4..].chunks(8));
@@ -110,7 +110,7 @@ fn the_request_has_the_given_options() {
 }
 
 #[test]
-fn contradictions_are_refused_here() {
+fn conflicting_options_are_rejected_locally() {
     let long = "x".repeat(65);
     for wrong in [
         subscription().durable("no space"),
@@ -146,7 +146,7 @@ fn a_refusal_has_the_engines_code_and_position() {
 }
 
 #[test]
-fn a_live_one_goes_on_live_and_says_so() {
+fn a_live_subscription_resumes_live_with_a_notice() {
     let mut core = Core::begin(subscription());
     let unlogged = Delivered { offset: NOT_LOGGED, epoch: 0, topic: b"a/b" }.bytes();
     core.receive(&[unlogged, control("$esc/dropped", &json!({"sub": 1, "count": 4}))].concat());
@@ -160,7 +160,7 @@ fn a_live_one_goes_on_live_and_says_so() {
 }
 
 #[test]
-fn errors_afterwards_end_the_connection_or_the_subscription() {
+fn later_errors_close_the_connection_or_the_subscription() {
     let slow = control("$esc/error", &json!({"code": "slow_subscriber", "message": "slow", "fatal": true}));
     assert!(matches!(Core::begin(subscription()).0.receive(&slow), Err(Failure::Broken(_))));
     let dropped = control("$esc/dropped", &json!({"sub": 1}));
@@ -171,13 +171,13 @@ fn errors_afterwards_end_the_connection_or_the_subscription() {
 }
 
 #[test]
-fn a_logged_one_goes_on_behind_the_last_event() {
+fn a_logged_subscription_resumes_after_the_last_event() {
     let position = Start::At(Position { stream: "default".into(), epoch: 1, offset: 4 });
     for start in [Start::Earliest, Start::Latest, Start::Time(1), position] {
         let mut core = Core::begin(subscription().start(start));
         core.receive(&all_delivered([4, 6]));
         assert_eq!(core.reconnect(), at("default", 1, 7));
-        // Whatever comes twice is handed out once.
+        // An event that arrives twice is delivered only once.
         core.receive(&all_delivered([6, 7]));
         core.receive(&Delivered { offset: 9, epoch: 2, topic: b"a/b" }.bytes());
         assert_eq!(core.offsets(), [4, 6, 7, 9]);
@@ -187,13 +187,13 @@ fn a_logged_one_goes_on_behind_the_last_event() {
 }
 
 #[test]
-fn before_the_first_event_it_begins_where_it_was_to_begin() {
+fn a_reconnect_before_the_first_event_uses_the_original_start() {
     let mut core = Core::begin(subscription().start(Start::Latest));
     assert_eq!((core.reconnect(), core.deliveries()), (json!("latest"), vec![]));
 }
 
 #[test]
-fn it_goes_on_in_the_stream_it_is_in_and_behind_a_gap() {
+fn a_subscription_resumes_in_its_stream_and_after_a_gap() {
     let position = Start::At(Position { stream: "orders".into(), epoch: 1, offset: 0 });
     for request in [subscription().start(position), from_earliest().resume_stream("orders")] {
         let mut core = Core::begin(request);
@@ -215,8 +215,8 @@ fn a_truncated_log_is_reported() {
     let truncated = json!({"code": "truncated", "message": "cut", "first_valid": {"epoch": 2, "offset": 5}});
     core.connect_and(&control("$esc/error", &truncated)).unwrap();
     let again = Decoder::default().feed(&core.0.take_output()).unwrap();
-    let asked: Value = serde_json::from_slice(&again[0].payload).unwrap();
-    assert_eq!((&asked["start"], core.0.is_granted()), (&at("default", 2, 5), false));
+    let read_subscribe: Value = serde_json::from_slice(&again[0].payload).unwrap();
+    assert_eq!((&read_subscribe["start"], core.0.is_granted()), (&at("default", 2, 5), false));
     core.receive(&[grant(), Delivered { offset: 5, epoch: 2, topic: b"a/b" }.bytes()].concat());
     let all = core.deliveries();
     assert_eq!((all.len(), &all[1]), (3, &Delivery::Reconnected { is_truncated: true }));
@@ -234,7 +234,7 @@ fn several_streams_have_no_position() {
 }
 
 #[test]
-fn undone_events_are_redelivered_and_done_ones_are_not() {
+fn only_unacknowledged_events_are_redelivered() {
     for request in [from_earliest().durable("d"), from_earliest().group("g")] {
         let mut core = Core::begin(request);
         core.receive(&all_delivered(0..4));
@@ -250,13 +250,13 @@ fn undone_events_are_redelivered_and_done_ones_are_not() {
         assert_eq!(core.0.take_output(), b"");
         assert_eq!(core.connect()["start"], "earliest");
         core.receive(&all_delivered(0..4));
-        // What the engine had not heard of is told again.
+        // Acks that the engine missed are sent again.
         assert_eq!((core.done(), core.offsets()), (vec![0, 1], vec![2, 3]));
     }
 }
 
 #[test]
-fn done_events_are_gathered_while_there_are_as_many_others() {
+fn acks_are_batched_until_they_outnumber_unacknowledged_events() {
     let mut core = Core::begin(subscription().durable("d"));
     core.0.take_output();
     core.receive(&all_delivered(0..4000));
@@ -264,15 +264,15 @@ fn done_events_are_gathered_while_there_are_as_many_others() {
     let mut sent = Vec::new();
     for event in &events {
         core.0.done(&[event]).unwrap();
-        assert!(core.0.gathers());
-        if core.0.has_gathered_enough() {
+        assert!(core.0.has_pending_acks());
+        if core.0.should_flush_acks() {
             let frames = Decoder::default().feed(&core.0.take_output()).unwrap();
             assert_eq!(frames.len(), 1);
             sent.push(frames[0].payload[4..].len() / 8);
         }
     }
     assert_eq!(sent, [1024, 1024, 976, 488, 244, 122, 61, 31, 15, 8, 4, 2, 1]);
-    assert!(!core.0.gathers());
+    assert!(!core.0.has_pending_acks());
 }
 
 #[test]
@@ -287,7 +287,7 @@ fn the_same_offset_of_another_topic_is_another_record() {
 }
 
 #[test]
-fn no_more_is_remembered_than_can_be_under_way() {
+fn remembered_acks_are_limited_to_max_in_flight() {
     let mut core = Core::begin(subscription().durable("d").max_in_flight(2));
     core.receive(&all_delivered(0..3));
     let events = core.events();
@@ -297,7 +297,7 @@ fn no_more_is_remembered_than_can_be_under_way() {
 }
 
 #[test]
-fn the_connection_that_broke_may_still_have_its_name() {
+fn durable_in_use_is_retried_after_a_reconnect() {
     let mut core = Core::begin(subscription().durable("d"));
     core.0.connection_lost();
     assert!(matches!(core.connect_and(&refusal("durable_in_use")), Err(Failure::Broken(_))));
@@ -310,8 +310,8 @@ fn later_greeting() -> Vec<u8> {
     control("$esc/ok", &json!({"version": 1, "features": features}))
 }
 
-/// Topics and payloads of what a client says before and after a greeting.
-fn said(core: &mut Core, greeting: &[u8]) -> Vec<(String, Value)> {
+/// Returns the topics and payloads of the frames that the client sends before and after a greeting.
+fn sent_frames(core: &mut Core, greeting: &[u8]) -> Vec<(String, Value)> {
     core.0.connection_made(None).unwrap();
     let before = core.0.take_output();
     core.receive(greeting);
@@ -319,12 +319,12 @@ fn said(core: &mut Core, greeting: &[u8]) -> Vec<(String, Value)> {
     frames.into_iter().map(|frame| (frame.topic, serde_json::from_slice(&frame.payload).unwrap())).collect()
 }
 
-fn topics(said: &[(String, Value)]) -> Vec<&str> {
-    said.iter().map(|(topic, _)| topic.as_str()).collect()
+fn topics(sent_frames: &[(String, Value)]) -> Vec<&str> {
+    sent_frames.iter().map(|(topic, _)| topic.as_str()).collect()
 }
 
 #[test]
-fn notices_that_are_not_known_are_passed_over() {
+fn unknown_notices_are_ignored() {
     let mut core = Core::begin(subscription().durable("d"));
     core.receive(&[control("$esc/news", &json!({"more": [2]})), delivered(1)].concat());
     assert_eq!(core.offsets(), [1]);
@@ -333,14 +333,14 @@ fn notices_that_are_not_known_are_passed_over() {
 }
 
 #[test]
-fn the_released_greeting_comes_first_and_more_only_to_engines_that_know_it() {
+fn the_announcement_is_sent_only_to_engines_that_support_it() {
     let mut core = Core::new(subscription().durable("d"));
-    assert_eq!(topics(&said(&mut core, &greeting())), ["$esc/hello", "$esc/subscribe"]);
-    let said = said(&mut core, &later_greeting());
-    assert_eq!(topics(&said), ["$esc/hello", "$esc/subscribe", "$esc/hello"]);
-    assert_eq!(said[0].1, json!({"version": 1, "client": "eventstream-rust"}));
-    assert_eq!(said[2].1["features"], json!(["taken_over"]));
-    // The second greeting is answered as well, before the subscription or after it.
+    assert_eq!(topics(&sent_frames(&mut core, &greeting())), ["$esc/hello", "$esc/subscribe"]);
+    let sent_frames = sent_frames(&mut core, &later_greeting());
+    assert_eq!(topics(&sent_frames), ["$esc/hello", "$esc/subscribe", "$esc/hello"]);
+    assert_eq!(sent_frames[0].1, json!({"version": 1, "client": "eventstream-rust"}));
+    assert_eq!(sent_frames[2].1["features"], json!(["taken_over"]));
+    // The engine also replies to the second greeting, either before or after accepting the subscription.
     core.receive(&[later_greeting(), grant(), delivered(1), later_greeting()].concat());
     assert_eq!(core.offsets(), [1]);
 }
@@ -348,10 +348,10 @@ fn the_released_greeting_comes_first_and_more_only_to_engines_that_know_it() {
 #[test]
 fn a_name_is_taken_over_by_the_first_connection_only() {
     let mut core = Core::new(subscription().durable("d").take_over());
-    assert_eq!(said(&mut core, &greeting())[1].1.get("take_over"), None);
-    let said = said(&mut core, &later_greeting());
-    assert_eq!(topics(&said), ["$esc/hello", "$esc/hello", "$esc/subscribe"]);
-    assert_eq!(said[2].1["take_over"], true);
+    assert_eq!(sent_frames(&mut core, &greeting())[1].1.get("take_over"), None);
+    let sent_frames = sent_frames(&mut core, &later_greeting());
+    assert_eq!(topics(&sent_frames), ["$esc/hello", "$esc/hello", "$esc/subscribe"]);
+    assert_eq!(sent_frames[2].1["take_over"], true);
     core.receive(&grant());
     core.0.connection_lost();
     assert_eq!(core.connect().get("take_over"), None);
@@ -362,7 +362,7 @@ fn a_name_is_taken_over_by_the_first_connection_only() {
 #[test]
 fn a_rejection_is_repeated_and_the_event_is_not_delivered() {
     let mut core = Core::new(subscription().group("g"));
-    said(&mut core, &later_greeting());
+    sent_frames(&mut core, &later_greeting());
     core.receive(&[grant(), all_delivered([1, 2])].concat());
     let events = core.events();
     core.0.working(&[&events[1]]).unwrap();
@@ -374,7 +374,7 @@ fn a_rejection_is_repeated_and_the_event_is_not_delivered() {
     assert_eq!((frames[1].topic.as_str(), payload(1)), ("$esc/reject", rejection.clone()));
     core.0.connection_lost();
     core.0.working(&[&events[1]]).unwrap();
-    said(&mut core, &later_greeting());
+    sent_frames(&mut core, &later_greeting());
     core.receive(&[grant(), all_delivered([1, 2])].concat());
     let again = Decoder::default().feed(&core.0.take_output()).unwrap();
     assert_eq!(serde_json::from_slice::<Value>(&again[0].payload).unwrap(), rejection);
@@ -382,7 +382,7 @@ fn a_rejection_is_repeated_and_the_event_is_not_delivered() {
 }
 
 #[test]
-fn an_engine_that_knows_neither_is_not_asked() {
+fn reject_and_working_fail_on_engines_without_support() {
     let mut core = Core::begin(subscription().durable("d"));
     core.receive(&delivered(1));
     let event = core.events().remove(0);
@@ -392,7 +392,7 @@ fn an_engine_that_knows_neither_is_not_asked() {
 }
 
 #[test]
-fn the_answer_names_the_stream_and_those_left_out() {
+fn the_response_lists_the_stream_and_the_omitted_streams() {
     let mut core = Core::new(subscription().durable("d").stream("orders"));
     let answer = control("$esc/ok", &json!({"sub": 1, "stream": "default", "left_out": ["orders"]}));
     assert_eq!(core.connect_and(&answer).unwrap()["stream"], "orders");
@@ -400,7 +400,7 @@ fn the_answer_names_the_stream_and_those_left_out() {
 }
 
 #[test]
-fn one_stream_read_live_goes_on_by_position() {
+fn a_live_subscription_to_one_stream_resumes_by_position() {
     let mut core = Core::begin(subscription().stream("orders"));
     assert_eq!(core.reconnect(), "live");
     core.receive(&delivered(7));
@@ -410,7 +410,7 @@ fn one_stream_read_live_goes_on_by_position() {
 }
 
 #[test]
-fn a_token_goes_before_the_subscription_where_the_engine_asks_for_one() {
+fn the_token_is_sent_before_subscribing_if_the_engine_requires_it() {
     for asks in [true, false] {
         let mut core = Core::new(subscription());
         core.0.connection_made(Some(Secret("t".into()))).unwrap();
@@ -418,7 +418,7 @@ fn a_token_goes_before_the_subscription_where_the_engine_asks_for_one() {
         let frames = Decoder::default().feed(&core.0.take_output()).unwrap();
         assert_eq!(topics(frames), ["$esc/hello"]);
         if asks {
-            core.receive(&greeting_of_strangers());
+            core.receive(&unauthenticated_greeting());
             let frames = Decoder::default().feed(&core.0.take_output()).unwrap();
             assert_eq!(
                 (frames.len(), frames[0].topic.as_str(), &frames[0].payload[..]),
@@ -434,12 +434,14 @@ fn a_token_goes_before_the_subscription_where_the_engine_asks_for_one() {
 }
 
 #[test]
-fn a_subscriber_that_the_engine_does_not_know_is_told_so() {
+fn an_unauthenticated_subscriber_gets_access_refused() {
     for code in ["auth_required", "auth_failed"] {
         let mut core = Core::new(subscription());
         core.0.connection_made(None).unwrap();
-        core.receive(&greeting_of_strangers());
-        let Err(Failure::Final(error)) = core.0.receive(&refusal(code)) else { panic!("{code} is no end") };
+        core.receive(&unauthenticated_greeting());
+        let Err(Failure::Final(error)) = core.0.receive(&refusal(code)) else {
+            panic!("{code} should be a final error")
+        };
         assert_eq!(error, Error::AccessRefused { code: code.into(), message: "why".into() });
     }
 }

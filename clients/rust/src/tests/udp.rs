@@ -1,9 +1,9 @@
-//! Frames are packed into datagrams that are neither too large nor late.
+//! Tests that datagrams respect the size limit and the linger time.
 
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
-use super::fake::PATIENCE;
+use super::fake::TIMEOUT;
 use crate::wire::{Decoder, Frame};
 use crate::{Error, Message, UdpOptions, UdpPublisher};
 
@@ -11,7 +11,7 @@ const NEVER: Duration = Duration::from_secs(3600);
 
 fn receiver() -> UdpSocket {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket
 }
 
@@ -27,14 +27,14 @@ fn receive(socket: &UdpSocket) -> (usize, Vec<Frame>) {
 }
 
 #[test]
-fn they_are_filled_and_not_overfilled() {
+fn datagrams_are_filled_up_to_the_limit() {
     let socket = receiver();
     let publisher = publisher(&socket, 200, NEVER);
     for number in 0..10_u64 {
         publisher.publish(Message::new("t", &number.to_be_bytes())).unwrap();
     }
     drop(publisher);
-    // A frame of 40 bytes, five of which fit exactly.
+    // Each frame is 40 bytes, so exactly five fit in a datagram.
     let mut frames = Vec::new();
     for _ in 0..2 {
         let (count, packed) = receive(&socket);
@@ -48,7 +48,7 @@ fn they_are_filled_and_not_overfilled() {
 }
 
 #[test]
-fn a_large_frame_goes_alone() {
+fn a_large_frame_gets_its_own_datagram() {
     let socket = receiver();
     let publisher = publisher(&socket, 200, NEVER);
     for size in [1, 5000, 1] {
@@ -63,28 +63,28 @@ fn a_large_frame_goes_alone() {
 }
 
 #[test]
-fn flush_sends_at_once_and_linger_in_time() {
+fn datagrams_are_sent_on_flush_or_after_linger() {
     let socket = receiver();
-    let patient = publisher(&socket, 1000, NEVER);
-    patient.publish(Message::new("t", "1")).unwrap();
-    patient.flush().unwrap();
+    let lingering = publisher(&socket, 1000, NEVER);
+    lingering.publish(Message::new("t", "1")).unwrap();
+    lingering.flush().unwrap();
     assert_eq!(receive(&socket).1.len(), 1);
     let linger = Duration::from_millis(20);
-    let hasty = publisher(&socket, 1000, linger);
+    let prompt = publisher(&socket, 1000, linger);
     let begun = Instant::now();
-    hasty.publish(Message::new("t", "1")).unwrap();
-    hasty.publish(Message::new("t", "2")).unwrap();
+    prompt.publish(Message::new("t", "1")).unwrap();
+    prompt.publish(Message::new("t", "2")).unwrap();
     let were_together = begun.elapsed() < linger;
     let first = receive(&socket).1.len();
     assert!(begun.elapsed() >= linger);
-    // A stall between the two events lets the first one go alone.
+    // If the test stalls between the two events, the first is sent on its own.
     assert!(first == 2 || (!were_together && receive(&socket).1.len() == 1), "{first} events in the first datagram");
-    hasty.publish(Message::new("t", "3")).unwrap();
+    prompt.publish(Message::new("t", "3")).unwrap();
     assert_eq!(receive(&socket).1.len(), 1);
 }
 
 #[test]
-fn a_closed_port_is_no_error_and_loses_nothing_later() {
+fn a_closed_port_does_not_affect_later_datagrams() {
     let socket = receiver();
     let publisher = publisher(&socket, 1000, NEVER);
     let address = socket.local_addr().unwrap();
@@ -92,14 +92,14 @@ fn a_closed_port_is_no_error_and_loses_nothing_later() {
     publisher.publish(Message::new("t", "lost")).unwrap();
     publisher.flush().unwrap();
     let socket = UdpSocket::bind(address).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     publisher.publish(Message::new("t", "heard")).unwrap();
     publisher.flush().unwrap();
     assert_eq!(receive(&socket).1[0].payload, b"heard");
 }
 
 #[test]
-fn a_port_where_nobody_listens_is_passed_over() {
+fn an_address_without_a_listener_is_skipped() {
     let (closed, socket) = (receiver(), receiver());
     let addresses = [&closed, &socket].map(|socket| socket.local_addr().unwrap().to_string());
     drop(closed);

@@ -1,4 +1,4 @@
-//! Bytes and frames: the same whatever pieces a stream comes in, and nothing else than the description says.
+//! Tests that encoding matches the protocol specification, and that decoding does not depend on how the input is split.
 
 use std::borrow::Cow;
 
@@ -7,7 +7,7 @@ use crate::types::{Class, Priority, Status};
 use crate::wire::*;
 
 #[test]
-fn the_bytes_are_those_of_the_description() {
+fn encoding_matches_the_specification() {
     let id = *b"0123456789abcdef";
     let mut out = Vec::new();
     let header = Header { priority: Priority::High, id: Some(id), sent_time_ns: Some(5), flags: FLAG_ACK };
@@ -34,7 +34,7 @@ fn the_client_refuses_what_the_engine_would_refuse() {
 }
 
 #[test]
-fn a_stream_gives_the_same_frames_in_any_pieces() {
+fn decoding_is_independent_of_chunk_boundaries() {
     let unlogged = Delivered { offset: NOT_LOGGED, epoch: 0, topic: b"c" }.bytes();
     let stream = [delivered(3), grant(), unlogged].concat();
     let whole = Decoder::default().feed(&stream).unwrap();
@@ -57,7 +57,7 @@ fn a_stream_gives_the_same_frames_in_any_pieces() {
 }
 
 #[test]
-fn bytes_that_are_no_frame_are_an_error() {
+fn malformed_frames_are_errors() {
     let place = |class| [&[0, 0, 0, 1, class, 1, 0, 0][..], &[0; 20]].concat();
     for wrong in [
         b"HTTP/1.1 400".to_vec(),
