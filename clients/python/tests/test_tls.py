@@ -109,9 +109,9 @@ class Tls(unittest.TestCase):
 
     def test_refusals_say_who_refuses_what(self) -> None:
         cases = [
-            (self.context(self.authority), "asks for a client certificate"),
-            (self.context(self.authority, self.stranger), "an authority that the engine does not trust"),
-            (self.context(self.stranger, self.authority), "the engine's certificate is not accepted"),
+            (self.context(self.authority), "a client certificate is required"),
+            (self.context(self.authority, self.stranger), "a CA that the engine does not trust"),
+            (self.context(self.stranger, self.authority), "the engine's certificate was rejected"),
         ]
         for tls, why in cases:
             with self.subTest(why):
