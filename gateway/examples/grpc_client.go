@@ -1,4 +1,4 @@
-// Subscribes to topics and publishes to one of them, over gRPC. docs/http.md says how to run it.
+// Subscribes to topics and publishes to one of them, over gRPC. See docs/http.md for how to run it.
 package main
 
 import (
@@ -39,7 +39,7 @@ func main() {
 	check(err)
 	wanted := &pb.SubscribeRequest_Subscription{Subscription: &pb.Subscription{Filter: "sensor/#"}}
 	check(deliveries.Send(&pb.SubscribeRequest{Request: wanted}))
-	_, err = deliveries.Header() // comes once the engine has accepted the subscription
+	_, err = deliveries.Header() // returns once the engine has accepted the subscription
 	check(err)
 
 	publishing, err := engine.Publish(ctx)

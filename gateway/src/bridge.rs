@@ -1,10 +1,13 @@
-//! One bridge: a thread that reads events, one that writes for each lane, and one that asks the engine for patience.
+//! Runs a bridge: one reader thread, one writer thread per lane, and a keeper thread that extends ack deadlines.
 //!
-//! - **Order**: the events of a topic go through one lane, one batch after the other.
-//! - **A target that is down or slow**: its events wait. The keeper asks the engine for more time before `ack_wait_ms` is over, so that it
-//!   does not give them to another gateway. The group has no delivery limit, so neither timeouts nor restarts make dead letters.
-//!   The engine delivers no more than `max_in_flight`.
-//! - **The end**: the reader stops, the writers finish what they have if the target takes it, and the engine hears what is done.
+//!
+//!
+//! - **Ordering**: all events of a topic go through the same lane, one batch at a time.
+//! - **Overload**: if the target is down or slow, its events wait, and the engine stops delivering at `max_in_flight`.
+//!   The keeper requests more time before `ack_wait_ms` expires, so that the engine does not redeliver the events to
+//!   another gateway. The consumer group has no delivery limit, so timeouts and restarts never create dead letters.
+//! - **Shutdown**: the reader stops, the writers flush their events if the target accepts them, and the final acks are
+//!   sent.
 
 use std::hash::BuildHasher as _;
 use std::sync::atomic::Ordering;
@@ -18,21 +21,22 @@ use tokio::sync::mpsc;
 
 use crate::config::{self, Config};
 use crate::item::{Item, UniqueTimes};
-use crate::lane::Lane;
+use crate::lane::BridgeLane;
 use crate::policy::{Evidence, Outcomes, Policy};
 use crate::status::Status;
 use crate::target::{self, Target};
 
-/// What does not come within this time is not at hand.
-const AT_HAND: Duration = Duration::from_millis(1);
-/// How often the reader looks whether it has to stop.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Payload bytes that a bridge may hold even with small batches, so that a blocked topic does not stop the others at once.
+/// Read timeout while events are flowing. The reader considers itself idle if nothing arrives within this time.
+const BUSY_POLL_TIMEOUT: Duration = Duration::from_millis(1);
+/// How often an idle reader checks for shutdown.
+const IDLE_POLL_TIMEOUT: Duration = Duration::from_millis(100);
+/// Lower bound on a bridge's limit for held payload bytes. It keeps one blocked topic from immediately stalling the
+/// others when batches are small.
 const HELD_BYTES_MIN: usize = 8 << 20;
-/// Events for which the keeper asks at once: their requests fit into a socket's buffer.
-const ASKED_TOGETHER: usize = 512;
+/// Maximum number of ack deadlines that the keeper extends at once, so that the requests fit in the socket buffer.
+const EXTEND_BATCH_MAX: usize = 512;
 
-/// Set once, and noticed by all threads.
+/// A one-shot shutdown signal shared by all threads.
 #[derive(Default)]
 pub struct Stop {
     is_requested: Mutex<bool>,
@@ -49,20 +53,20 @@ impl Stop {
         *self.is_requested.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether it is requested within this time.
-    fn wait(&self, patience: Duration) -> bool {
+    /// Waits up to `timeout` for the signal. Returns whether shutdown was requested.
+    fn wait(&self, timeout: Duration) -> bool {
         let state = self.is_requested.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = self.has_changed.wait_timeout_while(state, patience, |is_requested| !*is_requested);
+        let waited = self.has_changed.wait_timeout_while(state, timeout, |is_requested| !*is_requested);
         *waited.unwrap_or_else(PoisonError::into_inner).0
     }
 }
 
-/// All bridges of a configuration.
+/// The running bridges of a configuration.
 pub struct Bridges {
     statuses: Vec<Arc<Status>>,
-    /// By number.
+    /// Whether each bridge has stopped, by bridge index.
     has_ended: Vec<bool>,
-    /// The number of each bridge that ends, and what it ends with.
+    /// Receives the index and result of each bridge when it stops.
     endings: mpsc::UnboundedReceiver<(usize, Result<(), String>)>,
 }
 
@@ -74,14 +78,14 @@ impl Bridges {
         for (number, bridge) in config.bridges.into_iter().enumerate() {
             let targets = (0..bridge.lanes).map(|_| target::open(&bridge.target)).collect::<Result<Vec<_>, _>>();
             let targets = targets.map_err(|error| format!("bridge {}: {error}", bridge.name))?;
-            let lanes = targets.iter().map(|_| Arc::new(Lane::new(bridge.batch()))).collect();
+            let lanes = targets.iter().map(|_| Arc::new(BridgeLane::new(bridge.batch()))).collect();
             let status = Arc::new(Status::new(bridge.name.clone(), lanes));
             statuses.push(status.clone());
-            let parts = Running { config: bridge, endpoint: endpoint.clone(), status, stop: stop.clone() };
+            let parts = BridgeRunner { config: bridge, endpoint: endpoint.clone(), status, stop: stop.clone() };
             let ended = ended.clone();
             spawn("reader", move || {
                 let name = parts.config.name.clone();
-                // Nobody is left to hear of it when the program ends.
+                // The receiver is gone if the process is exiting.
                 let _ = ended.send((number, parts.run(targets).map_err(|error| format!("bridge {name}: {error}"))));
             })?;
         }
@@ -92,11 +96,11 @@ impl Bridges {
         self.statuses.clone()
     }
 
-    /// Waits until a bridge cannot go on.
+    /// Waits until a bridge fails, and returns its error.
     pub async fn failure(&mut self) -> String {
         match self.next_ending().await {
             Some(Err(error)) => error,
-            _ => "a bridge has ended without a reason".to_owned(),
+            _ => "a bridge stopped unexpectedly".to_owned(),
         }
     }
 
@@ -106,7 +110,7 @@ impl Bridges {
         Some(ending)
     }
 
-    /// Waits for the bridges that have a subscription. The others hold nothing.
+    /// Waits for all subscribed bridges to stop. A bridge that never subscribed holds no events.
     pub async fn finish(&mut self) {
         let is_running = |(status, has_ended): (&Arc<Status>, &bool)| !has_ended && status.subscription.get().is_some();
         while self.statuses.iter().zip(&self.has_ended).any(is_running) {
@@ -116,24 +120,24 @@ impl Bridges {
 }
 
 fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<thread::JoinHandle<()>, String> {
-    thread::Builder::new().name(name.into()).spawn(run).map_err(|error| format!("no thread can be started: {error}"))
+    thread::Builder::new().name(name.into()).spawn(run).map_err(|error| format!("cannot start a thread: {error}"))
 }
 
-/// What the threads of a bridge need.
-struct Running {
+/// State shared by the threads of a running bridge.
+struct BridgeRunner {
     config: config::Bridge,
     endpoint: Endpoint,
     status: Arc<Status>,
     stop: Arc<Stop>,
 }
 
-impl Running {
-    /// Until it has to stop, or cannot go on.
+impl BridgeRunner {
+    /// Runs the bridge until shutdown or a fatal error.
     fn run(&self, targets: Vec<Box<dyn Target>>) -> Result<(), String> {
         let subscribe =
             |most| Subscriber::connect(&self.endpoint, self.config.subscription().max_deliveries(most), None);
         let subscriber = match subscribe(0) {
-            // Older engines have no unlimited deliveries.
+            // Older engines do not support unlimited deliveries.
             Err(Error::SubscriptionRefused { message, .. }) if message.contains("max_deliveries") => {
                 subscribe(u8::MAX.into())
             }
@@ -146,7 +150,8 @@ impl Running {
             tracing::warn!(
                 bridge = self.config.name,
                 streams = left_out.join(", "),
-                "topics of the filter are also in other streams: read those with a bridge of their own, with `stream`"
+                "the filter also matches topics in other streams: add a bridge for each of them, and set its \
+                 `stream`"
             );
         }
         let mut writers = Vec::new();
@@ -159,42 +164,43 @@ impl Running {
         }
         let (status, engine, stop) = (self.status.clone(), subscriber.handle(), self.stop.clone());
         let every = self.config.ack_wait() / 4;
-        spawn("keeper", move || keep(&status, &engine, &stop, every))?;
+        spawn("keeper", move || extend_deadlines(&status, &engine, &stop, every))?;
         let read = self.read(&mut subscriber);
-        // On an error the writers still finish what they have.
+        // Even after an error, the writers flush their remaining events.
         self.status.lanes.iter().for_each(|lane| lane.close());
         let ended = writers.into_iter().map(thread::JoinHandle::join).all(|ended| ended.is_ok());
         subscriber.handle().close();
-        read.and_then(|()| if ended { Ok(()) } else { Err("a writer has failed".to_owned()) })
+        read.and_then(|()| if ended { Ok(()) } else { Err("a writer thread failed".to_owned()) })
     }
 
     fn read(&self, subscriber: &mut Subscriber) -> Result<(), String> {
         let stream_of = |subscriber: &Subscriber| subscriber.stream().unwrap_or_else(|| "default".to_owned());
         let (mut current_log, mut stream) = (subscriber.log(), stream_of(subscriber));
-        let (hasher, mut patience) = (RandomState::default(), AT_HAND);
+        let (hasher, mut timeout) = (RandomState::default(), BUSY_POLL_TIMEOUT);
         let mut by_lane = vec![Vec::new(); self.status.lanes.len()];
         let mut times: Vec<_> = by_lane.iter().map(|_| UniqueTimes::default()).collect();
         let mut items = Vec::new();
         while !self.stop.is_requested() {
-            self.wait_for_room();
+            self.wait_for_capacity();
             self.status.lanes.iter().for_each(|lane| lane.forget_stored());
-            let mut next = subscriber.next_within(patience).map_err(|error| error.to_string())?;
+            let mut next = subscriber.next_within(timeout).map_err(|error| error.to_string())?;
             if subscriber.handle().is_subscribed() && subscriber.log() != current_log {
                 tracing::warn!(
                     bridge = self.config.name,
                     from = current_log.as_deref(),
                     to = subscriber.log().as_deref(),
-                    "the engine has another event log, because it is another node or its data directory was replaced; \
-                     the bridge continues at the group's position in that log, or at `start` if there is none"
+                    "the engine has another event log, because it is a different node or its data directory was \
+                     replaced; the bridge resumes from the group's position in that log, or from `start` if there \
+                     is none"
                 );
                 (current_log, stream) = (subscriber.log(), stream_of(subscriber));
             }
-            patience = if next.is_some() { AT_HAND } else { LOOK_EVERY };
-            // The engine waits, too, until it hears that events are done.
+            timeout = if next.is_some() { BUSY_POLL_TIMEOUT } else { IDLE_POLL_TIMEOUT };
+            // At the in-flight limit, the engine sends nothing until it receives acks, so flush partial batches.
             if next.is_none() && self.status.unsettled() >= self.config.in_flight() as u64 {
-                self.hurry();
+                self.flush();
             }
-            // All that one read from the socket has brought.
+            // Drain all deliveries from the last socket read.
             while let Some(delivery) = next {
                 match delivery {
                     Delivery::Event(event) => {
@@ -207,8 +213,10 @@ impl Running {
             }
             let lanes = self.status.lanes.iter().zip(&mut times).zip(&mut by_lane);
             for ((lane, times), events) in lanes.filter(|(_, events)| !events.is_empty()) {
-                let log = subscriber.log().ok_or("the engine does not name its event log: use a newer engine")?;
-                // Copies, so that the threads do not all count references in one place.
+                let log = subscriber
+                    .log()
+                    .ok_or("the engine does not report the identity of its event log: upgrade the engine")?;
+                // Copy the strings, so that the writer threads do not contend on one reference count.
                 let (log, stream) = (Arc::<str>::from(&*log), Arc::<str>::from(&*stream));
                 items.extend(
                     events.drain(..).map(|event| Arc::new(Item::new(event, log.clone(), stream.clone(), times))),
@@ -227,24 +235,25 @@ impl Running {
         tracing::warn!(
             bridge = self.config.name,
             events,
-            "events have left the engine's log before they were read; keep the log for longer"
+            "events were deleted from the engine's log before they were read; increase the log's retention"
         );
     }
 
-    /// Keeps the memory bounded: events that wait have as many bytes as one batch under way and one that fills, for each lane.
-    fn wait_for_room(&self) {
+    /// Blocks while too many payload bytes are held. The limit is two batches per lane: one in flight and one being
+    /// filled.
+    fn wait_for_capacity(&self) {
         let held = &self.status.held_bytes;
         let most = (2 * self.config.lanes * self.config.batch().bytes).max(HELD_BYTES_MIN) as u64;
         while held.load(Ordering::Relaxed) > most {
-            self.hurry();
-            if self.stop.wait(AT_HAND) {
+            self.flush();
+            if self.stop.wait(BUSY_POLL_TIMEOUT) {
                 break;
             }
         }
     }
 
-    fn hurry(&self) {
-        self.status.lanes.iter().for_each(|lane| lane.hurry());
+    fn flush(&self) {
+        self.status.lanes.iter().for_each(|lane| lane.flush());
     }
 }
 
@@ -252,12 +261,12 @@ fn payload_bytes(items: &[Arc<Item>]) -> u64 {
     items.iter().map(|item| item.event.payload.len() as u64).sum()
 }
 
-/// Writes the events of one lane until it is closed. Events that are still held then are redelivered after the next start.
+/// Writes one lane's events until the lane is closed. Any events still held are redelivered after the next start.
 fn write(mut policy: Policy<Reporter>, status: &Status, number: usize) {
     let lane = &status.lanes[number];
     while let Some(items) = lane.next_batch(policy.retry_at()) {
         policy.deliver(&items, Instant::now());
-        status.note(number, policy.obstacle().as_deref());
+        status.note(number, policy.hold_reason().as_deref());
         lane.release_settled();
     }
 }
@@ -273,14 +282,14 @@ impl Outcomes for Reporter {
         items.iter().for_each(|item| item.mark_stored());
         self.status.held_bytes.fetch_sub(payload_bytes(items), Ordering::Relaxed);
         self.status.delivered.fetch_add(items.len() as u64, Ordering::Relaxed);
-        by_log(&self.engine, items).for_each(|(engine, events)| self.told(engine.done(&events)));
+        by_log(&self.engine, items).for_each(|(engine, events)| self.log_report_error(engine.done(&events)));
     }
 
     fn rejected(&self, item: &Item, reason: &str) {
         item.mark_rejected();
         self.status.held_bytes.fetch_sub(item.event.payload.len() as u64, Ordering::Relaxed);
         self.status.note_rejected(item, reason);
-        self.told(self.engine.for_log(item.log.clone()).reject(&item.event, reason));
+        self.log_report_error(self.engine.for_log(item.log.clone()).reject(&item.event, reason));
     }
 
     fn failed_attempt(&self) {
@@ -289,28 +298,28 @@ impl Outcomes for Reporter {
 }
 
 impl Reporter {
-    /// An engine that did not hear of it delivers the event again.
-    fn told(&self, result: Result<(), Error>) {
+    /// Logs a failure to report an outcome. The engine will redeliver the event.
+    fn log_report_error(&self, result: Result<(), Error>) {
         if let Err(error) = result {
-            tracing::warn!(bridge = self.status.name, %error, "the engine was not told what became of an event");
+            tracing::warn!(bridge = self.status.name, %error, "cannot report an event's outcome to the engine");
         }
     }
 }
 
-/// Splits events into runs from one log, each with a handle that applies their positions to that log only.
+/// Groups consecutive events by log, and pairs each group with a handle that is bound to that log.
 fn by_log<'a>(engine: &Handle, items: &'a [Arc<Item>]) -> impl Iterator<Item = (Handle, Vec<&'a Event>)> {
     let runs = items.chunk_by(|one, next| one.log == next.log);
     runs.map(|run| (engine.for_log(run[0].log.clone()), run.iter().map(|item| &item.event).collect()))
 }
 
-/// Asks the engine for more time for what has been held since the last look.
-fn keep(status: &Status, engine: &Handle, stop: &Stop, every: Duration) {
+/// Periodically extends the ack deadline of events that have been held since the previous pass.
+fn extend_deadlines(status: &Status, engine: &Handle, stop: &Stop, every: Duration) {
     while !stop.wait(every) {
         for lane in &status.lanes {
             let held = lane.held_long();
-            for (engine, events) in held.chunks(ASKED_TOGETHER).flat_map(|some| by_log(engine, some)) {
+            for (engine, events) in held.chunks(EXTEND_BATCH_MAX).flat_map(|some| by_log(engine, some)) {
                 if let Err(error) = engine.working(&events) {
-                    tracing::warn!(bridge = status.name, %error, "the engine was not asked for more time");
+                    tracing::warn!(bridge = status.name, %error, "cannot extend the ack deadline of held events");
                     return;
                 }
             }

@@ -57,7 +57,7 @@ impl Findings {
         }
     }
 
-    /// Returns whether all files are there and valid.
+    /// Checks the TLS settings. Returns whether all files exist and are valid.
     fn check_tls(&mut self, place: &str, tls: Option<&TlsFiles>) -> bool {
         let Some(tls) = tls else { return true };
         let error_count = self.errors.len();
@@ -69,7 +69,8 @@ impl Findings {
         has_files && self.errors.len() == error_count
     }
 
-    /// Returns whether all files can be opened. People check configurations without the secrets, so a missing one is only a warning.
+    /// Returns whether all files can be opened. A missing file is only a warning, because configurations are often
+    /// checked on hosts without the secrets.
     fn has_files<'a>(&mut self, place: &str, files: impl IntoIterator<Item = NamedFile<'a>>) -> bool {
         let mut has_all = true;
         for (key, path) in files {

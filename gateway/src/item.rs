@@ -1,30 +1,31 @@
-//! An event, and its name among the events of all engines.
+//! A delivered event with its globally unique key.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use eventstream_client::Event;
 
-/// A logged event that was delivered, and is not done until the target has it.
+/// A logged event that the engine has delivered. It is not acked until the target has stored it.
 #[derive(Debug)]
 pub struct Item {
     pub event: Event,
-    /// The identity of the log that it is from, and the stream in it.
+    /// Identity of the log that the event came from.
     pub log: Arc<str>,
     pub stream: Arc<str>,
-    /// The time from [`UniqueTimes`].
+    /// The timestamp assigned by [`UniqueTimes`].
     pub unique_time_ns: u64,
     is_stored: AtomicBool,
     is_rejected: AtomicBool,
     was_seen_by_keeper: AtomicBool,
 }
 
-/// Gives each event a time of its own, although the engine gives one time to all events that it logs together.
+/// Assigns each event a distinct timestamp, because the engine uses one timestamp for all events that it logs together.
 ///
-/// The offset replaces the digits below a millisecond. So times increase with offsets, and a redelivered event gets the same time.
+/// The event's offset replaces the sub-millisecond digits. Timestamps therefore increase with offsets, and a
+/// redelivered event gets the same timestamp.
 #[derive(Default)]
 pub struct UniqueTimes {
-    /// The last event's millisecond, and the multiple of a million that offsets in it are counted from.
+    /// The last event's millisecond, and the base offset for that millisecond, which is a multiple of one million.
     last: (u64, u64),
 }
 
@@ -32,7 +33,8 @@ impl UniqueTimes {
     pub fn of(&mut self, event: &Event) -> u64 {
         const MILLION: u64 = 1_000_000;
         let (millisecond, offset) = (event.received_time_ns / MILLION, event.offset.unwrap_or_default());
-        // Offsets that pass a million carry into the next millisecond, instead of stepping back.
+        // When offsets cross a multiple of one million, carry into the next millisecond so that time never goes
+        // backwards.
         if millisecond != self.last.0 || !(self.last.1..self.last.1 + 2 * MILLION).contains(&offset) {
             self.last = (millisecond, offset - offset % MILLION);
         }
@@ -52,11 +54,11 @@ impl Item {
     }
 
     pub fn offset(&self) -> u64 {
-        // Bridges read logged events only, which have one.
+        // Bridges read only logged events, which always have an offset.
         self.event.offset.unwrap_or_default()
     }
 
-    /// What names an event for ever: an event that is delivered again has the same key.
+    /// Returns a permanent, unique key for the event. A redelivered event has the same key.
     pub fn key(&self) -> String {
         let (mut epoch, mut offset) = (itoa::Buffer::new(), itoa::Buffer::new());
         [&self.log, &self.stream, epoch.format(self.event.epoch), offset.format(self.offset())].join(".")
@@ -79,7 +81,7 @@ impl Item {
         self.is_stored.load(Ordering::Relaxed) || self.is_rejected()
     }
 
-    /// Returns whether the keeper has seen the event before.
+    /// Marks the event as seen by the keeper thread. Returns whether it was already marked.
     pub fn mark_seen_by_keeper(&self) -> bool {
         self.was_seen_by_keeper.swap(true, Ordering::Relaxed)
     }
@@ -91,7 +93,7 @@ pub mod tests {
 
     use super::*;
 
-    /// An event as an engine delivers it.
+    /// Builds an item as if the engine had delivered it.
     pub fn item(offset: u64, topic: &str, payload: &[u8]) -> Arc<Item> {
         let event = Event {
             topic: topic.to_owned(),

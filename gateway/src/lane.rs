@@ -1,10 +1,13 @@
-//! Events between the thread that reads them and the one that writes them to the target.
+//! A lane, the queue between a bridge's reader thread and one of its writer threads.
 //!
-//! - **Threads**: the bridge's reader puts events in; the lane's writer takes them in batches; the bridge's keeper asks for events that take
-//!   long.
-//! - **Overload**: the engine delivers no more than the group's `max_in_flight` events that are not done, and the reader stops at a number of
-//!   bytes, so a lane needs no bound of its own.
-//! - **Invariant**: an event is held from its delivery until it is stored or rejected, and only once, however often the engine delivers it.
+//!
+//!
+//! - **Threads**: the reader pushes events, the lane's writer takes them in batches, and the keeper scans for events
+//!   that need more time.
+//! - **Overload**: a lane is unbounded, because the engine limits unacknowledged events to `max_in_flight` and the
+//!   reader limits the bytes held.
+//! - **Invariant**: an event is held from delivery until it is stored or rejected. Only one copy is held, however often
+//!   the engine redelivers it.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -14,17 +17,17 @@ use foldhash::{HashMap, HashSet};
 
 use crate::item::Item;
 
-/// How much is written at once.
+/// Limits for one batch of events.
 #[derive(Clone, Copy, Debug)]
 pub struct Batch {
     pub events: usize,
-    /// Of payloads. A single event may be larger.
+    /// Maximum total payload size, in bytes. A batch with a single event may be larger.
     pub bytes: usize,
-    /// How long the first event of a batch waits for others.
+    /// Maximum time to wait for a batch to fill up.
     pub wait: Duration,
 }
 
-pub struct Lane {
+pub struct BridgeLane {
     batch: Batch,
     state: Mutex<State>,
     has_changed: Condvar,
@@ -32,26 +35,27 @@ pub struct Lane {
 
 #[derive(Default)]
 struct State {
-    /// Events that the writer has not taken yet, in the order of their delivery.
+    /// Events that the writer has not taken yet, in delivery order.
     queued: VecDeque<Arc<Item>>,
     /// Events that the writer is sending, or holds for a retry.
     taken: Vec<Arc<Item>>,
-    /// Logs and positions of the events stored since the reader's last read from its socket. The client filters out older ones.
+    /// Logs and positions of the events stored since the last socket read. The client library filters out redeliveries
+    /// of older events.
     just_stored: Vec<(Arc<str>, (u32, u64))>,
-    /// The highest position that was ever pushed, for each log. Only an event up to it can be a redelivery.
+    /// The highest position pushed so far for each log. Events beyond it cannot be redeliveries.
     newest: HashMap<Arc<str>, Option<(u32, u64)>>,
-    /// The next batch waits for no others.
-    is_hurried: bool,
+    /// Whether the next batch should be sent without waiting for it to fill up.
+    is_flush_requested: bool,
     is_closed: bool,
 }
 
-impl Lane {
+impl BridgeLane {
     pub fn new(batch: Batch) -> Self {
         Self { batch, state: Mutex::default(), has_changed: Condvar::new() }
     }
 
-    /// Removes the events that the lane has already. The engine delivers them again after a restart or a timeout.
-    /// All `items` are from one log.
+    /// Removes events that the lane already holds, which the engine redelivers after a restart or a timeout. All
+    /// `items` must be from the same log.
     pub fn remove_known(&self, items: &mut Vec<Arc<Item>>) {
         let Some(log) = items.first().map(|item| item.log.clone()) else { return };
         let mut state = self.lock();
@@ -64,14 +68,14 @@ impl Lane {
         if are_new {
             return;
         }
-        // A rejected event comes again when its dead letter is replayed.
+        // Let rejected events through, because they return when their dead letters are replayed.
         let held = state.queued.iter().chain(&state.taken).filter(|item| item.log == log && !item.is_rejected());
         let stored = state.just_stored.iter().filter(|(from, _)| *from == log).map(|(_, position)| *position);
         let mut known: HashSet<_> = held.map(|item| item.position()).chain(stored).collect();
         items.retain(|item| known.insert(item.position()));
     }
 
-    /// Must be called before each read from the engine's socket.
+    /// Clears the list of recently stored events. Must be called before each read from the engine's socket.
     pub fn forget_stored(&self) {
         self.lock().just_stored.clear();
     }
@@ -80,37 +84,39 @@ impl Lane {
         let mut state = self.lock();
         let before = state.queued.len();
         state.queued.extend(items);
-        // The writer waits for the first event of a batch, and then for the last.
+        // Wake the writer only for the first event of a batch and when the batch is full.
         if before == 0 || (before + 1..=state.queued.len()).contains(&self.batch.events) {
             self.has_changed.notify_one();
         }
     }
 
-    /// No event comes before some are done.
-    pub fn hurry(&self) {
+    /// Flushes the current partial batch. Used when no more events can arrive until some are acked.
+    pub fn flush(&self) {
         let mut state = self.lock();
-        // Where nothing waits, the next event may wait for others.
-        state.is_hurried = !state.queued.is_empty();
+        // If the queue is empty, the next batch can still wait to fill up.
+        state.is_flush_requested = !state.queued.is_empty();
         self.has_changed.notify_one();
     }
 
-    /// No event comes any more.
+    /// Closes the lane. The writer stops after draining the queue.
     pub fn close(&self) {
         self.lock().is_closed = true;
         self.has_changed.notify_one();
     }
 
-    /// Waits for the next events, or returns none at `retry_at`. `None`: the lane is closed, and all events have been taken.
+    /// Waits for the next batch, which may be empty if `retry_at` is reached first. Returns `None` once the lane is
+    /// closed and drained.
     pub fn next_batch(&self, retry_at: Option<Instant>) -> Option<Vec<Arc<Item>>> {
         let batch = &self.batch;
         let is_empty = |state: &mut State| state.queued.is_empty() && !state.is_closed;
         let until_retry = || retry_at.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()));
         let waited = self.has_changed.wait_timeout_while(self.lock(), until_retry(), is_empty);
         let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        let has_room = |state: &mut State| state.queued.len() < batch.events && !state.is_hurried && !state.is_closed;
-        let waited = self.has_changed.wait_timeout_while(state, batch.wait.min(until_retry()), has_room);
+        let has_capacity =
+            |state: &mut State| state.queued.len() < batch.events && !state.is_flush_requested && !state.is_closed;
+        let waited = self.has_changed.wait_timeout_while(state, batch.wait.min(until_retry()), has_capacity);
         let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        state.is_hurried = false;
+        state.is_flush_requested = false;
         let mut bytes = 0;
         let fits = |item: &&Arc<Item>| {
             bytes += item.event.payload.len();
@@ -122,7 +128,8 @@ impl Lane {
         (count > 0 || !state.is_closed).then_some(items)
     }
 
-    /// Releases the events that are stored or rejected. The client must have been told their outcomes.
+    /// Releases the events that are stored or rejected. Their outcomes must already have been reported to the client
+    /// library.
     pub fn release_settled(&self) {
         let State { taken, just_stored, .. } = &mut *self.lock();
         taken.retain(|item| {
@@ -133,7 +140,7 @@ impl Lane {
         });
     }
 
-    /// Returns the unsettled events that were already held at the last call.
+    /// Returns the unsettled events that were already held at the previous call.
     pub fn held_long(&self) -> Vec<Arc<Item>> {
         let state = self.lock();
         let held = state.taken.iter().chain(&state.queued);
@@ -158,7 +165,7 @@ mod tests {
 
     #[test]
     fn batches_are_bounded_by_events_and_bytes() {
-        let lane = Lane::new(BATCH);
+        let lane = BridgeLane::new(BATCH);
         (0..4).for_each(|offset| lane.push([item(offset, "a", b"x")]));
         lane.push([item(4, "a", &[0; 99])]);
         lane.push([item(5, "a", &[0; 500])]);
@@ -171,18 +178,18 @@ mod tests {
     }
 
     #[test]
-    fn a_hurried_batch_waits_for_no_others() {
-        let lane = Lane::new(Batch { wait: Duration::from_secs(3600), ..BATCH });
+    fn a_flushed_batch_does_not_wait_to_fill() {
+        let lane = BridgeLane::new(Batch { wait: Duration::from_secs(3600), ..BATCH });
         lane.push([item(0, "a", b"")]);
-        lane.hurry();
+        lane.flush();
         assert_eq!(offsets(&lane.next_batch(None).unwrap()), [0]);
     }
 
     #[test]
-    fn what_is_held_long_is_told_until_it_is_settled() {
-        let lane = Lane::new(BATCH);
+    fn long_held_events_are_reported_until_settled() {
+        let lane = BridgeLane::new(BATCH);
         (0..3).for_each(|offset| lane.push([item(offset, "a", b"")]));
-        assert!(lane.held_long().is_empty(), "they have just come");
+        assert!(lane.held_long().is_empty(), "newly pushed events should not be reported");
         lane.push([item(3, "a", b"")]);
         let batch = lane.next_batch(None).unwrap();
         batch[1].mark_stored();
@@ -193,7 +200,7 @@ mod tests {
 
     #[test]
     fn the_same_position_in_another_log_is_another_event() {
-        let lane = Lane::new(BATCH);
+        let lane = BridgeLane::new(BATCH);
         let offer = |log: &str, offset| {
             let event = item(offset, "a", b"").event.clone();
             let mut items = vec![Arc::new(Item::new(event, log.into(), "default".into(), &mut Default::default()))];
@@ -210,7 +217,7 @@ mod tests {
 
     #[test]
     fn redelivered_events_are_removed_unless_they_were_rejected() {
-        let lane = Lane::new(BATCH);
+        let lane = BridgeLane::new(BATCH);
         let offer = |offered: &[u64]| {
             let mut items = offered.iter().map(|offset| item(*offset, "a", b"")).collect();
             lane.remove_known(&mut items);

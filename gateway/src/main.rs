@@ -1,28 +1,29 @@
-//! `eventstream-gateway`: hands the events of an engine to the systems that people already run, and serves clients that do not speak its protocol.
+//! `eventstream-gateway` forwards an engine's events to external systems, and serves clients that do not speak the
+//! engine's protocol.
 //!
 //! ```text
-//!   engine ─► bridge   a group's subscription, read by one thread
-//!               ├─► lane ─► target   events of some topics, in order, in batches: a thread for each lane
+//!   engine ─► bridge   a consumer group subscription, read by one thread
+//!               ├─► lane ─► target   ordered batches for a subset of the topics; one thread per lane
 //!               └─► lane ─► target
 //! ```
 //!
-//! The modules, each using only those above it:
+//! Each module uses only the modules listed above it:
 //!
 //! ```text
-//! template  topics in the names that a target asks for
+//! template  templates that derive target names from topics
 //! config    the configuration file
-//! item      an event, and its name among the events of all engines
-//! target    where events go: PostgreSQL, Kafka, NATS, HTTP
-//! lane      events that are not done, between the thread that reads and the one that writes
-//! policy    what happens after each kind of failure
-//! status    counters and obstacles, over HTTP
-//! bridge    reads, writes, and tells the engine what is done
-//! serve     HTTP, for clients that do not speak the engine's protocol
+//! item      a delivered event with its unique key
+//! target    the destinations: PostgreSQL, Kafka, NATS and HTTP
+//! lane      the queue between the reader thread and a writer thread
+//! policy    failure handling
+//! status    the metrics and readiness endpoint
+//! bridge    reads events, writes them to the target, and acks them
+//! serve     the HTTP, WebSocket and gRPC server
 //! check     --check-config
 //! ```
 //!
-//! **Invariant** of bridges: the engine is told that an event is done only after the target has confirmed it, and that it is rejected only after the
-//! target has refused that event alone. Everything else waits, and is delivered again if the gateway ends.
+//! **Invariant**: a bridge acks an event only after the target has confirmed it, and rejects an event only after the
+//! target has refused that particular event. All other events wait, and are redelivered if the gateway exits.
 #![forbid(unsafe_code)]
 
 mod bridge;
@@ -67,9 +68,9 @@ struct Cli {
 enum Command {
     /// Writes events to PostgreSQL, Kafka, NATS and HTTP servers until SIGINT or SIGTERM.
     ///
-    /// Exit codes: 0, ended by a signal. 1, a bridge cannot go on. 2, the configuration is invalid.
+    /// Exits with 0 after a signal, 1 if a bridge fails, and 2 if the configuration is invalid.
     Bridge {
-        /// YAML file. configs/gateway has examples.
+        /// The YAML configuration file. See configs/gateway for examples.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
         #[command(flatten)]
@@ -77,9 +78,9 @@ enum Command {
     },
     /// Serves clients over HTTP until SIGINT or SIGTERM: publishing, server-sent events and WebSockets.
     ///
-    /// Exit codes: 0, ended by a signal. 1, the address cannot be served. 2, the configuration is invalid.
+    /// Exits with 0 after a signal, 1 if the server cannot start, and 2 if the configuration is invalid.
     Serve {
-        /// YAML file. configs/gateway/serve.yaml is an example.
+        /// The YAML configuration file. See configs/gateway/serve.yaml for an example.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
         #[command(flatten)]
@@ -87,20 +88,20 @@ enum Command {
     },
     /// Prints a completion script for a shell.
     Completions {
-        /// Your shell.
+        /// The shell to generate completions for.
         shell: clap_complete::Shell,
     },
-    /// Writes the man pages of all commands into a folder, for packages.
+    /// Writes the man pages for all commands to a directory, for packaging.
     #[command(hide = true)]
     ManPages {
-        /// An existing folder.
-        folder: PathBuf,
+        /// An existing directory.
+        directory: PathBuf,
     },
 }
 
 #[derive(Args, Clone, Copy)]
 struct CheckOptions {
-    /// Check the configuration and the files that it names, and start nothing. A missing file is a warning.
+    /// Check the configuration and the files it refers to, then exit. A missing file is a warning.
     #[arg(long)]
     check_config: bool,
     /// With --check-config: treat warnings as errors.
@@ -111,8 +112,9 @@ struct CheckOptions {
 /// Exit codes.
 const FAILED: u8 = 1;
 const INVALID: u8 = 2;
-/// How long events under way may take after a signal. What is not done by then is delivered again after the next start.
-const STOP_WITHIN: Duration = Duration::from_secs(10);
+/// Time allowed for in-flight events during a graceful shutdown. Events not acked by then are redelivered after the
+/// next start.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn main() -> ExitCode {
     let result = match Cli::parse().command {
@@ -122,8 +124,8 @@ fn main() -> ExitCode {
             clap_complete::generate(shell, &mut Cli::command(), "eventstream-gateway", &mut std::io::stdout());
             Ok(())
         }
-        Command::ManPages { folder } => clap_mangen::generate_to(Cli::command(), &folder)
-            .map_err(|error| (FAILED, format!("cannot write man pages into {}: {error}", folder.display()))),
+        Command::ManPages { directory } => clap_mangen::generate_to(Cli::command(), &directory)
+            .map_err(|error| (FAILED, format!("cannot write man pages into {}: {error}", directory.display()))),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -142,7 +144,7 @@ fn is_journal() -> bool {
     own.is_ok_and(|own| std::env::var("JOURNAL_STREAM") == Ok(own))
 }
 
-/// An error: the exit code, and what is wrong.
+/// Runs the `bridge` command. On failure, returns the exit code and an error message.
 fn bridge(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     let config = Config::load(path).map_err(|error| (INVALID, error))?;
     if check.check_config {
@@ -153,7 +155,7 @@ fn bridge(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     run(path, config).map_err(|error| (FAILED, error))
 }
 
-/// The same for clients over HTTP.
+/// Runs the `serve` command. On failure, returns the exit code and an error message.
 fn serve(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     let config = ServeConfig::load(path).map_err(|error| (INVALID, error))?;
     if check.check_config {
@@ -162,7 +164,7 @@ fn serve(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     start_log(&config.log);
     let runtime = tokio::runtime::Runtime::new().map_err(|error| (FAILED, format!("cannot start threads: {error}")))?;
     let served = runtime.block_on(async { serve::run(path, config, signalled()?).await });
-    // Threads that still look up names or connect are not waited for.
+    // Do not wait for threads that are still resolving names or connecting.
     runtime.shutdown_background();
     served.map_err(|error| (FAILED, error))
 }
@@ -186,9 +188,9 @@ fn report(path: &Path, findings: Findings, check: CheckOptions, summary: &str) -
     Ok(())
 }
 
-/// `RUST_LOG`, where it is set, has precedence over the configured levels.
+/// Initializes logging. `RUST_LOG`, if set, overrides the configured levels.
 fn start_log(log: &Log) {
-    // They were checked with the configuration.
+    // The levels were validated when the configuration was loaded.
     let configured = || EnvFilter::new(log.directives().unwrap_or_default());
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| configured());
     let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
@@ -199,9 +201,9 @@ fn start_log(log: &Log) {
     }
 }
 
-/// Ready after SIGINT or SIGTERM, which are handled from now on. SIGHUP is logged and ignored.
+/// Installs signal handlers, and returns a future that resolves on SIGINT or SIGTERM. SIGHUP is logged and ignored.
 fn signalled() -> Result<impl Future<Output = ()>, String> {
-    let signal_of = |kind| signal(kind).map_err(|error| format!("signals cannot be handled: {error}"));
+    let signal_of = |kind| signal(kind).map_err(|error| format!("cannot install signal handlers: {error}"));
     let (mut interrupt, mut terminate) = (signal_of(SignalKind::interrupt())?, signal_of(SignalKind::terminate())?);
     let mut hangup = signal_of(SignalKind::hangup())?;
     tokio::spawn(async move {
@@ -217,7 +219,7 @@ fn signalled() -> Result<impl Future<Output = ()>, String> {
     })
 }
 
-/// Until a signal, or until a bridge cannot go on.
+/// Runs the bridges until a signal arrives or one of them fails.
 #[tokio::main(flavor = "current_thread")]
 async fn run(path: &Path, config: Config) -> Result<(), String> {
     let signalled = signalled()?;
@@ -229,23 +231,23 @@ async fn run(path: &Path, config: Config) -> Result<(), String> {
         None => String::new(),
     };
     println!("READY {} bridges{bound}", bridges.statuses().len());
-    tell_supervisor(&[NotifyState::Ready]);
+    notify_supervisor(&[NotifyState::Ready]);
     let ended = tokio::select! {
         () = signalled => Ok(()),
         failure = bridges.failure() => Err(failure),
     };
-    tell_supervisor(&[NotifyState::Stopping]);
+    notify_supervisor(&[NotifyState::Stopping]);
     stop.request();
-    let finished = tokio::time::timeout(STOP_WITHIN, bridges.finish()).await;
+    let finished = tokio::time::timeout(SHUTDOWN_TIMEOUT, bridges.finish()).await;
     if finished.is_err() {
-        tracing::warn!("some events are not done yet; the engine delivers them again after the next start");
+        tracing::warn!("some events are still unacknowledged; the engine will redeliver them after the next start");
     }
     ended
 }
 
-/// Systemd, for example, where the environment names its socket.
-fn tell_supervisor(state: &[NotifyState<'_>]) {
+/// Notifies the service manager, such as systemd, if `NOTIFY_SOCKET` is set.
+fn notify_supervisor(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
-        tracing::warn!(%error, "the socket in NOTIFY_SOCKET cannot be reached");
+        tracing::warn!(%error, "cannot notify the service manager through NOTIFY_SOCKET");
     }
 }

@@ -1,4 +1,4 @@
-//! What bridges have done, and what keeps them from it: metrics for Prometheus, and readiness.
+//! The status endpoint for bridges: Prometheus metrics and readiness.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use eventstream_text::prometheus::Family;
 use tokio::net::TcpListener;
 
 use crate::item::Item;
-use crate::lane::Lane;
+use crate::lane::BridgeLane;
 
 /// Minimum time between two log lines of one kind.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -32,29 +32,29 @@ impl LogLimit {
     }
 }
 
-/// Counters of a bridge. Every event that was read ends as delivered or rejected, or is held.
+/// A bridge's counters. Every event that has been read is either delivered, rejected or still held.
 pub struct Status {
     pub name: String,
     pub read: AtomicU64,
     pub delivered: AtomicU64,
     pub rejected: AtomicU64,
-    /// Payloads of events that are neither delivered nor rejected.
+    /// Total payload size of the events that are neither delivered nor rejected.
     pub held_bytes: AtomicU64,
-    /// Batches that had to be sent again.
+    /// Number of batches that had to be retried.
     pub failed_attempts: AtomicU64,
-    /// Events that had left the engine's log before they were read.
+    /// Number of events that were deleted from the engine's log before they were read.
     pub missed: AtomicU64,
-    pub lanes: Vec<Arc<Lane>>,
-    /// Once the engine has accepted the subscription.
+    pub lanes: Vec<Arc<BridgeLane>>,
+    /// The subscription's handle, set once the engine has accepted it.
     pub subscription: OnceLock<Handle>,
-    /// By lane, why its target does not take events.
-    troubles: Mutex<BTreeMap<usize, String>>,
-    trouble_log: LogLimit,
+    /// The current target error of each failing lane, by lane index.
+    lane_errors: Mutex<BTreeMap<usize, String>>,
+    error_log: LogLimit,
     rejection_log: LogLimit,
 }
 
 impl Status {
-    pub fn new(name: String, lanes: Vec<Arc<Lane>>) -> Self {
+    pub fn new(name: String, lanes: Vec<Arc<BridgeLane>>) -> Self {
         Self {
             name,
             read: AtomicU64::new(0),
@@ -65,13 +65,13 @@ impl Status {
             missed: AtomicU64::new(0),
             lanes,
             subscription: OnceLock::new(),
-            troubles: Mutex::default(),
-            trouble_log: LogLimit::default(),
+            lane_errors: Mutex::default(),
+            error_log: LogLimit::default(),
             rejection_log: LogLimit::default(),
         }
     }
 
-    /// Events that the engine has heard nothing of.
+    /// Returns the number of events that have been read but neither acked nor rejected.
     pub fn unsettled(&self) -> u64 {
         let settled = [&self.delivered, &self.rejected].map(|count| count.load(Ordering::Relaxed));
         self.read.load(Ordering::Relaxed).saturating_sub(settled.iter().sum())
@@ -93,23 +93,24 @@ impl Status {
         }
     }
 
-    /// Records why a lane holds events. Logs when the target starts to fail, with a rate limit while it fails, and when it recovers.
-    pub fn note(&self, lane: usize, trouble: Option<&str>) {
-        let mut troubles = self.troubles.lock().unwrap_or_else(PoisonError::into_inner);
-        match trouble {
+    /// Records or clears a lane's target error. Logs the first failure, further failures with a rate limit, and the
+    /// recovery.
+    pub fn note(&self, lane: usize, error: Option<&str>) {
+        let mut lane_errors = self.lane_errors.lock().unwrap_or_else(PoisonError::into_inner);
+        match error {
             Some(reason) => {
-                if self.trouble_log.allows() || troubles.is_empty() {
+                if self.error_log.allows() || lane_errors.is_empty() {
                     tracing::warn!(
                         bridge = self.name,
                         reason,
-                        "the target does not take events; they wait, and are sent again"
+                        "the target is not accepting events; they are held and will be retried"
                     );
                 }
-                troubles.insert(lane, reason.to_owned());
+                lane_errors.insert(lane, reason.to_owned());
             }
             None => {
-                if troubles.remove(&lane).is_some() && troubles.is_empty() {
-                    tracing::info!(bridge = self.name, "the target takes events again");
+                if lane_errors.remove(&lane).is_some() && lane_errors.is_empty() {
+                    tracing::info!(bridge = self.name, "the target is accepting events again");
                 }
             }
         }
@@ -119,17 +120,19 @@ impl Status {
         self.subscription.get().is_some_and(Handle::is_subscribed)
     }
 
-    /// Why events do not flow now.
-    fn obstacles(&self) -> Vec<String> {
+    /// Returns the reasons why the bridge is not ready.
+    fn problems(&self) -> Vec<String> {
         let engine = (!self.is_subscribed()).then(|| format!("bridge {}: no connection to the engine\n", self.name));
-        let troubles = self.troubles.lock().unwrap_or_else(PoisonError::into_inner);
-        let target =
-            troubles.values().next().map(|reason| format!("bridge {}: the target fails: {reason}\n", self.name));
+        let lane_errors = self.lane_errors.lock().unwrap_or_else(PoisonError::into_inner);
+        let target = lane_errors
+            .values()
+            .next()
+            .map(|reason| format!("bridge {}: the target is failing: {reason}\n", self.name));
         engine.into_iter().chain(target).collect()
     }
 
-    fn has_trouble(&self) -> bool {
-        !self.troubles.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+    fn is_failing(&self) -> bool {
+        !self.lane_errors.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
 }
 
@@ -141,9 +144,9 @@ pub async fn serve(address: SocketAddr, statuses: Vec<Arc<Status>>) -> Result<So
     let metrics =
         move || async move { ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], metrics(&asked)) };
     let readiness = move || async move {
-        let obstacles: String = statuses.iter().flat_map(|status| status.obstacles()).collect();
-        let is_ready = obstacles.is_empty();
-        if is_ready { (StatusCode::OK, "ready\n".to_owned()) } else { (StatusCode::SERVICE_UNAVAILABLE, obstacles) }
+        let problems: String = statuses.iter().flat_map(|status| status.problems()).collect();
+        let is_ready = problems.is_empty();
+        if is_ready { (StatusCode::OK, "ready\n".to_owned()) } else { (StatusCode::SERVICE_UNAVAILABLE, problems) }
     };
     let router = Router::new()
         .route("/metrics", get(metrics))
@@ -156,25 +159,32 @@ pub async fn serve(address: SocketAddr, statuses: Vec<Arc<Status>>) -> Result<So
 fn metrics(statuses: &[Arc<Status>]) -> String {
     type Read = fn(&Status) -> u64;
     let families: [(&str, &str, &str, Read); 8] = [
-        ("events_read_total", "counter", "Events that the engine has delivered.", |s| s.read.load(Ordering::Relaxed)),
+        ("events_read_total", "counter", "Events received from the engine.", |s| s.read.load(Ordering::Relaxed)),
         ("events_delivered_total", "counter", "Events that the target has confirmed.", |s| {
             s.delivered.load(Ordering::Relaxed)
         }),
         (
             "events_rejected_total",
             "counter",
-            "Events that the target has refused; they are dead letters of the engine.",
+            "Events that the target rejected, and that became dead letters in the engine.",
             |s| s.rejected.load(Ordering::Relaxed),
         ),
-        ("events_missed_total", "counter", "Events that had left the engine's log before they were read.", |s| {
-            s.missed.load(Ordering::Relaxed)
-        }),
-        ("failed_attempts_total", "counter", "Batches that had to be sent again.", |s| {
+        (
+            "events_missed_total",
+            "counter",
+            "Events that were deleted from the engine's log before they were read.",
+            |s| s.missed.load(Ordering::Relaxed),
+        ),
+        ("failed_attempts_total", "counter", "Batches that had to be retried.", |s| {
             s.failed_attempts.load(Ordering::Relaxed)
         }),
-        ("held_events", "gauge", "Events that were read, and are neither delivered nor rejected.", Status::unsettled),
-        ("target_up", "gauge", "1 unless the last attempt of a lane has failed.", |s| u64::from(!s.has_trouble())),
-        ("engine_up", "gauge", "1 while the engine delivers to the bridge.", |s| u64::from(s.is_subscribed())),
+        ("held_events", "gauge", "Events that have been read but not yet delivered or rejected.", Status::unsettled),
+        ("target_up", "gauge", "1 if the target is accepting events, 0 if the last attempt on any lane failed.", |s| {
+            u64::from(!s.is_failing())
+        }),
+        ("engine_up", "gauge", "1 if the bridge is subscribed to the engine, 0 otherwise.", |s| {
+            u64::from(s.is_subscribed())
+        }),
     ];
     let mut text = String::new();
     for (name, kind, help, read) in families {
@@ -198,8 +208,8 @@ mod tests {
         assert!(text.contains("\neventstream_gateway_events_read_total{bridge=\"a\"} 3\n"), "{text}");
         assert!(text.contains("\neventstream_gateway_target_up{bridge=\"b\\\"c\"} 0\n"), "{text}");
         assert_eq!((text.matches("# HELP").count(), text.lines().count()), (8, 8 * 4));
-        assert_eq!(statuses[1].obstacles().len(), 2, "neither engine nor target");
+        assert_eq!(statuses[1].problems().len(), 2, "both the engine and the target should be reported");
         statuses[1].note(0, None);
-        assert_eq!(statuses[1].obstacles().len(), 1);
+        assert_eq!(statuses[1].problems().len(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! Names made of topics, such as `logs-{2}`.
+//! Templates such as `logs-{2}` that derive a name from an event's topic.
 
 use std::borrow::Cow;
 
@@ -6,7 +6,7 @@ use foldhash::HashMap;
 
 use serde::Deserialize;
 
-/// Text with places for parts of an event's topic: `{topic}`, and `{1}`, `{2}` and so on for its levels.
+/// A string with placeholders: `{topic}` for the whole topic, and `{1}`, `{2}` and so on for its levels.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Template(Vec<Part>);
@@ -15,7 +15,7 @@ pub struct Template(Vec<Part>);
 enum Part {
     Text(String),
     Topic,
-    /// Counted from 1.
+    /// A topic level, numbered from 1.
     Level(usize),
 }
 
@@ -41,7 +41,7 @@ impl TryFrom<String> for Template {
 }
 
 impl Template {
-    /// A level that the topic has not is empty.
+    /// Expands the template for a topic. A level that the topic does not have expands to an empty string.
     pub fn of<'a>(&'a self, topic: &'a str) -> Cow<'a, str> {
         let text = |part: &'a Part| match part {
             Part::Text(text) => text,
@@ -54,7 +54,7 @@ impl Template {
         }
     }
 
-    /// Returns the text before the first part of the topic.
+    /// Returns the literal text before the first placeholder.
     fn prefix(&self) -> &str {
         match self.0.first() {
             Some(Part::Text(text)) => text,
@@ -63,30 +63,32 @@ impl Template {
     }
 }
 
-/// A system's rules for names. In all of them, dots separate a topic's levels.
+/// The naming rules of a target system. For every system, topic levels are joined with dots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Naming {
-    /// Topics: `org.apache.kafka.common.internals.Topic`.
+    /// Kafka topic names, as defined in `org.apache.kafka.common.internals.Topic`.
     Kafka,
-    /// Subjects: <https://docs.nats.io/nats-concepts/subjects>.
+    /// NATS subjects: <https://docs.nats.io/nats-concepts/subjects>.
     Nats,
-    /// Indexes: <https://docs.opensearch.org/latest/api-reference/index-apis/create-index/#index-naming-restrictions>.
+    /// Elasticsearch index names:
+    /// <https://docs.opensearch.org/latest/api-reference/index-apis/create-index/#index-naming-restrictions>.
     Elasticsearch,
 }
 
 impl Naming {
-    fn allows(self, letter: char) -> bool {
-        let is_visible = !letter.is_whitespace() && !letter.is_control();
+    fn allows(self, character: char) -> bool {
+        let is_visible = !character.is_whitespace() && !character.is_control();
         match self {
-            Self::Kafka => letter.is_ascii_alphanumeric() || "._-".contains(letter),
-            Self::Nats => is_visible && !".*>".contains(letter),
+            Self::Kafka => character.is_ascii_alphanumeric() || "._-".contains(character),
+            Self::Nats => is_visible && !".*>".contains(character),
             Self::Elasticsearch => {
-                is_visible && letter.to_lowercase().eq([letter]) && !r#"\*?"<>|,#:"#.contains(letter)
+                is_visible && character.to_lowercase().eq([character]) && !r#"\*?"<>|,#:"#.contains(character)
             }
         }
     }
 
-    /// Returns whether the system forbids a name's beginning, or uses it for its own topics, APIs or indexes.
+    /// Returns whether the name has a prefix that the system forbids, or reserves for its internal topics, APIs or
+    /// indexes.
     fn reserves(self, name: &str) -> bool {
         match self {
             Self::Kafka => name.starts_with("__") || [".", ".."].contains(&name),
@@ -104,19 +106,19 @@ impl Naming {
         }
     }
 
-    /// Checks the template's own text, which is used as it is.
+    /// Validates the template's literal text, which is not sanitized.
     pub fn check(self, template: &Template) -> Result<(), String> {
         let text = template.of("");
         let is_wildcard = |token: &str| ["*", ">"].contains(&token);
-        let is_valid = |letter: char| match self {
-            Self::Nats => !letter.is_whitespace() && !letter.is_control(),
-            _ => letter == '/' || self.allows(letter),
+        let is_valid = |character: char| match self {
+            Self::Nats => !character.is_whitespace() && !character.is_control(),
+            _ => character == '/' || self.allows(character),
         };
-        match text.chars().find(|letter| !is_valid(*letter)) {
-            Some(letter) => Err(format!("{self:?} does not allow {letter:?} in a name")),
+        match text.chars().find(|character| !is_valid(*character)) {
+            Some(character) => Err(format!("{self:?} does not allow {character:?} in a name")),
             None if template.0.is_empty() => Err("the name is empty".to_owned()),
             None if text.len() > self.bytes_max() => {
-                Err(format!("{self:?} allows {} bytes in a name", self.bytes_max()))
+                Err(format!("{self:?} allows at most {} bytes in a name", self.bytes_max()))
             }
             None if self == Self::Nats && text.split('.').any(is_wildcard) => {
                 Err("a subject cannot have wildcards".to_owned())
@@ -128,11 +130,13 @@ impl Naming {
         }
     }
 
-    /// Returns a valid name that has no special meaning to the system, whatever the topic is.
+    /// Expands the template and sanitizes the result, so that every topic yields a valid, unreserved name.
     fn name(self, template: &Template, topic: &str) -> String {
         let topic = if self == Self::Elasticsearch { topic.to_lowercase() } else { topic.to_owned() };
-        let clean: String =
-            topic.chars().map(|letter| if letter == '/' || self.allows(letter) { letter } else { '_' }).collect();
+        let clean: String = topic
+            .chars()
+            .map(|character| if character == '/' || self.allows(character) { character } else { '_' })
+            .collect();
         let mut name = template.of(&clean).replace('/', ".");
         if name.is_empty() || (self.reserves(&name) && !self.reserves(template.prefix())) {
             name.insert_str(0, "topic");
@@ -149,12 +153,12 @@ impl Naming {
     }
 }
 
-/// Shortens a text to at most `bytes`, at a character boundary.
+/// Truncates a string to at most `bytes`, at a character boundary.
 pub fn truncate(text: &mut String, bytes: usize) {
     text.truncate((0..=bytes.min(text.len())).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0));
 }
 
-/// A cache of the names of one template, by topic.
+/// Caches the expanded names of one template, by topic.
 pub struct Names {
     naming: Naming,
     known: HashMap<String, String>,
@@ -223,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_places_are_refused_by_name() {
+    fn unknown_placeholders_are_reported() {
         for (text, named) in [("a{host}", "{host}"), ("{0}", "{0}"), ("logs-{2", "without its }")] {
             let refused = template(text).unwrap_err();
             assert!(refused.contains(named) && refused.contains(text), "{refused}");

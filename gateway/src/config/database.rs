@@ -13,13 +13,14 @@ pub enum SslMode {
     VerifyFull,
 }
 
-/// A connection string. The client library knows only some of libpq's TLS parameters, so they are parsed here.
+/// A parsed connection string. TLS parameters are parsed here, because the client library supports only some of
+/// libpq's.
 #[derive(Debug, Deserialize)]
 #[serde(try_from = "String")]
 pub struct DatabaseUrl {
     pub options: tokio_postgres::Config,
     pub ssl_mode: Option<SslMode>,
-    /// The parameter `sslrootcert`.
+    /// The value of the `sslrootcert` parameter.
     pub ca_file: Option<PathBuf>,
 }
 
@@ -58,8 +59,8 @@ impl TryFrom<String> for DatabaseUrl {
         }
         let options = format!("{address}{}", others.join(separator)).parse::<tokio_postgres::Config>().ok();
         let options = options.filter(|options| !options.get_hosts().is_empty() || !options.get_hostaddrs().is_empty());
-        let options = options.ok_or("no address of a database, such as postgresql://user@host/name")?;
-        // The client library has parsed a spelling with spaces around `=`.
+        let options = options.ok_or("invalid database address; expected a URL such as postgresql://user@host/name")?;
+        // If `sslmode` was written with spaces around `=`, only the client library has parsed it.
         let is_required = options.get_ssl_mode() == tokio_postgres::config::SslMode::Require;
         Ok(Self { options, ssl_mode: ssl_mode.or(is_required.then_some(SslMode::Require)), ca_file })
     }

@@ -1,4 +1,4 @@
-//! Lists the files that a configuration names, for `--check-config`.
+//! Lists the files that a configuration refers to, for `--check-config`.
 
 use std::path::{Path, PathBuf};
 
@@ -44,7 +44,7 @@ impl TlsFiles {
 }
 
 impl Target {
-    /// Returns the files other than those for TLS.
+    /// Returns the target's files, except for those in its TLS settings.
     pub fn files(&self) -> Vec<NamedFile<'_>> {
         match self {
             Self::Http(http) => configured(&[("token_file", &http.token_file)]),

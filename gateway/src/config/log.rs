@@ -1,8 +1,8 @@
-//! Messages on standard error: how severe they have to be, by module, and their format.
+//! Logging configuration: the level per module, and the output format.
 
 use serde::Deserialize;
 
-/// Modules that log something.
+/// Modules that emit log messages.
 const MODULES: &[&str] = &["bridge", "serve", "status", "target"];
 const LEVELS: &[&str] = &["error", "warn", "info", "debug", "trace"];
 
@@ -17,13 +17,13 @@ pub enum LogFormat {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Log {
-    /// A level, then any MODULE=LEVEL: `info, target=debug`.
+    /// The default level, followed by optional `MODULE=LEVEL` overrides, such as `info, target=debug`.
     level: Option<String>,
     pub format: LogFormat,
 }
 
 impl Log {
-    /// As tracing's filter reads it. Libraries say less than the gateway.
+    /// Returns the levels as `tracing` filter directives. The NATS library is limited to warnings.
     pub fn directives(&self) -> Result<String, String> {
         let mut directives = String::from("async_nats=warn");
         for (at, part) in self.level.as_deref().unwrap_or("info").split(',').map(str::trim).enumerate() {
@@ -34,7 +34,7 @@ impl Log {
             }
             match module {
                 Some(module) if !MODULES.contains(&module) => {
-                    return Err(format!("log.level: `{module}` is none of the modules {}", MODULES.join(", ")));
+                    return Err(format!("log.level: `{module}` is not one of the modules {}", MODULES.join(", ")));
                 }
                 Some(module) => directives += &format!(",eventstream_gateway::{module}={level}"),
                 None if at > 0 => return Err(format!("log.level: `{part}` has no module; write MODULE={part}")),
@@ -57,13 +57,13 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_for_all_or_for_a_module() {
+    fn levels_apply_globally_or_per_module() {
         assert_eq!(
             directives("warn, target = debug").unwrap(),
             "async_nats=warn,warn,eventstream_gateway::target=debug"
         );
         for (wrong, named) in
-            [("loud", "`loud` is not one of"), ("info, x=debug", "`x` is none"), ("info, warn", "MODULE=warn")]
+            [("loud", "`loud` is not one of"), ("info, x=debug", "`x` is not one of"), ("info, warn", "MODULE=warn")]
         {
             assert!(directives(wrong).unwrap_err().contains(named), "{wrong}");
         }
@@ -82,7 +82,7 @@ mod tests {
                 found.insert(module.trim_end_matches(".rs").to_owned());
             }
         }
-        // These only name the library, or log before there are levels.
+        // These modules only mention the crate, or log before the levels are set.
         ["config", "main"].into_iter().for_each(|name| _ = found.remove(name));
         assert_eq!(found.iter().map(String::as_str).collect::<Vec<_>>(), MODULES);
     }

@@ -1,4 +1,4 @@
-//! The configuration file: which engine, and which of its events go where.
+//! The configuration file, which specifies the engine and where to forward its events.
 
 mod database;
 mod files;
@@ -26,18 +26,18 @@ pub use self::target::{Compression, Format, HttpTarget, KafkaTarget, NatsTarget,
 pub use self::tls::TlsFiles;
 use crate::lane::Batch;
 
-/// A file is read up to this size, so that a wrong one cannot fill the memory.
+/// Maximum size of a configuration file, so that passing the wrong file cannot exhaust memory.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Threads and connections of one bridge.
+/// Maximum number of lanes per bridge. Each lane has a thread and a connection.
 const LANES_MAX: usize = 64;
-/// What an engine lets a member of a group have.
+/// The engine's upper limit on `max_in_flight` for a group member.
 const IN_FLIGHT_MAX: usize = 65_536;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
     pub engine: Engine,
-    /// Metrics and readiness over HTTP.
+    /// The HTTP endpoint for metrics and readiness.
     pub status: Option<Status>,
     #[serde(default)]
     pub log: Log,
@@ -47,9 +47,9 @@ pub struct Config {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Engine {
-    /// Host and TCP port.
+    /// The engine's host and TCP port.
     address: String,
-    /// A file with the token by which the engine knows the gateway.
+    /// File containing the token that the gateway uses to authenticate to the engine.
     token_file: Option<PathBuf>,
     tls: Option<TlsFiles>,
 }
@@ -63,26 +63,26 @@ pub struct Status {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Bridge {
-    /// In messages and metrics, and the group's name unless that is given.
+    /// The name used in log messages and metrics. It is also the default consumer group name.
     pub name: String,
     filter: String,
     group: Option<String>,
-    /// The stream of the event log; default: that of the filter's topics.
+    /// The event log stream to read. Defaults to the stream that stores the filter's topics.
     stream: Option<String>,
-    /// Where a new group begins.
+    /// The start position of a new consumer group.
     #[serde(default)]
     start: From,
     #[serde(default)]
     batch: BatchLimits,
-    /// Batches that are written at the same time, each with events of other topics.
+    /// Number of batches written concurrently. Each topic is assigned to one lane.
     #[serde(default = "default_lanes")]
     pub lanes: usize,
-    /// How long the engine waits to hear of an event before it gives it to another gateway.
+    /// How long the engine waits for an ack before it redelivers the event to another gateway.
     #[serde(default = "default_ack_wait_ms")]
     ack_wait_ms: u32,
     /// Maximum number of events that the bridge holds. Default: four batches for each lane.
     max_in_flight: Option<usize>,
-    /// Highest share of events that may become dead letters. If the target rejects more, they are held.
+    /// Maximum percentage of events that may become dead letters. If the target rejects more, they are held instead.
     #[serde(default = "default_max_rejected_percent")]
     pub max_rejected_percent: usize,
     pub target: Target,
@@ -156,8 +156,8 @@ impl Bridge {
         }
     }
 
-    /// Events that may be without an answer: one batch under way and one that fills for each lane, and as many again, since topics are spread
-    /// unevenly.
+    /// Returns the maximum number of unacknowledged events. The default allows each lane one batch in flight and one
+    /// being filled, doubled because topics are spread unevenly.
     pub fn in_flight(&self) -> usize {
         self.max_in_flight.unwrap_or((4 * self.lanes * self.batch.events).min(IN_FLIGHT_MAX))
     }
@@ -174,7 +174,7 @@ impl Bridge {
     /// Checks the name of the group, which is the bridge's name by default.
     pub fn check_group(&self) -> Result<(), String> {
         let name = self.group();
-        let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "_.-".contains(letter);
+        let is_allowed = |character: char| character.is_ascii_alphanumeric() || "_.-".contains(character);
         let is_valid = (1..=64).contains(&name.len()) && name.chars().all(is_allowed) && !name.starts_with('.');
         let rule = "1 to 64 ASCII letters, digits, `_`, `.` or `-`, not starting with a dot";
         if is_valid {
@@ -202,7 +202,7 @@ fn within(key: &str, value: u64, (least, most): (u64, u64)) -> Result<(), String
     if is_within { Ok(()) } else { Err(format!("{key}: value {value} is outside {least}..={most}")) }
 }
 
-/// Reads a file. Errors begin with its name.
+/// Reads and parses a file. Errors are prefixed with the path.
 fn load<T>(path: &Path, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, String> {
     let in_file = |error: String| format!("{}: {error}", path.display());
     let mut bytes = Vec::new();
@@ -210,7 +210,7 @@ fn load<T>(path: &Path, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, 
     std::io::Read::read_to_end(&mut std::io::Read::take(file, FILE_BYTES_MAX + 1), &mut bytes)
         .map_err(|error| in_file(error.to_string()))?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(in_file(format!("the file has more than {FILE_BYTES_MAX} bytes")));
+        return Err(in_file(format!("the file is larger than {FILE_BYTES_MAX} bytes")));
     }
     let text = eventstream_text::decode(&bytes).map_err(|error| in_file(error.to_string()))?;
     parse(&text).map_err(in_file)
@@ -228,7 +228,7 @@ impl Config {
         load(path, Self::parse)
     }
 
-    /// Returns the settings that are valid, but probably mistakes.
+    /// Returns warnings about settings that are valid but probably mistakes.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         for (index, bridge) in self.bridges.iter().enumerate() {
@@ -250,13 +250,13 @@ impl Config {
         config.engine.tls.as_ref().map_or(Ok(()), TlsFiles::check).map_err(|error| format!("engine.{error}"))?;
         config.log.directives()?;
         if config.bridges.is_empty() {
-            return Err("bridges: there is none, so there is nothing to do".to_owned());
+            return Err("bridges: at least one bridge is required".to_owned());
         }
         let mut names = HashSet::new();
         for bridge in &config.bridges {
             bridge.check().map_err(|error| format!("bridge {}: {error}", bridge.name))?;
             if !names.insert(&bridge.name) {
-                return Err(format!("two bridges are called {}", bridge.name));
+                return Err(format!("two bridges are named {}", bridge.name));
             }
         }
         Ok(config)
@@ -278,8 +278,8 @@ mod tests {
 
     #[test]
     fn the_examples_are_valid() {
-        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../configs/gateway");
-        let examples: Vec<_> = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../configs/gateway");
+        let examples: Vec<_> = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
         assert!(!examples.is_empty());
         for path in examples {
             match path.file_name().is_some_and(|name| name == "serve.yaml") {
@@ -290,14 +290,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_identify_the_invalid_setting() {
         for (from, to, named) in [
             ("lanes: 2", "lanes: 0", "bridge a: lanes: value 0 is outside 1..=64"),
             ("lanes: 2", "lane: 2", "lane"),
             ("http://127", "127", "neither http:// nor https://"),
-            ("http: {url: 'http://127.0.0.1:1'}", "postgres: {url: 'x=', table: a}", "no address of a database"),
+            ("http: {url: 'http://127.0.0.1:1'}", "postgres: {url: 'x=', table: a}", "invalid database address"),
             ("http: {url: 'http://127.0.0.1:1'}", "http: {url: 'http://a', index: 'a-{host}'}", "{host}"),
-            ("8081'}", "8081', tls: {key_file: k}}", "engine.tls: certificate_file and key_file belong together"),
+            ("8081'}", "8081', tls: {key_file: k}}", "engine.tls: certificate_file and key_file must be set together"),
             ("filter: logs/#", "", "filter"),
         ] {
             assert!(VALID.contains(from), "{from}");
@@ -305,7 +305,7 @@ mod tests {
             assert!(error.contains(named), "{to}: {error}");
         }
         let none = Config::parse("engine: {address: 'a:1'}\nbridges: []\n").unwrap_err();
-        assert!(none.contains("there is none"), "{none}");
+        assert!(none.contains("at least one bridge"), "{none}");
     }
 
     #[test]
@@ -339,9 +339,9 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_in_no_message() {
+    fn errors_never_contain_passwords() {
         for (target, named) in [
-            ("postgres: {url: 'postgresql://u:geheim@h:x/d', table: a}", "no address of a database"),
+            ("postgres: {url: 'postgresql://u:geheim@h:x/d', table: a}", "invalid database address"),
             ("postgres:\n      url: postgresql://u:geheim@h/d\n      tabel: t", "postgres.tabel: unknown key"),
             ("postgres: {url: postgresql://u:a,geheim,b@h/d, table: a}", "line 7"),
             ("postgres: {url: 'postgresql://u:geheim@h/d', table: }", "postgres.table: expected text"),

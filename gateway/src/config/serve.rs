@@ -1,4 +1,4 @@
-//! The configuration of `serve`: which engine, where to listen, and how much callers may ask for.
+//! Configuration for `serve`: the engine, the listen address and the request limits.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -18,22 +18,22 @@ pub struct ServeConfig {
     pub engine: EngineAddress,
     #[serde(default)]
     pub listen: Listen,
-    /// Metrics and readiness over HTTP.
+    /// The HTTP endpoint for metrics and readiness.
     pub status: Option<Status>,
     #[serde(default)]
     pub log: Log,
-    /// Pages that may use the gateway from a browser, such as `https://dashboard.example`. `*`: all.
+    /// Origins that may use the gateway from a browser, such as `https://dashboard.example`. `*` allows all origins.
     #[serde(default)]
     pub origins: Vec<String>,
     #[serde(default)]
     pub limits: Limits,
 }
 
-/// Where the engine is. Callers show it their own tokens.
+/// How to connect to the engine. There is no token here, because each caller's own token is forwarded.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EngineAddress {
-    /// Host and TCP port.
+    /// The engine's host and TCP port.
     pub address: String,
     pub tls: Option<TlsFiles>,
 }
@@ -46,7 +46,7 @@ pub struct Listen {
     pub tls: Option<Certificate>,
 }
 
-/// PEM files by which callers know the gateway.
+/// The gateway's server certificate and private key, as PEM files.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Certificate {
@@ -57,15 +57,15 @@ pub struct Certificate {
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
-    /// Callers that are connected at the same time.
+    /// Maximum number of concurrent client connections.
     pub connections: usize,
-    /// Events in one request.
+    /// Maximum number of events per request.
     pub events: usize,
     pub body_bytes: usize,
-    /// Payload of one event. The engine's `limits.frame_bytes` has to leave room for it.
+    /// Maximum payload size of an event. The event must also fit in the engine's `limits.frame_bytes`.
     pub payload_bytes: usize,
     pub topic_bytes: usize,
-    /// Bodies of all requests that are not answered yet.
+    /// Maximum total size of the bodies of all requests in flight.
     pub buffered_bytes: usize,
 }
 
@@ -93,7 +93,7 @@ fn default_address() -> SocketAddr {
 }
 
 impl EngineAddress {
-    /// The engine as a caller with this token reaches it.
+    /// Returns the engine endpoint for a caller with this token.
     pub fn endpoint(&self, token: Option<&str>) -> Endpoint {
         let endpoint = Endpoint::new(&self.address);
         let endpoint = match token {
@@ -106,7 +106,7 @@ impl EngineAddress {
         }
     }
 
-    /// The engine's address, or those of a cluster's nodes, each with the name in its certificate.
+    /// Returns each engine address, with the server name expected in its certificate.
     pub fn addresses(&self) -> impl Iterator<Item = (&str, &str)> {
         let name = self.tls.as_ref().and_then(|tls| tls.server_name.as_deref());
         self.address.split(',').map(str::trim).map(move |address| {
@@ -115,14 +115,14 @@ impl EngineAddress {
         })
     }
 
-    /// For an engine whose TCP port takes TLS clients.
+    /// Returns the TLS client configuration, if the engine connection uses TLS.
     pub fn encryption(&self) -> Result<Option<Arc<ClientConfig>>, Error> {
         self.tls.as_ref().map(|tls| tls.settings().client_config().map(Arc::new)).transpose()
     }
 }
 
 impl Certificate {
-    /// Reads and checks the files, as the engine does with its own.
+    /// Loads and validates the files, with the same checks as the engine.
     pub fn load(&self) -> Result<Identity, String> {
         Identity::load(&self.certificate_file, &self.key_file).map_err(|error| match error {
             FileError::Certificate(why) => {
@@ -134,7 +134,7 @@ impl Certificate {
 }
 
 impl Limits {
-    /// The most events that one token may have without an answer.
+    /// Maximum number of unacknowledged events per token.
     pub const OUTSTANDING: usize = 16_384;
 
     fn check(&self) -> Result<(), String> {
@@ -152,7 +152,8 @@ impl ServeConfig {
         load(path, Self::parse)
     }
 
-    /// Checks the files that the configuration names. Returns a warning for each that this host lacks or this user may not read.
+    /// Checks the files that the configuration refers to. Returns a warning for each file that is missing or
+    /// unreadable.
     pub fn check_files(&self) -> Result<Vec<String>, String> {
         let mut warnings = Vec::new();
         let mut is_readable = |key: &str, path: &Path| {
@@ -180,14 +181,17 @@ impl ServeConfig {
         let config: Self = from_yaml(text)?;
         config.log.directives()?;
         if config.engine.tls.as_ref().is_some_and(|tls| tls.certificate_file.is_some() || tls.key_file.is_some()) {
-            return Err("engine.tls.certificate_file: the gateway has no rights of its own; callers show their tokens"
-                .to_owned());
+            return Err(
+                "engine.tls.certificate_file: not allowed, because the gateway has no permissions of its own; callers \
+             authenticate with their own tokens"
+                    .to_owned(),
+            );
         }
         for origin in &config.origins {
             let host = origin.strip_prefix("https://").or_else(|| origin.strip_prefix("http://"));
             if origin != "*" && host.is_none_or(|host| host.is_empty() || host.contains('/')) {
                 let origin = eventstream_text::yaml::shown(origin);
-                return Err(format!("origins: `{origin}` is no origin, such as https://dashboard.example"));
+                return Err(format!("origins: `{origin}` is not a valid origin, such as https://dashboard.example"));
             }
         }
         config.limits.check()?;
@@ -206,12 +210,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_identify_the_invalid_setting() {
         for (text, named) in [
             ("listen: {address: '127.0.0.1:1'}", "engine"),
             ("engine: {address: 'a:1', token_file: t}", "token_file"),
-            ("engine: {address: 'a:1', tls: {certificate_file: c, key_file: k}}", "no rights of its own"),
-            ("engine: {address: 'a:1'}\norigins: ['https://a/b']", "`https://a/b` is no origin"),
+            ("engine: {address: 'a:1', tls: {certificate_file: c, key_file: k}}", "no permissions of its own"),
+            ("engine: {address: 'a:1'}\norigins: ['https://a/b']", "`https://a/b` is not a valid origin"),
             ("engine: {address: 'a:1'}\nlimits: {events: 0}", "limits.events: value 0 is outside"),
             ("engine: {address: 'a:1'}\nlimits: {buffered_bytes: 1}", "limits.buffered_bytes"),
         ] {

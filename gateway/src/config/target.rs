@@ -1,4 +1,4 @@
-//! Where a bridge's events go.
+//! Configuration of a bridge's target.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -46,10 +46,12 @@ impl Target {
                 let has_user = nats.username.is_some() || nats.password_file.is_some();
                 let ways = [has_user, nats.token_file.is_some(), nats.credentials_file.is_some()];
                 if ways.into_iter().filter(|is_set| *is_set).count() > 1 {
-                    return Err("target.nats: username, token_file and credentials_file exclude each other".to_owned());
+                    return Err(
+                        "target.nats: username, token_file and credentials_file are mutually exclusive".to_owned()
+                    );
                 }
                 if nats.username.is_some() != nats.password_file.is_some() {
-                    return Err("target.nats: username and password_file belong together".to_owned());
+                    return Err("target.nats: username and password_file must be set together".to_owned());
                 }
                 Naming::Nats.check(&nats.subject).map_err(|error| format!("target.nats.subject: {error}"))?;
                 check_tls("nats", &nats.tls)
@@ -68,10 +70,10 @@ impl Target {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
-    /// A JSON object a line.
+    /// One JSON object per line.
     #[default]
     Lines,
-    /// OpenSearch, too.
+    /// The Elasticsearch bulk API, which OpenSearch also supports.
     Elasticsearch,
     Loki,
     Victorialogs,
@@ -83,26 +85,26 @@ pub struct HttpTarget {
     pub url: String,
     #[serde(default)]
     pub format: Format,
-    /// For Elasticsearch: the index, or the data stream.
+    /// The Elasticsearch index or data stream.
     #[serde(default = "default_index")]
     pub index: Template,
-    /// For Loki.
+    /// The Loki stream labels.
     #[serde(default = "default_labels")]
     pub labels: BTreeMap<String, Template>,
-    /// Payloads are JSON, and stay so. Others are rejected.
+    /// Whether to embed payloads as JSON. Payloads that are not valid JSON are then rejected.
     #[serde(default)]
     pub json: bool,
     #[serde(default)]
     pub headers: BTreeMap<String, String>,
-    /// A file with a token that is sent as `Authorization: Bearer`.
+    /// File containing a token to send as `Authorization: Bearer`.
     pub token_file: Option<PathBuf>,
-    /// Default: the authorities that the system trusts.
+    /// File containing the trusted CAs. Defaults to the system's CAs.
     pub ca_file: Option<PathBuf>,
-    /// The name in the server's certificate, if it is not the host's.
+    /// The name expected in the server's certificate, if it differs from the host name.
     pub server_name: Option<String>,
     #[serde(default = "default_timeout_ms")]
     pub timeout_ms: u64,
-    /// For VictoriaLogs: its `-insert.maxLineSizeBytes`.
+    /// The value of the VictoriaLogs server's `-insert.maxLineSizeBytes` flag.
     #[serde(default = "default_max_line_bytes")]
     pub max_line_bytes: usize,
 }
@@ -111,7 +113,7 @@ impl HttpTarget {
     /// Returns the address of the format's endpoint. Errors do not quote the URL, which may contain a password.
     pub fn uri(&self) -> Result<Uri, String> {
         if !self.url.starts_with("http://") && !self.url.starts_with("https://") {
-            return Err("url: it begins with neither http:// nor https://".to_owned());
+            return Err("url: the value starts with neither http:// nor https://".to_owned());
         }
         let (base, query) = self.url.split_once('?').unwrap_or((&self.url, ""));
         let endpoint = |path: &str| {
@@ -133,7 +135,7 @@ impl HttpTarget {
             }
         };
         let uri: Uri = url.parse().map_err(|error| format!("url: {error}"))?;
-        let host = uri.host().filter(|host| !host.is_empty()).ok_or("url: it has no host")?;
+        let host = uri.host().filter(|host| !host.is_empty()).ok_or("url: the host is missing")?;
         let has_valid_port = uri.port().is_some() || uri.authority().is_some_and(|all| all.as_str().ends_with(host));
         if has_valid_port { Ok(uri) } else { Err("url: the port is not a number from 0 to 65535".to_owned()) }
     }
@@ -142,8 +144,9 @@ impl HttpTarget {
     pub fn header_map(&self) -> Result<HeaderMap, String> {
         let mut headers = HeaderMap::new();
         for (name, value) in &self.headers {
-            let parsed: HeaderName =
-                name.parse().map_err(|_| "headers: a name may only have letters, digits and signs such as `-`")?;
+            let parsed: HeaderName = name
+                .parse()
+                .map_err(|_| "headers: a header name may only contain letters, digits and symbols such as `-`")?;
             if [CONTENT_LENGTH, TRANSFER_ENCODING].contains(&parsed) {
                 return Err(format!("headers.{name}: this header depends on the batch; remove it"));
             }
@@ -161,13 +164,13 @@ impl HttpTarget {
         within("max_line_bytes", self.max_line_bytes as u64, (1, 2 << 20))?;
         self.header_map()?;
         if self.uri()?.scheme_str() != Some("https") && self.server_name.is_some() {
-            return Err("server_name: it needs a url with https://".to_owned());
+            return Err("server_name: this key requires an https:// url".to_owned());
         }
         // https://grafana.com/docs/loki/latest/get-started/labels/#label-format
         let is_label = |name: &str| {
             name.starts_with(|first: char| !first.is_ascii_digit())
                 && !name.starts_with("__")
-                && name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
+                && name.chars().all(|character| character.is_ascii_alphanumeric() || character == '_')
         };
         match (self.format, self.labels.keys().find(|name| !is_label(name))) {
             (Format::Elasticsearch, _) => {
@@ -210,7 +213,7 @@ impl PostgresTarget {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KafkaTarget {
-    /// Host and port of some of the brokers, with commas between them.
+    /// Comma-separated `host:port` list of bootstrap brokers.
     pub brokers: String,
     #[serde(default = "default_name")]
     pub topic: Template,
@@ -221,7 +224,7 @@ pub struct KafkaTarget {
     pub username: Option<String>,
     pub password_file: Option<PathBuf>,
     pub tls: Option<TlsFiles>,
-    /// Others of librdkafka's settings, by their names there.
+    /// Additional librdkafka settings, keyed by their librdkafka names.
     #[serde(default)]
     pub settings: BTreeMap<String, String>,
 }
@@ -229,9 +232,9 @@ pub struct KafkaTarget {
 impl KafkaTarget {
     fn check(&self) -> Result<(), String> {
         if self.brokers.trim().is_empty() {
-            return Err("brokers: there is none; give host:port, with commas".to_owned());
+            return Err("brokers: at least one broker is required; use a comma-separated list of host:port".to_owned());
         }
-        // Without acks or delivery reports, the gateway cannot know that a record is stored.
+        // Without acks or delivery reports, the gateway cannot confirm that a record was stored.
         let unconfirmed = [("acks", "0"), ("request.required.acks", "0"), ("delivery.report.only.error", "true")];
         let is_set = |(name, value): &(&str, &str)| self.settings.get(*name).is_some_and(|set| set == value);
         if let Some((name, value)) = unconfirmed.into_iter().find(is_set) {
@@ -241,14 +244,14 @@ impl KafkaTarget {
     }
 }
 
-/// What decides about a record's partition.
+/// The record key, which determines the Kafka partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RecordKey {
-    /// So that the events of a topic stay in order.
+    /// Key by topic, which keeps the events of each topic in order.
     #[default]
     Topic,
-    /// The event's own. Those that have none are spread.
+    /// Key by event id. Events without an id are spread across partitions.
     Id,
 }
 
@@ -266,7 +269,7 @@ pub enum Compression {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NatsTarget {
-    /// Of some of the servers, with commas between them.
+    /// Comma-separated URLs of one or more NATS servers.
     #[serde(deserialize_with = "servers")]
     pub url: Vec<ServerAddr>,
     #[serde(default = "default_name")]
@@ -274,7 +277,7 @@ pub struct NatsTarget {
     pub username: Option<String>,
     pub password_file: Option<PathBuf>,
     pub token_file: Option<PathBuf>,
-    /// With a user's JWT and key.
+    /// File containing a NATS user's JWT and key.
     pub credentials_file: Option<PathBuf>,
     pub tls: Option<TlsFiles>,
 }
@@ -288,7 +291,7 @@ const fn default_max_line_bytes() -> usize {
 }
 
 fn template(text: &str) -> Template {
-    text.to_owned().try_into().unwrap_or_else(|error: String| unreachable!("a template of ours: {error}"))
+    text.to_owned().try_into().unwrap_or_else(|error: String| unreachable!("invalid built-in template: {error}"))
 }
 
 fn default_name() -> Template {
@@ -303,14 +306,14 @@ fn default_labels() -> BTreeMap<String, Template> {
     BTreeMap::from([("topic".to_owned(), template("{topic}"))])
 }
 
-/// By all lanes.
+/// Deserializes a value into an `Arc`, so that all lanes can share it.
 fn shared<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<T>, D::Error> {
     T::deserialize(deserializer).map(Arc::new)
 }
 
 fn servers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<ServerAddr>, D::Error> {
     let text = String::deserialize(deserializer)?;
-    // An address may have a password, so that it is not in the message.
-    let invalid = |_| serde::de::Error::custom("no address of a NATS server, such as nats://host:4222");
+    // The error omits the address, which may contain a password.
+    let invalid = |_| serde::de::Error::custom("invalid NATS server address; expected a URL such as nats://host:4222");
     text.split(',').map(|address| address.trim().parse().map_err(invalid)).collect()
 }

@@ -1,4 +1,4 @@
-//! Files for an encrypted connection.
+//! TLS settings for an outgoing connection.
 
 use std::path::PathBuf;
 
@@ -8,11 +8,11 @@ use serde::Deserialize;
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct TlsFiles {
-    /// Default: the authorities that the system trusts.
+    /// File containing the trusted CAs. Defaults to the system's CAs.
     pub ca_file: Option<PathBuf>,
     pub certificate_file: Option<PathBuf>,
     pub key_file: Option<PathBuf>,
-    /// The name in the server's certificate, if it is not the host's.
+    /// The name expected in the server's certificate, if it differs from the host name.
     pub server_name: Option<String>,
 }
 
@@ -34,7 +34,7 @@ impl TlsFiles {
     pub fn check(&self) -> Result<(), String> {
         match (&self.certificate_file, &self.key_file) {
             (Some(_), None) | (None, Some(_)) => {
-                Err("tls: certificate_file and key_file belong together: set both, or none".to_owned())
+                Err("tls: certificate_file and key_file must be set together: set both or neither".to_owned())
             }
             _ => Ok(()),
         }

@@ -1,31 +1,32 @@
-//! Decides whether rejected events are at fault themselves, from what all lanes of a bridge have stored recently.
+//! Decides whether rejections are caused by invalid events or by a broken target, based on what the bridge's lanes have
+//! stored recently.
 //!
-//! Each stored event earns credit, and dead letters spend it. A lane loses its credit when the target starts to reject its events, so
-//! that past successes do not excuse a target that has just broken.
+//! Each stored event earns credit, and dead letters spend it. A lane loses its credit when the target starts to reject
+//! its events, so that past successes cannot mask a target that has just broken.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Time that all lanes get to run into a failure of the target, before one lane relies on the others.
+/// Time allowed for all lanes to notice a target failure, before one lane may use the others' credit.
 pub const GRACE: Duration = Duration::from_millis(500);
-/// Maximum age of another lane's last success, at the time of the first rejection.
+/// Another lane's credit counts only if its last success was at most this long before the first rejection.
 const RECENT: Duration = Duration::from_secs(10);
-/// Maximum number of stored events that a lane has credit for.
+/// Maximum credit per lane, in stored events.
 const CREDIT_MAX: usize = 2048;
-/// Maximum number of dead letters in a row without a stored event.
+/// Maximum number of consecutive dead letters without any event being stored.
 const UNEXPLAINED_MAX: usize = 10;
 
 pub struct Evidence {
-    /// Highest share of events that may become dead letters.
+    /// Maximum percentage of events that may become dead letters.
     rejected_percent_max: usize,
     state: Mutex<State>,
 }
 
 struct State {
     lanes: Vec<Account>,
-    /// Dead letters since the last stored event that no credit has paid for.
+    /// Number of events dead-lettered without credit since an event was last stored.
     unexplained: usize,
-    /// Earliest time of the next request of any lane, from `Retry-After`.
+    /// Earliest time at which any lane may send its next request, from `Retry-After`.
     not_before: Instant,
 }
 
@@ -58,12 +59,13 @@ impl Evidence {
         self.lock().lanes[lane].suspects = count;
     }
 
-    /// Returns the number of stored events that show that `rejected` events are at fault themselves.
+    /// Returns the credit, in stored events, needed to dead-letter `rejected` events.
     pub fn price(&self, rejected: usize) -> usize {
         (rejected * (100 - self.rejected_percent_max)).div_ceil(self.rejected_percent_max).min(CREDIT_MAX)
     }
 
-    /// Spends credit on the events that a lane has had rejected since `since`. Returns false if there is not enough.
+    /// Spends credit to dead-letter the `rejected` events that a lane has accumulated since `since`. Returns false if
+    /// there is not enough credit.
     pub fn spend(&self, lane: usize, rejected: usize, since: Instant) -> bool {
         let (mut state, mut price) = (self.lock(), self.price(rejected));
         let counts = |index, account: &Account| {
@@ -87,7 +89,7 @@ impl Evidence {
         state.unexplained + state.lanes.iter().map(|account| account.suspects).sum::<usize>() <= UNEXPLAINED_MAX
     }
 
-    /// Records that a lane dead-letters its suspects without credit.
+    /// Records that a lane is dead-lettering its rejected events without credit.
     pub fn note_unexplained(&self, lane: usize) {
         let mut state = self.lock();
         state.unexplained += std::mem::take(&mut state.lanes[lane].suspects);

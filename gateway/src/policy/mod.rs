@@ -1,15 +1,16 @@
 //! The failure policy, which is the same for all targets.
 //!
 //! ```text
-//! the fault is in   the policy
-//! the target        holds all events of the lane, and retries with backoff or after Retry-After
-//! a destination     holds the events of the affected topics, and continues with the others
-//! the batch's size  splits the batch, and remembers the smaller size
-//! an event          finds the event by bisection, and dead-letters it if `evidence` shows that the target works
+//! cause of failure  action
+//! the target        hold all of the lane's events, and retry with backoff or after Retry-After
+//! a destination     hold the events of the affected topics, and continue with the others
+//! the batch size    split the batch, and remember the smaller size
+//! an event          find the event by bisection, and dead-letter it if `evidence` shows that the target works
 //! ```
 //!
-//! - **Thread**: the lane's writer. The policy never sleeps: it reports when its next retry is due.
-//! - **Overload**: held events count towards the bridge's limits, so the engine and the reader stop when those are reached.
+//! - **Thread**: the lane's writer thread. The policy never sleeps, but reports when its next retry is due.
+//! - **Overload**: held events count towards the bridge's limits, so the engine and the reader pause when a limit is
+//!   reached.
 //! - **Invariant**: an event becomes a dead letter only after the target has rejected that particular event.
 
 mod evidence;
@@ -26,9 +27,10 @@ use crate::item::Item;
 use crate::lane::Batch;
 use crate::target::{Failure, Fault, Response, Target};
 
-/// The delay between retries doubles from the first value to the second.
+/// Initial and maximum retry delay. The delay doubles after each retry.
 const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];
-/// Number of rejections in a row after which a lane pauses. It doubles with each retry, so good events after many bad ones are found.
+/// Number of consecutive rejections after which a lane pauses. The limit doubles with each retry, so that valid events
+/// after a long run of invalid ones are eventually reached.
 const STREAK_MAX: usize = 16;
 /// Approximate size of the fields that a target adds to an event's topic and payload.
 const OVERHEAD_BYTES: usize = 256;
@@ -43,12 +45,12 @@ pub trait Outcomes {
     fn failed_attempt(&self);
 }
 
-/// An event that the target has rejected, and that is not a dead letter yet.
+/// An event that the target has rejected, but that has not been dead-lettered yet.
 struct Suspect {
     item: Arc<Item>,
     failure: Failure,
-    /// Whether it becomes a dead letter if the target rejects it once more.
-    is_condemned: bool,
+    /// Whether the event will be dead-lettered if the target rejects it once more.
+    is_final_attempt: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -71,18 +73,18 @@ pub struct Policy<O> {
     blocked: HashSet<String>,
     /// Whether all events wait for the next retry.
     is_paused: bool,
-    /// Why events wait.
-    obstacle: Option<String>,
+    /// The reason that events are being held.
+    hold_reason: Option<String>,
     suspects: Vec<Suspect>,
-    /// Time of the first rejection that is not resolved yet.
+    /// Time of the oldest unresolved rejection.
     rejecting_since: Option<Instant>,
-    /// Number of events rejected since the last stored one, and the number at which the lane pauses.
+    /// Number of events rejected since one was last stored. The lane pauses when it reaches `streak_max`.
     streak: usize,
     streak_max: usize,
-    /// Selects the suspect that is retested besides the oldest.
+    /// Round-robin counter that selects which rejected event to retest in addition to the oldest.
     retest_count: usize,
     limit: SizeLimit,
-    /// The limit at the last success. A limit that has not helped is forgotten.
+    /// The size limit at the last successful request. A lower limit that did not lead to a success is discarded.
     proven_limit: SizeLimit,
     backoff: Duration,
     retry_at: Option<Instant>,
@@ -103,7 +105,7 @@ impl<O: Outcomes> Policy<O> {
             waiting: Vec::new(),
             blocked: HashSet::default(),
             is_paused: false,
-            obstacle: None,
+            hold_reason: None,
             suspects: Vec::new(),
             rejecting_since: None,
             streak: 0,
@@ -122,11 +124,11 @@ impl<O: Outcomes> Policy<O> {
     }
 
     /// Returns why events are held.
-    pub fn obstacle(&self) -> Option<String> {
+    pub fn hold_reason(&self) -> Option<String> {
         let is_overdue = self.is_paused || self.rejecting_since.is_some_and(|since| since.elapsed() >= evidence::GRACE);
-        self.obstacle.clone().or_else(|| {
+        self.hold_reason.clone().or_else(|| {
             let reason = &self.suspects.last().filter(|_| is_overdue)?.failure.reason;
-            Some(format!("it rejects nearly all events, so they are held instead of dead-lettered: {reason}"))
+            Some(format!("the target rejects nearly all events, so they are held instead of dead-lettered: {reason}"))
         })
     }
 
@@ -136,7 +138,7 @@ impl<O: Outcomes> Policy<O> {
         if is_due {
             self.resume();
         }
-        // If the target has recovered, the suspects go first, which keeps their topics in order.
+        // If the target has recovered, resend the rejected events first to keep their topics in order.
         let has_recovered = (is_due || self.streak > 0) && self.retest();
         if has_recovered {
             self.resume();
@@ -148,7 +150,7 @@ impl<O: Outcomes> Policy<O> {
             self.send(&held);
         }
         self.send(items);
-        self.judge();
+        self.resolve_suspects();
         if self.proven_limit.expires.is_some_and(|expires| expires <= now) {
             self.proven_limit = UNLIMITED;
         }
@@ -158,7 +160,7 @@ impl<O: Outcomes> Policy<O> {
 
     fn resume(&mut self) {
         self.blocked.clear();
-        (self.is_paused, self.obstacle, self.streak_max) = (false, None, STREAK_MAX.max(2 * self.streak));
+        (self.is_paused, self.hold_reason, self.streak_max) = (false, None, STREAK_MAX.max(2 * self.streak));
     }
 
     fn schedule_retry(&mut self) {
@@ -175,7 +177,7 @@ impl<O: Outcomes> Policy<O> {
     /// Returns whether the lane may send now.
     fn may_send(&mut self) -> bool {
         if !self.is_paused && Instant::now() < self.evidence.not_before() {
-            (self.is_paused, self.obstacle) = (true, Some("waiting for its Retry-After".to_owned()));
+            (self.is_paused, self.hold_reason) = (true, Some("waiting for the target's Retry-After".to_owned()));
         }
         !self.is_paused
     }
@@ -202,7 +204,7 @@ impl<O: Outcomes> Policy<O> {
         }
     }
 
-    /// Returns how many of the first events fit into one request: at least one.
+    /// Returns how many events from the start of `items` fit in one request. The result is at least 1.
     fn fitting(&self, items: &[Arc<Item>]) -> usize {
         let (mut payloads, mut weights) = (0, 0);
         let fits = |item: &&Arc<Item>| {
@@ -223,12 +225,12 @@ impl<O: Outcomes> Policy<O> {
                 }
                 (_, fault) => self.split(items, fault),
             },
-            Response::Each(results) => self.sort_out(items, results),
+            Response::Each(results) => self.handle_results(items, results),
         }
     }
 
     /// Handles a response with one result for each event.
-    fn sort_out(&mut self, items: &[Arc<Item>], results: Vec<Result<(), Failure>>) {
+    fn handle_results(&mut self, items: &[Arc<Item>], results: Vec<Result<(), Failure>>) {
         if results.iter().all(Result::is_ok) {
             return self.store(items);
         }
@@ -248,7 +250,7 @@ impl<O: Outcomes> Policy<O> {
                 _ => self.hold(item, failure),
             }
         }
-        // Events that the same response reports as stored show that the target works.
+        // Other events stored by the same request prove that the target works.
         let is_proven = !stored.is_empty() && stored.len() >= self.evidence.price(invalid.len());
         for (item, failure) in invalid {
             if is_proven { self.outcomes.rejected(item, &failure.reason) } else { self.hold(item, failure) }
@@ -270,7 +272,7 @@ impl<O: Outcomes> Policy<O> {
         }
     }
 
-    /// Sends the halves of a request that failed because of its size or its content.
+    /// Splits a request that failed because of its size or content, and sends both halves.
     fn split(&mut self, items: &[Arc<Item>], fault: Fault) {
         if matches!(fault, Fault::Size | Fault::Disconnected) {
             let bytes = self.limit.bytes.min(items.iter().map(|item| weight(item)).sum::<usize>() / 2);
@@ -293,18 +295,18 @@ impl<O: Outcomes> Policy<O> {
         } else {
             self.note_rejection();
             self.streak += 1;
-            self.suspects.push(Suspect { item: item.clone(), failure, is_condemned: false });
+            self.suspects.push(Suspect { item: item.clone(), failure, is_final_attempt: false });
         }
     }
 
-    /// Stops the lane, or the event's topic, until the next retry.
+    /// Pauses the whole lane, or only the event's topic, until the next retry.
     fn block(&mut self, item: &Item, failure: Failure) {
         if let Fault::Target { retry_after } = failure.fault {
             self.evidence.postpone(retry_after.unwrap_or_default());
-            (self.is_paused, self.obstacle) = (true, Some(failure.reason));
+            (self.is_paused, self.hold_reason) = (true, Some(failure.reason));
         } else {
             self.blocked.insert(item.event.topic.clone());
-            self.obstacle.get_or_insert(failure.reason);
+            self.hold_reason.get_or_insert(failure.reason);
         }
     }
 
@@ -315,7 +317,7 @@ impl<O: Outcomes> Policy<O> {
         }
     }
 
-    /// Sends a suspect alone. Returns whether it was stored, or `None` if the target is unavailable.
+    /// Resends a rejected event on its own. Returns whether it was stored, or `None` if the target is unavailable.
     fn resend(&mut self, suspect: &mut Suspect) -> Option<bool> {
         if !self.may_send() || self.blocked.contains(&suspect.item.event.topic) {
             return None;
@@ -342,7 +344,8 @@ impl<O: Outcomes> Policy<O> {
         }
     }
 
-    /// Returns whether the target now stores a suspect. The oldest may really be invalid, so the others are tried in turn.
+    /// Resends up to two rejected events, and returns whether the target stored one. The oldest may really be invalid,
+    /// so the others are also tried in rotation.
     fn retest(&mut self) -> bool {
         let mut suspects = std::mem::take(&mut self.suspects);
         self.retest_count += 1;
@@ -356,20 +359,20 @@ impl<O: Outcomes> Policy<O> {
         stored.is_some()
     }
 
-    /// Dead-letters the suspects if the target is known to work, and rejects them once more.
-    fn judge(&mut self) {
+    /// Dead-letters the rejected events if the target is known to work and rejects them a second time.
+    fn resolve_suspects(&mut self) {
         let Some(since) = self.rejecting_since else { return };
-        let count = self.suspects.iter().filter(|suspect| !suspect.is_condemned).count();
+        let count = self.suspects.iter().filter(|suspect| !suspect.is_final_attempt).count();
         self.evidence.note_suspects(self.lane, count);
         if count > 0 && (self.evidence.spend(self.lane, count, since) || self.are_isolated(since)) {
             self.evidence.note_suspects(self.lane, 0);
-            self.suspects.iter_mut().for_each(|suspect| suspect.is_condemned = true);
+            self.suspects.iter_mut().for_each(|suspect| suspect.is_final_attempt = true);
         }
-        // A pause without an obstacle is due to the streak, and does not stop the confirmation.
+        // A pause with no `hold_reason` was caused by the rejection streak, and must not block the confirming resend.
         let was_paused = self.is_paused;
-        self.is_paused &= self.obstacle.is_some();
+        self.is_paused &= self.hold_reason.is_some();
         for mut suspect in std::mem::take(&mut self.suspects) {
-            match suspect.is_condemned.then(|| self.resend(&mut suspect)).flatten() {
+            match suspect.is_final_attempt.then(|| self.resend(&mut suspect)).flatten() {
                 Some(true) => {}
                 Some(false) => {
                     self.outcomes.rejected(&suspect.item, &suspect.failure.reason);
@@ -384,12 +387,13 @@ impl<O: Outcomes> Policy<O> {
         }
     }
 
-    /// Returns whether the suspects are a few invalid events on a quiet bridge, where no other event can show that the target works.
+    /// Returns whether the rejections are a few invalid events on a quiet bridge, where there is no other traffic to
+    /// prove that the target works.
     fn are_isolated(&mut self, since: Instant) -> bool {
         if since.elapsed() < evidence::GRACE || !self.evidence.are_few() || !self.may_send() {
             return false;
         }
-        // If the target has not blamed the events, it must at least accept a request without any.
+        // If the response did not blame the events, require the target to accept an empty request.
         let is_unclear =
             self.suspects.iter().any(|suspect| matches!(suspect.failure.fault, Fault::Unclear | Fault::Disconnected));
         if is_unclear && self.target.send(&[]) != Response::Stored {

@@ -1,4 +1,4 @@
-//! The policy's decisions. The conformance suite in `tests` covers them with processes and servers.
+//! Unit tests for the failure policy. The conformance suite in `tests` covers it with real processes and servers.
 
 use std::sync::Mutex;
 
@@ -14,7 +14,7 @@ struct Record {
     rejected: Vec<u64>,
 }
 
-/// A target that responds by a rule, and the receiver of the outcomes.
+/// A mock target that responds according to a rule, and records the outcomes.
 #[derive(Clone)]
 struct Script(Arc<Mutex<Record>>);
 
@@ -82,7 +82,7 @@ fn only_invalid_events_become_dead_letters() {
     policy.offer("a", 0..10);
     assert_eq!(policy.record().stored, [1, 2, 4, 5, 6, 7, 8]);
     assert_eq!(policy.record().rejected, [0, 3, 9]);
-    assert_eq!((policy.obstacle(), policy.retry_at()), (None, None));
+    assert_eq!((policy.hold_reason(), policy.retry_at()), (None, None));
 }
 
 #[test]
@@ -97,15 +97,15 @@ fn a_target_that_starts_to_reject_everything_gets_the_events_in_order_later() {
         policy.offer("a", 0..500);
         policy.record().rule = rule;
         policy.offer("a", 500..1000);
-        assert!(policy.obstacle().is_some() && policy.record().requests < 100);
+        assert!(policy.hold_reason().is_some() && policy.record().requests < 100);
         policy.retry(10);
         policy.record().rule = |_| None;
         policy.record().requests = 0;
         policy.offer("a", 1000..1010);
         policy.retry(1);
         assert_eq!(policy.record().stored, range(0..1010));
-        assert!(policy.record().requests <= 3, "the size limit is forgotten");
-        assert_eq!(policy.obstacle(), None);
+        assert!(policy.record().requests <= 3, "the size limit should have been discarded");
+        assert_eq!(policy.hold_reason(), None);
     }
 }
 
@@ -115,10 +115,13 @@ fn good_events_are_found_after_many_invalid_ones() {
     policy.offer("a", 0..105);
     policy.retry(5);
     assert_eq!(policy.record().stored, range(100..105));
-    assert!(policy.record().rejected.is_empty() && policy.obstacle().is_some(), "95 % were rejected");
+    assert!(
+        policy.record().rejected.is_empty() && policy.hold_reason().is_some(),
+        "events should be held when 95% are rejected"
+    );
     policy.offer("a", 105..112);
     assert_eq!(policy.record().rejected, range(0..100));
-    assert_eq!(policy.obstacle(), None);
+    assert_eq!(policy.hold_reason(), None);
 }
 
 #[test]
@@ -176,7 +179,7 @@ fn a_missing_destination_holds_only_its_topic() {
     policy.deliver(&items, Instant::now());
     policy.retry(3);
     policy.offer("b", [8]);
-    assert!(policy.obstacle().is_some());
+    assert!(policy.hold_reason().is_some());
     policy.record().rule = |_| None;
     policy.offer("a", [9]);
     policy.retry(1);

@@ -1,4 +1,4 @@
-//! Collects what callers send, within the limit of one request and `limits.buffered_bytes` for all of them together.
+//! Reads request bodies, enforcing both the per-request limit and the global `limits.buffered_bytes`.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -12,18 +12,19 @@ use http_body_util::BodyExt as _;
 use super::memory::{Allowance, Share};
 use super::problem::Problem;
 
-/// Timeout for a body or a message, from its first byte.
-pub const WITHIN: Duration = Duration::from_secs(30);
-/// A subscriber's requests up to this size are not counted, so that other callers cannot keep it from acknowledging events.
+/// Timeout for receiving a body or a message, measured from its first byte.
+pub const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Subscriber requests up to this size do not count against the memory limit, so that other callers cannot block their
+/// acks.
 pub const UNCOUNTED_BYTES: usize = 4 << 10;
 
-/// Bytes, and their share of the memory for bodies.
-pub struct Held {
+/// A body, together with its reservation against the memory limit.
+pub struct BufferedBody {
     pub bytes: Bytes,
     pub share: Share,
 }
 
-/// The most bytes of one body, with the configuration key that sets them.
+/// A body size limit: the configuration key that sets it, and its value in bytes.
 #[derive(Clone, Copy)]
 pub struct Limit(pub &'static str, pub usize);
 
@@ -34,7 +35,7 @@ pub enum Encoding {
 }
 
 impl Encoding {
-    /// Reads `Content-Encoding`, or its counterpart in gRPC.
+    /// Parses `Content-Encoding` or its gRPC equivalent.
     pub fn of(headers: &HeaderMap, name: &HeaderName) -> Result<Self, Problem> {
         let mut found = Self::Identity;
         for value in headers.get_all(name) {
@@ -57,19 +58,19 @@ impl Encoding {
 }
 
 impl Limit {
-    /// Refuses a body of this size as it is sent.
+    /// Checks the encoded size of a body against the limit.
     pub fn check(self, bytes: u64, encoding: Encoding) -> Result<(), Problem> {
         let Self(name, most) = self;
         // Gzip makes incompressible data a little longer.
         let overhead = if encoding == Encoding::Gzip { most / 64 + 1024 } else { 0 };
         if bytes > (most + overhead) as u64 {
-            return Err(Problem::too_large(format!("the body has more than the {most} bytes of {name}")));
+            return Err(Problem::too_large(format!("the body exceeds the {most} bytes of {name}")));
         }
         Ok(())
     }
 }
 
-/// The decoded bytes so far.
+/// Accumulates the decoded bytes of a body.
 struct Buffer {
     first: Bytes,
     rest: Vec<u8>,
@@ -92,7 +93,7 @@ impl Buffer {
 
     fn push(&mut self, bytes: Bytes) -> Result<(), Problem> {
         self.admit(bytes.len())?;
-        // Most bodies come in one piece, which is not copied.
+        // Most bodies arrive in a single chunk, which does not need to be copied.
         if self.first.is_empty() && self.rest.is_empty() {
             self.first = bytes;
         } else {
@@ -121,7 +122,7 @@ impl Write for Buffer {
     }
 }
 
-/// Collects the pieces of one body, and decompresses them as they arrive.
+/// Collects the chunks of a body, decompressing them as they arrive.
 pub struct Collector(Pieces);
 
 enum Pieces {
@@ -149,7 +150,7 @@ impl Collector {
         }
     }
 
-    pub fn finish(self) -> Result<Held, Problem> {
+    pub fn finish(self) -> Result<BufferedBody, Problem> {
         let Buffer { first, rest, share, .. } = match self.0 {
             Pieces::Plain(buffer) => buffer,
             Pieces::Gzip { mut decoder, .. } => {
@@ -157,11 +158,11 @@ impl Collector {
                 decoder.finish().map_err(|error| not_gzip(&error))?
             }
         };
-        Ok(Held { bytes: if rest.is_empty() { first } else { rest.into() }, share })
+        Ok(BufferedBody { bytes: if rest.is_empty() { first } else { rest.into() }, share })
     }
 }
 
-/// Returns the next piece of a body, or `None` at its end.
+/// Returns the next chunk of a body, or `None` at the end.
 pub async fn next_piece(body: &mut Body) -> Result<Option<Bytes>, Problem> {
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| Problem::invalid(format!("the body cannot be read: {error}")))?;
@@ -172,21 +173,22 @@ pub async fn next_piece(body: &mut Body) -> Result<Option<Bytes>, Problem> {
     Ok(None)
 }
 
-/// The body of an HTTP request whose headers are acceptable. Nothing of it has been read, and `100 Continue` has not been sent.
-pub struct Announced {
+/// An HTTP request body whose headers have been validated. It has not been read yet, and `100 Continue` has not been
+/// sent.
+pub struct UnreadBody {
     body: Body,
     limit: Limit,
     encoding: Encoding,
 }
 
-impl Announced {
+impl UnreadBody {
     pub fn check(headers: &HeaderMap, body: Body, limit: Limit) -> Result<Self, Problem> {
         let encoding = Encoding::of(headers, &CONTENT_ENCODING)?;
         limit.check(body.size_hint().lower(), encoding)?;
         Ok(Self { body, limit, encoding })
     }
 
-    pub async fn read(mut self, memory: Allowance) -> Result<Held, Problem> {
+    pub async fn read(mut self, memory: Allowance) -> Result<BufferedBody, Problem> {
         let read = async {
             let mut collector = Collector::new(Share::new(memory, 0), self.limit, self.encoding);
             while let Some(bytes) = next_piece(&mut self.body).await? {
@@ -194,6 +196,8 @@ impl Announced {
             }
             collector.finish()
         };
-        tokio::time::timeout(WITHIN, read).await.unwrap_or_else(|_| Err(Problem::too_slow("the body", WITHIN)))
+        tokio::time::timeout(BODY_TIMEOUT, read)
+            .await
+            .unwrap_or_else(|_| Err(Problem::too_slow("the body", BODY_TIMEOUT)))
     }
 }

@@ -1,4 +1,4 @@
-//! The caller of a request: the token that it shows, which goes to the engine as it is.
+//! Identifies the caller of a request. The caller's token is forwarded to the engine unchanged.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,10 +11,11 @@ use axum::http::{HeaderMap, StatusCode};
 
 use super::problem::Problem;
 
-/// The name that a browser offers for its WebSocket, with the token behind it: scripts cannot set other headers.
+/// The WebSocket subprotocol name. Browsers cannot set other headers, so they pass the token as the next subprotocol in
+/// the list.
 pub const SUBPROTOCOL: &str = "eventstream";
 
-/// In no message.
+/// A caller's token, which is redacted from debug output.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Token(Arc<str>);
 
@@ -24,7 +25,7 @@ pub struct Caller {
     pub address: IpAddr,
 }
 
-/// Where a connection comes from; among the extensions of its requests.
+/// The client's IP address, stored in the extensions of each request.
 #[derive(Clone, Copy, Debug)]
 pub struct Peer(pub IpAddr);
 
@@ -49,7 +50,8 @@ impl Caller {
 }
 
 fn token_of(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
-    let wrong = || Problem::new(StatusCode::UNAUTHORIZED, "auth_failed", "Authorization is not `Bearer TOKEN`");
+    let wrong =
+        || Problem::new(StatusCode::UNAUTHORIZED, "auth_failed", "the Authorization header must be `Bearer TOKEN`");
     if let Some(value) = headers.get(AUTHORIZATION) {
         let (scheme, token) = value.to_str().ok().and_then(|text| text.split_once(' ')).ok_or_else(wrong)?;
         let token = token.trim();
@@ -74,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_in_one_of_two_headers_and_in_no_message() {
+    fn tokens_are_read_from_either_header_and_redacted() {
         let caller = |name: &'static str, value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(name, value.parse().unwrap());

@@ -1,4 +1,5 @@
-//! One caller's connection: its slot in `limits.connections`, the memory of a WebSocket's unfinished message, and how it closes.
+//! Per-connection state: the slot in `limits.connections`, memory accounting for partial WebSocket messages, and
+//! lingering close.
 
 use std::io;
 use std::pin::Pin;
@@ -10,26 +11,26 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::body::{UNCOUNTED_BYTES, WITHIN};
+use super::body::{BODY_TIMEOUT, UNCOUNTED_BYTES};
 use super::engine::connector::Stream;
 use super::memory::{Allowance, Share};
 
-/// How long the rest of a refused body is read and discarded.
+/// How long to keep reading and discarding a rejected body before closing the socket.
 const LINGER: Duration = Duration::from_secs(5);
-/// Header and mask of a WebSocket's control frame.
+/// Size of a WebSocket control frame's header and mask, in bytes.
 const CONTROL_HEAD_BYTES: usize = 6;
 
-/// Shared by a connection's socket and its requests, among whose extensions it is.
+/// State shared between a connection's socket and its requests, which hold it as an extension.
 pub struct Connection {
     _slot: OwnedSemaphorePermit,
-    // Relaxed everywhere: the flags order nothing.
+    // All accesses are Relaxed, because the flags do not synchronize other data.
     has_request: AtomicBool,
     has_unread_input: AtomicBool,
-    /// Set once the connection is a WebSocket.
+    /// Set when the connection is upgraded to a WebSocket.
     unfinished: OnceLock<Mutex<Unfinished>>,
 }
 
-/// The bytes that a WebSocket has read since its last whole message.
+/// Accounting for the bytes that a WebSocket has read since its last complete message.
 struct Unfinished {
     bytes: usize,
     share: Share,
@@ -54,12 +55,13 @@ impl Connection {
         self.has_request.load(Ordering::Relaxed)
     }
 
-    /// Records whether the caller may still be sending. Closing the socket then would reset it before the caller has read why.
+    /// Records whether the caller may still be sending. If so, closing the socket would reset the connection before the
+    /// caller reads the error.
     pub fn set_unread_input(&self, has_unread_input: bool) {
         self.has_unread_input.store(has_unread_input, Ordering::Relaxed);
     }
 
-    /// Counts what is read from now on against `memory`. Reading fails with [`io::ErrorKind::OutOfMemory`] when there is none.
+    /// Starts charging received bytes to `memory`. Reads fail with [`io::ErrorKind::OutOfMemory`] when it is exhausted.
     pub fn count_messages(&self, memory: Allowance) {
         self.unfinished.get_or_init(|| {
             Unfinished { bytes: 0, share: Share::new(memory, UNCOUNTED_BYTES), counted_since: None }.into()
@@ -85,9 +87,11 @@ impl Connection {
         }
     }
 
-    /// Returns whether a message has held memory for longer than a body may.
+    /// Returns whether a partial message has held memory for longer than the body timeout.
     pub fn is_message_late(&self) -> bool {
-        self.unfinished().and_then(|unfinished| unfinished.counted_since).is_some_and(|since| since.elapsed() >= WITHIN)
+        self.unfinished()
+            .and_then(|unfinished| unfinished.counted_since)
+            .is_some_and(|since| since.elapsed() >= BODY_TIMEOUT)
     }
 
     fn note_read(&self, bytes: usize) -> io::Result<()> {
@@ -101,7 +105,7 @@ impl Connection {
     }
 }
 
-/// A caller's socket, above TLS.
+/// A client socket, wrapping the TLS stream if there is one.
 pub struct Socket {
     stream: Box<dyn Stream>,
     connection: Arc<Connection>,

@@ -1,6 +1,7 @@
-//! Subscriptions by server-sent events: `GET /v1/events?filter=...`.
+//! Subscriptions over server-sent events: `GET /v1/events?filter=...`.
 //!
-//! An event of the log has its position as its id. A browser that comes back sends the last one, and goes on behind it.
+//! The id of a logged event is its position. A browser sends the last id when it reconnects, and resumes after that
+//! event.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,13 +23,13 @@ use super::caller::Caller;
 use super::engine::feeds::Topics;
 use super::parameters::{Parameters, check_text};
 use super::problem::Problem;
-use super::source::{Source, Wanted, position};
+use super::source::{Source, SubscriptionOptions, position};
 use super::text;
 
-/// Proxies end connections on which nothing moves, often after a minute.
+/// Interval between keepalive comments. Proxies often close a connection after a minute of inactivity.
 const HEARTBEAT: Duration = Duration::from_secs(20);
 const LAST_EVENT_ID: &str = "last-event-id";
-/// Tells nginx to pass events on at once.
+/// Header that disables response buffering in nginx.
 const NO_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 #[derive(Deserialize)]
@@ -43,7 +44,7 @@ pub struct EventsParameters {
 
 struct Events {
     source: Source,
-    /// What comes before the first event.
+    /// Text to send before the first event.
     first: Option<Bytes>,
     end: Option<Instant>,
     gateway: Arc<Gateway>,
@@ -57,7 +58,7 @@ pub async fn subscribe(
     Parameters(parameters): Parameters<EventsParameters>,
 ) -> Result<Response, Problem> {
     let EventsParameters { filter, start, stream, classes, for_ms } = parameters;
-    let wanted = Wanted { filter, start, stream, classes };
+    let wanted = SubscriptionOptions { filter, start, stream, classes };
     gateway.engine.authenticate(&caller).await?;
     let slot = gateway.subscription_slot()?;
     let mut first = b": subscribed\n\n".to_vec();
@@ -82,14 +83,14 @@ pub async fn subscribe(
 fn last_event_id(headers: &HeaderMap) -> Result<Option<(u32, u64)>, Problem> {
     let Some(value) = headers.get(LAST_EVENT_ID).filter(|value| !value.is_empty()) else { return Ok(None) };
     let last = value.to_str().ok().and_then(position);
-    last.map(Some).ok_or_else(|| Problem::invalid("Last-Event-ID is not the id of an event, such as 3:17"))
+    last.map(Some).ok_or_else(|| Problem::invalid("Last-Event-ID is not a valid event id, such as 3:17"))
 }
 
-/// Events of one stream of the log, behind the last one that the caller has, if it says which.
+/// Subscribes to one stream of the log, resuming after the position `last` if there is one.
 async fn logged(
     gateway: &Gateway,
     caller: &Caller,
-    wanted: &Wanted,
+    wanted: &SubscriptionOptions,
     last: Option<(u32, u64)>,
     first: &mut Vec<u8>,
 ) -> Result<Source, Problem> {

@@ -1,4 +1,4 @@
-//! The same over gRPC: publishing and subscribing as streams, health, and reflection.
+//! The gRPC API: streaming publish and subscribe, health checks and reflection.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -19,13 +19,13 @@ use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use self::proto::event_stream_server::{EventStream, EventStreamServer};
-use self::proto::subscribe_request::Request as Said;
+use self::proto::subscribe_request::Request as RequestKind;
 use self::proto::subscription::Keeper;
 use self::proto::{
     Answer, Outcome, PublishRequest, PublishResponse, SubscribeRequest, SubscribeResponse, Subscription,
 };
 use super::Gateway;
-use super::body::{Encoding, Held, Limit, UNCOUNTED_BYTES, WITHIN};
+use super::body::{BODY_TIMEOUT, BufferedBody, Encoding, Limit, UNCOUNTED_BYTES};
 use super::caller::Caller;
 use super::engine::upstream::Upstream;
 use super::engine::{self, Engine};
@@ -33,7 +33,7 @@ use super::lines::NewEvent;
 use super::memory::Share;
 use super::messages::{Messages, Reader};
 use super::problem::Problem;
-use super::source::Wanted;
+use super::source::SubscriptionOptions;
 
 mod proto {
     #![allow(clippy::all, clippy::undocumented_unsafe_blocks)]
@@ -42,19 +42,21 @@ mod proto {
     pub const DESCRIPTION: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/eventstream.fds"));
 }
 
-/// Requests of one stream that wait for their events to end. Beyond them the gateway reads no further, and flow control stops the caller.
+/// Maximum number of requests per stream that may await their acks. At the limit the gateway stops reading, and HTTP/2
+/// flow control applies backpressure.
 const REQUESTS_MAX: usize = 64;
-/// Payloads in one answer to a subscriber, so that it stays far below the 4 MiB that clients take.
-const ANSWER_BYTES: usize = 64 << 10;
-/// Of a request to the health and reflection services, which need no token.
+/// Target payload size of one subscribe response, in bytes. It is far below the 4 MiB that gRPC clients accept by
+/// default.
+const RESPONSE_BYTES: usize = 64 << 10;
+/// Maximum request size for the health and reflection services, which require no token.
 const OPEN_MESSAGE_BYTES_MAX: usize = 4 << 10;
-/// Time to read the acks that a subscriber sent before its call ended.
-const LAST_ACKS_WITHIN: Duration = Duration::from_millis(200);
+/// Time allowed for reading the acks that a subscriber sent before its call finished.
+const LAST_ACKS_TIMEOUT: Duration = Duration::from_millis(200);
 const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 struct Service(Arc<Gateway>);
 
-/// Adds the routes of all services.
+/// Adds the routes for all gRPC services.
 pub async fn add_to(router: Router, gateway: Arc<Gateway>) -> Result<Router, String> {
     let (health, health_server) = tonic_health::server::health_reporter();
     health.set_serving::<EventStreamServer<Service>>().await;
@@ -63,7 +65,7 @@ pub async fn add_to(router: Router, gateway: Arc<Gateway>) -> Result<Router, Str
             .register_encoded_file_descriptor_set(proto::DESCRIPTION)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let wrong = |error: tonic_reflection::server::Error| format!("the description of the service: {error}");
+    let wrong = |error: tonic_reflection::server::Error| format!("invalid gRPC service descriptor: {error}");
     let service =
         any_service(EventStreamServer::new(Service(gateway.clone()))).layer(from_fn_with_state(gateway, admit));
     let reflection = describe().build_v1().map_err(wrong)?.max_decoding_message_size(OPEN_MESSAGE_BYTES_MAX);
@@ -78,7 +80,7 @@ pub async fn add_to(router: Router, gateway: Arc<Gateway>) -> Result<Router, Str
         .route_service("/grpc.reflection.v1alpha.ServerReflection/{method}", alpha))
 }
 
-/// An authenticated call, among the extensions of its request. tonic gets an empty body.
+/// Request extension that carries an authenticated call's caller and body. tonic itself receives an empty body.
 #[derive(Clone)]
 struct Admitted(Arc<Mutex<Option<(Caller, Reader)>>>);
 
@@ -116,7 +118,7 @@ fn decode<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Problem> {
 }
 
 fn stopping() -> Problem {
-    Problem::new(StatusCode::SERVICE_UNAVAILABLE, "stopping", "the gateway is shutting down; call again")
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, "stopping", "the gateway is shutting down; retry the call")
 }
 
 impl From<Problem> for Status {
@@ -168,7 +170,8 @@ impl EventStream for Service {
                 };
                 let submitted = async { submit(&gateway, &caller, request?).await }.await;
                 let is_over = submitted.is_err();
-                // Each goes on to the end also when the caller does not wait for it: until then its events have their places.
+                // Spawn a task so that the events keep their in-flight permits until they are acked, even if the caller
+                // cancels.
                 let answer = tokio::spawn(async move { submitted?.answers().await });
                 if answers.send(answer).await.is_err() || is_over {
                     return;
@@ -177,8 +180,11 @@ impl EventStream for Service {
         });
         let answers = unfold(Some(waiting), |waiting| async move {
             let mut waiting = waiting?;
-            let answer =
-                waiting.recv().await?.await.unwrap_or_else(|_| Err(Status::internal("the gateway's log says more")));
+            let answer = waiting
+                .recv()
+                .await?
+                .await
+                .unwrap_or_else(|_| Err(Status::internal("internal error; see the gateway's log")));
             let rest = answer.is_ok().then_some(waiting);
             Some((answer, rest))
         });
@@ -192,17 +198,18 @@ impl EventStream for Service {
         let (caller, reader) = admitted(request)?;
         let slot = self.0.subscription_slot()?;
         let mut requests = reader.messages(UNCOUNTED_BYTES);
-        let first =
-            timeout(WITHIN, requests.next()).await.map_err(|_| Problem::too_slow("the subscription", WITHIN))?;
+        let first = timeout(BODY_TIMEOUT, requests.next())
+            .await
+            .map_err(|_| Problem::too_slow("the subscription", BODY_TIMEOUT))?;
         let first = first.map(|held| decode::<SubscribeRequest>(held?.bytes)).transpose()?;
-        let Some(Said::Subscription(wanted)) = first.and_then(|request| request.request) else {
-            return Err(Problem::invalid("the first request has to have a subscription").into());
+        let Some(RequestKind::Subscription(wanted)) = first.and_then(|request| request.request) else {
+            return Err(Problem::invalid("the first request must contain a subscription").into());
         };
         let upstream = subscribe(&self.0.engine, &caller, wanted).await?;
         let subscriber = Subscriber { upstream, requests: requests.fuse(), next: None };
         let (sender, mut responses) = mpsc::channel(1);
         let gateway = self.0.clone();
-        // In a task of its own, so that acks reach the engine while the caller does not read, and after it has cancelled the call.
+        // Use a separate task, so that acks still reach the engine if the caller stops reading or cancels the call.
         tokio::spawn(async move {
             let ended = subscriber.serve(&sender, &gateway).await;
             drop(slot);
@@ -214,13 +221,14 @@ impl EventStream for Service {
     }
 }
 
-/// Events of one request, and their share of the memory for requests.
+/// The submitted events of one request, and their memory reservation.
 struct Submitted {
     submission: engine::Submission,
     _share: Share,
 }
 
-/// Counts the events in an encoded request. Decoded, an empty one would take fifty times its two bytes.
+/// Counts the events in a request without decoding it. An empty event is two bytes on the wire, but fifty times that
+/// size when decoded.
 fn count_events(mut bytes: &[u8]) -> usize {
     let mut count = 0;
     while let Ok((tag, wire_type)) = decode_key(&mut bytes)
@@ -234,18 +242,23 @@ fn count_events(mut bytes: &[u8]) -> usize {
     count
 }
 
-async fn submit(gateway: &Gateway, caller: &Caller, Held { bytes, share }: Held) -> Result<Submitted, Status> {
+async fn submit(
+    gateway: &Gateway,
+    caller: &Caller,
+    BufferedBody { bytes, share }: BufferedBody,
+) -> Result<Submitted, Status> {
     let (limits, count) = (&gateway.limits, count_events(&bytes));
     let events = if count > limits.events { Vec::new() } else { decode::<PublishRequest>(bytes)?.events };
     if events.is_empty() {
-        let message = format!("{count} events in a request; there are 1 to limits.events, {}", limits.events);
+        let message =
+            format!("the request has {count} events; it must have between 1 and limits.events ({})", limits.events);
         return Err(Problem::invalid(message).into());
     }
     let read = events.iter().enumerate().map(|(number, event)| {
         let at = |problem: Problem| Problem { message: format!("events[{number}]: {}", problem.message), ..problem };
         let id = match event.id.len() {
             0 => None,
-            _ => Some(event.id[..].try_into().map_err(|_| at(Problem::invalid("id: there have to be 16 bytes")))?),
+            _ => Some(event.id[..].try_into().map_err(|_| at(Problem::invalid("id: must be exactly 16 bytes")))?),
         };
         let event = NewEvent {
             topic: event.topic.as_str().into(),
@@ -277,7 +290,7 @@ impl Submitted {
 fn answer(outcome: engine::Outcome) -> Answer {
     let (outcome, duplicate, id, reason) = match outcome {
         Ok(Acknowledgement { id, status, reason, is_duplicate }) => {
-            // The numbers are those of the engine's own protocol.
+            // The enum values match the status codes of the engine's protocol.
             let outcome = Outcome::try_from(status as i32).unwrap_or_default();
             (outcome, is_duplicate, id.to_vec(), reason.unwrap_or_default().into_owned())
         }
@@ -293,7 +306,7 @@ fn answer(outcome: engine::Outcome) -> Answer {
 async fn subscribe(engine: &Engine, caller: &Caller, wanted: Subscription) -> Result<Upstream, Problem> {
     let Subscription { filter, start, stream, classes, keeper, take_over, .. } = wanted;
     let given = |text: String| Some(text).filter(|text| !text.is_empty());
-    let place = Wanted { filter, start: given(start), stream: given(stream), classes: given(classes) };
+    let place = SubscriptionOptions { filter, start: given(start), stream: given(stream), classes: given(classes) };
     let mut subscription = place.subscription()?;
     subscription = match &keeper {
         Some(Keeper::Durable(name)) => subscription.durable(name),
@@ -328,7 +341,7 @@ struct Subscriber {
 }
 
 impl Subscriber {
-    /// Delivers events until the call ends, then hands the last acks to the engine.
+    /// Delivers events until the call finishes, then forwards the final acks to the engine.
     async fn serve(mut self, responses: &Responses, gateway: &Gateway) -> Result<(), Problem> {
         let ended = tokio::select! {
             problem = self.deliver(responses) => Err(problem),
@@ -337,15 +350,15 @@ impl Subscriber {
         };
         let last_acks = async {
             while let Some(Ok(request)) = self.requests.next().await
-                && self.obey(request).await.is_ok()
+                && self.apply_request(request).await.is_ok()
             {}
         };
-        let _ = timeout(LAST_ACKS_WITHIN, last_acks).await;
+        let _ = timeout(LAST_ACKS_TIMEOUT, last_acks).await;
         self.upstream.finish().await;
         ended
     }
 
-    /// Returns why it cannot continue.
+    /// Delivers events and forwards acks until an error occurs, and returns that error.
     async fn deliver(&mut self, responses: &Responses) -> Problem {
         loop {
             let Self { upstream, requests, next } = self;
@@ -362,7 +375,7 @@ impl Subscriber {
                         slot.send(Ok(self.response(first)));
                     }
                 }),
-                Some(request) = requests.next() => async { self.obey(request?).await }.await,
+                Some(request) = requests.next() => async { self.apply_request(request?).await }.await,
             };
             if let Err(problem) = step {
                 return problem;
@@ -380,7 +393,8 @@ impl Subscriber {
                     bytes += event.topic.len() + event.payload.len();
                     response.events.push(event.into());
                 }
-                // What is missing stands before the events of a response.
+                // A response's loss counts refer to the time before its events, so defer this notice to the next
+                // response.
                 notice if !response.events.is_empty() => {
                     self.next = Some(notice);
                     break;
@@ -389,19 +403,19 @@ impl Subscriber {
                 Delivery::Gap(Gap { count, .. }) => response.gone += count,
                 Delivery::Reconnected { .. } => {}
             }
-            delivery = if bytes < ANSWER_BYTES { self.upstream.ready() } else { None };
+            delivery = if bytes < RESPONSE_BYTES { self.upstream.ready() } else { None };
         }
         response
     }
 
-    async fn obey(&mut self, request: Held) -> Result<(), Problem> {
-        let said = decode::<SubscribeRequest>(request.bytes)?.request;
-        let acknowledged = self.upstream.acknowledge(|session| match said {
-            Some(Said::Done(done)) => session.done(&done.offsets),
-            Some(Said::Working(working)) => session.working(&working.offsets),
-            Some(Said::Reject(rejection)) => session.reject(rejection.offset, &rejection.reason),
-            Some(Said::Subscription(_)) => Err(Error::Usage("there is one subscription in a call".to_owned())),
-            None => Err(Error::Usage("a request has to have one of its fields".to_owned())),
+    async fn apply_request(&mut self, request: BufferedBody) -> Result<(), Problem> {
+        let request_kind = decode::<SubscribeRequest>(request.bytes)?.request;
+        let acknowledged = self.upstream.acknowledge(|session| match request_kind {
+            Some(RequestKind::Done(done)) => session.done(&done.offsets),
+            Some(RequestKind::Working(working)) => session.working(&working.offsets),
+            Some(RequestKind::Reject(rejection)) => session.reject(rejection.offset, &rejection.reason),
+            Some(RequestKind::Subscription(_)) => Err(Error::Usage("a call can have only one subscription".to_owned())),
+            None => Err(Error::Usage("the request is empty; set one of its fields".to_owned())),
         });
         acknowledged.await
     }

@@ -1,4 +1,4 @@
-//! Events as lines of JSON, such as `eventstream tail --json` prints.
+//! Parses events from JSON lines, in the format that `eventstream tail --json` prints.
 
 use std::borrow::Cow;
 
@@ -15,7 +15,7 @@ use super::problem::Problem;
 use super::text::name_of;
 use crate::config::Limits;
 
-/// Some writers leave bits behind the last byte.
+/// A lenient base64 decoder, because some encoders leave non-zero trailing bits.
 const BASE64: GeneralPurpose =
     GeneralPurpose::new(&STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
 
@@ -41,7 +41,7 @@ struct Line<'a> {
     priority: Option<Text<'a>>,
     #[serde(borrow, default)]
     id: Option<Text<'a>>,
-    /// Of an event that was delivered; the engine gives new ones.
+    /// This field and those below appear in delivered events. They are ignored, because the engine assigns new values.
     #[serde(default, rename = "class")]
     _class: IgnoredAny,
     #[serde(default, rename = "sent_time_ns")]
@@ -56,11 +56,11 @@ struct Line<'a> {
     _delivery: IgnoredAny,
 }
 
-/// Borrowed where it has no escapes, also within an option.
+/// A string that is borrowed if it has no escapes. The wrapper lets serde borrow inside an `Option`.
 #[derive(Deserialize)]
 struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
-/// `null` is a value like any other.
+/// Deserializes a present field as `Some`, even if its value is `null`.
 fn given<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
 }
@@ -74,20 +74,19 @@ impl NewEvent<'_> {
         }
     }
 
-    /// Finds what the engine would refuse, which costs other callers with the same token their connection.
+    /// Validates the event before publishing. An invalid frame would make the engine close the connection, which other
+    /// callers with the same token share.
     pub fn check(&self, limits: &Limits) -> Result<(), Problem> {
         check_text("topic", &self.topic)?;
         wire::check_topic(&self.topic).map_err(|error| Problem::invalid(format!("topic: {error}")))?;
         let (topic_bytes, payload_bytes) = (self.topic.len(), self.payload.len());
         if topic_bytes > limits.topic_bytes {
             let most = limits.topic_bytes;
-            return Err(Problem::invalid(format!(
-                "topic: {topic_bytes} bytes are more than limits.topic_bytes, {most}"
-            )));
+            return Err(Problem::invalid(format!("topic: {topic_bytes} bytes exceeds limits.topic_bytes ({most})")));
         }
         if payload_bytes > limits.payload_bytes {
             let most = limits.payload_bytes;
-            let message = format!("payload: {payload_bytes} bytes are more than limits.payload_bytes, {most}");
+            let message = format!("payload: {payload_bytes} bytes exceeds limits.payload_bytes ({most})");
             return Err(Problem::too_large(message));
         }
         Ok(())
@@ -101,7 +100,7 @@ pub fn priority(name: Option<&str>) -> Result<Priority, Problem> {
         .ok_or_else(|| Problem::invalid(format!("priority: `{name}` is not one of batch, low, medium, high, critical")))
 }
 
-/// 32 hexadecimal digits, or a UUID with its dashes.
+/// Parses an event id: 32 hexadecimal digits, or a UUID with dashes.
 pub fn id(text: Option<&str>) -> Result<Option<[u8; 16]>, Problem> {
     let Some(text) = text else { return Ok(None) };
     let is_uuid = text.len() == 36 && [8, 13, 18, 23].into_iter().all(|at| text.as_bytes()[at] == b'-');
@@ -113,7 +112,7 @@ pub fn id(text: Option<&str>) -> Result<Option<[u8; 16]>, Problem> {
     Ok(Some(number.to_be_bytes()))
 }
 
-/// Reads all lines, or all of a list, or says what is wrong with the first that cannot be published. Empty ones do not count.
+/// Parses a body of JSON lines or a JSON array, skipping blank lines. Fails on the first invalid event.
 pub fn parse<'a>(body: &'a [u8], limits: &Limits) -> Result<Vec<NewEvent<'a>>, Problem> {
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
     if body.trim_ascii_start().starts_with(b"[") {
@@ -131,20 +130,20 @@ pub fn parse<'a>(body: &'a [u8], limits: &Limits) -> Result<Vec<NewEvent<'a>>, P
         events.push(event.map_err(|problem| problem.at_line(number))?);
     }
     match events.is_empty() {
-        true => Err(Problem::invalid("the body has no event; send a line of JSON for each")),
+        true => Err(Problem::invalid("the body contains no events; send one line of JSON per event")),
         false => Ok(events),
     }
 }
 
 fn too_many(limits: &Limits) -> Problem {
-    Problem::invalid(format!("there are more events than limits.events, {}", limits.events))
+    Problem::invalid(format!("the number of events exceeds limits.events ({})", limits.events))
 }
 
-/// The same as a list in JSON, for programs that have a library for that.
+/// Parses a JSON array of events, which is easier to produce with a JSON library.
 fn parse_list<'a>(body: &'a [u8], limits: &Limits) -> Result<Vec<NewEvent<'a>>, Problem> {
     let list: Vec<&RawValue> = serde_json::from_slice(body).map_err(|error| Problem::invalid(error.to_string()))?;
     match list.len() {
-        0 => return Err(Problem::invalid("the list has no event")),
+        0 => return Err(Problem::invalid("the array contains no events")),
         count if count > limits.events => return Err(too_many(limits)),
         _ => {}
     }
@@ -158,7 +157,7 @@ fn parse_list<'a>(body: &'a [u8], limits: &Limits) -> Result<Vec<NewEvent<'a>>, 
 fn event(line: &[u8]) -> Result<NewEvent<'_>, Problem> {
     let read = serde_json::from_slice::<Line<'_>>(line).map_err(|error| {
         let text = error.to_string();
-        // Without the number of the line, which is always 1.
+        // Strip serde's line number, which is always 1.
         let what = text.split(" at line ").next().unwrap_or(&text);
         Problem::invalid(format!("{what} at column {}", error.column()))
     })?;
@@ -168,7 +167,7 @@ fn event(line: &[u8]) -> Result<NewEvent<'_>, Problem> {
             let bytes = BASE64.decode(&*text);
             Cow::Owned(bytes.map_err(|error| Problem::invalid(format!("payload_base64: {error}")))?)
         }
-        _ => return Err(Problem::invalid("an event has either payload or payload_base64")),
+        _ => return Err(Problem::invalid("an event must have either payload or payload_base64")),
     };
     let text = |text: &Option<Text<'_>>| text.as_ref().map(|Text(text)| text.to_string());
     Ok(NewEvent {
@@ -179,13 +178,13 @@ fn event(line: &[u8]) -> Result<NewEvent<'_>, Problem> {
     })
 }
 
-/// A text is published without its quotes, and any other value as it stands.
+/// Returns the payload bytes for a JSON value. A string is unquoted, and any other value is published verbatim.
 fn payload(value: &RawValue) -> Result<Cow<'_, [u8]>, Problem> {
     let json = value.get();
     if !json.starts_with('"') {
         return Ok(Cow::Borrowed(json.as_bytes()));
     }
-    // Most texts have no escapes, and need not be read again.
+    // Most strings have no escapes, and do not need to be parsed again.
     if let Some(text) = json.get(1..json.len() - 1).filter(|text| !text.contains('\\')) {
         return Ok(Cow::Borrowed(text.as_bytes()));
     }
@@ -210,19 +209,19 @@ mod tests {
     }
 
     #[test]
-    fn the_line_and_the_rule_are_named() {
+    fn errors_identify_the_line_and_the_rule() {
         let limits = Limits { events: 3, topic_bytes: 5, payload_bytes: 4, ..Limits::default() };
         for (line, named) in [
             (r#"{"topic":"a""#, "line 2: EOF while parsing an object at column 12"),
-            (r#"{"topic":"a"}"#, "line 2: an event has either payload or payload_base64"),
+            (r#"{"topic":"a"}"#, "line 2: an event must have either payload or payload_base64"),
             (r#"{"payload":"a"}"#, "missing field `topic`"),
             (r#"{"topic":"a","payload":"","colour":1}"#, "unknown field `colour`"),
             (r#"{"topic":"a/#","payload":""}"#, "line 2: topic: a topic must not have"),
             (r#"{"topic":"a","payload":"","priority":"urgent"}"#, "`urgent` is not one of"),
             (r#"{"topic":"a","payload":"","id":"+0000000000000000000000000000001"}"#, "neither 32 hexadecimal digits"),
             (r#"{"topic":"a","payload_base64":"?"}"#, "payload_base64: "),
-            (r#"{"topic":"abcdef","payload":""}"#, "6 bytes are more than limits.topic_bytes, 5"),
-            (r#"{"topic":"a","payload":"12345"}"#, "5 bytes are more than limits.payload_bytes, 4"),
+            (r#"{"topic":"abcdef","payload":""}"#, "6 bytes exceeds limits.topic_bytes (5)"),
+            (r#"{"topic":"a","payload":"12345"}"#, "5 bytes exceeds limits.payload_bytes (4)"),
         ] {
             let body = format!("{{\"topic\":\"a\",\"payload\":1}}\n{line}\n");
             let problem = parse(body.as_bytes(), &limits).unwrap_err();
@@ -231,7 +230,7 @@ mod tests {
         let many = "{\"topic\":\"a\",\"payload\":1}\n".repeat(4);
         assert_eq!(parse(many.as_bytes(), &limits).unwrap_err().status, 400);
         let list = parse(br#" [{"topic":"a","payload":null}, {"topic":"a"}]"#, &limits).unwrap_err();
-        assert_eq!(list.message, "[1]: an event has either payload or payload_base64");
+        assert_eq!(list.message, "[1]: an event must have either payload or payload_base64");
         assert_eq!(&*parse(br#"[{"topic":"a","payload":null}]"#, &limits).unwrap()[0].payload, b"null");
         assert!(parse(b" \n", &limits).unwrap_err().message.contains("no event"));
     }

@@ -1,4 +1,4 @@
-//! Connections of callers: how many, with or without TLS, and how long one may take to say what it wants.
+//! Accepts client connections, with optional TLS, and enforces the connection limit and the header timeout.
 
 use std::convert::Infallible;
 use std::io;
@@ -24,28 +24,30 @@ use super::connection::{Connection, Socket};
 use super::engine::connector::{self, Stream};
 use super::tls::Tls;
 
-/// For TLS, and for the head of each request. A connection without a request ends after it, too.
-const HEAD_WITHIN: Duration = Duration::from_secs(30);
-/// For the head of a request, and for text that a caller does not read: what waits beyond it is not made yet.
+/// Timeout for the TLS handshake and for each request's headers. A connection that sends no request is also closed
+/// after this time.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Buffer size for request headers and for unsent output. No more output is generated while the buffer is full.
 const BUFFER_BYTES: usize = 64 << 10;
-/// After an error of the system's, such as too many open files.
+/// Delay after an `accept` error, such as too many open files.
 const PAUSE: Duration = Duration::from_millis(100);
-/// For files that are no connections.
+/// Number of file descriptors reserved for uses other than client connections.
 const OTHER_FILES: u64 = 256;
-/// Refused callers that are given time to read their answer, among the other files; and that time.
+/// Maximum number of refused connections that are kept open briefly, so that the client can read the error. They use
+/// the reserved file descriptors.
 const LINGERING_MAX: usize = 64;
 const LINGER: Duration = Duration::from_secs(1);
 
-pub struct Listening {
+pub struct Server {
     pub listener: TcpListener,
     pub tls: Option<Arc<Tls>>,
     pub router: Router,
-    pub places: Arc<Semaphore>,
+    pub connection_slots: Arc<Semaphore>,
     pub connections_max: usize,
 }
 
-/// Asks for as many open files as it takes. Many systems give a program 1024 unless it asks.
-pub fn raise_limit_of_files(connections: u64) {
+/// Raises the soft limit on open files to fit `connections`. On many systems it defaults to 1024.
+pub fn raise_file_limit(connections: u64) {
     let wanted = connections + OTHER_FILES;
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let reached = maximum.map_or(wanted, |maximum| wanted.min(maximum));
@@ -54,16 +56,16 @@ pub fn raise_limit_of_files(connections: u64) {
     }
 }
 
-/// Returns when the gateway is to stop.
+/// Waits until shutdown is requested.
 pub async fn stopped(mut is_stopping: watch::Receiver<bool>) {
-    // An error: nobody is left to stop it.
+    // An error means that the sender was dropped, which also counts as shutdown.
     let _ = is_stopping.wait_for(|is_stopping| *is_stopping).await;
 }
 
-impl Listening {
-    /// Until it is to stop, and all requests under way are answered.
+impl Server {
+    /// Accepts connections until shutdown, then waits for in-flight requests to finish.
     pub async fn serve(self, is_stopping: watch::Receiver<bool>) {
-        let (room, lingering) = (self.places, Arc::new(Semaphore::new(LINGERING_MAX)));
+        let (permits, lingering) = (self.connection_slots, Arc::new(Semaphore::new(LINGERING_MAX)));
         let builder = Arc::new(builder());
         let mut has_failed = false;
         loop {
@@ -75,14 +77,14 @@ impl Listening {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     if !std::mem::replace(&mut has_failed, true) {
-                        tracing::warn!(%error, "cannot accept callers for now; others wait");
+                        tracing::warn!(%error, "cannot accept connections; new clients will wait until this is resolved");
                     }
                     tokio::time::sleep(PAUSE).await;
                     continue;
                 }
             };
-            let Ok(place) = room.clone().try_acquire_owned() else {
-                tracing::debug!(%address, "refused a caller: there are limits.connections already");
+            let Ok(slot) = permits.clone().try_acquire_owned() else {
+                tracing::debug!(%address, "refused a connection: limits.connections has been reached");
                 if self.tls.is_none() {
                     refuse(stream, &lingering);
                 }
@@ -92,51 +94,52 @@ impl Listening {
             let tls = self.tls.as_ref().map(|tls| tls.acceptor());
             let is_stopping = is_stopping.clone();
             tokio::spawn(async move {
-                let connection = Connection::new(place);
+                let connection = Connection::new(slot);
                 let served = async {
                     connector::prepare(&stream)?;
                     let stream: Box<dyn Stream> = match tls {
-                        Some(tls) => Box::new(tokio::time::timeout(HEAD_WITHIN, tls.accept(stream)).await??),
+                        Some(tls) => Box::new(tokio::time::timeout(HEADER_TIMEOUT, tls.accept(stream)).await??),
                         None => Box::new(stream),
                     };
-                    converse(&builder, stream, (address.ip(), connection), router, is_stopping).await;
+                    serve_connection(&builder, stream, (address.ip(), connection), router, is_stopping).await;
                     Ok::<_, io::Error>(())
                 };
                 if let Err(error) = served.await {
-                    tracing::debug!(%address, %error, "a caller's connection failed");
+                    tracing::debug!(%address, %error, "a client connection failed");
                 }
             });
         }
         drop(self.listener);
-        // All places are free again once every connection has ended.
-        let _ = room.acquire_many(self.connections_max as u32).await;
+        // Acquiring every permit waits until all connections have closed.
+        let _ = permits.acquire_many(self.connections_max as u32).await;
     }
 }
 
 fn builder() -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_WITHIN).max_buf_size(BUFFER_BYTES);
-    builder.http2().timer(TokioTimer::new()).keep_alive_interval(HEAD_WITHIN).max_send_buf_size(BUFFER_BYTES);
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES);
+    builder.http2().timer(TokioTimer::new()).keep_alive_interval(HEADER_TIMEOUT).max_send_buf_size(BUFFER_BYTES);
     builder
 }
 
-/// Answers a caller too many, and reads its request: a socket that is closed before that resets the connection, and the caller may never
-/// see the answer. In a flood of callers most are closed at once all the same.
+/// Responds with 503 to a connection over the limit, then drains its request. Closing the socket with unread data would
+/// reset the connection, and the client might never see the response. Under a flood, most connections are still closed
+/// immediately.
 fn refuse(mut stream: TcpStream, lingering: &Arc<Semaphore>) {
-    const ANSWER: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nretry-after: 1\r\nconnection: close\r\n\r\n{\"error\":{\"code\":\"busy\",\"message\":\"there are limits.connections callers already\"}}";
-    let Ok(place) = lingering.clone().try_acquire_owned() else {
+    const ANSWER: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nretry-after: 1\r\nconnection: close\r\n\r\n{\"error\":{\"code\":\"busy\",\"message\":\"limits.connections has been reached\"}}";
+    let Ok(slot) = lingering.clone().try_acquire_owned() else {
         let _ = stream.try_write(ANSWER);
         return;
     };
     tokio::spawn(tokio::time::timeout(LINGER, async move {
-        let _place = place;
+        let _slot = slot;
         stream.write_all(ANSWER).await?;
         stream.shutdown().await?;
         tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
     }));
 }
 
-async fn converse(
+async fn serve_connection(
     builder: &Builder<TokioExecutor>,
     stream: Box<dyn Stream>,
     (address, connection): (IpAddr, Arc<Connection>),
@@ -157,9 +160,9 @@ async fn converse(
     let serving =
         builder.serve_connection_with_upgrades(TokioIo::new(Socket::new(stream, connection.clone())), service);
     tokio::pin!(serving);
-    // hyper has no timeout until it knows the protocol, and none for an HTTP/2 connection that only answers pings.
+    // hyper has no timeout until it has detected the protocol, or for an HTTP/2 connection that only replies to pings.
     let silent = async {
-        tokio::time::sleep(HEAD_WITHIN).await;
+        tokio::time::sleep(HEADER_TIMEOUT).await;
         if connection.has_request() {
             std::future::pending::<()>().await;
         }
@@ -182,7 +185,7 @@ async fn converse(
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(%address, %error, "a caller's connection broke");
+        tracing::debug!(%address, %error, "a client connection closed with an error");
     }
 }
 
@@ -199,8 +202,8 @@ mod tests {
             let connection = Connection::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
             let (builder, (_stop, is_stopping)) = (builder(), watch::channel(false));
             let from = (IpAddr::from([127, 0, 0, 1]), connection);
-            let served = converse(&builder, Box::new(server), from, Router::new(), is_stopping);
-            assert!(tokio::time::timeout(HEAD_WITHIN + 2 * LINGER, served).await.is_ok(), "{sent:?}");
+            let served = serve_connection(&builder, Box::new(server), from, Router::new(), is_stopping);
+            assert!(tokio::time::timeout(HEADER_TIMEOUT + 2 * LINGER, served).await.is_ok(), "{sent:?}");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! `limits.buffered_bytes`: the memory for requests that are arriving or not answered yet.
+//! Enforces `limits.buffered_bytes`, the memory limit for requests in flight.
 //!
-//! One token gets at most half of it, so that a user with stalled uploads cannot keep the others from publishing.
+//! Each token may use at most half of it, so that one user's stalled uploads cannot keep others from publishing.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,11 +18,11 @@ pub struct Memory {
     by_token: Mutex<HashMap<Token, Arc<Semaphore>>>,
 }
 
-/// The memory that one caller may use: that of its token, if it has one, and that of all callers.
+/// The memory budgets that apply to a caller: the per-token budget, if the caller has a token, and the global budget.
 #[derive(Clone)]
 pub struct Allowance([Option<Arc<Semaphore>>; 2]);
 
-/// A part of an allowance, which is returned when this is dropped.
+/// A memory reservation from an [`Allowance`], released on drop.
 pub struct Share {
     allowance: Allowance,
     permits: [Option<OwnedSemaphorePermit>; 2],
@@ -46,8 +46,8 @@ impl Memory {
         Allowance([own, Some(self.all.clone())])
     }
 
-    /// Forgets tokens that have no request.
-    pub fn tidy(&self) {
+    /// Removes the budgets of tokens that have no requests in flight.
+    pub fn clean_up(&self) {
         self.lock().retain(|_, own| Arc::strong_count(own) > 1);
     }
 
@@ -57,7 +57,10 @@ impl Memory {
 }
 
 fn exhausted() -> Problem {
-    Problem::busy("other requests fill limits.buffered_bytes, or the half of it that one token may use")
+    Problem::busy(
+        "not enough memory for this request: other requests have used up limits.buffered_bytes, or the half of it \
+     that one token may use",
+    )
 }
 
 fn missing(permit: &Option<OwnedSemaphorePermit>, bytes: usize) -> u32 {
@@ -73,12 +76,12 @@ fn add(permit: &mut Option<OwnedSemaphorePermit>, more: OwnedSemaphorePermit) {
 }
 
 impl Share {
-    /// Returns an empty share, whose first `uncounted_bytes` take nothing from the allowance.
+    /// Creates an empty reservation. Its first `uncounted_bytes` are not charged to the allowance.
     pub fn new(allowance: Allowance, uncounted_bytes: usize) -> Self {
         Self { allowance, permits: [None, None], uncounted_bytes }
     }
 
-    /// Grows to `bytes` in total, if there is memory now.
+    /// Grows the reservation to a total of `bytes`, or fails if the memory is not available immediately.
     pub fn cover(&mut self, bytes: usize) -> Result<(), Problem> {
         for (pool, permit) in self.allowance.0.iter().zip(&mut self.permits) {
             if let (Some(pool), count @ 1..) = (pool, missing(permit, bytes.saturating_sub(self.uncounted_bytes))) {
@@ -88,7 +91,7 @@ impl Share {
         Ok(())
     }
 
-    /// Grows to `bytes` in total, and waits for memory up to `timeout`.
+    /// Grows the reservation to a total of `bytes`, waiting up to `timeout` for memory.
     pub async fn reserve(&mut self, bytes: usize, timeout: Duration) -> Result<(), Problem> {
         let reserved = async {
             for (pool, permit) in self.allowance.0.iter().zip(&mut self.permits) {

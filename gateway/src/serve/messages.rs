@@ -1,31 +1,32 @@
 //! Reads the messages of a gRPC call within the gateway's limits.
 //!
-//! tonic's own reader allocates a message's announced size before any limit of the gateway can apply, and keeps that buffer for the rest
-//! of the call. The framing is that of <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>.
+//! tonic's own reader allocates a message's announced size before the gateway can apply any limit, and keeps that
+//! buffer for the rest of the call. The framing is specified in
+//! <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>.
 
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use futures_util::stream::{BoxStream, try_unfold};
 
-use super::body::{Collector, Encoding, Held, Limit, WITHIN, next_piece};
+use super::body::{BODY_TIMEOUT, BufferedBody, Collector, Encoding, Limit, next_piece};
 use super::memory::{Allowance, Share};
 use super::problem::Problem;
 
-/// A flag for compression, and the length.
+/// Size of a message's prefix: a compression flag and a four-byte length.
 const PREFIX_BYTES: usize = 5;
-/// How long a call waits for memory, while flow control holds its sender back. Then it fails as an HTTP request does: its unread bytes may
-/// be blocking the calls on the same connection that have the memory.
-const MEMORY_WITHIN: Duration = Duration::from_secs(5);
+/// How long a call waits for memory, with flow control pausing the sender, before it fails. It cannot wait forever,
+/// because its unread bytes may be blocking other calls on the same connection that hold the memory.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Messages that are not decoded yet. Waiting for the next one can be cancelled.
-pub type Messages = BoxStream<'static, Result<Held, Problem>>;
+/// A cancel-safe stream of encoded messages.
+pub type Messages = BoxStream<'static, Result<BufferedBody, Problem>>;
 
 pub struct Reader {
     pub body: Body,
     pub memory: Allowance,
     pub limit: Limit,
-    /// Of the messages that are flagged as compressed.
+    /// The encoding of messages that are flagged as compressed.
     pub encoding: Encoding,
 }
 
@@ -36,13 +37,13 @@ impl Reader {
             if !reader.fill(&mut piece).await? {
                 return Ok(None);
             }
-            let message = tokio::time::timeout(WITHIN, reader.message(&mut piece, uncounted_bytes)).await;
-            let message = message.map_err(|_| Problem::too_slow("the message", WITHIN))??;
+            let message = tokio::time::timeout(BODY_TIMEOUT, reader.message(&mut piece, uncounted_bytes)).await;
+            let message = message.map_err(|_| Problem::too_slow("the message", BODY_TIMEOUT))??;
             Ok(Some((message, (reader, piece))))
         }))
     }
 
-    /// Waits until `piece` has bytes. Returns false at the end of the call's requests.
+    /// Waits until `piece` is not empty. Returns false at the end of the request stream.
     async fn fill(&mut self, piece: &mut Bytes) -> Result<bool, Problem> {
         while piece.is_empty() {
             // Frees the buffer that an empty piece still refers to.
@@ -56,12 +57,12 @@ impl Reader {
     /// Returns between 1 and `most` bytes of a message.
     async fn take(&mut self, piece: &mut Bytes, most: usize) -> Result<Bytes, Problem> {
         if !self.fill(piece).await? {
-            return Err(Problem::invalid("the call ends inside a message"));
+            return Err(Problem::invalid("the request stream ended in the middle of a message"));
         }
         Ok(piece.split_to(most.min(piece.len())))
     }
 
-    async fn message(&mut self, piece: &mut Bytes, uncounted_bytes: usize) -> Result<Held, Problem> {
+    async fn message(&mut self, piece: &mut Bytes, uncounted_bytes: usize) -> Result<BufferedBody, Problem> {
         let (mut prefix, mut filled) = ([0; PREFIX_BYTES], 0);
         while filled < PREFIX_BYTES {
             let bytes = self.take(piece, PREFIX_BYTES - filled).await?;
@@ -77,7 +78,7 @@ impl Reader {
         };
         self.limit.check(left as u64, encoding)?;
         let mut share = Share::new(self.memory.clone(), uncounted_bytes);
-        share.reserve(left.min(self.limit.1), MEMORY_WITHIN).await?;
+        share.reserve(left.min(self.limit.1), MEMORY_TIMEOUT).await?;
         let mut collector = Collector::new(share, self.limit, encoding);
         while left > 0 {
             let bytes = self.take(piece, left).await?;

@@ -1,35 +1,35 @@
-//! `eventstream-gateway serve`: HTTP for clients that do not speak the engine's protocol.
+//! `eventstream-gateway serve`: an HTTP server for clients that do not speak the engine's protocol.
 //!
 //! ```text
 //! caller ─► listener ─► origin ─► publish ────────► engine::publishers ─► engine
 //!                                 events, socket ─► engine::feeds, engine::upstream
 //! ```
 //!
-//! The modules, each using only those above it:
+//! Each module uses only the modules listed above it:
 //!
 //! ```text
-//! problem     why a request failed, as JSON
-//! caller      the token that a request shows
-//! text        events as text
-//! engine      the engine, as callers with their own tokens reach it
-//! parameters  what stands in the address
-//! memory      limits.buffered_bytes, and each token's part of it
-//! body        what is sent, within limits
-//! messages    the same for the messages of a gRPC call
-//! connection  one caller's socket, and the memory of its WebSocket
-//! lines       a line of JSON for each event
-//! publish     requests with events
-//! source      what a subscription delivers, as text
-//! events      subscriptions by server-sent events
-//! socket      subscriptions by WebSocket, with names that the engine keeps
-//! grpc        the same as streams
-//! origin      which pages may use the gateway from a browser
+//! problem     JSON error responses
+//! caller      extracts the token from a request
+//! text        serializes events
+//! engine      access to the engine with each caller's token
+//! parameters  query string parsing
+//! memory      enforces limits.buffered_bytes, globally and per token
+//! body        reads request bodies within the limits
+//! messages    reads gRPC messages within the limits
+//! connection  a client's socket, and WebSocket memory accounting
+//! lines       parses events from JSON lines
+//! publish     the publish endpoints
+//! source      a subscription's deliveries as text
+//! events      subscriptions over server-sent events
+//! socket      subscriptions over WebSocket, including durable ones and groups
+//! grpc        the gRPC services
+//! origin      CORS and origin checks for browsers
 //! tls         the gateway's certificate
-//! listener    connections of callers
-//! watching    metrics and readiness
+//! listener    accepts client connections
+//! status      metrics and readiness
 //! ```
 //!
-//! Everything runs on tokio's threads, and nothing on them waits for a socket or the engine but by `await`.
+//! Everything runs on the tokio runtime, and no task blocks on a socket or on the engine.
 
 mod body;
 mod caller;
@@ -47,9 +47,9 @@ mod problem;
 mod publish;
 mod socket;
 mod source;
+mod status;
 mod text;
 mod tls;
-mod watching;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -64,30 +64,30 @@ use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use self::engine::Engine;
-use self::listener::Listening;
+use self::listener::Server;
 use self::memory::Memory;
 use self::problem::Problem;
+use self::status::ResponseCounts;
 use self::tls::Tls;
-use self::watching::Answers;
 use crate::config::{Limits, ServeConfig};
 
-/// How often connections to the engine are looked at that nobody may need any more.
-const TIDIES_EVERY: Duration = Duration::from_secs(10);
+/// Interval for closing idle engine connections, evicting tokens and reloading the certificate.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What all requests share.
+/// State shared by all requests.
 struct Gateway {
     engine: Arc<Engine>,
     limits: Limits,
     origins: Vec<String>,
-    /// Only this machine's own callers can reach it.
+    /// Whether the gateway listens on a loopback address.
     is_local: bool,
-    /// For the bodies of requests that are not answered yet.
+    /// The memory budget for the bodies of requests in flight.
     memory: Memory,
-    /// Of callers' connections.
-    places: Arc<Semaphore>,
-    /// For subscriptions, of which one HTTP/2 connection can have many.
+    /// Permits for client connections.
+    connection_slots: Arc<Semaphore>,
+    /// Permits for subscriptions. They are limited separately because one HTTP/2 connection can carry many.
     subscriptions: Arc<Semaphore>,
-    answers: Answers,
+    responses: ResponseCounts,
     engine_addresses: Vec<String>,
     is_stopping: watch::Receiver<bool>,
 }
@@ -95,23 +95,23 @@ struct Gateway {
 impl Gateway {
     fn subscription_slot(&self) -> Result<OwnedSemaphorePermit, Problem> {
         let slot = self.subscriptions.clone().try_acquire_owned();
-        slot.map_err(|_| Problem::busy("there are as many subscriptions as limits.connections allows"))
+        slot.map_err(|_| Problem::busy("the number of subscriptions has reached limits.connections"))
     }
 
-    /// Returns when subscriptions have to end.
+    /// Waits until shutdown is requested.
     async fn stopped(&self) {
         listener::stopped(self.is_stopping.clone()).await;
     }
 }
 
-/// Serves until `end` is ready.
+/// Runs the server until `end` resolves, then shuts down gracefully.
 pub async fn run(path: &Path, config: ServeConfig, end: impl Future<Output = ()>) -> Result<(), String> {
     let in_file = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
     let ServeConfig { engine, listen, status, origins, limits, .. } = config;
     let engine_addresses = engine.addresses().map(|(address, _)| address.to_owned()).collect();
     let engine = Arc::new(Engine::new(engine).map_err(|error| in_file(&error))?);
     let tls = listen.tls.map(Tls::new).transpose().map_err(|error| in_file(&error))?.map(Arc::new);
-    listener::raise_limit_of_files(2 * limits.connections as u64);
+    listener::raise_file_limit(2 * limits.connections as u64);
     let bound = async {
         let listener = TcpListener::bind(listen.address).await?;
         listener.local_addr().map(|address| (listener, address))
@@ -119,7 +119,7 @@ pub async fn run(path: &Path, config: ServeConfig, end: impl Future<Output = ()>
     let (listener, address) =
         bound.await.map_err(|error| in_file(&format!("listen.address {}: {error}", listen.address)))?;
     if tls.is_none() && !address.ip().is_loopback() {
-        tracing::warn!(%address, "callers' tokens cross the network in the clear; set listen.tls");
+        tracing::warn!(%address, "client tokens are sent over the network in the clear; set listen.tls");
     }
     let (stop, is_stopping) = watch::channel(false);
     let gateway = Arc::new(Gateway {
@@ -128,49 +128,49 @@ pub async fn run(path: &Path, config: ServeConfig, end: impl Future<Output = ()>
         origins,
         is_local: address.ip().is_loopback(),
         memory: Memory::new(&limits),
-        places: Arc::new(Semaphore::new(limits.connections)),
+        connection_slots: Arc::new(Semaphore::new(limits.connections)),
         subscriptions: Arc::new(Semaphore::new(limits.connections)),
-        answers: Answers::default(),
+        responses: ResponseCounts::default(),
         engine_addresses,
         is_stopping: is_stopping.clone(),
     });
     let scheme = if tls.is_some() { "https" } else { "http" };
     let bound = match status {
-        Some(status) => format!(", status on http://{}", watching::serve(status.address, gateway.clone()).await?),
+        Some(status) => format!(", status on http://{}", status::serve(status.address, gateway.clone()).await?),
         None => String::new(),
     };
-    let places = gateway.places.clone();
-    let listening = Listening {
+    let connection_slots = gateway.connection_slots.clone();
+    let listening = Server {
         listener,
         tls: tls.clone(),
         router: router(gateway.clone()).await?,
-        places,
+        connection_slots,
         connections_max: limits.connections,
     };
     let serving = tokio::spawn(listening.serve(is_stopping));
     println!("READY {scheme}://{address}{bound}");
-    crate::tell_supervisor(&[sd_notify::NotifyState::Ready]);
-    let mut tidies = tokio::time::interval(TIDIES_EVERY);
+    crate::notify_supervisor(&[sd_notify::NotifyState::Ready]);
+    let mut cleanups = tokio::time::interval(CLEANUP_INTERVAL);
     tokio::pin!(end);
     loop {
         tokio::select! {
             () = &mut end => break,
-            _ = tidies.tick() => {
-                engine.tidy();
-                gateway.memory.tidy();
+            _ = cleanups.tick() => {
+                engine.clean_up();
+                gateway.memory.clean_up();
                 tls.iter().for_each(|tls| tls.renew());
             }
         }
     }
-    crate::tell_supervisor(&[sd_notify::NotifyState::Stopping]);
+    crate::notify_supervisor(&[sd_notify::NotifyState::Stopping]);
     let _ = stop.send(true);
-    if tokio::time::timeout(crate::STOP_WITHIN, serving).await.is_err() {
-        tracing::warn!("some requests are not answered yet; their events may have been published");
+    if tokio::time::timeout(crate::SHUTDOWN_TIMEOUT, serving).await.is_err() {
+        tracing::warn!("some requests were still in flight at shutdown; their events may have been published");
     }
     Ok(())
 }
 
-/// All that is served. `openapi.json` describes what is under `/v1`.
+/// Returns all HTTP routes. `openapi.json` documents those under `/v1`.
 fn routes() -> Vec<(&'static str, MethodRouter<Arc<Gateway>>)> {
     const JSON: &str = "application/json";
     const PAGE: [(axum::http::HeaderName, &str); 2] = [
@@ -193,17 +193,17 @@ fn routes() -> Vec<(&'static str, MethodRouter<Arc<Gateway>>)> {
 async fn router(gateway: Arc<Gateway>) -> Result<Router, String> {
     let router = routes().into_iter().fold(Router::new(), |router, (path, methods)| router.route(path, methods));
     let not_found = |uri: Uri| async move {
-        let message = format!("there is nothing at {}; /v1/openapi.json describes what there is", uri.path());
+        let message = format!("{} was not found; see /v1/openapi.json for the available endpoints", uri.path());
         Problem::new(StatusCode::NOT_FOUND, "not_found", message)
     };
     let wrong_method = |method: Method, uri: Uri| async move {
-        let message = format!("{} does not take {method}", uri.path());
+        let message = format!("{} does not support {method}", uri.path());
         Problem::new(StatusCode::METHOD_NOT_ALLOWED, "wrong_method", message)
     };
     let router = router.method_not_allowed_fallback(wrong_method).fallback(not_found).with_state(gateway.clone());
     let router = grpc::add_to(router, gateway.clone()).await?;
     let router = router.layer(from_fn_with_state(gateway.clone(), origin::guard));
-    Ok(router.layer(from_fn_with_state(gateway, watching::count)))
+    Ok(router.layer(from_fn_with_state(gateway, status::count)))
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
-//! Which pages may use the gateway from a browser.
+//! Controls which web origins may use the gateway from a browser.
 //!
-//! A browser sends requests for any page that its user has open, also to this machine's own addresses. An engine that serves clients without tokens
-//! would serve such pages as well. So requests that name another page's origin are refused unless it is configured, also those for which CORS has
-//! no rule: simple requests and WebSockets. And a gateway on loopback answers only to names of this machine, since a page's own name can be made to
-//! lead here.
+//! Any open page can make a browser send requests, even to local addresses, and an engine without authentication would
+//! serve them. Cross-origin requests are therefore refused unless the origin is configured. This includes simple
+//! requests and WebSockets, which CORS does not block. To prevent DNS rebinding, a gateway on loopback also accepts
+//! only local host names.
 
 use std::sync::Arc;
 
@@ -27,7 +27,8 @@ pub async fn guard(State(gateway): State<Arc<Gateway>>, request: Request, next: 
         && !gateway.origins.iter().any(|origin| authority(origin) == host)
     {
         let message = format!(
-            "the gateway listens on loopback, where nobody calls it `{host}`; use 127.0.0.1, or add its address to origins"
+            "the gateway listens on loopback and does not accept the host name `{host}`; use 127.0.0.1, or add \
+             that address to origins"
         );
         return Problem::new(StatusCode::FORBIDDEN, "unknown_host", message).into_response();
     }
@@ -35,16 +36,16 @@ pub async fn guard(State(gateway): State<Arc<Gateway>>, request: Request, next: 
     let named = origin.to_str().unwrap_or_default();
     let is_listed = gateway.origins.iter().any(|known| known == "*" || known == named);
     if !is_listed && authority(named) != host {
-        let message = format!("pages of {named} may not use this gateway; add it to origins if they should");
+        let message = format!("the origin {named} is not allowed to use this gateway; add it to origins to allow it");
         return Problem::new(StatusCode::FORBIDDEN, "unknown_origin", message).into_response();
     }
-    let is_question =
+    let is_preflight =
         request.method() == Method::OPTIONS && request.headers().contains_key(ACCESS_CONTROL_REQUEST_METHOD);
-    let mut response = if is_question { StatusCode::NO_CONTENT.into_response() } else { next.run(request).await };
+    let mut response = if is_preflight { StatusCode::NO_CONTENT.into_response() } else { next.run(request).await };
     let headers = response.headers_mut();
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.append(VARY, HeaderValue::from_static("origin"));
-    if is_question {
+    if is_preflight {
         headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("GET, POST"));
         headers.insert(
             ACCESS_CONTROL_ALLOW_HEADERS,
@@ -55,7 +56,7 @@ pub async fn guard(State(gateway): State<Arc<Gateway>>, request: Request, next: 
     response
 }
 
-/// Host and port of an origin.
+/// Returns the host and port of an origin.
 fn authority(origin: &str) -> &str {
     origin.split_once("://").map_or("", |(_, authority)| authority)
 }

@@ -1,4 +1,4 @@
-//! Parameters of a request's address.
+//! Query string parsing.
 
 use axum::extract::{FromRequestParts, Query};
 use axum::http::request::Parts;
@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 
 use super::problem::Problem;
 
-/// Read from the query; errors name the parameter.
+/// An extractor for query parameters whose errors identify the invalid parameter.
 pub struct Parameters<T>(pub T);
 
 impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Parameters<T> {
@@ -16,16 +16,16 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Parameters<T> {
         let Query(read) = Query::try_from_uri(&parts.uri).map_err(|rejected| {
             let text = rejected.body_text();
             let what = text.strip_prefix("Failed to deserialize query string: ").unwrap_or(&text);
-            Problem::invalid(format!("parameters of the address: {what}"))
+            Problem::invalid(format!("invalid query parameters: {what}"))
         })?;
         Ok(Self(read))
     }
 }
 
-/// Bytes that are not UTF-8 were replaced when the address was read.
+/// Rejects a parameter that was not valid UTF-8. Query decoding has already replaced invalid bytes with U+FFFD.
 pub fn check_text(name: &str, text: &str) -> Result<(), Problem> {
     match text.contains('\u{fffd}') {
-        true => Err(Problem::invalid(format!("{name}: the text is not UTF-8"))),
+        true => Err(Problem::invalid(format!("{name}: the value is not UTF-8"))),
         false => Ok(()),
     }
 }

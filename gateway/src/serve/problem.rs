@@ -1,4 +1,4 @@
-//! Why a request failed, as the caller reads it: `{"error": {"code": ..., "message": ...}}`.
+//! Error responses, in the form `{"error": {"code": ..., "message": ...}}`.
 
 use std::time::Duration;
 
@@ -11,18 +11,18 @@ use serde::Serialize;
 
 const UNREACHABLE: &str = "engine_unreachable";
 
-/// Each message names the input, and the rule that it breaks.
+/// An error response. The message identifies the input and the rule that it violates.
 #[derive(Clone, Debug, Serialize)]
 pub struct Problem {
     #[serde(skip)]
     pub status: StatusCode,
-    /// For programs.
+    /// The machine-readable error code.
     pub code: String,
     pub message: String,
-    /// Of a body with a line for each event; the first is 1.
+    /// The 1-based line number of the invalid event in a JSON lines body.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub line: Option<usize>,
-    /// The position at which the log continues, if a subscription asked for one that is gone.
+    /// The first valid position in the log, if a subscription requested one that no longer exists.
     #[serde(skip)]
     pub first_valid: Option<(u32, u64)>,
 }
@@ -80,7 +80,7 @@ impl From<Error> for Problem {
             _ => (StatusCode::SERVICE_UNAVAILABLE, UNREACHABLE),
         };
         let message = match &error {
-            // Without the advice for programs that use the library.
+            // Omit the client library's advice, which does not apply to HTTP callers.
             Error::AccessRefused { message, .. }
             | Error::PublishRefused { message, .. }
             | Error::SubscriptionRefused { message, .. } => message.clone(),
@@ -95,11 +95,11 @@ impl From<Error> for Problem {
     }
 }
 
-/// By the engine's code for a subscription that it refuses.
+/// Maps the engine's error code for a refused subscription to an HTTP status.
 fn status_of_refusal(code: &str) -> StatusCode {
     match code {
         "not_allowed" => StatusCode::FORBIDDEN,
-        // What the log does not have, or no longer.
+        // The stream or position does not exist in the log.
         "no_such_stream" | "truncated" => StatusCode::NOT_FOUND,
         "durable_in_use" | "durable_mismatch" | "group_mismatch" | "realtime_not_logged" | "taken_over" => {
             StatusCode::CONFLICT

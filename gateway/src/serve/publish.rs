@@ -1,4 +1,4 @@
-//! Requests with events. Each event's answer says what the engine's acknowledgement says.
+//! The publish endpoints. The response reports the engine's acknowledgement for each event.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -14,18 +14,18 @@ use eventstream_client::{Acknowledgement, Error, Message, Status};
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::Gateway;
-use super::body::{Announced, Limit};
+use super::body::{Limit, UnreadBody};
 use super::caller::Caller;
 use super::engine::Outcome;
 use super::lines::{self, NewEvent};
 use super::parameters::Parameters;
 use super::problem::Problem;
 
-/// After which a caller is told that the engine has not acknowledged yet.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+/// How long a request waits for the engine's acks before it fails with 504.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What one event's answer takes, mostly.
-const ANSWER_BYTES: usize = 96;
+/// Typical size of one event's result in the JSON response, used to preallocate.
+const RESPONSE_BYTES: usize = 96;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -35,7 +35,7 @@ pub struct EventParameters {
     id: Option<String>,
 }
 
-/// What became of an event.
+/// The result of publishing one event.
 #[derive(Serialize)]
 struct Answer {
     status: &'static str,
@@ -46,7 +46,7 @@ struct Answer {
     reason: Option<Cow<'static, str>>,
 }
 
-/// Written as 32 hexadecimal digits.
+/// An event id, serialized as 32 hexadecimal digits.
 struct Id([u8; 16]);
 
 impl Serialize for Id {
@@ -61,7 +61,7 @@ impl Serialize for Id {
 
 #[derive(Serialize)]
 struct Answers {
-    /// Events that were processed.
+    /// Number of events that were processed successfully.
     ok: usize,
     events: Vec<Answer>,
 }
@@ -95,7 +95,7 @@ impl From<Outcome> for Answer {
     }
 }
 
-/// `POST /v1/events?topic=...`: the body is the payload.
+/// Handles `POST /v1/events?topic=...`, which publishes the body as one event's payload.
 pub async fn event(
     State(gateway): State<Arc<Gateway>>,
     caller: Caller,
@@ -107,7 +107,7 @@ pub async fn event(
     let id = lines::id(parameters.id.as_deref())?;
     let topic = parameters.topic;
     NewEvent { topic: Cow::Borrowed(&topic), payload: Cow::Borrowed(b""), priority, id }.check(&gateway.limits)?;
-    let body = Announced::check(&headers, body, Limit("limits.payload_bytes", gateway.limits.payload_bytes))?;
+    let body = UnreadBody::check(&headers, body, Limit("limits.payload_bytes", gateway.limits.payload_bytes))?;
     gateway.engine.authenticate(&caller).await?;
     let held = body.read(gateway.memory.of(&caller)).await?;
     let engine = gateway.engine.clone();
@@ -124,17 +124,17 @@ pub async fn event(
         }
         (Status::Lost, reason) => {
             let reason = reason.unwrap_or("no reason given");
-            let message = format!("the engine has lost the event ({reason}); publish it again");
+            let message = format!("the engine lost the event ({reason}); publish it again");
             return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, "lost", message));
         }
-        // It is kept, and can be replayed.
+        // The event is stored as a dead letter, and can be replayed.
         (Status::DeadLettered, _) => StatusCode::ACCEPTED,
         _ => StatusCode::OK,
     };
     Ok((status, Json(Answer::from(acknowledgement))).into_response())
 }
 
-/// `POST /v1/events/lines`: a line of JSON for each event.
+/// Handles `POST /v1/events/lines`, which publishes one event per line of JSON.
 pub async fn lines(
     State(gateway): State<Arc<Gateway>>,
     caller: Caller,
@@ -142,7 +142,7 @@ pub async fn lines(
     body: Body,
 ) -> Result<Response, Problem> {
     let limits = gateway.limits;
-    let body = Announced::check(&headers, body, Limit("limits.body_bytes", limits.body_bytes))?;
+    let body = UnreadBody::check(&headers, body, Limit("limits.body_bytes", limits.body_bytes))?;
     gateway.engine.authenticate(&caller).await?;
     let held = body.read(gateway.memory.of(&caller)).await?;
     let engine = gateway.engine.clone();
@@ -155,22 +155,26 @@ pub async fn lines(
     let outcomes = outcomes.await?;
     let ok = outcomes.iter().flatten().filter(|acknowledgement| acknowledgement.is_ok()).count();
     let status = if ok == outcomes.len() { StatusCode::OK } else { StatusCode::MULTI_STATUS };
-    let mut text = Vec::with_capacity(ANSWER_BYTES * (outcomes.len() + 1));
+    let mut text = Vec::with_capacity(RESPONSE_BYTES * (outcomes.len() + 1));
     let events = outcomes.into_iter().map(Answer::from).collect();
-    // Neither these types nor a vector can fail.
+    // Serializing these types to a `Vec` cannot fail.
     let _ = serde_json::to_writer(&mut text, &Answers { ok, events });
     Ok((status, [(CONTENT_TYPE, "application/json")], text).into_response())
 }
 
-/// Goes on to the end also when the caller does not wait for it: what was given to the engine has its places until it is acknowledged.
+/// Runs `publishing` in a separate task, with a timeout. The task continues if the caller disconnects, so that
+/// submitted events keep their in-flight permits until they are acked.
 async fn finish(
     publishing: impl Future<Output = Result<Vec<Outcome>, Problem>> + Send + 'static,
 ) -> Result<Vec<Outcome>, Problem> {
-    match tokio::time::timeout(ANSWER_WITHIN, tokio::spawn(publishing)).await {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, tokio::spawn(publishing)).await {
         Ok(Ok(outcomes)) => outcomes,
-        Ok(Err(_)) => Err(Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", "the gateway's log says more")),
+        Ok(Err(_)) => {
+            Err(Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", "internal error; see the gateway's log"))
+        }
         Err(_) => {
-            let message = "the engine has not acknowledged yet; publish again with the same ids, and it will not process an event twice";
+            let message = "timed out waiting for the engine's acknowledgement; publish again with the same ids, and the engine \
+             will not process an event twice";
             Err(Problem::new(StatusCode::GATEWAY_TIMEOUT, "not_acknowledged", message))
         }
     }

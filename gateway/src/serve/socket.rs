@@ -1,4 +1,5 @@
-//! Subscriptions by WebSocket: `GET /v1/socket?filter=...`, with names under which the engine keeps a position, and requests that say what is done.
+//! Subscriptions over WebSocket: `GET /v1/socket?filter=...`. Supports durable subscriptions and consumer groups, with
+//! acks sent as messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,22 +16,22 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::Gateway;
-use super::body::WITHIN;
+use super::body::BODY_TIMEOUT;
 use super::caller::{Caller, SUBPROTOCOL};
 use super::connection::Connection;
 use super::engine::feeds::Topics;
 use super::parameters::{Parameters, check_text};
 use super::problem::{Body, Problem};
-use super::source::{Source, Wanted};
+use super::source::{Source, SubscriptionOptions};
 use super::text;
 
-/// A caller that is gone leaves pings unanswered, and keepalive then ends its connection.
+/// Interval between pings. The traffic lets TCP detect a caller that has disappeared, and close its connection.
 const PING: Duration = Duration::from_secs(20);
-/// Of a request. Ten thousand offsets have room in it.
+/// Maximum size of a client message, enough for ten thousand offsets.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
 /// Timeout for each step of the closing handshake.
-const CLOSE_WITHIN: Duration = Duration::from_secs(1);
-/// Kept by each connection while it waits.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Size of each WebSocket's read and write buffers.
 const BUFFER_BYTES: usize = 4 << 10;
 
 #[derive(Deserialize)]
@@ -49,7 +50,7 @@ pub struct SocketParameters {
     max_deliveries: Option<u32>,
 }
 
-/// What a caller says of events that it got under a name.
+/// A client message that acks, extends or rejects events on a durable or group subscription.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
 enum Request {
@@ -66,7 +67,7 @@ pub async fn subscribe(
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, Problem> {
     let upgrade = upgrade.map_err(|rejected| {
-        let message = format!("this address is for WebSockets: {}", rejected.body_text());
+        let message = format!("this endpoint requires a WebSocket: {}", rejected.body_text());
         Problem::new(StatusCode::UPGRADE_REQUIRED, "no_websocket", message)
     })?;
     gateway.engine.authenticate(&caller).await?;
@@ -83,7 +84,7 @@ pub async fn subscribe(
 
 async fn source(gateway: &Gateway, caller: &Caller, parameters: SocketParameters) -> Result<(Source, String), Problem> {
     let SocketParameters { filter, start, stream, classes, durable, group, .. } = parameters;
-    let wanted = Wanted { filter, start, stream, classes };
+    let wanted = SubscriptionOptions { filter, start, stream, classes };
     let is_kept = durable.is_some() || group.is_some();
     let has_options = parameters.take_over
         || parameters.max_in_flight.or(parameters.ack_wait_ms).or(parameters.max_deliveries).is_some();
@@ -95,7 +96,7 @@ async fn source(gateway: &Gateway, caller: &Caller, parameters: SocketParameters
     }
     let mut subscription = wanted.subscription()?;
     subscription = match (durable, group) {
-        (Some(_), Some(_)) => return Err(Problem::invalid("durable and group exclude each other")),
+        (Some(_), Some(_)) => return Err(Problem::invalid("durable and group are mutually exclusive")),
         (Some(name), None) => subscription.durable(&name),
         (None, Some(name)) => subscription.group(&name),
         (None, None) => subscription.stream(wanted.stream()),
@@ -128,17 +129,17 @@ struct Subscriber {
     connection: Arc<Connection>,
 }
 
-/// Why a WebSocket closes.
-enum Ending {
+/// The reason that a WebSocket is closing.
+enum CloseReason {
     /// The caller has sent a Close frame, or has disconnected.
     ByCaller,
-    /// Writing has failed. Acks may still be waiting to be read.
+    /// A write failed. Acks may still be waiting to be read.
     Broken,
-    /// The gateway closes it with this code, after sending the problem if the caller does not know it yet.
+    /// The gateway is closing the socket with this code, after sending the error if there is one to report.
     ByGateway(u16, Option<Problem>),
 }
 
-/// Returns the close code for an HTTP status (RFC 6455, 7.4.1). Only 1013 invites the caller to try again.
+/// Returns the close code for an HTTP status (RFC 6455, 7.4.1). Only 1013 indicates that the caller should retry.
 fn close_code_of(status: StatusCode) -> u16 {
     match status {
         StatusCode::PAYLOAD_TOO_LARGE => close_code::SIZE,
@@ -147,19 +148,19 @@ fn close_code_of(status: StatusCode) -> u16 {
     }
 }
 
-impl From<Problem> for Ending {
+impl From<Problem> for CloseReason {
     fn from(problem: Problem) -> Self {
         Self::ByGateway(close_code_of(problem.status), Some(problem))
     }
 }
 
-impl Ending {
+impl CloseReason {
     fn of_read_error(error: axum::Error) -> Self {
         use tungstenite::error::{CapacityError, Error, ProtocolError};
         match error.into_inner().downcast::<Error>().map(|error| *error) {
             Ok(Error::Capacity(CapacityError::MessageTooLong { max_size, .. })) => {
                 let rule = format!("the lower of limits.body_bytes and {REQUEST_BYTES_MAX}");
-                Problem::too_large(format!("the message has more than {max_size} bytes, {rule}")).into()
+                Problem::too_large(format!("the message is larger than {max_size} bytes, {rule}")).into()
             }
             Ok(Error::Io(error)) if error.kind() == std::io::ErrorKind::OutOfMemory => {
                 Problem::busy(error.to_string()).into()
@@ -186,31 +187,31 @@ impl Subscriber {
         };
         let ending = tokio::select! {
             Err(ending) = self.deliver(greeting) => ending,
-            () = late => Problem::too_slow("the message", WITHIN).into(),
-            () = gateway.stopped() => Ending::ByGateway(close_code::AWAY, None),
+            () = late => Problem::too_slow("the message", BODY_TIMEOUT).into(),
+            () = gateway.stopped() => CloseReason::ByGateway(close_code::AWAY, None),
         };
-        // From here on, an error means that the caller is gone.
-        let mut is_closed = matches!(ending, Ending::ByCaller);
-        if let Ending::ByGateway(code, problem) = ending {
-            let _ = timeout(CLOSE_WITHIN, self.close(code, problem)).await;
+        // From here on, an error means that the caller has disconnected.
+        let mut is_closed = matches!(ending, CloseReason::ByCaller);
+        if let CloseReason::ByGateway(code, problem) = ending {
+            let _ = timeout(CLOSE_TIMEOUT, self.close(code, problem)).await;
         }
         let last_acks = async {
             while !is_closed && let Some(Ok(message)) = self.socket.recv().await {
-                is_closed = matches!(self.handle(message).await, Err(Ending::ByCaller));
+                is_closed = matches!(self.handle(message).await, Err(CloseReason::ByCaller));
             }
         };
-        let _ = timeout(CLOSE_WITHIN, last_acks).await;
+        let _ = timeout(CLOSE_TIMEOUT, last_acks).await;
         connection.set_unread_input(!is_closed);
         if let Source::Own { upstream, .. } = self.source {
             upstream.finish().await;
         }
         // Sends the reply to the caller's Close frame, now that the engine has its acks.
-        let _ = timeout(CLOSE_WITHIN, self.socket.flush()).await;
+        let _ = timeout(CLOSE_TIMEOUT, self.socket.flush()).await;
         connection.end_message();
     }
 
-    async fn deliver(&mut self, greeting: String) -> Result<std::convert::Infallible, Ending> {
-        let broken = |_| Ending::Broken;
+    async fn deliver(&mut self, greeting: String) -> Result<std::convert::Infallible, CloseReason> {
+        let broken = |_| CloseReason::Broken;
         self.socket.send(Message::text(greeting)).await.map_err(broken)?;
         let mut pings = tokio::time::interval(PING);
         pings.reset();
@@ -218,7 +219,7 @@ impl Subscriber {
             tokio::select! {
                 blocks = self.source.next() => {
                     let Some(blocks) = blocks else {
-                        return Err(Ending::ByGateway(self.source.ending().map_or(close_code::AGAIN, close_code_of), None));
+                        return Err(CloseReason::ByGateway(self.source.ending().map_or(close_code::AGAIN, close_code_of), None));
                     };
                     for line in text::lines(&blocks) {
                         self.socket.feed(Message::text(line)).await.map_err(broken)?;
@@ -226,7 +227,7 @@ impl Subscriber {
                     self.socket.flush().await.map_err(broken)?;
                 }
                 message = self.socket.recv() => {
-                    let message = message.ok_or(Ending::ByCaller)?.map_err(Ending::of_read_error)?;
+                    let message = message.ok_or(CloseReason::ByCaller)?.map_err(CloseReason::of_read_error)?;
                     self.handle(message).await?;
                 }
                 _ = pings.tick() => self.socket.send(Message::Ping(Vec::new().into())).await.map_err(broken)?,
@@ -234,13 +235,13 @@ impl Subscriber {
         }
     }
 
-    async fn handle(&mut self, message: Message) -> Result<(), Ending> {
+    async fn handle(&mut self, message: Message) -> Result<(), CloseReason> {
         match message {
-            Message::Close(_) => return Err(Ending::ByCaller),
+            Message::Close(_) => return Err(CloseReason::ByCaller),
             Message::Ping(payload) | Message::Pong(payload) => self.connection.end_control_frame(payload.len()),
             message => {
                 self.connection.end_message();
-                obey(&mut self.source, &message.into_data()).await?;
+                apply_request(&mut self.source, &message.into_data()).await?;
             }
         }
         Ok(())
@@ -252,14 +253,18 @@ impl Subscriber {
                 .feed(Message::text(serde_json::to_string(&Body { error: problem }).unwrap_or_default()))
                 .await?;
         }
-        let reason = if code == close_code::AWAY { "the gateway stops" } else { "the last message has the reason" };
+        let reason = if code == close_code::AWAY {
+            "the gateway is shutting down"
+        } else {
+            "see the last message for the reason"
+        };
         self.socket.send(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await
     }
 }
 
-async fn obey(source: &mut Source, request: &[u8]) -> Result<(), Problem> {
+async fn apply_request(source: &mut Source, request: &[u8]) -> Result<(), Problem> {
     let request: Request = serde_json::from_slice(request).map_err(|error| {
-        let expected = r#"a request is {"done": [OFFSET, ...]}, {"working": [OFFSET, ...]} or {"reject": {"offset": OFFSET, "reason": TEXT}}"#;
+        let expected = r#"expected {"done": [OFFSET, ...]}, {"working": [OFFSET, ...]} or {"reject": {"offset": OFFSET, "reason": TEXT}}"#;
         Problem::invalid(format!("{error}; {expected}"))
     })?;
     let Source::Own { upstream, .. } = source else {

@@ -1,4 +1,4 @@
-//! What a subscription delivers, as blocks of text.
+//! Serializes a subscription's deliveries as blocks of text.
 
 use axum::body::Bytes;
 use axum::http::StatusCode;
@@ -10,13 +10,14 @@ use super::parameters::check_text;
 use super::problem::Problem;
 use super::text;
 
-/// What is made at once. A caller that does not read keeps no more than that and what its socket holds.
+/// Maximum amount of text generated at once. A caller that stops reading holds no more than this, plus its socket
+/// buffer.
 const BLOCKS_BYTES: usize = 64 << 10;
-/// The stream of the event log that is read unless another is named.
+/// The default event log stream.
 const STREAM: &str = "default";
 
 pub enum Source {
-    /// Live events, read for several callers.
+    /// A live feed shared with other callers.
     Shared(Listener),
     Own {
         upstream: Box<Upstream>,
@@ -39,8 +40,8 @@ impl Source {
         }
     }
 
-    /// The next blocks. None: it is over, and the last block said why, if there was a reason. A caller that waits for something else at the same
-    /// time loses none.
+    /// Returns the next blocks of text, or `None` once the subscription has closed. Any error is reported in the last
+    /// block. This method is cancel safe.
     pub async fn next(&mut self) -> Option<Bytes> {
         let (upstream, has_positions, ending) = match self {
             Self::Shared(listener) => return listener.next().await,
@@ -65,16 +66,16 @@ impl Source {
     }
 }
 
-/// What all subscriptions can ask for.
-pub struct Wanted {
+/// The options common to all kinds of subscription.
+pub struct SubscriptionOptions {
     pub filter: String,
     pub start: Option<String>,
     pub stream: Option<String>,
     pub classes: Option<String>,
 }
 
-impl Wanted {
-    /// Whether it is for events of the log, of which one stream is read, so that they have an order.
+impl SubscriptionOptions {
+    /// Returns whether the subscription reads the log. It then reads a single stream, so that its events are ordered.
     pub fn is_logged(&self) -> bool {
         self.stream.is_some() || self.start.as_deref().is_some_and(|start| start != "live")
     }
@@ -116,7 +117,7 @@ impl Wanted {
     }
 }
 
-/// Epoch and offset, as in the ids of server-sent events.
+/// Parses `epoch:offset`, the format of server-sent event ids.
 pub fn position(text: &str) -> Option<(u32, u64)> {
     let is_number = |text: &str| text.bytes().all(|digit| digit.is_ascii_digit());
     let (epoch, offset) = text.split_once(':').filter(|(epoch, offset)| is_number(epoch) && is_number(offset))?;
@@ -135,7 +136,8 @@ mod tests {
     #[test]
     fn starts_are_words_positions_or_times() {
         let start = |text: &str| {
-            let wanted = Wanted { filter: "a".into(), start: Some(text.into()), stream: None, classes: None };
+            let wanted =
+                SubscriptionOptions { filter: "a".into(), start: Some(text.into()), stream: None, classes: None };
             wanted.start().map_err(|problem| problem.message)
         };
         assert_eq!(start("3:17"), Ok(Start::At(Position { stream: STREAM.into(), epoch: 3, offset: 17 })));

@@ -1,7 +1,7 @@
-//! Events and notices as text: blocks of server-sent events, whose data are the lines of `eventstream tail --json`.
+//! Serializes events and notices as server-sent events. The data is in the format of `eventstream tail --json`.
 //!
 //! ```text
-//! id: 3:17                                 epoch and offset, where a caller can go on from them
+//! id: 3:17                                 epoch and offset, if the caller can resume from them
 //! data: {"topic":"sensor/temp",...}
 //!
 //! event: notice
@@ -17,7 +17,7 @@ use serde_json::json;
 use super::problem::{Body, Problem};
 use crate::target::hex;
 
-/// A block ends with an empty line, which JSON has none of.
+/// The blank line that terminates a block. Compact JSON never contains one.
 const END: &[u8] = b"\n\n";
 const DATA: &[u8] = b"data: ";
 
@@ -74,7 +74,7 @@ pub fn append_event(out: &mut Vec<u8>, event: &Event, has_position: bool) {
 
 fn append_data(out: &mut Vec<u8>, data: &impl Serialize) {
     out.extend_from_slice(DATA);
-    // Neither these types nor a vector can fail.
+    // Serializing these types to a `Vec` cannot fail.
     let _ = serde_json::to_writer(&mut *out, data);
     out.extend_from_slice(END);
 }
@@ -110,7 +110,7 @@ pub fn append(out: &mut Vec<u8>, delivery: &Delivery, has_position: bool) {
     }
 }
 
-/// The JSON in each of some blocks.
+/// Extracts the JSON data from each block.
 pub fn lines(blocks: &[u8]) -> impl Iterator<Item = &str> {
     let lines = blocks.split(|byte| *byte == b'\n').filter_map(|line| line.strip_prefix(DATA));
     lines.filter_map(|line| std::str::from_utf8(line).ok())
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_have_one_line_of_json_each_whatever_is_in_the_event() {
+    fn each_block_has_one_json_line_for_any_payload() {
         let mut out = Vec::new();
         append(&mut out, &Delivery::Event(event(b"data: x\n\ndata: y\r")), true);
         append(&mut out, &Delivery::Event(event(b"\xff")), false);

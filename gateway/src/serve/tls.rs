@@ -1,4 +1,4 @@
-//! The gateway's certificate. A renewed one is used without a restart, unless clients would refuse it.
+//! The gateway's server certificate. A renewed certificate is picked up without a restart, unless it is invalid.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
@@ -16,7 +16,7 @@ pub struct Tls {
 
 struct Current {
     acceptor: TlsAcceptor,
-    /// The last error or warning, which is not logged again.
+    /// The last error or warning logged, kept to avoid repeating it.
     logged: Option<String>,
 }
 
@@ -26,7 +26,7 @@ impl Tls {
         Ok(Self { files, current: Mutex::new(Current { acceptor, logged: None }) })
     }
 
-    /// Reads the files again.
+    /// Reloads the certificate and key files.
     pub fn renew(&self) {
         let read = acceptor(&self.files);
         let mut current = self.lock();

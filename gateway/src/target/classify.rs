@@ -1,4 +1,4 @@
-//! Assigns every error of every target to its owner. An unknown error makes events wait, which loses nothing.
+//! Classifies target errors by their cause. An unknown error causes events to be held and retried, so nothing is lost.
 
 use std::time::Duration;
 
@@ -25,10 +25,10 @@ pub fn http(format: Format, status: u16, body: &str, retry_after: Option<Duratio
     Some(match status {
         // `blocked_ingestion_status_code` is 260 by default, but can be set to any status.
         _ if loki_mentions(&["ingestion blocked"]) => Fault::Target { retry_after },
-        // Other 2xx statuses, such as 207 and 260, do not promise that everything was stored.
+        // Other 2xx statuses, such as 207 and 260, do not guarantee that everything was stored.
         200..=206 => return None,
         413 => Fault::Size,
-        // Loki forwards a push in one gRPC message, and passes the error on with status 500.
+        // Loki forwards a push as one gRPC message, and reports the gRPC size error with status 500.
         400.. if mentions(body, &["message larger than max"]) => Fault::Size,
         429 if retry_after.is_none() && loki_mentions(&["stream limit exceeded"]) => Fault::Destination,
         400 if loki_mentions(LOKI_INVALID_ENTRY) => Fault::Content,
@@ -48,7 +48,7 @@ pub fn bulk_item(status: u16, kind: &str, reason: &str) -> Option<Fault> {
     const INDEX_STATE: &[&str] = &["index_closed", "validation_exception", "cluster_block", "index_creation"];
     const INDEX_SETUP: &[&str] = &["no write index", "pipeline with id", "shards open"];
     Some(match status {
-        // 409: a document with this event's key exists already.
+        // 409 means that a document with this event's key already exists.
         200..=299 | 409 => return None,
         400 if mentions(kind, INVALID_DOCUMENT) => Fault::Event,
         400 if mentions(kind, INDEX_STATE) || mentions(reason, INDEX_SETUP) => Fault::Destination,
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn http_responses_have_their_owners() {
+    fn http_responses_are_classified() {
         for (format, status, body, fault) in [
             (Format::Loki, 204, "", None),
             (Format::Loki, 260, "", Some(Fault::UNAVAILABLE)),

@@ -1,4 +1,4 @@
-//! Events as bodies of HTTP requests.
+//! Encodes events as HTTP request bodies.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -24,8 +24,10 @@ const OWN_FIELDS: usize = 11;
 /// Maximum size of the lines in a push. Loki's defaults allow 4 MiB in a gRPC message and bursts of 6 MB:
 /// <https://grafana.com/docs/loki/latest/configure/>.
 const LOKI_PUSH_BYTES_MAX: usize = 1 << 20;
-/// Maximum time between the lines in a push. With a 400, Loki keeps the valid lines, and then rejects lines that are older than the newest
-/// by half of `max_chunk_age`, which is an hour. Bisection sends stored lines again, so they must still be acceptable.
+/// Maximum time span of the lines in one push.
+///
+/// When Loki responds with 400, it keeps the valid lines. It then rejects lines more than one hour (half of
+/// `max_chunk_age`) older than the newest. Bisection resends stored lines, so they must still be recent enough.
 const LOKI_PUSH_SPAN_NS: u64 = 600_000_000_000;
 /// Loki's default `max_label_value_length`.
 const LOKI_LABEL_BYTES_MAX: usize = 2048;
@@ -36,40 +38,40 @@ pub fn hex(bytes: &[u8]) -> String {
     text
 }
 
-/// Formatting takes ten times as long.
+/// Returns the two hex digits of a byte. Using `format!` would be ten times slower.
 fn hex_digits(byte: u8) -> [u8; 2] {
     [byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[usize::from(digit)])
 }
 
-/// The payload on one line: JSON has line ends between its tokens only.
+/// Validates a JSON payload and puts it on one line. This is safe because raw newlines can only occur between tokens.
 fn json(text: &str) -> Result<Box<RawValue>, String> {
     let line = if text.contains(['\n', '\r']) { text.replace(['\n', '\r'], " ") } else { text.to_owned() };
-    RawValue::from_string(line).map_err(|error| format!("the payload is no JSON: {error}"))
+    RawValue::from_string(line).map_err(|error| format!("the payload is not valid JSON: {error}"))
 }
 
-/// Events as JSON objects, one a line, with the names that `eventstream tail --json` uses.
+/// Encodes events as JSON lines, with the same field names as `eventstream tail --json`.
 ///
-/// Two thirds of a small event's line are names and values that need no escaping, and are written as they are.
+/// Two thirds of a small event's line consists of names and values that need no escaping, so those are copied directly.
 struct Lines<'a> {
     body: Vec<u8>,
-    /// What the target calls the time.
+    /// Name of the timestamp field for this target.
     time_field: &'static str,
     is_json: bool,
     /// Whether the target stores text, so that every payload is converted to text.
     is_text: bool,
-    /// The last time, with the beginning of its lines: events that the engine logs together have the same.
+    /// The last timestamp and its formatted line prefix. It is cached because events logged together share a timestamp.
     beginning: Option<(u64, String)>,
-    /// The last log, stream and epoch, with the fields that name them.
+    /// The last log, stream and epoch, with their formatted fields cached.
     origin: Option<(&'a str, &'a str, u32, String)>,
 }
 
 impl<'a> Lines<'a> {
-    /// Bytes of a usual line besides its payload.
+    /// Typical size of a line excluding its payload, in bytes.
     const FIELDS_BYTES: usize = 280;
 
     fn new(items: &[Arc<Item>], time_field: &'static str, is_json: bool, is_text: bool) -> Self {
         let body = Vec::with_capacity(items.iter().map(|item| Self::FIELDS_BYTES + item.event.payload.len()).sum());
-        // Another thread has written them. In a loop of its own the reads from its cache overlap.
+        // Prefetch the events, which another thread wrote. In a separate tight loop the cache misses overlap.
         let ends = |bytes: &[u8]| bytes.first().unwrap_or(&0) ^ bytes.last().unwrap_or(&0);
         let read = |all, item: &Arc<Item>| all ^ ends(&item.event.payload) ^ ends(item.event.topic.as_bytes());
         std::hint::black_box(items.iter().fold(0, read));
@@ -108,7 +110,7 @@ impl<'a> Lines<'a> {
         let utf8 = std::str::from_utf8(payload).ok();
         match (if self.is_text { Some(text(payload)) } else { utf8.map(Cow::Borrowed) }, self.is_json) {
             (Some(text), true) => return self.field(r#","payload":"#, &json(&text)?),
-            (None, true) => return Err("the payload is no JSON: it is not UTF-8".to_owned()),
+            (None, true) => return Err("the payload is not valid JSON: it is not UTF-8".to_owned()),
             (Some(text), false) => self.field(r#","payload":"#, &text)?,
             (None, false) => {}
         }
@@ -140,27 +142,28 @@ impl<'a> Lines<'a> {
         serde_json::to_writer(&mut self.body, value).map_err(|error| error.to_string())
     }
 
-    /// A field whose text [`is_plain`].
+    /// Appends a string field without escaping. The text must satisfy [`is_plain`].
     #[inline]
     fn plain_field(&mut self, before: &str, text: &[u8]) {
         [before.as_bytes(), b"\"", text, b"\""].iter().for_each(|part| self.body.extend_from_slice(part));
     }
 }
 
-/// Whether bytes are ASCII that JSON does not escape. Without an early end, the compiler uses vector instructions.
+/// Returns whether the bytes are ASCII that needs no JSON escaping. There is no early exit, so that the compiler can
+/// vectorize the loop.
 fn is_plain(bytes: &[u8]) -> bool {
     bytes.iter().fold(true, |all, byte| all & (b' '..0x80).contains(byte) & (*byte != b'"') & (*byte != b'\\'))
 }
 
-/// One object a line.
+/// Encodes events as one JSON object per line.
 pub fn lines(items: &[Arc<Item>], is_json: bool) -> Result<Vec<u8>, String> {
     let mut lines = Lines::new(items, "time", is_json, false);
     items.iter().try_for_each(|item| lines.append(item, None))?;
     Ok(lines.body)
 }
 
-/// For VictoriaLogs. It skips a line that exceeds its limits and responds with 200 (`app/vlinsert/insertutil/line_reader.go`), so such a
-/// line is an error here.
+/// Encodes events for VictoriaLogs. An oversized line is an error here, because VictoriaLogs would silently skip it and
+/// respond with 200 (`app/vlinsert/insertutil/line_reader.go`).
 pub fn entries(items: &[Arc<Item>], is_json: bool, line_bytes_max: usize) -> Result<Vec<u8>, String> {
     let mut lines = Lines::new(items, "time", is_json, true);
     for item in items {
@@ -170,15 +173,17 @@ pub fn entries(items: &[Arc<Item>], is_json: bool, line_bytes_max: usize) -> Res
         let bytes = lines.body.len() - start;
         if bytes > line_bytes_max {
             return Err(format!(
-                "the entry has {bytes} bytes, and VictoriaLogs drops those above max_line_bytes, {line_bytes_max}"
+                "the entry has {bytes} bytes, and VictoriaLogs drops entries larger than max_line_bytes \
+                 ({line_bytes_max})"
             ));
         }
     }
     Ok(lines.body)
 }
 
-/// Returns the message for a JSON object. VictoriaLogs flattens it into fields such as `payload.level`, which leaves no `payload` field
-/// to be the message: <https://docs.victoriametrics.com/victorialogs/keyconcepts/#data-model>.
+/// Returns the `_msg` value for a JSON object payload. VictoriaLogs flattens the object into fields such as
+/// `payload.level`, so no `payload` field remains to serve as the message:
+/// <https://docs.victoriametrics.com/victorialogs/keyconcepts/#data-model>.
 fn message(payload: &str) -> Result<Option<String>, String> {
     /// Returns the number of fields, and the length of the longest name.
     fn flattened(value: &serde_json::Value, name_bytes: usize) -> (usize, usize) {
@@ -187,7 +192,7 @@ fn message(payload: &str) -> Result<Option<String>, String> {
         fields.fold((0, 0), |all, field| (all.0 + field.0, all.1.max(field.1)))
     }
     let value: serde_json::Value =
-        serde_json::from_str(payload).map_err(|error| format!("the payload is no JSON: {error}"))?;
+        serde_json::from_str(payload).map_err(|error| format!("the payload is not valid JSON: {error}"))?;
     let (fields, name_bytes) = flattened(&value, "payload".len());
     if fields + OWN_FIELDS > VICTORIALOGS_FIELDS_MAX || name_bytes > VICTORIALOGS_NAME_BYTES_MAX {
         return Err(format!(
@@ -200,7 +205,8 @@ fn message(payload: &str) -> Result<Option<String>, String> {
     Ok((value.is_object() || value.is_null() || value == "").then(|| named.unwrap_or(payload).to_owned()))
 }
 
-/// For Elasticsearch and OpenSearch: each document under the event's key, so that one sent twice is there once.
+/// Encodes a bulk request for Elasticsearch or OpenSearch. The event's key is the document id, so a resent event is
+/// stored only once.
 pub fn bulk(items: &[Arc<Item>], index: &Template, names: &mut Names, is_json: bool) -> Result<Vec<u8>, String> {
     #[derive(Serialize)]
     struct Action<'a> {
@@ -223,7 +229,7 @@ pub fn bulk(items: &[Arc<Item>], index: &Template, names: &mut Names, is_json: b
     Ok(lines.body)
 }
 
-/// What Elasticsearch says to a bulk request. It answers 200 also where it has refused some documents, or all.
+/// Parses an Elasticsearch bulk response. The HTTP status is 200 even if some or all documents were rejected.
 pub fn bulk_response(text: &str, count: usize) -> Response {
     #[derive(Deserialize)]
     struct Bulk {
@@ -256,7 +262,7 @@ pub fn bulk_response(text: &str, count: usize) -> Response {
     }
 }
 
-/// Returns how many of the first events fit into one push to Loki.
+/// Returns how many events from the start of `items` fit in one Loki push.
 pub fn push_len(items: &[Arc<Item>]) -> usize {
     let mut bytes = 0;
     let fits = |item: &&Arc<Item>| {
@@ -281,10 +287,10 @@ fn label_values<'a>(labels: &'a BTreeMap<String, Template>, topic: &'a str) -> B
     values
 }
 
-/// For Loki: a line for each event, in streams by their labels.
+/// Encodes a Loki push, with one line per event, grouped into streams by label.
 pub fn streams(items: &[Arc<Item>], labels: &BTreeMap<String, Template>) -> Result<Vec<u8>, String> {
     type Labels<'a> = BTreeMap<&'a str, Cow<'a, str>>;
-    /// Its time, and its text.
+    /// A log line's timestamp and text.
     type Line<'a> = [Cow<'a, str>; 2];
     #[derive(Serialize)]
     struct Push<'a> {
@@ -323,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_all_that_is_known_of_an_event() {
+    fn a_line_contains_all_event_fields() {
         let body = lines(&[item(7, "sensor/temp", b"23.5"), item(8, "sensor/raw", &[0xff, 0])], false).unwrap();
         let common = json!({"class": "transactional", "priority": "medium", "id": "ab".repeat(16), "log": "0123",
             "stream": "default", "epoch": 3, "time": "2023-11-14T22:13:20.123456789Z"});
@@ -365,11 +371,11 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_of_json_stays_json_and_on_its_line() {
+    fn a_json_payload_is_embedded_on_one_line() {
         let body = lines(&[item(1, "a", b"{\n \"text\": \"1\\n2\",\r\n \"n\": 1.50}\n")], true).unwrap();
         assert_eq!(parsed(&body)[0]["payload"], json!({"text": "1\n2", "n": 1.5}));
         let refused = lines(&[item(1, "a", b"23,5")], true).unwrap_err();
-        assert!(refused.starts_with("the payload is no JSON: "), "{refused}");
+        assert!(refused.starts_with("the payload is not valid JSON: "), "{refused}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Events as HTTP requests: one for each batch.
+//! The HTTP target, which sends one request per batch.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::template::{Names, Naming};
 
 /// Maximum size of a response. A bulk response for a thousand documents has about 200 kB.
 const RESPONSE_BYTES_MAX: u64 = 64 << 20;
-/// Maximum length of a response's text in a message.
+/// Maximum number of characters of a response body to quote in an error message.
 const QUOTED_CHARS_MAX: usize = 200;
 /// A body up to this size is written at once, so an early response is read even if the server closes the connection.
 const SINGLE_WRITE_BYTES: usize = 16 << 10;
@@ -51,7 +51,8 @@ impl Http {
             settings = settings.tls_config(trusted.unversioned_rustls_crypto_provider(tls::provider()).build());
         }
         let (uri, agent) = match config.server_name.as_deref().zip(address.authority()) {
-            // ureq verifies the host of the URI. So the URI gets the name, and the resolver returns the configured address.
+            // ureq verifies the certificate against the URI's host, so put `server_name` in the URI and resolve it to
+            // the configured address.
             Some((name, authority)) => {
                 let host = authority.as_str().rsplit('@').next().unwrap_or_default();
                 let credentials = authority.as_str().strip_suffix(host).unwrap_or_default();
@@ -81,7 +82,7 @@ impl Http {
         }
     }
 
-    /// Returns the body of a successful response.
+    /// Posts a request, and returns the response body on success.
     fn post(&self, body: &[u8]) -> Result<String, Failure> {
         let mut request = self.agent.post(&self.uri);
         for (name, value) in &self.headers {
@@ -101,7 +102,7 @@ impl Http {
         })?;
         let status = response.status().as_u16();
         let delay = response.headers().get(RETRY_AFTER).and_then(|value| retry_after(value.to_str().ok()?));
-        // The status counts even if the body is cut off. A bulk response without its body fails to parse, and is retried.
+        // Use the status even if the body is truncated. A truncated bulk response fails to parse, and is retried.
         let text = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).lossy_utf8(true).read_to_string();
         let text = text.unwrap_or_default();
         let Some(fault) = classify::http(self.config.format, status, &text, delay) else { return Ok(text) };
@@ -134,7 +135,7 @@ pub fn check(config: &Arc<HttpTarget>) -> Result<(), String> {
 fn token(config: &HttpTarget) -> Result<Option<HeaderValue>, String> {
     let Some(path) = &config.token_file else { return Ok(None) };
     let value = format!("Bearer {}", read_secret(path)?).parse();
-    value.map(Some).map_err(|_| format!("{}: a token is one line of printable characters", path.display()))
+    value.map(Some).map_err(|_| format!("{}: the token must be a single line of printable characters", path.display()))
 }
 
 /// Returns the proxy that the environment sets for the scheme. ureq by itself would use any of the variables for any scheme.

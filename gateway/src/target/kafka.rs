@@ -1,7 +1,8 @@
-//! Events as records of Kafka, and of what speaks its protocol, such as Redpanda.
+//! The target for Kafka and compatible brokers such as Redpanda.
 //!
-//! librdkafka sends a record again until the brokers have confirmed it, and none of them twice. So each is given to it once: what has no
-//! answer yet is reported as waiting, and asked about with the next attempt.
+//! librdkafka retries each record until the brokers confirm it, without creating duplicates. A record is therefore
+//! enqueued only once. If it has no delivery report yet, the attempt reports it as waiting, and the next attempt checks
+//! again.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -20,7 +21,8 @@ use crate::template::{Names, Naming};
 
 /// How long an attempt waits for the delivery reports of new records.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an attempt waits for records that have timed out before. Other topics are waiting meanwhile.
+/// How long an attempt waits for records that already timed out once. It is short because other topics are blocked
+/// meanwhile.
 const LATE_REPORT_TIMEOUT: Duration = Duration::from_millis(100);
 
 type Report = Result<(), Failure>;
@@ -32,7 +34,8 @@ pub struct Kafka {
 
 struct Session {
     producer: ThreadedProducer<Reports>,
-    /// Records given to the producer, by [`record_id`], until their report has been returned to the lane.
+    /// Records enqueued in the producer, keyed by [`record_id`]. An entry is removed when its report is returned to the
+    /// lane.
     records: HashMap<usize, Option<Report>>,
     names: Names,
 }
@@ -46,14 +49,14 @@ fn record_id(item: &Arc<Item>) -> usize {
 #[derive(Default)]
 struct Reports {
     received: Mutex<Received>,
-    /// Wakes the lane once for a batch.
+    /// Signaled once per batch, when all awaited reports have arrived.
     are_complete: Condvar,
     broker_error: Mutex<String>,
 }
 
 #[derive(Default)]
 struct Received {
-    /// Reports with the ids of their records.
+    /// Delivery reports, each with its record id.
     reports: Vec<(usize, Report)>,
     /// The number of reports that the lane waits for.
     awaited: usize,
@@ -76,7 +79,7 @@ impl Reports {
 }
 
 impl ClientContext for Reports {
-    /// What concerns events is told by the bridge.
+    /// Logs librdkafka's messages at debug level, because the bridge itself reports errors that affect events.
     fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
         tracing::debug!(facility, "{message}");
     }
@@ -125,7 +128,8 @@ impl Kafka {
     }
 }
 
-/// Creates a producer without brokers, because librdkafka finds conflicting settings only then.
+/// Validates the settings by creating a producer without brokers. librdkafka detects conflicting settings only at that
+/// point.
 pub fn check(config: &KafkaTarget, has_files: bool) -> Result<(), String> {
     let mut settings = settings(config);
     settings.create_native_config().map_err(describe)?;
@@ -149,13 +153,13 @@ fn settings(config: &KafkaTarget) -> ClientConfig {
     set("bootstrap.servers", &config.brokers);
     set("client.id", "eventstream-gateway");
     set("enable.idempotence", "true");
-    // For ever: a record that it gives up could be there all the same.
+    // Never time out, because a record that librdkafka gives up on might still have been stored.
     set("message.timeout.ms", "0");
-    // The lane has gathered a batch already, and waits for its answers. This is about the time in which it hands the batch over.
+    // The lane has already built a batch, so linger only for about as long as it takes to enqueue it.
     set("linger.ms", "1");
     // By default, librdkafka reports an unknown topic only after 30 s. The lane retries the topic anyway.
     set("topic.metadata.propagation.max.ms", "1000");
-    // As Java's clients spread keys.
+    // Partition keys in the same way as the Java client.
     set("partitioner", "murmur2_random");
     set(
         "compression.type",
@@ -226,7 +230,8 @@ impl Session {
         self.collect(0, Duration::ZERO);
         let (mut timeout, mut blocked) = (LATE_REPORT_TIMEOUT, HashSet::default());
         for item in items {
-            // A record that has failed since the last attempt is sent again, so that later ones do not overtake it.
+            // Skip records that are pending or stored. Resend those that failed since the last attempt, so that later
+            // records do not overtake them.
             if matches!(self.records.get(&record_id(item)), Some(None | Some(Ok(())))) {
                 continue;
             }
@@ -258,7 +263,7 @@ impl Session {
         let mut report = |item: &Arc<Item>| {
             self.records.remove(&record_id(item)).flatten().unwrap_or_else(|| {
                 self.records.insert(record_id(item), None);
-                let cause = if broker_error.is_empty() { "the brokers do not respond" } else { &broker_error };
+                let cause = if broker_error.is_empty() { "the brokers are not responding" } else { &broker_error };
                 Err(Fault::Destination
                     .because(format!("topic {}: {cause}", self.names.of(&config.topic, &item.event.topic))))
             })

@@ -20,12 +20,12 @@ pub use self::documents::hex;
 use crate::config;
 use crate::item::Item;
 
-/// The owner of a failure.
+/// The cause of a failure, which determines how the policy handles it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The target or the configuration: no event can be stored now.
+    /// The target is unavailable or misconfigured, so no event can be stored now.
     Target { retry_after: Option<Duration> },
-    /// The index, partition, subject or Kafka topic that an event goes to. Others may work.
+    /// The event's index, partition, subject or Kafka topic is unavailable. Other destinations may work.
     Destination,
     /// The request is too large.
     Size,
@@ -56,7 +56,7 @@ pub struct Failure {
 /// A target's response to a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Response {
-    /// The target has all events, including those that it had before.
+    /// The target has stored all events, or already had them.
     Stored,
     /// The request failed as a whole.
     Failed(Failure),
@@ -74,13 +74,13 @@ pub trait Target: Send {
     /// Sends one request. After a [`Fault::Unclear`], `items` may be empty, to test whether the target accepts requests at all.
     fn send(&mut self, items: &[Arc<Item>]) -> Response;
 
-    /// Returns how many of the first events may share a request.
+    /// Returns how many events from the start of `items` fit in one request.
     fn fitting(&self, items: &[Arc<Item>]) -> usize {
         items.len()
     }
 }
 
-/// Creates a target, which connects with its first batch.
+/// Creates a target. It connects when the first batch is sent.
 pub fn open(target: &config::Target) -> Result<Box<dyn Target>, String> {
     Ok(match target {
         config::Target::Http(http) => Box::new(http::Http::new(http)?),
@@ -101,7 +101,7 @@ pub fn check(target: &config::Target, has_files: bool) -> Result<(), String> {
     }
 }
 
-/// Reads a file with one secret, as editors save it.
+/// Reads a secret from a file, ignoring a byte order mark and surrounding whitespace.
 pub fn read_secret(path: &Path) -> Result<String, String> {
     match read_text(path)?.trim() {
         "" => Err(format!("{}: the file is empty", path.display())),

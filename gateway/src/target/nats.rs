@@ -1,4 +1,4 @@
-//! Events as messages of a JetStream stream of NATS. Their keys are the messages' ids, by which the server drops what it has already.
+//! The NATS JetStream target. Each event's key is used as the message id, so that the server discards duplicates.
 
 use std::error::Error as _;
 use std::future::IntoFuture as _;
@@ -18,13 +18,13 @@ use crate::item::Item;
 use crate::template::{Names, Naming};
 
 /// Timeout for connecting, and for the acks of a batch.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// More than a batch has.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Limit on unacknowledged publishes, set higher than any batch size.
 const IN_FLIGHT_MAX: usize = 1 << 17;
 
 pub struct Nats {
     config: Arc<NatsTarget>,
-    /// The client is an asynchronous one, and answers the server's pings between batches.
+    /// Runtime for the async client, which must reply to the server's pings between batches.
     runtime: Runtime,
     session: Option<Context>,
     names: Names,
@@ -35,7 +35,7 @@ pub struct Nats {
 impl Nats {
     pub fn new(config: &Arc<NatsTarget>) -> Result<Self, String> {
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("nats").enable_all().build();
-        let runtime = runtime.map_err(|error| format!("no thread can be started: {error}"))?;
+        let runtime = runtime.map_err(|error| format!("cannot start a thread: {error}"))?;
         let names = Names::new(Naming::Nats);
         Ok(Self { config: config.clone(), runtime, session: None, names, server_error: Arc::default() })
     }
@@ -45,18 +45,18 @@ impl Target for Nats {
     fn send(&mut self, items: &[Arc<Item>]) -> Response {
         let Self { config, runtime, session, names, server_error } = self;
         runtime.block_on(async {
-            // A broken connection's messages would wait in it, and be there twice.
+            // Discard a disconnected client. It would buffer the messages and send them later as duplicates.
             let is_connected = |session: &Context| session.client().connection_state() == State::Connected;
             let context = match session.take().filter(is_connected) {
                 Some(context) => context,
-                None => match timeout(ANSWER_WITHIN, connect(config, server_error.clone())).await {
+                None => match timeout(RESPONSE_TIMEOUT, connect(config, server_error.clone())).await {
                     Ok(Ok(context)) => context,
                     Ok(Err(reason)) => return Response::unavailable(reason),
-                    Err(_) => return Response::unavailable("cannot connect: the server does not respond"),
+                    Err(_) => return Response::unavailable("cannot connect: the server is not responding"),
                 },
             };
             let acks = publish(&context, config, names, items).await;
-            // The connection may be dead without the client knowing.
+            // If nothing was acked, drop the connection, which may be dead without the client having noticed.
             if acks.iter().any(Option::is_some) {
                 *session = Some(context);
             }
@@ -66,7 +66,7 @@ impl Target for Nats {
                     return Ok(());
                 }
                 let subject = names.of(&config.subject, &item.event.topic);
-                let cause = server_error.as_deref().unwrap_or("the server does not respond");
+                let cause = server_error.as_deref().unwrap_or("the server is not responding");
                 Err(match ack {
                     Some(Err(error)) => failure(&error, subject),
                     _ => Fault::Destination.because(format!("subject {subject}: {cause}")),
@@ -77,7 +77,7 @@ impl Target for Nats {
     }
 }
 
-/// Reads the secrets and certificates.
+/// Builds the connection options, reading the secrets and certificates.
 pub fn options(config: &NatsTarget) -> Result<ConnectOptions, String> {
     let mut options = ConnectOptions::new().name("eventstream-gateway");
     if let (Some(username), Some(path)) = (&config.username, &config.password_file) {
@@ -106,18 +106,18 @@ async fn connect(config: &NatsTarget, server_error: Arc<Mutex<Option<String>>>) 
         }
         std::future::ready(())
     });
-    let client = options.connect(&config.url[..]).await.map_err(|error| told(&error))?;
-    Ok(ContextBuilder::new().ack_timeout(2 * ANSWER_WITHIN).max_ack_inflight(IN_FLIGHT_MAX).build(client))
+    let client = options.connect(&config.url[..]).await.map_err(|error| describe(&error))?;
+    Ok(ContextBuilder::new().ack_timeout(2 * RESPONSE_TIMEOUT).max_ack_inflight(IN_FLIGHT_MAX).build(client))
 }
 
-/// Sends all events, and then waits for the acks. `None` is a timeout.
+/// Sends all events, then waits for the acks. A `None` result means that the ack timed out.
 async fn publish(
     context: &Context,
     config: &NatsTarget,
     names: &mut Names,
     items: &[Arc<Item>],
 ) -> Vec<Option<Result<(), PublishError>>> {
-    let deadline = Instant::now() + ANSWER_WITHIN;
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
     let mut sent = Vec::with_capacity(items.len());
     for item in items {
         let event = &item.event;
@@ -145,12 +145,12 @@ async fn publish(
 fn failure(error: &PublishError, subject: &str) -> Failure {
     let details = error.source().and_then(|source| source.downcast_ref::<jetstream::Error>());
     classify::nats(error.kind(), details.map(jetstream::Error::error_code)).because(match error.kind() {
-        PublishErrorKind::StreamNotFound => format!("no stream of the server takes subject {subject}"),
-        _ => format!("subject {subject}: {}", told(error)),
+        PublishErrorKind::StreamNotFound => format!("no JetStream stream on the server matches subject {subject}"),
+        _ => format!("subject {subject}: {}", describe(error)),
     })
 }
 
-/// With what it comes from.
-fn told(error: &dyn std::error::Error) -> String {
+/// Returns the message of the error's source, or of the error itself if it has none.
+fn describe(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), ToString::to_string)
 }

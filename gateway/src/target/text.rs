@@ -10,9 +10,11 @@ pub fn text(payload: &[u8]) -> Cow<'_, str> {
         Ok(text) if !payload.contains(&0) => Cow::Borrowed(text),
         _ => {
             let chunks = payload.utf8_chunks();
-            let letters = chunks
+            let characters = chunks
                 .flat_map(|chunk| chunk.valid().chars().chain(chunk.invalid().iter().map(|byte| char::from(*byte))));
-            letters.map(|letter| if letter == '\0' { char::REPLACEMENT_CHARACTER } else { letter }).collect()
+            characters
+                .map(|character| if character == '\0' { char::REPLACEMENT_CHARACTER } else { character })
+                .collect()
         }
     }
 }

@@ -17,13 +17,18 @@ use crate::config::TlsFiles;
 pub fn authorities(ca_file: Option<&Path>) -> Result<Vec<CertificateDer<'static>>, String> {
     let Some(path) = ca_file else {
         let system = rustls_native_certs::load_native_certs().certs;
-        return if system.is_empty() { Err("this system trusts no CA: set ca_file".to_owned()) } else { Ok(system) };
+        return if system.is_empty() {
+            Err("no trusted CAs were found on this system: set ca_file".to_owned())
+        } else {
+            Ok(system)
+        };
     };
     let found = eventstream_tls::authorities(path).and_then(|_| eventstream_tls::certificates(path));
     found.map_err(|why| format!("{}: {why}", path.display()))
 }
 
-/// Verifies the server's certificate chain and, if `verifies_name`, that it is for `server_name` or else the host.
+/// Returns a configuration that verifies the server's certificate chain. If `verifies_name` is set, the certificate
+/// must also match `server_name`, or the host by default.
 pub fn verified(files: &TlsFiles, verifies_name: bool) -> Result<ClientConfig, String> {
     let mut config = files.settings().client_config().map_err(|error| error.to_string())?;
     if files.server_name.is_some() || !verifies_name {
@@ -40,7 +45,7 @@ pub fn verified(files: &TlsFiles, verifies_name: bool) -> Result<ClientConfig, S
     Ok(config)
 }
 
-/// Encrypts without authenticating the server, as PostgreSQL's `sslmode=require` does.
+/// Returns a configuration that encrypts without authenticating the server, like PostgreSQL's `sslmode=require`.
 pub fn unverified() -> Result<ClientConfig, String> {
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let verifier = Arc::new(Verifier { roots: None, name: None, provider: provider() });
@@ -48,7 +53,7 @@ pub fn unverified() -> Result<ClientConfig, String> {
     Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
 }
 
-/// Checks the chain if it has `roots`, and the name if it has a `name`.
+/// A certificate verifier that checks the chain only if `roots` is set, and the name only if `name` is set.
 #[derive(Debug)]
 struct Verifier {
     roots: Option<RootCertStore>,

@@ -1,12 +1,18 @@
-//! Authenticates callers before their requests cost anything, without getting the gateway locked out of the engine.
+//! Authenticates callers before their requests use any resources, without getting the gateway locked out of the engine.
 //!
-//! After `access.max_auth_failures` wrong tokens an engine refuses all tokens from that address for a minute, and for it all callers have
-//! the gateway's address. So the gateway keeps its failures below the default of 100:
 //!
-//! - Requests with the same token share one check, and its result is remembered.
-//! - Unknown tokens have a budget of failures, of which one network gets only a part. A check in flight counts against both.
-//! - Refused tokens are checked again now and then, because a reload may have added their user. They have a budget of their own, so a
-//!   caller that repeats a wrong token takes nothing from callers with new ones, even at the same address.
+//!
+//! After `access.max_auth_failures` invalid tokens, an engine refuses all tokens from that address for a minute. The
+//! engine sees every caller as the gateway's address, so the gateway keeps its failure count below the default limit of
+//! 100:
+//!
+//!
+//!
+//! - Requests with the same token share one check, and the result is cached.
+//! - Unknown tokens have a failure budget, of which each network may use only a part. A check in flight counts against
+//!   both limits.
+//! - Refused tokens are rechecked periodically, because a reload may have added their user. Rechecks have a separate
+//!   budget, so a caller that repeats an invalid token cannot block new tokens, even from the same address.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
@@ -21,25 +27,26 @@ use tokio::time::{Instant, timeout};
 use crate::serve::caller::{Caller, Token};
 use crate::serve::problem::Problem;
 
-/// The time over which the engine counts failures.
+/// The window over which the engine counts authentication failures.
 const WINDOW: Duration = Duration::from_secs(60);
 const FIRST_FAILURES_MAX: usize = 50;
 const FIRST_FAILURES_MAX_OF_ONE_NETWORK: usize = 10;
 const REPEATED_FAILURES_MAX: usize = 25;
-/// A token that was refused more often than this is checked only once in [`REFUSAL_HOLDS`].
+/// Number of refusals after which a token is rechecked only once per [`RECHECK_INTERVAL`].
 const QUICK_RETRIES: u32 = 3;
-const REFUSAL_HOLDS: Duration = Duration::from_secs(10);
-const REFUSAL_FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
-/// Subscriptions that show the same token at once. All of them fail if it has just been revoked.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+const REFUSAL_TTL: Duration = Duration::from_secs(600);
+/// Maximum number of subscriptions that may authenticate with the same token concurrently. Each counts as a failure if
+/// the token has just been revoked.
 const CONCURRENT_USES_MAX: usize = 4;
-/// Maximum wait for the checks of other requests.
+/// Maximum time to wait for other requests' token checks.
 const WAIT_MAX: Duration = Duration::from_secs(15);
-/// Memory for remembered tokens, and what each takes besides its text. An engine without users accepts any token.
+/// Memory limit for the token cache, in bytes. It is needed because an engine without users accepts any token.
 const KNOWN_BYTES_MAX: usize = 16 << 20;
 const KNOWN_OVERHEAD_BYTES: usize = 256;
 
 type Verdict = Result<(), Problem>;
-/// Asks the engine whether it serves clients with this token, or without any.
+/// Callback that checks whether the engine accepts a token, or an anonymous client if the token is `None`.
 type Check = Box<dyn Fn(Option<Token>) -> BoxFuture<'static, Verdict> + Send + Sync>;
 
 pub struct Attempts {
@@ -49,22 +56,22 @@ pub struct Attempts {
 
 #[derive(Default)]
 struct State {
-    known: HashMap<Option<Token>, Known>,
+    known: HashMap<Option<Token>, CachedVerdict>,
     known_bytes: usize,
     pending: HashMap<Option<Token>, Pending>,
-    /// Oldest first.
+    /// Recent failed checks, oldest first.
     failures: VecDeque<(Instant, Budget)>,
 }
 
-/// The engine's last verdict on a token.
-struct Known {
+/// The cached result of the last check of a token.
+struct CachedVerdict {
     verdict: Verdict,
     checked: Instant,
     refusal_count: u32,
     uses: Arc<Semaphore>,
 }
 
-/// A check in flight.
+/// A token check in flight.
 struct Pending {
     budget: Budget,
     verdict: watch::Receiver<Option<Verdict>>,
@@ -75,7 +82,7 @@ struct Pending {
 enum Budget {
     First(IpAddr),
     Repeated,
-    /// There is no token, so the engine counts nothing.
+    /// An anonymous check, which the engine does not count as a failure.
     None,
 }
 
@@ -83,11 +90,12 @@ enum Step {
     Done(Verdict),
     /// Wait for the check of this token.
     Await(watch::Receiver<Option<Verdict>>),
-    /// Wait for the check of another token, which holds the rest of the budget.
+    /// The budget is taken up by checks in flight. Wait for one of them, then try again.
     Queue(watch::Receiver<Option<Verdict>>),
 }
 
-/// An IPv6 host usually has all addresses of a /64 network.
+/// Returns the network used for rate limiting. IPv6 addresses are grouped by /64, because one host usually owns a whole
+/// /64.
 fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from(u128::from(address) & (!0 << 64)).into(),
@@ -96,7 +104,7 @@ fn network_of(address: IpAddr) -> IpAddr {
 }
 
 fn busy() -> Problem {
-    Problem::busy("the engine is slow to check tokens; try again")
+    Problem::busy("the engine is taking too long to check tokens; try again")
 }
 
 async fn verdict_of(mut check: watch::Receiver<Option<Verdict>>) -> Verdict {
@@ -113,7 +121,7 @@ impl Attempts {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether the engine serves this caller, by its last verdict if there is one.
+    /// Checks whether the engine accepts this caller, using the cached result if possible.
     pub async fn authenticate(self: &Arc<Self>, caller: &Caller) -> Verdict {
         let mut deadline = None;
         loop {
@@ -134,13 +142,13 @@ impl Attempts {
         let (verdict, age) = (known.verdict.clone(), known.checked.elapsed());
         if verdict.is_ok() {
             if age >= WINDOW {
-                // In the background, so that a busy token never waits.
+                // Revalidate in the background, so that requests with an active token never wait.
                 known.checked = Instant::now();
                 self.check_again(&mut state, token);
             }
             return Step::Done(verdict);
         }
-        if token.is_some() && known.refusal_count > QUICK_RETRIES && age < REFUSAL_HOLDS {
+        if token.is_some() && known.refusal_count > QUICK_RETRIES && age < RECHECK_INTERVAL {
             return Step::Done(verdict);
         }
         self.check_again(&mut state, token).map_or(Step::Done(verdict), Step::Await)
@@ -165,7 +173,7 @@ impl Attempts {
             return match state.pending.values().find(|pending| counts(pending.budget)) {
                 Some(other) => Step::Queue(other.verdict.clone()),
                 None => {
-                    let message = "there were too many wrong tokens; try again in a minute";
+                    let message = "too many wrong tokens; try again in a minute";
                     Step::Done(Err(Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_attempts", message)))
                 }
             };
@@ -173,7 +181,7 @@ impl Attempts {
         Step::Await(self.start(state, caller.token.clone(), own))
     }
 
-    /// Joins or starts a check of a known token. `None`: the budget is used up.
+    /// Joins or starts a recheck of a cached token. Returns `None` if the budget is exhausted.
     fn check_again(
         self: &Arc<Self>,
         state: &mut State,
@@ -187,7 +195,7 @@ impl Attempts {
         is_allowed.then(|| self.start(state, token.clone(), budget))
     }
 
-    /// Starts a check in a task of its own, so that a failure counts even if its caller disconnects.
+    /// Starts a check in a separate task, so that a failure is counted even if the caller disconnects.
     fn start(
         self: &Arc<Self>,
         state: &mut State,
@@ -207,7 +215,7 @@ impl Attempts {
         receiver
     }
 
-    /// Returns the refusal, if the engine no longer accepts a token that it did.
+    /// Rechecks a previously accepted token, and returns the error if it has been revoked.
     pub async fn revocation(self: Arc<Self>, token: Option<Token>) -> Option<Problem> {
         let check = {
             let mut state = self.lock();
@@ -219,7 +227,8 @@ impl Attempts {
         verdict_of(check).await.err().filter(Problem::is_unauthenticated)
     }
 
-    /// Waits until one more connection may show the caller's token. Fails if the token was refused meanwhile.
+    /// Waits for a permit to authenticate another connection with this token. Fails if the token was refused in the
+    /// meantime.
     pub async fn admit(&self, token: &Option<Token>) -> Result<Option<OwnedSemaphorePermit>, Problem> {
         let uses = token.as_ref().and_then(|_| Some(self.lock().known.get(token)?.uses.clone()));
         let Some(uses) = uses else { return Ok(None) };
@@ -227,19 +236,19 @@ impl Attempts {
         self.lock().refusal(token).map_or(Ok(permit), Err)
     }
 
-    /// Records why a connection with this token failed, if the token was the reason.
+    /// Records a connection failure against the token, if it was an authentication failure.
     pub fn note(&self, token: &Option<Token>, problem: &Problem) {
         let mut state = self.lock();
-        // Many requests share one connection, and so one failure.
+        // Many requests share one connection, so count its failure only once.
         if problem.is_unauthenticated() && state.refusal(token).is_none() {
             state.record(token.clone(), &Err(problem.clone()), Budget::Repeated);
         }
     }
 
-    /// Forgets tokens that were refused long ago.
-    pub fn tidy(&self) {
+    /// Evicts tokens that were refused long ago from the cache.
+    pub fn clean_up(&self) {
         let mut state = self.lock();
-        state.known.retain(|_, known| known.verdict.is_ok() || known.checked.elapsed() < REFUSAL_FORGOTTEN_AFTER);
+        state.known.retain(|_, known| known.verdict.is_ok() || known.checked.elapsed() < REFUSAL_TTL);
         state.known_bytes = state.known.keys().map(bytes_of).sum();
     }
 }
@@ -249,7 +258,7 @@ fn bytes_of(token: &Option<Token>) -> usize {
 }
 
 impl State {
-    /// Counts the recent failures and the checks in flight of some budgets.
+    /// Counts the recent failures and in-flight checks in the budgets selected by `counts`.
     fn used(&mut self, counts: &dyn Fn(Budget) -> bool) -> usize {
         while self.failures.pop_front_if(|(at, _)| at.elapsed() >= WINDOW).is_some() {}
         let failed = self.failures.iter().map(|(_, budget)| *budget);
@@ -262,7 +271,7 @@ impl State {
 
     fn record(&mut self, token: Option<Token>, verdict: &Verdict, budget: Budget) {
         match verdict {
-            // An engine that cannot be reached says nothing about the token.
+            // A connection error does not show whether the token is valid.
             Err(problem) if !problem.is_unauthenticated() => return,
             Err(_) if token.is_some() => self.failures.push_back((Instant::now(), budget)),
             _ => {}
@@ -275,7 +284,7 @@ impl State {
             self.known_bytes += bytes_of(&token);
         }
         let checked = Instant::now();
-        let new = || Known {
+        let new = || CachedVerdict {
             verdict: Ok(()),
             checked,
             refusal_count: 0,
@@ -297,7 +306,8 @@ mod tests {
     use super::*;
     use crate::serve::caller::Peer;
 
-    /// An engine that takes a moment, and accepts tokens that start with `right`, or all after a reload.
+    /// A mock engine that responds after a short delay. It accepts tokens that start with `right`, or all tokens once
+    /// `accepts_all` is set.
     #[derive(Default)]
     struct Engine {
         failure_count: AtomicUsize,
@@ -329,7 +339,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_repeated_wrong_token_locks_out_nobody_and_works_once_its_user_is_added() {
+    async fn a_repeated_wrong_token_causes_no_lockout_and_works_once_its_user_is_added() {
         let (attempts, engine) = attempts();
         let ask = |token: String| status(&attempts, token, "10.0.0.1".into());
         for _ in 0..50 {
@@ -339,7 +349,7 @@ mod tests {
         assert!(engine.failure_count.load(Ordering::Relaxed) <= 10);
         assert_eq!(join_all((0..100).map(|number| ask(format!("right{number}")))).await, [200; 100]);
         engine.accepts_all.store(true, Ordering::Relaxed);
-        tokio::time::sleep(REFUSAL_HOLDS).await;
+        tokio::time::sleep(RECHECK_INTERVAL).await;
         assert_eq!(ask("wrong".into()).await, 200);
     }
 

@@ -17,10 +17,10 @@ use crate::config::EngineAddress;
 use crate::serve::caller::Token;
 
 /// Timeout for checking a token at one address, including the connection.
-const CHECK_WITHIN: Duration = Duration::from_secs(10);
-/// The longest request that an engine reads from an unauthenticated client. Its responses are shorter.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum request size that an engine reads from an unauthenticated client. The engine's responses are smaller.
 const CONTROL_BYTES_MAX: usize = 4096;
-/// TCP keepalive, after which a peer whose machine is gone counts as such.
+/// Idle time before TCP keepalive probes start. The probes detect a peer whose host has gone down.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 
 pub struct Connector {
@@ -30,7 +30,7 @@ pub struct Connector {
 /// An engine, or one node of a cluster.
 pub struct Node {
     pub address: String,
-    /// With the name in its certificate.
+    /// The TLS connector, and the server name expected in the node's certificate.
     tls: Option<(TlsConnector, ServerName<'static>)>,
 }
 
@@ -38,7 +38,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Makes small frames go out at once, and a connection end when its other side is gone.
+/// Enables `TCP_NODELAY` and keepalive on a socket.
 pub fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
@@ -58,11 +58,11 @@ impl Connector {
         Ok(Self { nodes: engine.addresses().map(node).collect::<Result<_, _>>()? })
     }
 
-    /// Asks the first engine that responds whether it serves a client with this token.
+    /// Checks a token against the first engine node that responds.
     pub async fn check(&self, token: Option<&Token>) -> Result<(), Error> {
-        let mut last = Error::Usage("there is no address".to_owned());
+        let mut last = Error::Usage("no engine address is configured".to_owned());
         for node in &self.nodes {
-            let checked = tokio::time::timeout(CHECK_WITHIN, node.check(token)).await;
+            let checked = tokio::time::timeout(CHECK_TIMEOUT, node.check(token)).await;
             match checked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(verdict) => return verdict,
                 Err(error) => last = Error::Socket(format!("{}: {error}", node.address)),
@@ -82,7 +82,8 @@ impl Node {
         }
     }
 
-    /// Greets the engine and authenticates, as docs/protocol.md describes. Returns the engine's verdict.
+    /// Performs the greeting and authentication described in docs/protocol.md. The inner result is whether the engine
+    /// accepted the token.
     async fn check(&self, token: Option<&Token>) -> io::Result<Result<(), Error>> {
         let refused =
             |code: &str, message: &str| Ok(Err(Error::AccessRefused { code: code.into(), message: message.into() }));
@@ -100,8 +101,8 @@ impl Node {
         let message = response["message"].as_str().unwrap_or_default();
         match response["code"].as_str() {
             Some(code @ ("auth_required" | "auth_failed" | "too_many_attempts")) => refused(code, message),
-            Some(code) => Err(io::Error::other(format!("the engine refuses the connection ({code}): {message}"))),
-            // An engine tells its limits only to clients that it serves.
+            Some(code) => Err(io::Error::other(format!("the engine refused the connection ({code}): {message}"))),
+            // The engine reports its limits only to clients that it has accepted.
             None if response["max_frame"].is_null() => {
                 refused("auth_required", "this engine needs a token: send the header `Authorization: Bearer TOKEN`")
             }
@@ -118,7 +119,7 @@ async fn request(stream: &mut Box<dyn Stream>, topic: &str, payload: &str) -> io
     stream.write_all(&frame).await?;
     stream.flush().await?;
     let not_an_engine =
-        || io::Error::other("the response is not that of an engine; check engine.address and engine.tls");
+        || io::Error::other("the server did not respond like an engine; check engine.address and engine.tls");
     let length = stream.read_u32().await? as usize;
     if !(HEADER_BYTES..=CONTROL_BYTES_MAX).contains(&length) {
         return Err(not_an_engine());

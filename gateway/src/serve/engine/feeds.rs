@@ -1,7 +1,8 @@
-//! Live subscriptions that many callers share: the engine sends each event once, and it becomes text once.
+//! Live subscriptions shared by many callers, so that each event is received from the engine and serialized only once.
 //!
-//! A task reads the engine and never waits for a caller. Each caller has its own place in the last texts; one that falls behind them goes on with
-//! the oldest that is left, and is told how many events are missing. Events that the engine itself has dropped count in the same way.
+//! One task per feed reads from the engine, and broadcasts chunks of text without waiting for any caller. A caller that
+//! lags skips to the oldest buffered chunk, and receives a notice with the number of missed events. Events dropped by
+//! the engine are reported in the same way.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,13 +21,14 @@ use crate::serve::caller::{Caller, Token};
 use crate::serve::problem::Problem;
 use crate::serve::text;
 
-/// Texts that wait for the slowest caller, and how long one may become: together what an engine keeps for one of its own clients.
+/// Number of chunks buffered for the slowest caller. Together with the chunk size below, this matches the engine's
+/// buffer for one client.
 const TEXTS: usize = 64;
 const TEXT_BYTES: usize = 64 << 10;
-/// How often a feed looks whether anybody listens.
-const LOOKS_AROUND: Duration = Duration::from_secs(5);
+/// How often a feed checks whether it still has listeners.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What callers with the same token share.
+/// The selection of events for a feed. Callers with the same token and selection share one feed.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Topics {
     pub filter: String,
@@ -41,23 +43,23 @@ pub struct Feeds(Mutex<HashMap<Key, Arc<OnceCell<Arc<Feed>>>>>);
 struct Feed(Mutex<State>);
 
 struct State {
-    /// None: it is over.
+    /// The broadcast sender, or `None` once the feed has closed.
     sender: Option<Sender<Text>>,
-    /// Number of the next event.
+    /// Sequence number of the next event.
     next: u64,
 }
 
 #[derive(Clone)]
 struct Text {
-    /// Number of the first event in it.
+    /// Sequence number of the first event in this chunk.
     first: u64,
     count: u64,
     blocks: Bytes,
-    /// Set in the last text: the status of the error that closed the feed.
+    /// The status of the error that closed the feed. Set only in the last chunk.
     ending: Option<StatusCode>,
 }
 
-/// One caller's place.
+/// One caller's cursor into a feed.
 pub struct Listener {
     receiver: Receiver<Text>,
     next: u64,
@@ -79,7 +81,7 @@ impl Feeds {
 }
 
 impl Engine {
-    /// Joins the feed of these topics, or begins it.
+    /// Joins the feed for these topics, starting it if necessary.
     pub async fn listen(self: &Arc<Self>, caller: &Caller, topics: Topics) -> Result<Listener, Problem> {
         let key = (caller.token.clone(), topics);
         loop {
@@ -122,14 +124,14 @@ impl Feed {
         Some(Listener { receiver, next: state.next, ending: None })
     }
 
-    /// Until the connection to the engine ends, or nobody listens.
+    /// Broadcasts events until the engine connection closes or no listeners remain.
     async fn read(&self, mut upstream: Upstream) {
-        let mut looks_around = tokio::time::interval(LOOKS_AROUND);
-        looks_around.reset();
+        let mut idle_checks = tokio::time::interval(IDLE_CHECK_INTERVAL);
+        idle_checks.reset();
         loop {
             let mut delivery = tokio::select! {
                 delivery = upstream.next() => delivery.map(Some),
-                _ = looks_around.tick() => match self.ends_unheard() {
+                _ = idle_checks.tick() => match self.close_if_unused() {
                     true => return,
                     false => continue,
                 },
@@ -150,7 +152,7 @@ impl Feed {
                 text::append_problem(&mut blocks, &problem);
                 let mut state = self.lock();
                 let last = Text { first: state.next, count, blocks: blocks.into(), ending: Some(problem.status) };
-                // An error: nobody listens.
+                // Sending fails only if there are no listeners.
                 let _ = state.sender.take().map(|sender| sender.send(last));
                 return;
             }
@@ -158,26 +160,26 @@ impl Feed {
         }
     }
 
-    fn ends_unheard(&self) -> bool {
+    fn close_if_unused(&self) -> bool {
         let mut state = self.lock();
-        let is_unheard = state.sender.as_ref().is_none_or(|sender| sender.receiver_count() == 0);
-        if is_unheard {
+        let is_unused = state.sender.as_ref().is_none_or(|sender| sender.receiver_count() == 0);
+        if is_unused {
             state.sender = None;
         }
-        is_unheard
+        is_unused
     }
 }
 
 impl State {
     fn send(&mut self, blocks: Vec<u8>, count: u64) {
         if let Some(sender) = self.sender.as_ref().filter(|_| !blocks.is_empty()) {
-            // An error: nobody listens.
+            // Sending fails only if there are no listeners.
             let _ = sender.send(Text { first: self.next, count, blocks: blocks.into(), ending: None });
         }
         self.next += count;
     }
 
-    /// The engine has dropped events.
+    /// Records that the engine dropped `missing` events.
     fn skip(&mut self, missing: u64) {
         self.next += missing;
         if let Some(sender) = &self.sender {
@@ -187,7 +189,7 @@ impl State {
 }
 
 impl Listener {
-    /// The next blocks. None: the feed is over.
+    /// Returns the next chunk of text, or `None` once the feed has closed.
     pub async fn next(&mut self) -> Option<Bytes> {
         loop {
             let text = match self.receiver.recv().await {
@@ -213,7 +215,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn each_listener_gets_all_events_or_their_number() {
+    async fn listeners_get_every_event_or_a_dropped_count() {
         let mut state = State { sender: Some(Sender::new(TEXTS)), next: 7 };
         let listen = |state: &State| Listener {
             receiver: state.sender.as_ref().unwrap().subscribe(),

@@ -1,14 +1,15 @@
-//! The engine, as callers with their own tokens reach it.
+//! Access to the engine on behalf of callers, using their own tokens.
 //!
 //! ```text
-//! connector   opens connections, and checks a token
-//! attempts    the engine's verdicts on tokens, and the budgets for wrong ones
-//! publishers  a connection for each token that publishes
-//! upstream    a connection for one subscription
-//! feeds       live subscriptions that many callers share
+//! connector   opens connections and checks tokens
+//! attempts    caches token checks and rate-limits failures
+//! publishers  one publishing connection per token
+//! upstream    a connection for a single subscription
+//! feeds       live subscriptions shared by many callers
 //! ```
 //!
-//! **Invariant**: nothing is asked of the engine but with the token of the caller that wants it. What callers share, they share with the same token.
+//! **Invariant**: every request to the engine uses the token of the caller that made it. Callers share a connection
+//! only if they have the same token.
 
 mod attempts;
 pub mod connector;
@@ -49,22 +50,23 @@ impl Engine {
         Ok(Self { attempts, connector, publishers: Publishers::new(address), feeds: Feeds::default() })
     }
 
-    /// Returns whether the engine serves this caller. Only the first request with a token waits for the engine.
+    /// Checks whether the engine accepts this caller. Only the first request with a given token waits for the engine.
     pub async fn authenticate(&self, caller: &Caller) -> Result<(), Problem> {
         self.attempts.authenticate(caller).await
     }
 
-    /// Gives events to the engine, in the order of the calls.
+    /// Submits events to the engine, preserving the order of calls.
     pub async fn submit(&self, caller: &Caller, events: &[Message<'_>]) -> Result<Submission, Problem> {
-        // The token may have been refused while the body arrived.
+        // The token may have been revoked while the body was being read.
         self.authenticate(caller).await?;
         let submitted = self.publishers.submit(caller.token.as_ref(), events).await?;
         Ok(Submission { attempts: self.attempts.clone(), token: caller.token.clone(), submitted })
     }
 
-    /// Subscribes over a connection of its own. Of a cluster's nodes, only one may serve the subscription.
+    /// Subscribes over a dedicated connection. Tries each cluster node in turn, because possibly only one of them can
+    /// serve the subscription.
     pub async fn subscribe(&self, caller: &Caller, subscription: Subscription) -> Result<Upstream, Problem> {
-        let mut last = Err(Problem::invalid("there is no address"));
+        let mut last = Err(Problem::invalid("no engine address is configured"));
         for node in &self.connector.nodes {
             last = Upstream::subscribe(node, &self.attempts, &caller.token, subscription.clone()).await;
             if !last.as_ref().is_err_and(Problem::is_unreachable) {
@@ -74,14 +76,14 @@ impl Engine {
         last
     }
 
-    /// Closes what nobody has used for a while.
-    pub fn tidy(&self) {
-        self.publishers.tidy();
-        self.attempts.tidy();
+    /// Closes idle connections and evicts expired tokens.
+    pub fn clean_up(&self) {
+        self.publishers.clean_up();
+        self.attempts.clean_up();
     }
 }
 
-/// Events of one request that the engine has been given.
+/// The events of one request, submitted to the engine and awaiting their acks.
 pub struct Submission {
     attempts: Arc<Attempts>,
     token: Option<Token>,
@@ -89,7 +91,7 @@ pub struct Submission {
 }
 
 impl Submission {
-    /// Waits until each event has ended. An error: none of them was acknowledged, and all for the same reason.
+    /// Waits for the outcome of each event. Returns an error if all events failed for the same reason.
     pub async fn outcomes(self) -> Result<Vec<Outcome>, Problem> {
         let outcomes = self.submitted.outcomes().await;
         if let Some(Err(refusal)) = outcomes.iter().find(|outcome| matches!(outcome, Err(Error::AccessRefused { .. })))

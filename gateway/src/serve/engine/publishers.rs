@@ -1,4 +1,4 @@
-//! A connection to the engine for each token that publishes, shared by all requests with it.
+//! A pool with one engine connection per publishing token, shared by all requests that use the token.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,37 +12,39 @@ use crate::config::{EngineAddress, Limits};
 use crate::serve::caller::Token;
 use crate::serve::problem::Problem;
 
-/// Tokens that publish at the same time: each takes threads and a connection.
+/// Maximum number of tokens that may publish concurrently. Each needs its own threads and connection.
 const PUBLISHERS_MAX: usize = 1024;
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// After this time without an engine, callers are told.
+/// How long the engine may be unreachable before requests fail.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
 
 pub struct Publishers {
     engine: EngineAddress,
-    open: Mutex<HashMap<Option<Token>, Arc<Shared>>>,
+    open: Mutex<HashMap<Option<Token>, Arc<PooledPublisher>>>,
 }
 
-struct Shared {
-    /// There until it is dropped.
+struct PooledPublisher {
+    /// Always `Some`, except during drop.
     publisher: Option<Publisher>,
-    /// For events without an answer. A publisher that has more makes the thread wait, and with it all other requests.
-    room: Arc<Semaphore>,
+    /// Limits the number of unacknowledged events. A full publisher would block the runtime thread, and all other
+    /// requests on it.
+    permits: Arc<Semaphore>,
     used: Mutex<Instant>,
 }
 
-/// Events that the engine has been given.
+/// Events that have been submitted to the engine.
 pub struct Submitted {
     receipts: Vec<Result<Receipt, Error>>,
-    _room: OwnedSemaphorePermit,
-    _shared: Arc<Shared>,
+    _permits: OwnedSemaphorePermit,
+    _shared: Arc<PooledPublisher>,
 }
 
 impl Submitted {
-    /// What becomes of them, once each has ended. Wait for it to the end: until then the events have their places.
+    /// Waits for the outcome of each event. Poll this future to completion, because it holds the events' in-flight
+    /// permits.
     pub async fn outcomes(self) -> Vec<Outcome> {
         let mut outcomes = Vec::with_capacity(self.receipts.len());
-        // The last first: once it has ended, most others have, and the task is woken once for all of them.
+        // Await the last receipt first. By the time it completes most others have too, so the task is woken only once.
         for receipt in self.receipts.into_iter().rev() {
             outcomes.push(match receipt {
                 Ok(receipt) => receipt.await,
@@ -54,9 +56,9 @@ impl Submitted {
     }
 }
 
-impl Drop for Shared {
+impl Drop for PooledPublisher {
     fn drop(&mut self) {
-        // It waits for its threads, of which one may be connecting.
+        // Drop the publisher on another thread. It joins its threads, and one of them may be blocked connecting.
         let publisher = self.publisher.take();
         std::thread::spawn(move || drop(publisher));
     }
@@ -67,17 +69,17 @@ impl Publishers {
         Self { engine, open: Mutex::default() }
     }
 
-    /// Gives events to the engine, in the order of the calls.
+    /// Submits events to the engine, preserving the order of calls.
     pub async fn submit(&self, token: Option<&Token>, events: &[Message<'_>]) -> Result<Submitted, Problem> {
         let shared = self.of(token)?;
-        let room = shared.room.clone().acquire_many_owned(events.len() as u32).await;
-        let room = room.map_err(|_| Problem::from(Error::Closed))?;
+        let permits = shared.permits.clone().acquire_many_owned(events.len() as u32).await;
+        let permits = permits.map_err(|_| Problem::from(Error::Closed))?;
         let publisher = shared.publisher.as_ref().ok_or(Error::Closed)?;
         let receipts = events.iter().map(|event| publisher.publish(*event)).collect();
-        Ok(Submitted { receipts, _room: room, _shared: shared })
+        Ok(Submitted { receipts, _permits: permits, _shared: shared })
     }
 
-    fn of(&self, token: Option<&Token>) -> Result<Arc<Shared>, Problem> {
+    fn of(&self, token: Option<&Token>) -> Result<Arc<PooledPublisher>, Problem> {
         let mut open = self.lock();
         let token = token.cloned();
         if let Some(shared) = open.get(&token) {
@@ -85,29 +87,29 @@ impl Publishers {
             return Ok(shared.clone());
         }
         if open.len() >= PUBLISHERS_MAX {
-            return Err(Problem::busy("too many tokens publish at the same time; try again in a minute"));
+            return Err(Problem::busy("too many tokens are publishing at the same time; try again in a minute"));
         }
         let endpoint = self.engine.endpoint(token.as_ref().map(Token::as_str));
         let options = Options { max_outstanding: 2 * Limits::OUTSTANDING, give_up_after: Some(GIVE_UP_AFTER) };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(PooledPublisher {
             publisher: Some(Publisher::connect(&endpoint, options)?),
-            room: Arc::new(Semaphore::new(Limits::OUTSTANDING)),
+            permits: Arc::new(Semaphore::new(Limits::OUTSTANDING)),
             used: Mutex::new(Instant::now()),
         });
         open.insert(token, shared.clone());
         Ok(shared)
     }
 
-    /// Closes connections that no request has used for a while.
-    pub fn tidy(&self) {
-        let is_used = |shared: &Arc<Shared>| {
+    /// Closes connections that have been idle for longer than `IDLE_MAX`.
+    pub fn clean_up(&self) {
+        let is_used = |shared: &Arc<PooledPublisher>| {
             let used = *shared.used.lock().unwrap_or_else(PoisonError::into_inner);
             Arc::strong_count(shared) > 1 || used.elapsed() < IDLE_MAX
         };
         self.lock().retain(|_, shared| is_used(shared));
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<Option<Token>, Arc<Shared>>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<Option<Token>, Arc<PooledPublisher>>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

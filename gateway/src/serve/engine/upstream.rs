@@ -1,5 +1,5 @@
-//! A subscription over a connection of its own, which is read only as fast as the caller reads. So the engine sees how slow a caller is, and
-//! does for it what it does for its own clients.
+//! A subscription with a dedicated connection, which is read only as fast as the caller reads. A slow caller therefore
+//! applies backpressure to the engine, just like a native client.
 
 use std::io;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use crate::serve::problem::Problem;
 /// Timeout for each step of subscribing, and for sending acks.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the engine to read the last acks and close the connection.
-const FINISH_WITHIN: Duration = Duration::from_secs(5);
-/// Kept by each subscription while it waits. One that is busy reads more at once.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Initial size of a subscription's read buffer. It grows if the subscription is busy.
 const READ_BYTES: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
 
@@ -31,7 +31,7 @@ pub struct Upstream {
     buffer: Vec<u8>,
     token: Option<Token>,
     attempts: Arc<Attempts>,
-    /// Finds out why the connection has failed. It is kept here, so that `next` can be cancelled.
+    /// A pending check of why the connection failed. It is stored here so that `next` is cancel safe.
     failure: Option<BoxFuture<'static, Problem>>,
 }
 
@@ -40,7 +40,7 @@ fn broken(error: io::Error) -> Error {
 }
 
 impl Upstream {
-    /// Returns when the node has accepted the subscription.
+    /// Connects to a node, and waits until it accepts the subscription.
     pub async fn subscribe(
         node: &Node,
         attempts: &Arc<Attempts>,
@@ -48,7 +48,7 @@ impl Upstream {
         subscription: Subscription,
     ) -> Result<Self, Problem> {
         let session = Session::new(subscription, token.as_ref().map(Token::as_str))?;
-        let late = |_| Err(Error::Socket(format!("{}: no answer within {TIMEOUT:?}", node.address)));
+        let late = |_| Err(Error::Socket(format!("{}: no response within {TIMEOUT:?}", node.address)));
         let greeted = async {
             let stream = node.connect().await.map_err(|error| Error::Socket(format!("{}: {error}", node.address)))?;
             let (output, buffer, token, attempts) = (Vec::new(), vec![0; READ_BYTES], token.clone(), attempts.clone());
@@ -70,7 +70,7 @@ impl Upstream {
         Ok(upstream)
     }
 
-    /// The next delivery. A caller that waits for something else at the same time loses none. After an error the subscription is over.
+    /// Returns the next delivery. This method is cancel safe. The subscription cannot be used after an error.
     pub async fn next(&mut self) -> Result<Delivery, Problem> {
         loop {
             if let Some(failure) = &mut self.failure {
@@ -81,7 +81,8 @@ impl Upstream {
             }
             match self.exchange().await.map_err(Problem::from) {
                 Ok(()) => {}
-                // The engine cannot name its reason in the middle of a frame, or to a client that does not read.
+                // Check whether the token was revoked. The engine cannot send its reason mid-frame, or to a client that
+                // is not reading.
                 Err(problem) if problem.is_unreachable() => {
                     let revocation = self.attempts.clone().revocation(self.token.clone());
                     self.failure = Some(Box::pin(async { revocation.await.unwrap_or(problem) }));
@@ -94,7 +95,7 @@ impl Upstream {
         }
     }
 
-    /// A delivery that is there already.
+    /// Returns a buffered delivery without waiting.
     pub fn ready(&mut self) -> Option<Delivery> {
         self.session.next_delivery()
     }
@@ -103,23 +104,24 @@ impl Upstream {
         &self.session
     }
 
-    /// Tells the engine what became of events.
+    /// Applies `ack` to the session, and sends the result to the engine.
     pub async fn acknowledge(&mut self, ack: impl FnOnce(&mut Session) -> Result<(), Error>) -> Result<(), Problem> {
         ack(&mut self.session)?;
-        // If the connection is broken, `next` reports why.
+        // If the connection is broken, `next` reports the cause.
         let _ = timeout(TIMEOUT, self.send()).await.map_err(|late| broken(late.into()))?;
         Ok(())
     }
 
-    /// Closes the connection once the engine has read all acks. Closing a socket with unread events would reset it, and discard them.
+    /// Closes the connection once the engine has read all acks. Closing a socket with unread events would reset the
+    /// connection and could lose the acks.
     pub async fn finish(mut self) {
         let finished = async {
             self.send().await?;
             self.stream.shutdown().await?;
             tokio::io::copy(&mut self.stream, &mut tokio::io::sink()).await
         };
-        // Events whose acks are lost are delivered again.
-        let _ = timeout(FINISH_WITHIN, finished).await;
+        // If any acks are lost, the engine redelivers those events.
+        let _ = timeout(FINISH_TIMEOUT, finished).await;
     }
 
     async fn send(&mut self) -> io::Result<()> {
@@ -137,7 +139,7 @@ impl Upstream {
         self.stream.flush().await
     }
 
-    /// Sends what there is to send, and reads once.
+    /// Sends any pending output, then reads from the socket once.
     async fn exchange(&mut self) -> Result<(), Error> {
         self.send().await.map_err(broken)?;
         let count = self.stream.read(&mut self.buffer).await.map_err(broken)?;

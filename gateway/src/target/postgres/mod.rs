@@ -1,8 +1,8 @@
-//! Events as rows of a PostgreSQL table, each inserted once.
+//! The PostgreSQL target, which inserts each event as one row, exactly once.
 //!
-//! A batch is one transaction with one `COPY`. If one of its events is in the table already, because the engine delivered it again, the
-//! batch is written with `INSERT ... ON CONFLICT DO NOTHING` instead. No state outlives a transaction, so PgBouncer can run each one on
-//! a different connection. Tables with row-level security refuse `COPY`, and always get `INSERT`.
+//! A batch is one transaction with one `COPY`. If a redelivered event is already in the table, the batch is written
+//! with `INSERT ... ON CONFLICT DO NOTHING` instead. No state outlives a transaction, so PgBouncer can run each one on
+//! a different connection. Tables with row-level security refuse `COPY`, so they always use `INSERT`.
 
 mod table;
 
@@ -138,7 +138,8 @@ async fn write(
     let inspect = async || {
         Table::inspect(client, &config.table).await.map_err(unavailable)?.map_err(|fix| Fault::UNAVAILABLE.because(fix))
     };
-    // The server gives up first. Otherwise every attempt on a locked table would leave a waiting backend behind.
+    // Make the server time out before the client. Otherwise every attempt on a locked table would leave a waiting
+    // backend behind.
     let begin = format!(
         "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {}",
         config.timeout_ms - config.timeout_ms / 10
@@ -199,8 +200,8 @@ fn warn_without_payload(table: &Table) {
 
 /// Handles a `COPY` that the server refused before any row was sent.
 ///
-/// The client library then sends a second Sync, and takes its response for that of the next request. So the connection must not be
-/// used again, which [`Fault::UNAVAILABLE`] ensures.
+/// In this case the client library sends a second Sync, and mistakes its response for the response to the next request.
+/// The connection must not be reused, which [`Fault::UNAVAILABLE`] ensures.
 fn refused_copy(error: &Error, first_method: &mut Method) -> Failure {
     let mut reason = describe(error);
     match error.code() {

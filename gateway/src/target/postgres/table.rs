@@ -1,4 +1,4 @@
-//! The table's definition, and an event's values in its columns.
+//! Inspects the target table, and encodes event fields as column values.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use crate::item::Item;
 use crate::target::documents;
 use crate::target::text::text;
 
-/// From 1970 to 2000, where PostgreSQL's time begins.
+/// Microseconds from the UNIX epoch to PostgreSQL's epoch, 2000-01-01.
 const EPOCH_US: i64 = 946_684_800_000_000;
 
-/// Columns that a table may have, with the types that each may be of. The first four name an event, and have to be there.
+/// The supported columns and their allowed types. The first four identify an event, and are required.
 const COLUMNS: [(&str, Source, &[Type]); 11] = [
     ("log", Source::Log, TEXTS),
     ("stream", Source::Stream, TEXTS),
@@ -30,7 +30,7 @@ const COLUMNS: [(&str, Source, &[Type]); 11] = [
 const KEY_COLUMNS: usize = 4;
 const TEXTS: &[Type] = &[Type::TEXT, Type::VARCHAR];
 
-/// Where a column's value comes from.
+/// The event field that a column is filled from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     Log,
@@ -46,7 +46,7 @@ pub enum Source {
     Priority,
 }
 
-/// A value of an event, written as its column's type asks for.
+/// An event field, encoded according to its column's type.
 #[derive(Debug)]
 pub struct Value<'a>(pub &'a Item, pub Source);
 
@@ -64,7 +64,7 @@ impl ToSql for Value<'_> {
             Source::Payload if *ty == Type::BYTEA => out.extend_from_slice(&event.payload),
             Source::Payload => {
                 if *ty == Type::JSONB {
-                    out.extend_from_slice(&[1]); // the version of the type's binary form
+                    out.extend_from_slice(&[1]); // Version of the JSONB binary format.
                 }
                 out.extend_from_slice(text(&event.payload).as_bytes());
             }
@@ -96,7 +96,7 @@ impl ToSql for Value<'_> {
         Ok(IsNull::No)
     }
 
-    /// Which types a column may be of is checked when the table is looked at.
+    /// Accepts every type, because column types are validated when the table is inspected.
     fn accepts(_: &Type) -> bool {
         true
     }
@@ -142,7 +142,8 @@ impl Column {
 impl Table {
     /// Reads the table's definition. The inner error explains why the table cannot be used, and how to fix it.
     pub async fn inspect(client: &Client, name: &str) -> Result<Result<Self, String>, Error> {
-        // Each column, with the unique indexes that ON CONFLICT can use: https://www.postgresql.org/docs/current/catalog-pg-index.html
+        // Select each column, with the unique indexes that ON CONFLICT can use:
+        // https://www.postgresql.org/docs/current/catalog-pg-index.html
         let query = "SELECT attname::text, atttypid, format_type(atttypid, atttypmod), ARRAY(SELECT indexrelid FROM pg_index \
                      WHERE indrelid = attrelid AND indisunique AND indisvalid AND indimmediate AND indpred IS NULL \
                      AND indexprs IS NULL AND attnum = ANY((indkey::int2[])[0:indnkeyatts - 1])) \
@@ -152,7 +153,7 @@ impl Table {
 
     fn of(table: &str, rows: &[Row]) -> Result<Self, String> {
         if rows.is_empty() {
-            return Err(format!("there is no table {table}; docs/bridges.md has the command that creates it"));
+            return Err(format!("there is no table {table}; see docs/bridges.md for the command that creates it"));
         }
         let mut columns = Vec::new();
         for (index, (name, source, allowed)) in COLUMNS.into_iter().enumerate() {
@@ -165,7 +166,7 @@ impl Table {
             let Some(kind) = Type::from_oid(row.get(1)).filter(|kind| allowed.contains(kind)) else {
                 let wanted: Vec<&str> = allowed.iter().map(Type::name).collect();
                 let (wanted, is) = (wanted.join(", "), row.get::<_, &str>(2));
-                return Err(format!("column {name} of table {table} is of type {is}; it has to be one of {wanted}"));
+                return Err(format!("column {name} of table {table} is of type {is}; it must be one of {wanted}"));
             };
             columns.push(Column { name, source, kind });
         }
@@ -213,7 +214,7 @@ fn quoted_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
     names.map(|name| format!("\"{name}\"")).collect::<Vec<_>>().join(", ")
 }
 
-/// A table's name, perhaps behind that of its schema.
+/// Quotes a table name, which may be qualified with a schema.
 fn quoted_table(table: &str) -> String {
     table.split('.').map(|part| format!("\"{}\"", part.replace('"', "\"\""))).collect::<Vec<_>>().join(".")
 }
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn values_have_the_form_of_their_columns_type() {
+    fn values_are_encoded_for_their_column_type() {
         assert_eq!(bytes(Source::Payload, &Type::JSONB), b"\x01{}");
         assert_eq!(bytes(Source::Payload, &Type::BYTEA), b"{}");
         assert_eq!(bytes(Source::Id, &Type::UUID), [0xab; 16]);

@@ -1,4 +1,4 @@
-//! What operators watch: metrics for Prometheus and readiness, at an address of their own.
+//! The status endpoint for `serve`: Prometheus metrics and readiness, on a separate address.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -19,20 +19,20 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use super::Gateway;
-use super::listener::Listening;
+use super::listener::Server;
 
 const CONNECTIONS_MAX: usize = 128;
-const ENGINE_ANSWERS_WITHIN: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Answers by the first digit of their status.
+/// Response counts, indexed by the first digit of the HTTP status.
 #[derive(Default)]
-pub struct Answers([AtomicU64; 6]);
+pub struct ResponseCounts([AtomicU64; 6]);
 
-/// Counts a request's answer.
+/// Middleware that counts each response.
 pub async fn count(State(gateway): State<Arc<Gateway>>, request: Request, next: Next) -> Response {
     let response = next.run(request).await;
     let class = usize::from(response.status().as_u16() / 100);
-    if let Some(count) = gateway.answers.0.get(class) {
+    if let Some(count) = gateway.responses.0.get(class) {
         count.fetch_add(1, Ordering::Relaxed);
     }
     response
@@ -51,43 +51,43 @@ pub async fn serve(address: SocketAddr, gateway: Arc<Gateway>) -> Result<SocketA
         .route("/livez", get(|| async { "alive\n" }))
         .route("/readyz", get(readiness))
         .with_state(gateway);
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let listening = Listening { listener, tls: None, router, places, connections_max: CONNECTIONS_MAX };
+    let connection_slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let listening = Server { listener, tls: None, router, connection_slots, connections_max: CONNECTIONS_MAX };
     tokio::spawn(async move {
-        // It serves until the process exits, also during a graceful shutdown.
+        // Keep serving until the process exits, including during a graceful shutdown.
         let (_stop, is_stopping) = watch::channel(false);
         listening.serve(is_stopping).await;
     });
     Ok(bound)
 }
 
-/// Whether an engine accepts connections.
+/// Reports ready if any engine node accepts a TCP connection.
 async fn readiness(State(gateway): State<Arc<Gateway>>) -> (StatusCode, String) {
-    let mut obstacles = String::new();
+    let mut problems = String::new();
     for address in &gateway.engine_addresses {
-        let why = match timeout(ENGINE_ANSWERS_WITHIN, TcpStream::connect(address)).await {
+        let why = match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(_)) => return (StatusCode::OK, "ready\n".to_owned()),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "no answer".to_owned(),
+            Err(_) => "no response".to_owned(),
         };
         // Writing to a string cannot fail.
-        let _ = writeln!(obstacles, "no engine at {address}: {why}");
+        let _ = writeln!(problems, "cannot reach the engine at {address}: {why}");
     }
-    (StatusCode::SERVICE_UNAVAILABLE, obstacles)
+    (StatusCode::SERVICE_UNAVAILABLE, problems)
 }
 
 fn metrics(gateway: &Gateway) -> String {
     let mut text = String::new();
-    let help = "Answers to requests, by the first digit of their status.";
-    let mut answers = Family::new(&mut text, "eventstream_gateway_answers_total", "counter", help);
-    for (class, count) in gateway.answers.0.iter().enumerate().skip(1) {
-        answers.sample([("status", &*format!("{class}xx"))], count.load(Ordering::Relaxed));
+    let help = "HTTP responses, by status class.";
+    let mut responses = Family::new(&mut text, "eventstream_gateway_answers_total", "counter", help);
+    for (class, count) in gateway.responses.0.iter().enumerate().skip(1) {
+        responses.sample([("status", &*format!("{class}xx"))], count.load(Ordering::Relaxed));
     }
-    let connections = gateway.limits.connections - gateway.places.available_permits();
+    let connections = gateway.limits.connections - gateway.connection_slots.available_permits();
     let buffered = gateway.limits.buffered_bytes - gateway.memory.free_bytes();
     for (name, help, value) in [
-        ("connections", "Callers that are connected.", connections),
-        ("buffered_bytes", "Bodies of requests that are not answered yet.", buffered),
+        ("connections", "Open client connections.", connections),
+        ("buffered_bytes", "Bytes buffered for the bodies of requests in flight.", buffered),
     ] {
         Family::new(&mut text, &format!("eventstream_gateway_{name}"), "gauge", help).sample([], value);
     }
