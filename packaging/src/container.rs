@@ -1,4 +1,5 @@
-//! `cargo xtask package --container`: a folder with all that an image needs: the engine, its libraries, and nothing else.
+//! `cargo xtask package --container`: builds the root directory of a minimal image with only the engine and its
+//! libraries.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,10 +11,10 @@ use eventstream_support::{Error, Result};
 use super::product::{ENGINE, source};
 use super::tree::Tree;
 
-/// Where the host has the authorities that it trusts, and where the engine looks for them.
-const AUTHORITIES: &str = "etc/ssl/certs/ca-certificates.crt";
+/// Path of the CA certificate bundle, both on the host and in the image.
+const CA_BUNDLE: &str = "etc/ssl/certs/ca-certificates.crt";
 
-/// Fills `out` for a program that is built. The image's `Containerfile` copies it as it is.
+/// Populates `out` from an already built binary. The image's `Containerfile` copies the directory unchanged.
 pub fn fill(program: &Path, out: PathBuf) -> Result<PathBuf> {
     if let Some(missing) = ["ldd", "strip"].into_iter().find(|name| find_program(name).is_none()) {
         return Err(Error::Prerequisites(format!(
@@ -29,34 +30,34 @@ pub fn fill(program: &Path, out: PathBuf) -> Result<PathBuf> {
     }
     tree.copy(&ENGINE.configuration(), &source("eventstream.yaml"))?;
     tree.copy("usr/share/doc/eventstream/copyright", &workspace_root().join("LICENSE"))?;
-    let authorities = Path::new("/").join(AUTHORITIES);
-    if authorities.exists() {
-        tree.copy(AUTHORITIES, &authorities)?;
+    let ca_bundle = Path::new("/").join(CA_BUNDLE);
+    if ca_bundle.exists() {
+        tree.copy(CA_BUNDLE, &ca_bundle)?;
     }
-    // Where a container gets file systems of its own.
-    for folder in ["proc", "sys", "dev", "tmp", "run/eventstream", "var/lib/eventstream"] {
-        tree.folder(folder)?;
+    // Mount points for the container's file systems.
+    for directory in ["proc", "sys", "dev", "tmp", "run/eventstream", "var/lib/eventstream"] {
+        tree.directory(directory)?;
     }
     Ok(tree.keep())
 }
 
-/// The program's libraries, with the loader, by the paths where the loader finds them.
+/// Returns the paths of the binary's shared libraries, including the dynamic loader.
 fn libraries(program: &Path) -> Result<Vec<String>> {
-    let said = capture(Command::new("ldd").arg(program))?;
-    if let Some(missing) = said.lines().find(|line| line.contains("not found")) {
+    let output = capture(Command::new("ldd").arg(program))?;
+    if let Some(missing) = output.lines().find(|line| line.contains("not found")) {
         return Err(Error::failed(format!("{}: {}", program.display(), missing.trim())));
     }
     let path = |line: &str| line.split_whitespace().find(|word| word.starts_with('/')).map(ToOwned::to_owned);
-    Ok(said.lines().filter_map(path).collect())
+    Ok(output.lines().filter_map(path).collect())
 }
 
-/// That of the Debian package which a library is from.
+/// Copies the license of the Debian package that provides a library.
 fn copy_license(tree: &Tree, library: &str) -> Result<()> {
-    // The package may name the file by its path before or after the merge of /lib and /usr/lib.
+    // The package may list the file under either /lib or /usr/lib.
     let paths = [library.to_owned(), format!("/usr{library}")];
     let owner = paths.iter().find_map(|path| {
-        let said = capture(tool("dpkg-query").args(["--search", path])).ok()?;
-        said.split(':').next().map(ToOwned::to_owned)
+        let output = capture(tool("dpkg-query").args(["--search", path])).ok()?;
+        output.split(':').next().map(ToOwned::to_owned)
     });
     let license = owner.map(|package| format!("usr/share/doc/{package}/copyright"));
     match license.filter(|license| fs::exists(Path::new("/").join(license)).unwrap_or(false)) {

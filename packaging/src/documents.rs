@@ -9,22 +9,22 @@ use eventstream_support::{Error, Result};
 use crate::tree::Tree;
 use crate::{Contents, maintainer, time_of_commit};
 
-/// Fills `usr/share/doc/NAME`.
+/// Installs the documentation in `usr/share/doc/NAME`.
 pub fn add(tree: &Tree, contents: &Contents) -> Result<()> {
-    let (root, folder) = (workspace_root(), format!("usr/share/doc/{}", contents.product.name));
-    tree.copy(&format!("{folder}/copyright"), &root.join("LICENSE"))?;
-    compress(&tree.file(&format!("{folder}/changelog"), changelog(contents)?.as_bytes())?)?;
+    let (root, directory) = (workspace_root(), format!("usr/share/doc/{}", contents.product.name));
+    tree.copy(&format!("{directory}/copyright"), &root.join("LICENSE"))?;
+    compress(&tree.file(&format!("{directory}/changelog"), changelog(contents)?.as_bytes())?)?;
     for example in contents.product.examples {
-        tree.copy(&format!("{folder}/examples/{example}"), &root.join("configs").join(example))?;
+        tree.copy(&format!("{directory}/examples/{example}"), &root.join("configs").join(example))?;
     }
     // The same layout as in the repository, and uncompressed, so that links between the pages work.
     for page in ["README.md", "SECURITY.md"] {
-        tree.copy(&format!("{folder}/{page}"), &root.join(page))?;
+        tree.copy(&format!("{directory}/{page}"), &root.join(page))?;
     }
-    copy_all(tree, &format!("{folder}/docs"), &root.join("docs"))
+    copy_all(tree, &format!("{directory}/docs"), &root.join("docs"))
 }
 
-/// Replaces a file with its gzip, which is reproducible because it has no name and no time.
+/// Compresses a file in place with gzip. The name and timestamp are omitted to keep the output reproducible.
 pub fn compress(file: &Path) -> Result<()> {
     capture(tool("gzip").args(["-9", "--no-name"]).arg(file)).map(drop)
 }
@@ -39,7 +39,7 @@ fn copy_all(tree: &Tree, to: &str, from: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Debian policy requires a changelog. The history is in git, so it has one entry.
+/// Returns the changelog that Debian policy requires. It has a single entry, because the history is in git.
 fn changelog(Contents { product, version, .. }: &Contents) -> Result<String> {
     let time = time_of_commit().map_or_else(|| "now".to_owned(), |seconds| format!("@{seconds}"));
     let date = capture(tool("date").args(["--utc", "--rfc-email", "--date", &time]))?;

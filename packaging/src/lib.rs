@@ -1,9 +1,9 @@
 //! Debian packages of the engine and the gateway, built with Debian's own tools.
 //!
 //! ```text
-//! the program ─► its man pages, completions ┐
+//! the binary ─► man pages, completions ──────┐
 //! packaging/ ─► unit, configuration, scripts ┼─► tree ─► dpkg-deb ─► eventstream_VERSION_ARCHITECTURE.deb
-//! dpkg-shlibdeps ─► libraries it needs ─────┘
+//! dpkg-shlibdeps ─► library dependencies ────┘
 //! ```
 #![forbid(unsafe_code)]
 
@@ -23,17 +23,18 @@ use product::source;
 pub use product::{ENGINE, GATEWAY, Product};
 use tree::Tree;
 
-/// What a package is made of.
+/// The inputs for building a package.
 #[derive(Clone, Debug)]
 pub struct Contents {
     pub product: &'static Product,
     pub program: PathBuf,
-    /// Writes the man pages and completions. The same program, unless that is older than them.
+    /// The binary that generates the man pages and completions. This is `program`, unless that is too old to generate
+    /// them.
     pub documented_by: PathBuf,
     pub version: String,
 }
 
-/// Packages a program that is built. Returns the package's path.
+/// Builds a package from an already built binary. Returns the package's path.
 pub fn build(contents: &Contents, out: &Path) -> Result<PathBuf> {
     check_tools()?;
     let architecture = capture(tool("dpkg").arg("--print-architecture"))?.trim().to_owned();
@@ -59,7 +60,7 @@ pub fn build(contents: &Contents, out: &Path) -> Result<PathBuf> {
     }
     let package = out.join(format!("{}_{}_{architecture}.deb", product.name, contents.version));
     let mut command = tool("dpkg-deb");
-    // Debian's default, xz, takes ten times as long for a quarter less.
+    // Debian's default, xz, takes ten times as long and is only a quarter smaller.
     command.args(["--root-owner-group", "-Zgzip", "--build"]).arg(tree.root()).arg(&package);
     if let Some(time) = time_of_commit() {
         command.env("SOURCE_DATE_EPOCH", time);
@@ -76,7 +77,7 @@ pub fn check_tools() -> Result<()> {
     })
 }
 
-/// Everything that is installed.
+/// Adds all installed files to the tree.
 fn fill(tree: &Tree, contents: &Contents) -> Result<()> {
     let Contents { product, program, documented_by, .. } = contents;
     let name = product.name;
@@ -90,7 +91,7 @@ fn fill(tree: &Tree, contents: &Contents) -> Result<()> {
         tree.copy(path, &source(file))?;
     }
     documents::add(tree, contents)?;
-    let pages = tree.folder("usr/share/man/man1")?;
+    let pages = tree.directory("usr/share/man/man1")?;
     capture(Command::new(documented_by).arg("man-pages").arg(&pages))?;
     for page in fs::read_dir(&pages).into_iter().flatten().flatten() {
         documents::compress(&page.path())?;
@@ -106,23 +107,26 @@ fn fill(tree: &Tree, contents: &Contents) -> Result<()> {
     Ok(())
 }
 
-/// The packages with the libraries that the program is linked with, each in the version that it needs.
+/// Returns the package dependencies for the binary's shared libraries, with their minimum versions.
 fn libraries(tree: &Tree, product: &Product) -> Result<String> {
-    // dpkg-shlibdeps wants the sources of a package around it.
+    // dpkg-shlibdeps must run inside a source package, so create a minimal one.
     let (sources, name) = (Tree::new(tree.root().with_extension("sources"))?, product.name);
     let control = format!("Source: {name}\n\nPackage: {name}\nArchitecture: any\n");
     sources.file("debian/control", control.as_bytes())?;
     let program = absolute(&tree.root().join("usr/bin").join(name));
-    let said = capture(tool("dpkg-shlibdeps").arg("-O").arg(program).current_dir(sources.root()))?;
-    let found = said.lines().find_map(|line| line.strip_prefix("shlibs:Depends="));
-    found.map(ToOwned::to_owned).ok_or_else(|| Error::failed(format!("dpkg-shlibdeps names no packages: {said}")))
+    let output = capture(tool("dpkg-shlibdeps").arg("-O").arg(program).current_dir(sources.root()))?;
+    let found = output.lines().find_map(|line| line.strip_prefix("shlibs:Depends="));
+    found
+        .map(ToOwned::to_owned)
+        .ok_or_else(|| Error::failed(format!("dpkg-shlibdeps reported no dependencies: {output}")))
 }
 
 fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// The workspace's version, and behind it time and commit: a later commit is an upgrade.
+/// Returns the package version: the workspace version followed by the commit time and hash, so that a later commit is
+/// an upgrade.
 pub fn version() -> String {
     let mut git = git(&["log", "-1", "--date=format-local:%Y%m%d%H%M%S", "--format=%cd.%h"]);
     let commit = capture(git.env("TZ", "UTC")).ok();
@@ -130,7 +134,7 @@ pub fn version() -> String {
     format!("{}{commit}", env!("CARGO_PKG_VERSION"))
 }
 
-/// With it the same sources give the same package.
+/// Returns the time of the last commit, which is used to make the package reproducible.
 fn time_of_commit() -> Option<String> {
     capture(&mut git(&["log", "-1", "--format=%ct"])).ok().map(|time| time.trim().to_owned())
 }
@@ -141,7 +145,7 @@ fn git(arguments: &[&str]) -> Command {
     command
 }
 
-/// The package's maintainer, from the variables that Debian's tools read.
+/// Returns the package's maintainer, from the environment variables that Debian's tools use.
 fn maintainer() -> String {
     let name = env::var("DEBFULLNAME").unwrap_or_else(|_| "The EventStreamCore authors".into());
     // Debian policy requires an address. The default is in a reserved domain, so that mail to it reaches no third party.

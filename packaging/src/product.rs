@@ -1,29 +1,29 @@
-//! The programs that have packages of their own.
+//! The binaries that are packaged.
 
 use std::path::PathBuf;
 
 use eventstream_support::process::workspace_root;
 
-/// What differs between the packages.
+/// The settings that differ between packages.
 #[derive(Debug)]
 pub struct Product {
-    /// Of the package, the program, the service, its user, and its folders.
+    /// The name of the package, which is also used for the binary, service, user and directories.
     pub name: &'static str,
     pub description: &'static str,
-    /// Whether it is installed with a configuration that works. Otherwise the service waits for one.
+    /// Whether the package includes a working configuration. If not, the service does not start until one is created.
     pub is_configured: bool,
-    /// In `configs`.
+    /// Example configurations, as paths relative to `configs`.
     pub examples: &'static [&'static str],
-    /// Other files: where they are installed, and their names in `packaging`.
+    /// Additional files, as pairs of install path and file name in `packaging`.
     pub files: &'static [(&'static str, &'static str)],
 }
 
 pub const ENGINE: Product = Product {
     name: "eventstream",
-    description: "event streaming engine for hosts that are flooded with UDP\n \
-        It takes datagrams past the kernel's network stack with XDP, removes\n \
-        duplicates, keeps events on disk, and hands them to subscribers. Every\n \
-        datagram and every event ends in exactly one counter.",
+    description: "event streaming engine for high-volume UDP traffic\n \
+        The engine uses XDP to bypass the kernel's network stack. It removes\n \
+        duplicates, stores events on disk, and delivers them to subscribers. Every\n \
+        datagram and every event is accounted for in exactly one counter.",
     is_configured: true,
     examples: &["default.yaml", "dedicated.yaml", "prometheus/alerts.yaml"],
     files: &[("usr/share/eventstream/xdp.conf", "xdp.conf")],
@@ -32,10 +32,10 @@ pub const ENGINE: Product = Product {
 pub const GATEWAY: Product = Product {
     name: "eventstream-gateway",
     description: "bridges and HTTP and gRPC front end for an eventstream engine\n \
-        It writes what the engine has logged to PostgreSQL, Kafka, NATS JetStream,\n \
-        Elasticsearch, Loki, or any HTTP server, and tells the engine that an event is\n \
-        done once the target has confirmed it. Clients publish and subscribe with\n \
-        their own rights.",
+        The gateway writes logged events to PostgreSQL, Kafka, NATS JetStream,\n \
+        Elasticsearch, Loki, or any HTTP server, and acknowledges each event once\n \
+        the target has confirmed it. Clients publish and subscribe with their own\n \
+        permissions.",
     is_configured: false,
     examples: &[
         "gateway/http.yaml",
@@ -58,7 +58,7 @@ impl Product {
     }
 }
 
-/// A file that goes into packages.
+/// Returns the path of a source file in `packaging`.
 pub fn source(name: &str) -> PathBuf {
     workspace_root().join("packaging").join(name)
 }

@@ -1,4 +1,4 @@
-//! The files of a package as they will be installed, below a folder.
+//! A staging directory that holds a package's files in their installed layout.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use eventstream_support::process::{capture, tool};
 use eventstream_support::{Error, Result};
 
-/// It goes with this value.
+/// A staging directory, which is deleted on drop.
 pub struct Tree(PathBuf);
 
 fn done<T>(path: &Path, result: std::io::Result<T>) -> Result<T> {
@@ -15,14 +15,14 @@ fn done<T>(path: &Path, result: std::io::Result<T>) -> Result<T> {
 }
 
 impl Tree {
-    /// An empty one, in place of what an earlier run has left.
+    /// Creates an empty staging directory, replacing any left over from an earlier run.
     pub fn new(root: PathBuf) -> Result<Self> {
         let _ = fs::remove_dir_all(&root);
         let tree = Self(root);
-        tree.folder("").map(|_| tree)
+        tree.directory("").map(|_| tree)
     }
 
-    /// Leaves the folder where it is.
+    /// Returns the directory's path and keeps it from being deleted.
     pub fn keep(mut self) -> PathBuf {
         std::mem::take(&mut self.0)
     }
@@ -31,14 +31,14 @@ impl Tree {
         &self.0
     }
 
-    /// Makes the folders of a path. Others may look into them, whatever the umask.
-    pub fn folder(&self, path: &str) -> Result<PathBuf> {
-        let folder = self.0.join(path);
-        done(&folder, fs::create_dir_all(&folder))?;
-        for made in folder.ancestors().take_while(|made| made.starts_with(&self.0)) {
+    /// Creates a directory and its parents, world-readable regardless of the umask.
+    pub fn directory(&self, path: &str) -> Result<PathBuf> {
+        let directory = self.0.join(path);
+        done(&directory, fs::create_dir_all(&directory))?;
+        for made in directory.ancestors().take_while(|made| made.starts_with(&self.0)) {
             done(made, fs::set_permissions(made, fs::Permissions::from_mode(0o755)))?;
         }
-        Ok(folder)
+        Ok(directory)
     }
 
     pub fn file(&self, path: &str, content: &[u8]) -> Result<PathBuf> {
@@ -49,18 +49,18 @@ impl Tree {
         self.file(path, &done(from, fs::read(from))?)
     }
 
-    /// A copy that can be executed.
+    /// Copies a file and makes it executable.
     pub fn program(&self, path: &str, from: &Path) -> Result<PathBuf> {
         self.write(path, &done(from, fs::read(from))?, 0o755)
     }
 
-    /// A copy that can be executed, with another text for a placeholder.
+    /// Copies a script, substituting `text` for `placeholder`, and makes it executable.
     pub fn script(&self, path: &str, from: &Path, (placeholder, text): (&str, &str)) -> Result<PathBuf> {
         self.write(path, done(from, fs::read_to_string(from))?.replace(placeholder, text).as_bytes(), 0o755)
     }
 
     fn write(&self, path: &str, content: &[u8], mode: u32) -> Result<PathBuf> {
-        self.folder(path.rsplit_once('/').map_or("", |(folder, _)| folder))?;
+        self.directory(path.rsplit_once('/').map_or("", |(directory, _)| directory))?;
         let file = self.0.join(path);
         done(&file, fs::write(&file, content))?;
         done(&file, fs::set_permissions(&file, fs::Permissions::from_mode(mode)))?;
@@ -68,15 +68,15 @@ impl Tree {
     }
 
     pub fn kibibytes(&self) -> Result<u64> {
-        let said = capture(tool("du").args(["--apparent-size", "--summarize", "--block-size=1024"]).arg(&self.0))?;
-        let size = said.split_whitespace().next().and_then(|size| size.parse().ok());
-        size.ok_or_else(|| Error::failed(format!("du says no size: {said}")))
+        let output = capture(tool("du").args(["--apparent-size", "--summarize", "--block-size=1024"]).arg(&self.0))?;
+        let size = output.split_whitespace().next().and_then(|size| size.parse().ok());
+        size.ok_or_else(|| Error::failed(format!("cannot parse the size printed by du: {output}")))
     }
 }
 
 impl Drop for Tree {
     fn drop(&mut self) {
-        // One that is kept has no path any more.
+        // After `keep`, the path is empty and this does nothing.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
