@@ -1,4 +1,4 @@
-//! The agents of a configuration and the links between them.
+//! Derives the agents, and the links between them, from a configuration.
 
 use serde::Serialize;
 
@@ -7,10 +7,10 @@ use crate::config::Config;
 use crate::frame::Class;
 use crate::storage::{BATCHES, is_logged};
 
-/// An agent's job, in the order of the data path.
+/// An agent's role. The variants are in data path order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// AF_XDP ingest of one NIC queue.
+    /// AF_XDP ingest for one NIC queue.
     Xdp {
         queue: u32,
     },
@@ -27,7 +27,7 @@ impl Role {
     }
 }
 
-/// An agent and its number among those of its kind.
+/// A planned agent, with its index among the agents that have the same role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentPlan {
     pub name: String,
@@ -35,41 +35,46 @@ pub struct AgentPlan {
     pub index: usize,
 }
 
-/// An edge between two agents.
+/// A queue from one agent to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LinkPlan {
     pub from: String,
     pub to: String,
     pub kind: &'static str,
     pub depth: u64,
-    /// What happens when it is full.
+    /// Description of the link's behavior when it is full.
     pub overload: &'static str,
 }
 
-/// Depth of each agent's link to the dead letter queue: one dispatcher burst, all of which may have to be shed before the dead letter
-/// agent runs on the same core. No deeper, because events there pin frames.
+/// Depth of each agent's link to the dead letter queue.
+///
+/// It holds one dispatcher burst, all of which may be shed before the dead letter agent runs on the same core. It is no
+/// deeper because queued events pin their frames.
 pub const DEAD_LETTER_LINK_DEPTH: u64 = 2048;
 
-/// With an event log, times as many events wait for an acknowledgement as are in the queues: the disk's answer takes milliseconds.
-const WAITING_FOR_DISK: u64 = 16;
+/// Multiplier for the ack link depth when there is an event log. A disk write takes milliseconds, so many more events
+/// wait for an ack than are queued.
+const DISK_ACK_DEPTH_FACTOR: u64 = 16;
 
-/// Depth of each link for acknowledgements to a TCP agent, which bounds the frames that wait for one. Without an event log it equals
-/// the number of events that the agent may have in flight, so that neither limit is reached long before the other.
+/// Returns the depth of each ack link to a TCP agent, which limits the number of frames awaiting an ack.
+///
+/// Without an event log, the depth equals the agent's in-flight limit, so that both limits are reached at about the
+/// same time.
 pub fn ack_link_depth(config: &Config) -> u64 {
     let in_flight = u64::from(config.queues.spsc_depth) / 2 / u64::from(config.tcp.agents);
-    let waiting = if config.storage.directory.is_some() { WAITING_FOR_DISK } else { 1 };
+    let waiting = if config.storage.directory.is_some() { DISK_ACK_DEPTH_FACTOR } else { 1 };
     (in_flight * waiting).max(1).next_power_of_two()
 }
 
-/// The log writer. It is not an agent: it blocks in the kernel while the disk works, so it has a thread of its own on a CPU of the
-/// control plane.
+/// Name of the log writer. It blocks on disk I/O, so it is not an agent and runs on its own thread on a control plane
+/// CPU.
 pub const LOG: &str = "log";
-/// The thread that sends events to subscribers.
+/// Name of the thread that sends events to subscribers.
 pub const SUBSCRIBERS: &str = "subscribers";
-/// Keeps the dead letters: an agent, or with a data directory the log writer's thread.
+/// Name of the dead letter stage. It is an agent, or part of the log writer's thread if there is a data directory.
 pub const DEAD_LETTER: &str = "dead-letter";
 
-/// All agents, in path order.
+/// Returns all agents in data path order.
 pub(super) fn agents(config: &Config, queues: &[u32]) -> Vec<AgentPlan> {
     let mut agents = Vec::new();
     let mut add = |prefix: &str, index: usize, role| {
@@ -88,14 +93,14 @@ pub(super) fn agents(config: &Config, queues: &[u32]) -> Vec<AgentPlan> {
             add(class.as_str(), index, Role::Worker(class));
         }
     }
-    // With a data directory they are written to disk, on the log writer's thread.
+    // With a data directory, the log writer's thread writes dead letters to disk, so no agent is needed.
     if config.storage.directory.is_none() {
         agents.push(AgentPlan { name: DEAD_LETTER.into(), role: Role::DeadLetter, index: 0 });
     }
     agents
 }
 
-/// The agents of all runners, in path order again.
+/// Returns the agents of all runners, sorted into data path order.
 pub(super) fn in_path_order(runners: &[RunnerPlan]) -> Vec<&AgentPlan> {
     let mut agents: Vec<&AgentPlan> = runners.iter().flat_map(|runner| &runner.agents).collect();
     agents.sort_by_key(|agent| (agent.role, agent.index));
@@ -110,30 +115,30 @@ pub(super) fn links(config: &Config, agents: &[&AgentPlan]) -> Vec<LinkPlan> {
     };
     for (place, agent) in agents.iter().filter(|agent| agent.role.is_ingest()).enumerate() {
         let overload = match agent.role {
-            Role::Tcp => "reliable: the sender is not read",
-            _ => "lossy: the kernel drops and counts",
+            Role::Tcp => "reliable: reading from the sender pauses",
+            _ => "lossy: the kernel drops and counts packets",
         };
         let to = format!("dispatcher-{}", place % config.dispatchers as usize);
         add(&agent.name, &to, "mpsc", u64::from(config.queues.mpsc_depth), overload);
     }
     for dispatcher in &dispatchers {
         for worker in agents.iter().filter(|agent| matches!(agent.role, Role::Worker(_))) {
-            let overload = "copied out, then sources wait; dead-lettered link_full if they cannot";
+            let overload = "spill, then backpressure; dead-lettered as link_full if sources cannot wait";
             add(&dispatcher.name, &worker.name, "spsc", u64::from(config.queues.spsc_depth), overload);
         }
     }
     for agent in agents.iter().filter(|agent| matches!(agent.role, Role::Dispatcher | Role::Worker(_))) {
-        add(&agent.name, DEAD_LETTER, "spsc", DEAD_LETTER_LINK_DEPTH, "lost dead_letter_link_full");
+        add(&agent.name, DEAD_LETTER, "spsc", DEAD_LETTER_LINK_DEPTH, "lost as dead_letter_link_full");
         if config.storage.directory.is_some() && matches!(agent.role, Role::Worker(class) if is_logged(class)) {
-            let overload = "the worker takes no more from its own links";
+            let overload = "the worker stops reading its input links";
             add(&agent.name, LOG, "feed", BATCHES as u64, overload);
         }
     }
     let ends = |agent: &&&AgentPlan| matches!(agent.role, Role::Dispatcher | Role::Worker(_));
-    let enders = agents.iter().filter(ends).map(|agent| agent.name.as_str());
-    for from in enders.chain(config.storage.directory.is_some().then_some(DEAD_LETTER)) {
+    let ack_senders = agents.iter().filter(ends).map(|agent| agent.name.as_str());
+    for from in ack_senders.chain(config.storage.directory.is_some().then_some(DEAD_LETTER)) {
         for tcp in agents.iter().filter(|agent| agent.role == Role::Tcp) {
-            let overload = "never full: frames that ask for an acknowledgement are not read before";
+            let overload = "never full: frames that need an ack are read only if there is space";
             add(from, &tcp.name, "spsc", ack_link_depth(config), overload);
         }
     }

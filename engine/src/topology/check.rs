@@ -1,4 +1,5 @@
-//! Refuses layouts that cannot work, with the configuration key at fault, and notes those that work but cost something.
+//! Validates a layout. An unworkable layout is rejected with the offending configuration key, and an inefficient one
+//! produces notes.
 
 use super::agents::{DEAD_LETTER, LOG};
 use super::place::NAME_BYTES_MAX;
@@ -7,14 +8,14 @@ use super::{AgentPlan, Machine, Nic, Role};
 use crate::config::{Config, LayoutMode};
 use crate::runtime::IdleStrategy;
 
-/// A thread must be able to run on every CPU that is named, and the CPUs of data threads must be near memory.
-pub(super) fn names_of_cpus(config: &Config, machine: &Machine) -> Result<(), PlanError> {
+/// Checks that every configured CPU is available to the process, and that each data thread's CPU has local memory.
+pub(super) fn configured_cpus(config: &Config, machine: &Machine) -> Result<(), PlanError> {
     let layout = &config.layout;
     let listed = |key: &'static str, cpus: &[u32]| -> Vec<(String, u32)> {
         cpus.iter().enumerate().map(|(index, cpu)| (format!("layout.{key}[{index}]"), *cpu)).collect()
     };
     let data = match layout.mode {
-        // `cpus` only bounds what the runners may name.
+        // In explicit mode, `cpus` only restricts which CPUs the runners may use.
         LayoutMode::Explicit => {
             let pinned = layout.runners.iter().enumerate();
             pinned.filter_map(|(index, runner)| Some((format!("layout.runners[{index}].cpu"), runner.cpu?))).collect()
@@ -26,7 +27,7 @@ pub(super) fn names_of_cpus(config: &Config, machine: &Machine) -> Result<(), Pl
             None => return Err(PlanError::new(config, key, format!("this machine has no CPU {cpu}"))),
             Some(known) if !known.is_allowed => {
                 let allowed = ranges(&machine.allowed());
-                let message = format!("CPU {cpu} is not among those of this process's control group, {allowed}");
+                let message = format!("CPU {cpu} is not in this process's control group, which allows {allowed}");
                 return Err(PlanError::new(config, key, message));
             }
             Some(_) => {}
@@ -37,22 +38,23 @@ pub(super) fn names_of_cpus(config: &Config, machine: &Machine) -> Result<(), Pl
         Some((key, cpu)) => {
             let node = machine.cpu(*cpu).and_then(|cpu| cpu.node).unwrap_or_default();
             let message =
-                format!("CPU {cpu} is on NUMA node {node}, which has no memory: choose a CPU of another node");
+                format!("CPU {cpu} is on NUMA node {node}, which has no memory: choose a CPU on another node");
             Err(PlanError::new(config, key, message))
         }
     }
 }
 
-/// The node of the UMEM: the configured one, else the interface's own or the nearest one with memory.
+/// Returns the NUMA node for the UMEM. This is the configured node if set, or else the node with memory that is nearest
+/// to the interface.
 pub(super) fn memory_node(config: &Config, machine: &Machine, nic: &Nic) -> Result<Option<u32>, PlanError> {
     let refuse = |message| Err(PlanError::new(config, "layout.numa_node", message));
     let Some(named) = config.layout.numa_node else {
-        // With a single node everything is on it.
+        // On a single-node machine, the interface must be on that node.
         let only = (machine.nodes.len() == 1).then(|| machine.nodes.first().map(|node| node.number)).flatten();
         return Ok(nic.node.or(only).and_then(|node| machine.memory_near(node)));
     };
     match machine.node(named) {
-        None if machine.nodes.is_empty() => refuse("this machine shows no NUMA nodes".to_owned()),
+        None if machine.nodes.is_empty() => refuse("this machine reports no NUMA nodes".to_owned()),
         None => {
             let numbers: Vec<u32> = machine.nodes.iter().map(|node| node.number).collect();
             refuse(format!("this machine has no NUMA node {named}, only {}", ranges(&numbers)))
@@ -69,17 +71,17 @@ pub(super) fn memory_node(config: &Config, machine: &Machine, nic: &Nic) -> Resu
 
 /// Checks that no two threads starve each other, and that each link has a producer and a consumer.
 pub(super) fn plan(plan: &Plan, config: &Config, machine: &Machine) -> Result<(), PlanError> {
-    one_thread_a_cpu(plan, config, machine)?;
+    one_spinner_per_cpu(plan, config, machine)?;
     napi_can_run(plan, config)?;
     links_have_ends(plan, config)?;
-    threads_can_be_told_apart(plan, config)
+    thread_names_are_valid(plan, config)
 }
 
 fn spins(runner: &RunnerPlan) -> bool {
     runner.idle == IdleStrategy::BusySpin
 }
 
-/// The configuration key that decides a runner's CPU.
+/// Returns the configuration key to blame for a runner's setting.
 fn key_of(config: &Config, runner: &RunnerPlan, key: &str) -> String {
     let listed = config.layout.runners.iter().position(|listed| listed.name == runner.name);
     match listed {
@@ -88,7 +90,7 @@ fn key_of(config: &Config, runner: &RunnerPlan, key: &str) -> String {
     }
 }
 
-fn one_thread_a_cpu(plan: &Plan, config: &Config, machine: &Machine) -> Result<(), PlanError> {
+fn one_spinner_per_cpu(plan: &Plan, config: &Config, machine: &Machine) -> Result<(), PlanError> {
     for (index, runner) in plan.runners.iter().enumerate().filter(|(_, runner)| spins(runner)) {
         let rival = plan.runners[..index].iter().find(|other| spins(other) && other.cpu == runner.cpu);
         if let (Some(cpu), Some(rival)) = (runner.cpu, rival) {
@@ -109,7 +111,8 @@ fn one_thread_a_cpu(plan: &Plan, config: &Config, machine: &Machine) -> Result<(
     }
 }
 
-/// A spinning thread on the CPU of a NAPI thread keeps the kernel from polling the interface, because it never yields.
+/// Checks that no busy-spinning thread shares a CPU with a NAPI thread. It would never yield, so the kernel could not
+/// poll the interface.
 fn napi_can_run(plan: &Plan, config: &Config) -> Result<(), PlanError> {
     for (index, cpu) in config.layout.napi_cpus.iter().enumerate() {
         if let Some(runner) = plan.runners.iter().find(|runner| spins(runner) && runner.cpu == Some(*cpu)) {
@@ -120,21 +123,23 @@ fn napi_can_run(plan: &Plan, config: &Config) -> Result<(), PlanError> {
     Ok(())
 }
 
-/// Checks that every agent is on exactly one thread, and every link has one that reads it.
+/// Checks that every agent runs on exactly one thread, and that both ends of every link are running.
 fn links_have_ends(plan: &Plan, config: &Config) -> Result<(), PlanError> {
     let agents: Vec<&AgentPlan> = plan.agents().collect();
     let count = |name: &str| agents.iter().filter(|agent| agent.name == name).count();
     if let Some(twice) = agents.iter().find(|agent| count(&agent.name) > 1) {
-        let message = format!("{} is on two threads; put it on one", twice.name);
+        let message = format!("{} is assigned to two threads; assign it to only one", twice.name);
         return Err(PlanError::new(config, "layout.runners", message));
     }
     for link in &plan.links {
         for (end, what) in [(&link.to, "consumer"), (&link.from, "producer")] {
-            // In every layout the log writer has a thread of its own, which also writes the dead letters.
+            // In every layout the log writer has its own thread, which also writes the dead letters.
             let is_with_log = end == LOG || end == DEAD_LETTER && config.storage.directory.is_some();
             if count(end) == 0 && !is_with_log {
-                let message =
-                    format!("the link from {} to {} has no {what}: {end} is on no thread", link.from, link.to);
+                let message = format!(
+                    "the link from {} to {} has no {what}: {end} is not assigned to a thread",
+                    link.from, link.to
+                );
                 return Err(PlanError::new(config, "layout.runners", message));
             }
         }
@@ -142,7 +147,7 @@ fn links_have_ends(plan: &Plan, config: &Config) -> Result<(), PlanError> {
     Ok(())
 }
 
-fn threads_can_be_told_apart(plan: &Plan, config: &Config) -> Result<(), PlanError> {
+fn thread_names_are_valid(plan: &Plan, config: &Config) -> Result<(), PlanError> {
     for (index, runner) in plan.runners.iter().enumerate() {
         if runner.name.len() > NAME_BYTES_MAX || plan.runners[..index].iter().any(|other| other.name == runner.name) {
             let message = format!("thread name {} is longer than 15 bytes or used twice", runner.name);
@@ -152,7 +157,7 @@ fn threads_can_be_told_apart(plan: &Plan, config: &Config) -> Result<(), PlanErr
     Ok(())
 }
 
-/// Notes about layouts that work but cost something.
+/// Returns notes about parts of the layout that work but are inefficient.
 pub(super) fn notes(plan: &Plan, config: &Config, machine: &Machine, nic: &Nic) -> Vec<String> {
     let mut notes = Vec::new();
     if let (Some(node), None) = (nic.node, config.layout.numa_node)
@@ -163,9 +168,9 @@ pub(super) fn notes(plan: &Plan, config: &Config, machine: &Machine, nic: &Nic) 
     for runner in &plan.runners {
         let Some(cpu) = runner.cpu else { continue };
         let node = machine.cpu(cpu).and_then(|cpu| cpu.node);
-        let reads_the_card = runner.agents.iter().any(|agent| matches!(agent.role, Role::Xdp { .. }));
+        let reads_the_nic = runner.agents.iter().any(|agent| matches!(agent.role, Role::Xdp { .. }));
         if let (Some(node), Some(wanted)) = (node, plan.nic_node)
-            && reads_the_card
+            && reads_the_nic
             && node != wanted
         {
             notes.push(format!(
@@ -183,7 +188,8 @@ pub(super) fn notes(plan: &Plan, config: &Config, machine: &Machine, nic: &Nic) 
         if let Some((other, other_cpu)) = sibling {
             let name = &runner.name;
             notes.push(format!(
-                "{other} on CPU {other_cpu} and {name} on CPU {cpu} spin on one core, each at half speed"
+                "{other} on CPU {other_cpu} and {name} on CPU {cpu} spin on the same core, so each runs at half \
+                 speed"
             ));
         }
     }
@@ -202,7 +208,7 @@ pub(super) fn notes(plan: &Plan, config: &Config, machine: &Machine, nic: &Nic) 
     notes
 }
 
-/// Numbers in the format of `taskset`: `0-3,8`.
+/// Formats numbers as a `taskset` list, such as `0-3,8`.
 pub(super) fn ranges(numbers: &[u32]) -> String {
     let mut ranges: Vec<(u32, u32)> = Vec::new();
     for number in numbers {

@@ -1,6 +1,6 @@
 //! Reads the machine's topology from hwloc.
 //!
-//! HWLOC_SYNTHETIC or HWLOC_XMLFILE make hwloc describe another machine, so that its layout can be looked at here.
+//! Set `HWLOC_SYNTHETIC` or `HWLOC_XMLFILE` to make hwloc describe another machine, and preview the layout for it.
 
 use std::collections::HashMap;
 
@@ -14,7 +14,8 @@ use hwlocality::topology::builder::BuildFlags;
 use super::machine::{Cache, Cpu, Machine, Node};
 
 impl Machine {
-    /// The machine, and which parts of it this process may use. Without hwloc only the process's CPUs are known.
+    /// Discovers the machine's topology and the parts of it that this process may use. If hwloc fails, only the
+    /// process's CPU list is known.
     pub fn discover() -> Self {
         let described = Topology::builder()
             .with_flags(BuildFlags::INCLUDE_DISALLOWED)
@@ -23,7 +24,8 @@ impl Machine {
         match described {
             Ok(topology) => Self::from_hwloc(&topology),
             Err(error) => {
-                tracing::warn!(%error, "hwloc cannot read the machine's topology; treating every CPU as a core of its own, without NUMA nodes");
+                tracing::warn!(%error, "hwloc cannot read the machine's topology; treating every CPU as a separate core, without NUMA \
+                 nodes");
                 Self::flat(affine_cpus().unwrap_or_else(|| vec![0]))
             }
         }
@@ -31,7 +33,7 @@ impl Machine {
 
     pub(super) fn from_hwloc(topology: &Topology) -> Self {
         let is_this_system = topology.is_this_system();
-        // hwloc considers control groups, but neither taskset nor isolcpus.
+        // hwloc takes control groups into account, but not taskset or isolcpus.
         let affine = if is_this_system { affine_cpus() } else { None };
         let in_group = topology.allowed_cpuset();
         let cpus = topology.objects_with_type(ObjectType::PU).filter_map(|unit| {
@@ -50,7 +52,7 @@ impl Machine {
     }
 }
 
-/// The CPUs this thread runs on, ascending.
+/// Returns the CPUs in this thread's affinity mask, in ascending order.
 fn affine_cpus() -> Option<Vec<u32>> {
     let set = rustix::thread::sched_getaffinity(None).ok()?;
     Some((0..rustix::thread::CpuSet::MAX_CPU as u32).filter(|cpu| set.is_set(*cpu as usize)).collect())
@@ -61,7 +63,7 @@ fn os_index(object: &TopologyObject) -> Option<u32> {
 }
 
 fn cpu(unit: &TopologyObject, number: u32) -> Cpu {
-    // By hwloc's own count: the operating system's numbers of cores repeat in each package.
+    // Use hwloc's logical indexes, because the operating system's core numbers repeat in each package.
     let logical = |kind| unit.first_ancestor_with_type(kind).map(|object| object.logical_index() as u32);
     let node = unit.nodeset().and_then(|nodes| nodes.first_set()).map(|node| usize::from(node) as u32);
     Cpu {
@@ -111,7 +113,7 @@ fn nodes(topology: &Topology) -> Vec<Node> {
     nodes
 }
 
-/// Between nodes, by their numbers; empty where nothing is known.
+/// Returns the NUMA distances, keyed by pairs of node numbers. The map is empty if they are unknown.
 fn distances(topology: &Topology) -> HashMap<(u32, u32), u64> {
     let matrices = topology.distances(Some(DistancesKind::MEANS_LATENCY)).unwrap_or_default();
     let of_nodes = matrices.iter().find(|matrix| {

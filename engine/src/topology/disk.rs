@@ -1,8 +1,8 @@
-//! Finds the CPU that the data directory's disk interrupts.
+//! Finds the CPU that handles interrupts for the data directory's disk.
 //!
-//! A disk with a queue for each CPU, such as NVMe, interrupts the CPU that sent the request. A disk with a single queue, common in
-//! virtual machines, always interrupts the same CPU. That costs a data thread there time, and delays a thread on another CPU that
-//! waits for a sync.
+//! A disk with one queue per CPU, such as NVMe, interrupts the CPU that submitted the request. A single-queue disk,
+//! which is common in virtual machines, always interrupts the same CPU. Those interrupts take time from any data thread
+//! on that CPU, and add latency for a thread that waits for a sync on another CPU.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -12,9 +12,9 @@ use super::Machine;
 use crate::nic::Device;
 
 impl Machine {
-    /// Adds the CPU that a directory's disk interrupts. The directory need not exist yet.
+    /// Records the CPU that handles interrupts for a directory's disk. The directory need not exist yet.
     pub fn with_disk_of(self, directory: Option<&Path>) -> Self {
-        // Nothing is known about the disk of a machine that was only described.
+        // A synthetic topology has no disk information.
         let there = directory
             .filter(|_| self.is_this_system)
             .and_then(|directory| directory.ancestors().find_map(|place| fs::metadata(place).ok()));
@@ -23,12 +23,12 @@ impl Machine {
     }
 }
 
-/// The CPU for the block device with this number, or for the disk that it is a partition of. `None` for a disk with several queues, and
-/// for a device made of others.
+/// Returns the CPU that handles interrupts for a block device, or for its parent disk if it is a partition. Returns
+/// `None` for multi-queue disks and for stacked devices.
 fn interrupted_cpu(root: &Path, (major, minor): (u32, u32)) -> Option<u32> {
-    let folder = fs::canonicalize(root.join(format!("sys/dev/block/{major}:{minor}"))).ok()?;
-    let queues = folder.ancestors().find_map(|folder| fs::read_dir(folder.join("mq")).ok())?.count();
-    let interrupts = Device::at(root, folder).interrupts();
+    let directory = fs::canonicalize(root.join(format!("sys/dev/block/{major}:{minor}"))).ok()?;
+    let queues = directory.ancestors().find_map(|directory| fs::read_dir(directory.join("mq")).ok())?.count();
+    let interrupts = Device::at(root, directory).interrupts();
     let busiest = interrupts.iter().max_by_key(|interrupt| interrupt.count).filter(|_| queues == 1)?;
     busiest.effective.parse().ok()
 }
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
     use tempfile::TempDir;
 
-    /// A disk on the PCI bus with so many queues, whose second interrupt comes to this CPU.
+    /// Builds a fake PCI disk with the given queue count and interrupt affinity, and returns the detected CPU.
     fn disk(queues: u32, effective: &str) -> Option<u32> {
         let scratch = TempDir::new().unwrap();
         let root = scratch.path();
@@ -67,7 +67,7 @@ mod tests {
     #[test]
     fn a_disk_with_one_queue_interrupts_one_cpu() {
         assert_eq!(disk(1, "1\n"), Some(1));
-        assert_eq!(disk(2, "1\n"), None, "each where it was asked");
+        assert_eq!(disk(2, "1\n"), None, "a multi-queue disk interrupts the submitting CPU");
         assert_eq!(disk(1, "0-3\n"), None, "any");
     }
 }

@@ -1,5 +1,5 @@
-//! The disk space that a configuration can use at its peak, and the limits that fit a given disk. The engine and `eventstream doctor` both
-//! use this arithmetic.
+//! Calculates a configuration's peak disk usage, and limits that fit a given disk. Used by both the engine and
+//! `eventstream doctor`.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -11,15 +11,15 @@ use crate::storage::topics::TopicSet;
 const MIB: u64 = 1 << 20;
 /// Allowance for directories, subscription positions and other small files.
 const METADATA_BYTES: u64 = MIB;
-/// Suggested limits leave this fraction of the disk free, which is above the 10% at which the shipped alert fires.
+/// Suggested limits leave one eighth of the disk free, which is more than the 10% at which the bundled alert fires.
 const FREE_DIVISOR: u64 = 8;
 
-/// The space of the data directory's file system.
+/// Size and available space of the data directory's file system.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskSpace {
     pub size_bytes: u64,
-    /// Free space, plus the files that the configured limits govern. Streams that are no longer configured are never deleted, and do not
-    /// count.
+    /// Free space plus the size of the files covered by the configured limits. Streams that are no longer configured
+    /// are excluded, because they are never deleted.
     pub available_bytes: u64,
 }
 
@@ -46,13 +46,13 @@ fn allocated(directory: &Path) -> u64 {
     entries.map(size).sum()
 }
 
-/// Returns the size of the index files for `bytes` of segments: each has a topic filter, and an entry per 64 KiB.
+/// Returns the size of the index files for `bytes` of segments. Each index has a topic filter and one entry per 64 KiB.
 fn index_bytes(bytes: u64, segment_bytes: u64) -> u64 {
     (bytes / segment_bytes + 2) * (TopicSet::BYTES as u64 + (12 << 10)) + bytes / 2048
 }
 
-/// Returns the space that the streams can fill between two runs of retention: each its active segment and its write buffer. A smaller
-/// `storage.min_free_bytes` does not keep the disk from filling up.
+/// Returns the space that the streams can fill between two retention runs: one active segment and one write buffer per
+/// stream. A `storage.min_free_bytes` below this value cannot keep the disk from filling up.
 pub fn headroom_bytes(storage: &Storage) -> u64 {
     storage.policies().count() as u64 * (storage.segment_bytes + storage.buffer_bytes)
 }
@@ -70,12 +70,13 @@ fn stored_bytes(config: &Config, retained: impl Fn(&StreamPolicy) -> u64) -> u64
     streams + replicated + letters.iter().sum::<u64>() + METADATA_BYTES
 }
 
-/// Returns the space that `storage.min_free_bytes` must leave: that of everything it cannot delete, and two segments per stream.
+/// Returns the minimum space that must remain usable under `storage.min_free_bytes`: all data that retention cannot
+/// delete, plus two segments per stream.
 fn floor_bytes(config: &Config) -> u64 {
     stored_bytes(config, |_| 2 * config.storage.segment_bytes)
 }
 
-/// Returns the space with which writes never fail.
+/// Returns the disk space needed to guarantee that writes never run out of space.
 pub fn needed_bytes(config: &Config) -> u64 {
     let headroom = headroom_bytes(&config.storage);
     let follows_free_space = config.storage.min_free_bytes >= headroom;
@@ -86,20 +87,20 @@ fn retained_bytes(config: &Config) -> u64 {
     stored_bytes(config, |policy| policy.retention_bytes)
 }
 
-/// Returns the largest `storage.min_free_bytes` that leaves the event log any history.
+/// Returns the largest `storage.min_free_bytes` that still leaves space for the event log to retain events.
 pub fn max_min_free_bytes(config: &Config, space: DiskSpace) -> u64 {
     space.available_bytes.saturating_sub(floor_bytes(config))
 }
 
 /// Returns a `storage.min_free_bytes` that keeps the disk from filling up, if there is one.
 pub fn suggested_min_free_bytes(config: &Config, space: DiskSpace) -> Option<u64> {
-    // On a disk that is mostly used by others, a fraction of its size would leave little for events.
+    // If other data takes up most of the disk, a fixed fraction of its size would leave little space for events.
     let wanted = (space.size_bytes / FREE_DIVISOR).min(max_min_free_bytes(config, space) / 2) / MIB * MIB;
     Some(wanted.max(headroom_bytes(&config.storage))).filter(|bytes| *bytes <= max_min_free_bytes(config, space))
 }
 
-/// Returns a valid configuration that fits in `available_bytes`, if there is one. Lowers retention first, and the sizes of the dead letter
-/// queues, segments and buffers only on a disk that is small for them.
+/// Returns a valid configuration that fits in `available_bytes`, if there is one. Retention is lowered first. Dead
+/// letter queues, segments and buffers are shrunk only if the disk is too small for them.
 pub fn fitted(config: &Config, available_bytes: u64) -> Option<Config> {
     let target_bytes = available_bytes - available_bytes / FREE_DIVISOR;
     let frame_bytes = u64::from(config.limits.frame_bytes);
@@ -112,7 +113,7 @@ pub fn fitted(config: &Config, available_bytes: u64) -> Option<Config> {
     }
     let peak_bytes = |config: &Config| retained_bytes(config) + headroom_bytes(&config.storage);
     let fits = |config: &Config, cap_bytes| peak_bytes(&capped(config, cap_bytes)) <= target_bytes;
-    // Retention deletes whole segments, so it should hold several.
+    // Retention deletes whole segments, so the retention limit should span several of them.
     let smallest_bytes = (2 * frame_bytes).max(MIB);
     while !fits(&config, 4 * config.storage.segment_bytes) {
         let Storage { segment_bytes, buffer_bytes, .. } = &mut config.storage;
@@ -159,7 +160,11 @@ mod tests {
         let default = needed_mib("storage: {directory: /a}");
         assert!((10_240 + 2048 + 128 + 32..12_470).contains(&default), "{default}");
         assert_eq!(needed_mib("storage: {directory: /a, fsync: always}"), default + 128);
-        assert_eq!(needed_mib("storage: {directory: /a, min_free_bytes: 1000}"), default, "too small to rely on");
+        assert_eq!(
+            needed_mib("storage: {directory: /a, min_free_bytes: 1000}"),
+            default,
+            "min_free_bytes below the headroom should be ignored"
+        );
         assert!(needed_mib("storage: {directory: /a, min_free_bytes: 1073741824}") < 2500);
     }
 

@@ -1,24 +1,24 @@
-//! The machine as the plan needs it: CPUs, cores, NUMA nodes and their distances.
+//! The machine's topology: CPUs, cores, NUMA nodes and their distances.
 //!
-//! These are plain values, so that a plan can be derived for any machine.
+//! These types are plain data, so a plan can be derived for any machine.
 
 use serde::Serialize;
 
 /// A hardware thread.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Cpu {
-    /// The operating system's number.
+    /// The CPU number assigned by the operating system.
     pub number: u32,
     pub package: u32,
-    /// Number of its core; the CPUs of one core have the same.
+    /// Index of the physical core. Sibling hardware threads have the same value.
     pub core: u32,
-    /// Its place among the CPUs of its core, from 0.
+    /// Index among the hardware threads of its core, starting at 0.
     pub thread: u32,
     pub node: Option<u32>,
-    /// Whether the process's control group includes it, so that a thread can be pinned there.
+    /// Whether the CPU is in the process's control group, so that a thread can be pinned to it.
     pub is_allowed: bool,
-    /// Whether unpinned threads run there. False for a CPU that was isolated at boot or excluded by taskset: the plan uses it only if
-    /// the configuration names it.
+    /// Whether unpinned threads can run on this CPU. False if it was isolated at boot or excluded by taskset, in which
+    /// case the plan uses it only if the configuration lists it.
     pub is_usable: bool,
 }
 
@@ -26,10 +26,11 @@ pub struct Cpu {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Node {
     pub number: u32,
-    /// Memory that this process may use; 0 for a node without any.
+    /// Bytes of this node's memory that the process may use, or 0 if there are none.
     pub memory_bytes: u64,
     pub cpus: Vec<u32>,
-    /// Distance to each node in the order of [`Machine::nodes`]; 10 is the node itself. Empty if the firmware does not say.
+    /// Distance to each node, in the order of [`Machine::nodes`]. A node's distance to itself is 10. Empty if the
+    /// firmware does not report distances.
     pub distances: Vec<u64>,
 }
 
@@ -41,26 +42,26 @@ pub struct Cache {
     pub cpus: Vec<u32>,
 }
 
-/// Facts about the host, read once at start.
+/// The host's topology, read once at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Machine {
     /// False for a machine described by HWLOC_SYNTHETIC or HWLOC_XMLFILE.
     pub is_this_system: bool,
-    /// In hwloc's order: neighbours share the most caches.
+    /// The CPUs in hwloc's order, in which adjacent entries share the most caches.
     pub cpus: Vec<Cpu>,
-    /// Ascending.
+    /// The NUMA nodes, in ascending order.
     pub nodes: Vec<Node>,
     pub caches: Vec<Cache>,
-    /// The CPU that the data directory's disk interrupts, if it is always the same.
+    /// The CPU that handles interrupts for the data directory's disk, if it is always the same CPU.
     pub disk_cpu: Option<u32>,
 }
 
-/// Distance to another node if the firmware does not say; Linux assumes the same.
+/// Distance between different nodes when the firmware does not report one. Linux uses the same default.
 const REMOTE_DISTANCE: u64 = 20;
 const LOCAL_DISTANCE: u64 = 10;
 
 impl Machine {
-    /// A machine of which only CPU numbers are known: each is a core of its own, and there are no nodes.
+    /// Creates a machine from CPU numbers alone. Each CPU is a separate core, and there are no NUMA nodes.
     pub fn flat(cpus: impl IntoIterator<Item = u32>) -> Self {
         let cpu =
             |number| Cpu { number, package: 0, core: number, thread: 0, node: None, is_allowed: true, is_usable: true };
@@ -75,12 +76,12 @@ impl Machine {
         self.nodes.iter().find(|node| node.number == number)
     }
 
-    /// Numbers of the CPUs that the plan may choose, ascending.
+    /// Returns the CPUs that the plan may choose automatically, in ascending order.
     pub fn usable(&self) -> Vec<u32> {
         self.numbers(|cpu| cpu.is_usable)
     }
 
-    /// Numbers of the CPUs that the configuration may name, ascending.
+    /// Returns the CPUs that the configuration may list, in ascending order.
     pub fn allowed(&self) -> Vec<u32> {
         self.numbers(|cpu| cpu.is_allowed)
     }
@@ -103,7 +104,7 @@ impl Machine {
         known.copied().unwrap_or(if from == to { LOCAL_DISTANCE } else { REMOTE_DISTANCE })
     }
 
-    /// The node itself if it has memory, else the nearest one with memory.
+    /// Returns `node` if it has memory, or else the nearest node that does.
     pub fn memory_near(&self, node: u32) -> Option<u32> {
         let with_memory = self.nodes.iter().filter(|node| node.memory_bytes > 0).map(|node| node.number);
         with_memory.min_by_key(|candidate| (*candidate != node, self.distance(Some(node), Some(*candidate))))
@@ -112,7 +113,7 @@ impl Machine {
     /// Whether the CPU's node is known to have no memory for this process.
     pub fn lacks_memory(&self, cpu: u32) -> bool {
         let node = self.cpu(cpu).and_then(|cpu| self.node(cpu.node?));
-        // If no node reports memory, nothing is known.
+        // If no node reports any memory, treat the sizes as unknown.
         node.is_some_and(|node| node.memory_bytes == 0 && self.memory_near(node.number).is_some())
     }
 }

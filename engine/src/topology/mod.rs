@@ -1,4 +1,4 @@
-//! The layout: agents, the links between them, the core that each runs on, and their memory.
+//! Plans the layout: the agents, the links between them, their cores and their memory.
 //!
 //! ```text
 //!   hwloc ─ discover ─► Machine ─┐
@@ -6,8 +6,8 @@
 //!   the file ──────────► Config ─┘
 //! ```
 //!
-//! [`Plan`] is pure arithmetic over these three: `--check-config` and `eventstream topology` print it. The engine builds
-//! exactly what the plan says; a plan that cannot work is refused before anything is opened.
+//! A [`Plan`] is a pure function of these three inputs. `--check-config` and `eventstream topology` print it, and the
+//! engine builds exactly what it describes. An unworkable plan is rejected before any socket or file is opened.
 
 mod agents;
 mod check;

@@ -1,4 +1,4 @@
-//! What the plan needs to know about the steered interface.
+//! Properties of the XDP network interface that affect the plan.
 
 use super::Plan;
 use super::plan::PlanError;
@@ -9,20 +9,18 @@ use crate::nic::Interface;
 pub struct Nic {
     /// Queues that have or will get an AF_XDP socket.
     pub queues: Vec<u32>,
-    /// Its NUMA node, if known.
+    /// The interface's NUMA node, if known.
     pub node: Option<u32>,
 }
 
 impl Nic {
-    /// The interface that a configuration names, before anything is opened. If it cannot be queried, the plan assumes one queue, and the
-    /// second value is a note that says so.
+    /// Queries the configured interface without opening any sockets. If the query fails, assumes one queue and also
+    /// returns a note about that assumption.
     pub fn wanted(config: &Config) -> Result<(Self, Option<String>), PlanError> {
         let Some(name) = &config.xdp.interface else { return Ok((Self::default(), None)) };
         let (queue_count, node, unknown) = match Interface::named(name) {
             Ok(interface) => (interface.queue_count, interface.numa_node, None),
-            Err(error) => {
-                (1, None, Some(format!("interface {name} cannot be queried ({error}); planned with one queue")))
-            }
+            Err(error) => (1, None, Some(format!("interface {name} cannot be queried ({error}); assuming one queue"))),
         };
         Ok((Self { queues: Plan::xdp_queues(config, queue_count)?, node }, unknown))
     }

@@ -1,8 +1,8 @@
-//! Decides which agents share a thread, and on which CPU each thread runs.
+//! Assigns agents to threads, and threads to CPUs.
 //!
-//! CPUs are used in this order: one hardware thread of each core, nearest to the interface's memory first, then the other hardware
-//! threads. At equal distance hwloc's order holds, so that consecutive agents of the data path share caches. Agents take CPUs in the
-//! order of the data path: ingest is nearest to the interface.
+//! The first hardware thread of each core is used before any sibling, starting with the cores nearest to the
+//! interface's memory. Ties follow hwloc's order, so that consecutive agents share caches. Agents are placed in data
+//! path order, which puts ingest nearest to the interface.
 
 use super::Machine;
 use super::agents::{AgentPlan, Role};
@@ -10,7 +10,7 @@ use super::plan::{PlanError, RunnerPlan};
 use crate::config::{Config, Idle, LayoutMode};
 use crate::runtime::IdleStrategy;
 
-/// Longest thread name that the kernel keeps.
+/// The kernel's limit on the length of a thread name, in bytes.
 pub(super) const NAME_BYTES_MAX: usize = 15;
 
 pub(super) fn runners(
@@ -35,8 +35,10 @@ fn idle(wanted: Idle, alone_on_core: bool) -> IdleStrategy {
     }
 }
 
-/// CPUs for the data path, in the order of use. Without `layout.cpus` one core stays free for the control plane and the kernel, if there
-/// are several: the one that the disk interrupts, or the lowest.
+/// Returns the CPUs for the data path, in order of preference.
+///
+/// Unless `layout.cpus` is set, a multi-core machine keeps one core free for the control plane and the kernel. This is
+/// the core that handles disk interrupts, or else the lowest-numbered one.
 fn data_cpus(config: &Config, machine: &Machine, node: Option<u32>) -> Vec<u32> {
     let usable = machine.usable();
     let mut cpus = config.layout.cpus.clone();
@@ -54,12 +56,12 @@ fn data_cpus(config: &Config, machine: &Machine, node: Option<u32>) -> Vec<u32> 
         let known = machine.cpu(*cpu);
         (known.map_or(0, |cpu| cpu.thread), machine.distance(node, known.and_then(|cpu| cpu.node)))
     };
-    cpus.sort_by_key(rank); // stable
+    cpus.sort_by_key(rank); // The sort is stable, so ties keep their order.
     cpus
 }
 
-/// How many threads can run at full speed. Hardware threads of one core slow each other down, so each core counts once, except in a
-/// list that the operator gave.
+/// Returns the number of threads that can run at full speed. Sibling hardware threads slow each other down, so each
+/// core counts once, unless the operator listed the CPUs.
 fn core_count(config: &Config, machine: &Machine, cpus: &[u32]) -> usize {
     if !config.layout.cpus.is_empty() {
         return cpus.len();
@@ -68,8 +70,13 @@ fn core_count(config: &Config, machine: &Machine, cpus: &[u32]) -> usize {
     (0..cpus.len()).filter(|index| !shares(index)).count()
 }
 
-/// `shared`: one thread, or one for each listed CPU. `dedicated`: one for each agent. `auto`: dedicated if there are enough cores, else
-/// agents share them by stage.
+/// Places agents for every mode except `explicit`.
+///
+///
+///
+/// - `shared` uses one thread, or one per listed CPU.
+/// - `dedicated` uses one thread per agent.
+/// - `auto` uses one thread per agent if there are enough cores, and otherwise groups agents by stage.
 fn placed(
     config: &Config,
     machine: &Machine,
@@ -89,8 +96,8 @@ fn placed(
         LayoutMode::Shared if config.layout.cpus.is_empty() => vec![agents],
         _ => fold(agents, cores.max(1)),
     };
-    // `auto` runs on machines that nobody has tuned, so it never occupies whole cores by spinning.
-    let spins = mode == LayoutMode::Dedicated && has_another(machine, &cpus);
+    // `auto` runs on untuned machines, so it never occupies whole cores by busy-spinning.
+    let spins = mode == LayoutMode::Dedicated && has_spare_cpu(machine, &cpus);
     let names = thread_names(&groups);
     let runner = |((agents, name), cpu): ((Vec<AgentPlan>, String), Option<u32>)| RunnerPlan {
         name,
@@ -102,13 +109,13 @@ fn placed(
     Ok(groups.into_iter().zip(names).zip(cpus).map(runner).collect())
 }
 
-/// Whether the process has another CPU than these.
-fn has_another(machine: &Machine, cpus: &[u32]) -> bool {
+/// Returns whether the process may use any CPU that is not in `cpus`.
+fn has_spare_cpu(machine: &Machine, cpus: &[u32]) -> bool {
     machine.allowed().iter().any(|cpu| !cpus.contains(cpu))
 }
 
-/// Folds agents onto `threads` threads by stage: ingest, dispatch, workers. With two threads, the first two stages share one. Each further
-/// thread goes to the stage with the most agents for each thread.
+/// Distributes agents over `threads` threads by stage: ingest, dispatch and workers. With two threads, ingest and
+/// dispatch share one. Each additional thread goes to the stage with the most agents per thread.
 fn fold(agents: Vec<AgentPlan>, threads: usize) -> Vec<Vec<AgentPlan>> {
     if threads == 1 {
         return vec![agents];
@@ -124,7 +131,7 @@ fn fold(agents: Vec<AgentPlan>, threads: usize) -> Vec<Vec<AgentPlan>> {
     let mut counts = stages.each_ref().map(|stage| stage.len().min(1));
     while counts.iter().sum::<usize>() < threads {
         let open = (0..3).filter(|stage| counts[*stage] < stages[*stage].len());
-        // The earliest of equal stages: datagrams are lost when ingest is late.
+        // On a tie, prefer the earliest stage, because datagrams are lost if ingest falls behind.
         let fullest = open.rev().max_by_key(|stage| stages[*stage].len().div_ceil(counts[*stage]));
         let Some(fullest) = fullest else { break };
         counts[fullest] += 1;
@@ -140,7 +147,7 @@ fn fold(agents: Vec<AgentPlan>, threads: usize) -> Vec<Vec<AgentPlan>> {
     groups
 }
 
-/// A thread is named after its agent or its stages, with a number if several have the same.
+/// Names each thread after its agent or its stages, adding a number if several threads would have the same name.
 fn thread_names(groups: &[Vec<AgentPlan>]) -> Vec<String> {
     let stage = |agents: &[AgentPlan]| {
         let has = |wanted: fn(Role) -> bool| agents.iter().any(|agent| wanted(agent.role));
@@ -155,7 +162,7 @@ fn thread_names(groups: &[Vec<AgentPlan>]) -> Vec<String> {
     };
     let stages: Vec<&str> = groups.iter().map(|agents| stage(agents)).collect();
     let name = |(index, agents): (usize, &Vec<AgentPlan>)| match agents.as_slice() {
-        // The only kind whose name leaves no room for two digits.
+        // Only the name of a transactional worker is too long with a two-digit index.
         [agent] if agent.name.len() > NAME_BYTES_MAX => agent.name.replace("transactional", "transact"),
         [agent] => agent.name.clone(),
         _ if stages.iter().filter(|stage| **stage == stages[index]).count() == 1 => stages[index].to_owned(),
@@ -170,7 +177,7 @@ fn explicit(config: &Config, machine: &Machine, agents: Vec<AgentPlan>) -> Resul
     let runner = |runner: &crate::config::Runner| {
         let on_its_core = |cpu| pinned.iter().filter(|other| machine.share_core(**other, cpu)).count();
         let alone = runner.cpu.is_some_and(|cpu| on_its_core(cpu) == 1)
-            && has_another(machine, &pinned)
+            && has_spare_cpu(machine, &pinned)
             && machine.allowed().len() > 2;
         let idle_wanted = if runner.idle == Idle::Auto { config.layout.idle } else { runner.idle };
         RunnerPlan { name: runner.name.clone(), cpu: runner.cpu, idle: idle(idle_wanted, alone), agents: Vec::new() }
@@ -178,17 +185,21 @@ fn explicit(config: &Config, machine: &Machine, agents: Vec<AgentPlan>) -> Resul
     let mut runners: Vec<RunnerPlan> = wanted.iter().map(runner).collect();
     for agent in agents {
         let Some(index) = config.layout.runner_of(&agent.name) else {
-            let message = format!("no runner has agent {}; add it to one, or add `*` for the rest", agent.name);
+            let message = format!(
+                "agent {} is not assigned to a runner; add it to one, or add `*` to match the remaining agents",
+                agent.name
+            );
             return Err(PlanError::new(config, "layout.runners", message));
         };
         runners[index].agents.push(agent);
     }
-    // Agents of queues without an AF_XDP socket.
+    // A runner is empty if its agents belong to NIC queues without an AF_XDP socket.
     runners.retain(|runner| !runner.agents.is_empty());
     Ok(runners)
 }
 
-/// CPUs on cores without a data thread; if there are none, CPUs without a spinning thread; if there are none, all.
+/// Returns the CPUs for the control plane. Prefers idle cores, then CPUs without a data thread, then CPUs without a
+/// spinning thread, and finally all usable CPUs.
 pub(super) fn control_cpus(config: &Config, machine: &Machine, runners: &[RunnerPlan]) -> Vec<u32> {
     let usable = machine.usable();
     let pinned: Vec<u32> =

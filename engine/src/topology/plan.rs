@@ -1,4 +1,4 @@
-//! The plan: agents, links, cores and memory, derived and checked before anything is built.
+//! The plan of agents, links, cores and memory, which is derived and validated before the engine is built.
 
 use std::fmt;
 
@@ -10,23 +10,23 @@ use super::{Machine, Nic, check, place, show};
 use crate::config::{Config, XdpQueues};
 use crate::runtime::IdleStrategy;
 
-/// A thread.
+/// A planned runner thread.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct RunnerPlan {
-    /// Also the thread's name, so at most 15 bytes.
+    /// The runner's name. It is also the thread name, so it is limited to 15 bytes.
     pub name: String,
     pub cpu: Option<u32>,
     #[serde(serialize_with = "show::idle_name")]
     pub idle: IdleStrategy,
-    /// In the order of the data path.
+    /// The runner's agents, in data path order.
     #[serde(serialize_with = "show::agent_names")]
     pub agents: Vec<AgentPlan>,
 }
 
-/// Why a layout cannot work.
+/// An error for a layout that cannot work.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanError {
-    /// The configuration key at fault, with file and line.
+    /// The offending configuration key, with its file and line.
     pub place: String,
     pub message: String,
 }
@@ -51,22 +51,22 @@ pub struct Plan {
     pub runners: Vec<RunnerPlan>,
     pub links: Vec<LinkPlan>,
     pub pools: Vec<PoolPlan>,
-    /// Memory besides the pools: queues, tables, unfinished frames, dead letters, the program itself.
+    /// Memory used outside the pools, in bytes: queues, tables, partial frames, dead letters and the binary itself.
     pub other_bytes: u64,
     /// NUMA node for the interface's UMEM.
     pub nic_node: Option<u32>,
-    /// CPUs for all threads besides the data threads: those without a data thread, if there are any.
+    /// CPUs for all non-data threads. CPUs without a data thread are preferred.
     pub control_cpus: Vec<u32>,
-    /// The one of them for threads that wait for the disk.
+    /// The control CPU for threads that block on disk I/O.
     pub log_cpu: Option<u32>,
-    /// Notes on what works but costs something.
+    /// Notes about parts of the layout that work but are inefficient.
     pub notes: Vec<String>,
 }
 
 impl Plan {
     /// Derives the plan and checks it.
     pub fn derive(config: &Config, machine: &Machine, nic: &Nic) -> Result<Self, PlanError> {
-        check::names_of_cpus(config, machine)?;
+        check::configured_cpus(config, machine)?;
         let nic_node = check::memory_node(config, machine, nic)?;
         let runners = place::runners(config, machine, nic_node, agents::agents(config, &nic.queues))?;
         let agents = agents::in_path_order(&runners);
@@ -82,7 +82,7 @@ impl Plan {
         Ok(plan)
     }
 
-    /// The configured queues of `interface`.
+    /// Returns the NIC queues selected by `xdp.queues`, given the number of `available` queues.
     pub fn xdp_queues(config: &Config, available: u32) -> Result<Vec<u32>, PlanError> {
         match &config.xdp.queues {
             XdpQueues::All => Ok((0..available).collect()),
@@ -96,12 +96,12 @@ impl Plan {
         }
     }
 
-    /// All agents in the order of the data path, whatever the order of the runners.
+    /// Returns all agents in data path order, regardless of the order of the runners.
     pub fn agents(&self) -> impl Iterator<Item = &AgentPlan> {
         agents::in_path_order(&self.runners).into_iter()
     }
 
-    /// NUMA node for a pool.
+    /// Returns the NUMA node of the pool that belongs to `owner`.
     pub fn pool_node(&self, owner: &str) -> Option<u32> {
         self.pools.iter().find(|pool| pool.owner == owner)?.node
     }

@@ -1,5 +1,5 @@
-//! The memory of a plan: frame pools, each on the NUMA node of the thread that reads it, and everything else that is allocated at the
-//! start.
+//! Plans the memory that is allocated at startup. Each frame pool is placed on the NUMA node of the thread that reads
+//! it.
 
 use serde::Serialize;
 
@@ -22,14 +22,14 @@ pub struct PoolPlan {
     pub owner: String,
     pub slots: u64,
     pub slot_bytes: u64,
-    /// NUMA node for its memory; `None` if any will do or none is known.
+    /// NUMA node for the pool's memory. `None` if there is no preference or the node is unknown.
     pub node: Option<u32>,
 }
 
-/// Slot size of spill and retry pools, and so the largest event that can be copied out of its frame.
+/// Slot size of the spill and retry pools, which is also the largest event that can be copied out of its frame.
 const SPILL_SLOT_BYTES: u64 = 64 << 10;
 
-/// In the order of the engine's pool numbers.
+/// Returns the frame pools, ordered by the engine's pool number.
 pub(super) fn pools(
     config: &Config,
     machine: &Machine,
@@ -40,7 +40,7 @@ pub(super) fn pools(
     let mut add = |owner: String, slots: u64, slot_bytes: u64, node| {
         pools.push(PoolPlan { owner, slots, slot_bytes, node });
     };
-    // The nearest node with memory to an agent's CPU.
+    // Finds the node with memory that is nearest to an agent's CPU.
     let node_of = |agent: &AgentPlan| {
         let runner = runners.iter().find(|runner| runner.agents.contains(agent))?;
         machine.memory_near(machine.cpu(runner.cpu?)?.node?)
@@ -49,7 +49,7 @@ pub(super) fn pools(
         let node = node_of(agent);
         let name = &agent.name;
         match agent.role {
-            // On the interface's node, because the NIC writes there.
+            // The UMEM goes on the interface's node, because the NIC writes to it.
             Role::Xdp { .. } => {
                 add(name.clone(), u64::from(config.xdp.frames), u64::from(config.xdp.frame_bytes), nic_node);
             }
@@ -93,37 +93,40 @@ pub(super) fn pools(
     pools
 }
 
-/// Owners of the pools of replicated topics: for events at the leader, for events that become dead letters, and for those that are retried.
+/// Owner name of the pool for replicated events arriving at the leader. The next two name the pools for replicated
+/// events that are dead-lettered and retried.
 pub(crate) const ADMISSION: &str = "cluster admission";
 pub(crate) const FORWARDING: &str = "cluster forwarding";
 pub(crate) const CLUSTER_RETRY: &str = "cluster retry";
 const CLUSTER_SLOTS: u64 = 16;
 
-/// The owner of a dispatcher's pool for copies of events of replicated topics.
+/// Returns the owner name of a dispatcher's spill pool for replicated topics.
 pub(crate) fn cluster_spill(dispatcher: &str) -> String {
     format!("{dispatcher} spill cluster")
 }
 
-/// The owner of the pool from which dead letters are replayed.
+/// Owner name of the pool used to replay dead letters.
 pub const REPLAY: &str = "replay";
-/// Room for a few bursts.
+/// Number of slots in the replay pool, enough for a few bursts.
 const REPLAY_SLOTS: u64 = 16;
 const REPLAY_SLOT_BYTES_MIN: u64 = 128 << 10;
 
-/// The largest allowed frame with its length field.
+/// Returns a slot size that holds the largest allowed frame and its length field.
 fn large_slot_bytes(config: &Config) -> u64 {
     (u64::from(config.limits.frame_bytes) + 4).next_power_of_two()
 }
 
-/// Retry copies are packed into slots: a kilobyte an event on average, and never fewer than four slots.
+/// Returns the number of slots in a retry pool, at least four. Events are packed into slots, and assumed to average 1
+/// KiB.
 fn retry_slots(config: &Config) -> u64 {
     (u64::from(config.retry.queue_depth) * 1024 / SPILL_SLOT_BYTES).max(4)
 }
 
-/// Code, stacks and what the control plane allocates, measured on an idle engine: 6 MiB of files and 2 of heap.
+/// Memory for code, stacks and control plane allocations. An idle engine was measured at 6 MiB of mapped files and 2
+/// MiB of heap.
 const PROGRAM_BYTES: u64 = 8 << 20;
 
-/// Queues, tables, unfinished frames, dead letters, and the program itself.
+/// Returns the memory used by queues, tables, partial frames, dead letters and the binary itself.
 pub(super) fn other_bytes(config: &Config, agents: &[&AgentPlan]) -> u64 {
     let ingest_agents = agents.iter().filter(|agent| agent.role.is_ingest()).count() as u64;
     let workers: u64 = Class::ALL.iter().map(|class| u64::from(config.workers.count(*class))).sum();
@@ -131,9 +134,9 @@ pub(super) fn other_bytes(config: &Config, agents: &[&AgentPlan]) -> u64 {
     let spsc = u64::from(config.dispatchers) * workers * 2 * queue_bytes(config.queues.spsc_depth);
     let topics = TopicTable::bytes(config.topics.len()) as u64;
     let dedup = DedupTable::bytes(config.dedup.capacity as usize) as u64;
-    let enders = u64::from(config.dispatchers) + workers + u64::from(config.storage.directory.is_some());
+    let ack_senders = u64::from(config.dispatchers) + workers + u64::from(config.storage.directory.is_some());
     let ack_bytes = Slab::<Ack>::bytes(ack_link_depth(config) as usize) as u64;
-    let acks = if config.tcp.enabled { u64::from(config.tcp.agents) * enders * ack_bytes } else { 0 };
+    let acks = if config.tcp.enabled { u64::from(config.tcp.agents) * ack_senders * ack_bytes } else { 0 };
     let carries = if config.tcp.enabled { u64::from(config.tcp.agents) * config.tcp.carry_bytes } else { 0 };
     let of_bytes = |bytes: u64| Slab::<u8>::bytes(bytes as usize) as u64;
     let dead_letters = if config.storage.directory.is_some() {
@@ -147,21 +150,21 @@ pub(super) fn other_bytes(config: &Config, agents: &[&AgentPlan]) -> u64 {
         0
     };
     let log = if config.storage.directory.is_some() { log_bytes(config) } else { 0 };
-    let outlets = if config.tcp.enabled { outlet_bytes_of_all(config) } else { 0 };
+    let outlets = if config.tcp.enabled { live_links_bytes(config) } else { 0 };
     let cluster = if config.cluster.is_on() { cluster_bytes(config) } else { 0 };
     mpsc + spsc + topics + dedup + acks + windows + log + outlets + carries + dead_letters + cluster + PROGRAM_BYTES
 }
 
-/// Events that wait for the leader, here and in raft, and committed ids.
+/// Returns the memory for events waiting for the leader, both in the engine and in raft, and for committed event ids.
 fn cluster_bytes(config: &Config) -> u64 {
     let ids = u64::from(config.dedup.capacity) * ID_BYTES;
     config.cluster.buffer_bytes * 2 + feed_bytes(config.limits.frame_bytes as usize) as u64 + ids
 }
 
-/// An id in a table that is half full, and in the list of all by time.
+/// Memory per event id: one entry in a half-full hash table, and one in the time-ordered list.
 const ID_BYTES: u64 = 2 * 24 + 24;
 
-/// The links to the event log, and each stream's buffer for records that are not durable yet.
+/// Returns the memory for the links to the event log, and for each stream's buffer of unsynced records.
 fn log_bytes(config: &Config) -> u64 {
     let workers = u64::from(config.workers.transactional + config.workers.batch);
     let feeds = workers * feed_bytes(config.limits.frame_bytes as usize) as u64;
@@ -169,8 +172,8 @@ fn log_bytes(config: &Config) -> u64 {
     feeds + streams * 2 * config.storage.buffer_bytes
 }
 
-/// The links for live events to subscribers.
-fn outlet_bytes_of_all(config: &Config) -> u64 {
+/// Returns the memory for the links that carry live events to subscribers.
+fn live_links_bytes(config: &Config) -> u64 {
     let workers = &config.workers;
     let logged = if config.storage.directory.is_some() { 0 } else { workers.transactional + workers.batch };
     u64::from(workers.realtime + logged) * live_link_bytes(config.limits.frame_bytes as usize) as u64

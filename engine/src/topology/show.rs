@@ -1,4 +1,4 @@
-//! Prints a plan and a machine, as text and as JSON.
+//! Formats a plan and a machine as text or JSON.
 
 use std::fmt;
 
@@ -70,18 +70,18 @@ pub struct DescribedNic {
     pub interrupts: Vec<Interrupt>,
 }
 
-/// A machine, and the layout that a configuration gives on it.
+/// A machine, and the layout that a configuration produces on it.
 #[derive(Clone, Debug, Serialize)]
 pub struct Described {
     pub machine: Machine,
     pub interfaces: Vec<DescribedNic>,
     pub plan: Option<Plan>,
-    /// Why there is no plan.
+    /// The reason that planning failed, if it did.
     pub refused: Option<String>,
 }
 
 impl Described {
-    /// Adds this host's interfaces, unless the machine is only a description.
+    /// Creates the description. The host's interfaces are included unless the topology is synthetic.
     pub fn new(machine: Machine, plan: Result<Plan, String>) -> Self {
         let names = if machine.is_this_system { Interface::names().unwrap_or_default() } else { Vec::new() };
         let described = names.iter().filter_map(|name| Interface::named(name).ok()).map(|interface| DescribedNic {
@@ -163,7 +163,7 @@ impl fmt::Display for Machine {
     }
 }
 
-/// In the largest unit in which the size is at least one.
+/// Formats a size in the largest unit that gives a value of at least 1.
 fn size(bytes: u64) -> String {
     let units = [(30, "GiB"), (20, "MiB"), (10, "KiB")];
     let unit = units.into_iter().find(|(shift, _)| bytes >> shift > 0);

@@ -1,4 +1,4 @@
-//! Layouts for machines that hwloc describes.
+//! Tests for layouts on synthetic hwloc topologies.
 
 use hwlocality::Topology;
 use hwlocality::topology::export::xml::XMLExportFlags;
@@ -7,7 +7,8 @@ use super::*;
 use crate::config::Config;
 use crate::runtime::IdleStrategy;
 
-/// Two sockets of eight cores with two hardware threads each: CPUs 0 and 1 are the first core, 16 to 31 the second socket.
+/// Two sockets, each with eight cores of two hardware threads. CPUs 0 and 1 share the first core, and CPUs 16 to 31 are
+/// on the second socket.
 const TWO_SOCKETS: &str = "package:2 [numa(memory=8GB)] core:8 pu:2";
 
 fn synthetic(description: &str) -> Topology {
@@ -18,13 +19,13 @@ fn machine(description: &str) -> Machine {
     Machine::from_hwloc(&synthetic(description))
 }
 
-/// The same machine with its description changed.
+/// Returns a synthetic machine after applying `edit` to its XML description.
 fn edited(description: &str, edit: impl Fn(String) -> String) -> Machine {
     let xml = synthetic(description).export_xml(XMLExportFlags::default()).unwrap().to_string();
     Machine::from_hwloc(&Topology::builder().from_xml(&edit(xml)).unwrap().build().unwrap())
 }
 
-/// Two sockets, of which the second has no memory.
+/// Returns a two-socket machine whose second socket has no memory.
 fn half_without_memory() -> Machine {
     edited(TWO_SOCKETS, |xml| {
         let second = xml.rfind("local_memory=\"").unwrap() + "local_memory=\"".len();
@@ -56,7 +57,7 @@ fn refusal(text: &str, machine: &Machine) -> String {
 }
 
 #[test]
-fn hwloc_tells_packages_cores_siblings_nodes_and_caches() {
+fn hwloc_reports_packages_cores_siblings_nodes_and_caches() {
     let machine = machine("package:2 [numa(memory=8GB)] l3:1(size=32MB) core:2 l1d:1(size=32KB) pu:2");
     assert!(!machine.is_this_system);
     let cpus: Vec<_> = machine.cpus.iter().map(|cpu| (cpu.package, cpu.core, cpu.thread, cpu.node)).collect();
@@ -73,12 +74,12 @@ fn hwloc_tells_packages_cores_siblings_nodes_and_caches() {
 fn distances_come_from_the_firmware_or_are_assumed() {
     let assumed = machine(TWO_SOCKETS);
     assert_eq!((assumed.distance(Some(0), Some(0)), assumed.distance(Some(0), Some(1))), (10, 20));
-    let told = edited(TWO_SOCKETS, |xml| {
+    let reported = edited(TWO_SOCKETS, |xml| {
         let matrix = "<distances2 type=\"NUMANode\" nbobjs=\"2\" kind=\"5\" name=\"NUMALatency\" indexing=\"os\">\
                       <indexes length=\"4\">0 1 </indexes><u64values length=\"12\">10 32 31 10 </u64values></distances2>";
         xml.replace("</topology>", &format!("{matrix}</topology>"))
     });
-    assert_eq!((told.distance(Some(0), Some(1)), told.distance(Some(1), Some(0))), (32, 31));
+    assert_eq!((reported.distance(Some(0), Some(1)), reported.distance(Some(1), Some(0))), (32, 31));
 }
 
 #[test]
@@ -91,38 +92,42 @@ fn this_machine_is_described_too() {
 }
 
 #[test]
-fn two_cores_have_everything_on_one_and_control_on_the_other() {
+fn two_cores_are_split_between_data_and_control() {
     let plan =
         Plan::derive(&Config::default(), &machine("package:1 [numa(memory=8GB)] core:2 pu:1"), &two_queues(None))
             .unwrap();
     assert_eq!((cpus(&plan), plan.control_cpus), (vec![Some(1)], vec![0]));
     assert_eq!((plan.runners[0].name.as_str(), plan.runners[0].agents.len()), ("data", 9));
     assert_eq!(plan.runners[0].idle, IdleStrategy::Backoff);
-    // Nodes are no question where there is one.
+    // On a single-node machine, every pool is on that node.
     assert!(plan.pools.iter().all(|pool| pool.node == Some(0)), "{:?}", plan.pools);
     assert!(plan.notes.is_empty(), "{:?}", plan.notes);
 }
 
 #[test]
-fn agents_take_cores_next_to_the_interface_and_pools_lie_there() {
+fn agents_and_pools_are_placed_near_the_interface() {
     let plan = Plan::derive(&Config::default(), &machine(TWO_SOCKETS), &two_queues(Some(1))).unwrap();
-    // One of each core of the second socket, then the first socket without the core of control; no sibling.
+    // Expect one CPU per core of the second socket, then the first socket without the control core. No siblings are
+    // used.
     let expected = [16, 18, 20, 22, 24, 26, 28, 30, 2].map(Some);
     assert_eq!(cpus(&plan), expected);
     assert_eq!(plan.control_cpus.first(), Some(&0));
-    assert!(!plan.control_cpus.contains(&17), "the other half of a hot core");
+    assert!(!plan.control_cpus.contains(&17), "the sibling of a data CPU should not be a control CPU");
     let node = |owner: &str| plan.pools.iter().find(|pool| pool.owner == owner).unwrap().node;
     assert_eq!([node("xdp-0"), node("tcp-0"), node("batch-0 retry")], [Some(1); 3]);
-    assert!(plan.runners.iter().all(|runner| runner.idle == IdleStrategy::Backoff), "auto never takes whole cores");
+    assert!(plan.runners.iter().all(|runner| runner.idle == IdleStrategy::Backoff), "auto mode should never busy-spin");
 }
 
 #[test]
-fn dedicated_takes_siblings_when_it_must_and_says_so() {
+fn dedicated_mode_uses_siblings_as_a_last_resort_with_a_note() {
     let config = config("layout: {mode: dedicated, cpus: [2, 3, 4, 5, 6, 7, 8, 9, 10]}");
     let plan = Plan::derive(&config, &machine("package:1 [numa(memory=8GB)] core:8 pu:2"), &two_queues(None)).unwrap();
     assert_eq!(cpus(&plan), [2, 4, 6, 8, 10, 3, 5, 7, 9].map(Some));
     assert!(plan.runners.iter().all(|runner| runner.idle == IdleStrategy::BusySpin));
-    assert_eq!(plan.notes[0], "xdp-0 on CPU 2 and realtime-0 on CPU 3 spin on one core, each at half speed");
+    assert_eq!(
+        plan.notes[0],
+        "xdp-0 on CPU 2 and realtime-0 on CPU 3 spin on the same core, so each runs at half speed"
+    );
 }
 
 #[test]
@@ -168,7 +173,7 @@ fn the_dedicated_example_fits_the_machine_it_is_for() {
 }
 
 #[test]
-fn names_of_threads_fit_and_tell_their_agents() {
+fn thread_names_fit_and_identify_their_agents() {
     let config = config("layout: {mode: dedicated}\nworkers: {transactional: 12}");
     let plan = Plan::derive(&config, &Machine::flat(0..32), &Nic::default()).unwrap();
     let names: Vec<&str> = plan.runners.iter().map(|runner| runner.name.as_str()).collect();
@@ -189,7 +194,7 @@ fn agents_are_in_path_order_whatever_the_order_of_the_runners() {
 }
 
 #[test]
-fn an_explicit_runner_idles_as_the_layout_says_unless_it_says_itself() {
+fn a_runner_inherits_the_idle_strategy_unless_it_sets_one() {
     let text = "layout: {mode: explicit, idle: yield, runners: [{name: a, cpu: 1, agents: ['*']}, \
                 {name: b, cpu: 2, idle: backoff, agents: [udp-0]}]}";
     let plan = Plan::derive(&config(text), &Machine::flat(0..4), &Nic::default()).unwrap();
@@ -206,15 +211,15 @@ fn a_node_without_memory_is_avoided_and_named() {
     let plan = Plan::derive(&Config::default(), &machine, &two_queues(Some(1))).unwrap();
     assert_eq!(plan.nic_node, Some(0));
     assert_eq!(plan.notes, ["the interface's NUMA node 1 has no memory; its UMEM is on node 0"]);
-    assert_eq!(cpus(&plan)[..7], [2, 4, 6, 8, 10, 12, 14].map(Some), "next to the memory");
+    assert_eq!(cpus(&plan)[..7], [2, 4, 6, 8, 10, 12, 14].map(Some), "agents should run on the node with memory");
 
     let named = refusal("layout:\n  numa_node: 1\n", &machine);
     let expected = "c.yaml:2:14: layout.numa_node: NUMA node 1 has no memory for the UMEM; \
                     the nearest node with memory is node 0";
     assert_eq!(named, expected);
     let pinned = refusal("layout:\n  mode: explicit\n  runners:\n    - {name: a, cpu: 20, agents: ['*']}\n", &machine);
-    let expected = "c.yaml:4:22: layout.runners[0].cpu: CPU 20 is on NUMA node 1, which has no memory: \
-                    choose a CPU of another node";
+    let expected = "c.yaml:4:22: layout.runners[0].cpu: CPU 20 is on NUMA node 1, which has no memory: choose a CPU on another \
+     node";
     assert_eq!(pinned, expected);
 }
 
@@ -224,18 +229,18 @@ fn an_interface_on_another_node_than_its_reader_is_noted() {
     let plan = Plan::derive(&config(text), &machine(TWO_SOCKETS), &two_queues(Some(1))).unwrap();
     assert_eq!(plan.notes, ["rx on CPU 4 of node 0 reads a UMEM on node 1, which is slower"]);
     assert_eq!((plan.pool_node("xdp-1"), plan.pool_node("udp-0")), (Some(1), Some(1)));
-    // The operator knows better than the firmware.
+    // A configured node overrides the one that the firmware reports.
     let known = config(&format!("{text}\n").replace("mode:", "numa_node: 0, mode:"));
     let plan = Plan::derive(&known, &machine(TWO_SOCKETS), &two_queues(Some(1))).unwrap();
     assert_eq!((plan.pool_node("xdp-1"), plan.notes.len()), (Some(0), 0));
 }
 
 #[test]
-fn a_cpu_that_cannot_be_had_is_refused_where_it_is_named() {
+fn an_unavailable_cpu_is_rejected_with_its_config_location() {
     let mut machine = Machine::flat(0..4);
     machine.cpus[3].is_allowed = false;
     let runners = "layout:\n  mode: explicit\n  runners:\n    - {name: a, cpu: 0, agents: ['*']}\n    - name: b\n      cpu: 3\n      agents: [udp-0]\n";
-    let expected = "c.yaml:6:12: layout.runners[1].cpu: CPU 3 is not among those of this process's control group, 0-2";
+    let expected = "c.yaml:6:12: layout.runners[1].cpu: CPU 3 is not in this process's control group, which allows 0-2";
     assert_eq!(refusal(runners, &machine), expected);
     let expected = "c.yaml:1:20: layout.cpus[1]: this machine has no CPU 9";
     assert_eq!(refusal("layout: {cpus: [1, 9]}\n", &machine), expected);
@@ -248,7 +253,7 @@ fn a_cpu_that_cannot_be_had_is_refused_where_it_is_named() {
     assert_eq!(error.to_string(), "--cpus: layout.cpus[0]: this machine has no CPU 7");
 }
 
-/// As isolcpus leaves it: only the first core runs what is not pinned.
+/// Simulates isolcpus, with only the first two CPUs available to unpinned threads.
 #[test]
 fn isolated_cpus_are_used_when_they_are_named() {
     let mut machine = Machine::flat(0..8);
@@ -279,7 +284,7 @@ fn threads_that_would_starve_each_other_are_refused() {
     let expected = "c.yaml:5:18: layout.napi_cpus[1]: data spins on CPU 1 and would starve the NAPI threads there";
     assert_eq!(refusal(napi, &machine), expected);
 
-    // Two runners on one CPU the reader of the file refuses; whoever makes a configuration by hand is told here.
+    // The parser already rejects two runners on one CPU. This check covers configurations built in code.
     let apart = "layout: {mode: explicit, idle: busy_spin, runners: [{name: a, cpu: 1, agents: ['*']}, \
                  {name: b, cpu: 2, agents: [udp-0]}]}";
     let mut config = config(apart);
@@ -295,7 +300,8 @@ fn threads_that_would_starve_each_other_are_refused() {
 fn a_link_without_a_consumer_is_refused() {
     let text = "layout:\n  mode: explicit\n  runners:\n    - {name: a, agents: ['udp-*', 'tcp-*', 'dispatcher-*', dead-letter]}\n    \
                 - {name: b, agents: ['realtime-*', 'transactional-*', 'batch-*', xdp-0]}\n";
-    let expected = "c.yaml:4:5: layout.runners: no runner has agent xdp-1; add it to one, or add `*` for the rest";
+    let expected = "c.yaml:4:5: layout.runners: agent xdp-1 is not assigned to a runner; add it to one, or add `*` to match the \
+     remaining agents";
     assert_eq!(refusal(text, &Machine::flat(0..4)), expected);
 
     let whole = config(text);
@@ -305,13 +311,13 @@ fn a_link_without_a_consumer_is_refused() {
     let dispatcher = plan.runners[0].agents.iter().position(|agent| agent.role == Role::Dispatcher).unwrap();
     let removed = plan.runners[0].agents.remove(dispatcher);
     let error = check::plan(&plan, &whole, &machine).unwrap_err().to_string();
-    let expected =
-        "c.yaml:4:5: layout.runners: the link from xdp-0 to dispatcher-0 has no consumer: dispatcher-0 is on no thread";
+    let expected = "c.yaml:4:5: layout.runners: the link from xdp-0 to dispatcher-0 has no consumer: dispatcher-0 is not \
+         assigned to a thread";
     assert_eq!(error, expected);
     plan.runners[0].agents.push(removed.clone());
     plan.runners[1].agents.push(removed);
     let error = check::plan(&plan, &whole, &machine).unwrap_err().to_string();
-    assert!(error.ends_with("dispatcher-0 is on two threads; put it on one"), "{error}");
+    assert!(error.ends_with("dispatcher-0 is assigned to two threads; assign it to only one"), "{error}");
 }
 
 #[test]
@@ -323,7 +329,7 @@ fn a_queue_the_interface_does_not_have_is_refused() {
 }
 
 #[test]
-fn without_a_cpu_of_its_own_control_shares_and_it_is_said() {
+fn a_shared_control_cpu_produces_a_note() {
     let plan = Plan::derive(&Config::default(), &Machine::flat([0]), &Nic::default()).unwrap();
     assert_eq!((cpus(&plan), plan.control_cpus), (vec![Some(0)], vec![0]));
     assert_eq!(plan.notes, ["no CPU is free for the control plane; it shares CPU 0 with data threads"]);
@@ -356,9 +362,9 @@ fn the_cpu_that_the_disk_interrupts_is_left_to_the_log_writer() {
     let of_many = derive(&with_disk(machine(TWO_SOCKETS), 18), "");
     assert!(of_many.runners.iter().all(|runner| runner.cpu.is_some_and(|cpu| cpu != 18 && cpu != 19)));
     assert_eq!((of_many.log_cpu, of_many.notes.len()), (Some(18), 0));
-    // One that this process may not use says nothing.
+    // A disk CPU that this process may not use is ignored.
     assert_eq!(cpus(&derive(&with_disk(Machine::flat([0, 1]), 7), "")), [Some(1)]);
-    // An operator is taken at their word, and told.
+    // An explicit CPU list is honored, with a note.
     let listed = derive(&with_disk(Machine::flat([0, 1]), 1), "layout: {cpus: [1]}");
     assert_eq!((cpus(&listed), listed.log_cpu), (vec![Some(1)], Some(0)));
     assert!(listed.notes.iter().any(|note| note.contains("CPU 1, which handles the interrupts")), "{:?}", listed.notes);
