@@ -1,8 +1,12 @@
-//! Sends traces to a collector, by OTLP over HTTP.
+//! Exports traces to a collector using OTLP over HTTP.
 //!
-//! - **Thread**: its own, off the data threads' CPUs. **In**: a ring from each worker. **Out**: one request a second at most.
-//! - **Overload**: while the collector does not answer, the rings fill, and workers leave out what finds no room. What the collector
-//!   refuses is not sent again. After a `Retry-After` header, traces stay in the rings until that time has passed.
+//!
+//!
+//! - **Thread**: a dedicated thread, kept off the data threads' CPUs.
+//! - **Input**: one ring per worker.
+//! - **Output**: at most one request per second.
+//! - **Overload**: if the collector does not respond, the rings fill up and workers drop new traces. Rejected traces
+//!   are not resent. After a `Retry-After` header, traces stay in the rings until the delay has passed.
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -24,15 +28,15 @@ use crate::runtime::clock::Clock;
 use crate::runtime::confine;
 use crate::runtime::threads::{self, ThreadWork};
 
-/// Time between two requests.
+/// Interval between export requests.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How long a collector may take for its answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for a request to the collector.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The thread. Dropped, it is left to itself.
+/// Handle to the exporter thread. Dropping the handle detaches the thread.
 pub(crate) struct Exporter {
-    /// Closed, it says that the engine ends.
-    _ending: mpsc::Sender<()>,
+    /// Dropping this sender signals shutdown to the thread.
+    _shutdown: mpsc::Sender<()>,
     thread: JoinHandle<()>,
     counters: Arc<CounterBlock>,
 }
@@ -48,42 +52,45 @@ impl Exporter {
         let url = format!("{}/v1/traces", endpoint.trim_end_matches('/'));
         let counters = Counters::default();
         let block = counters.block();
-        let (ending, has_ended) = mpsc::channel();
+        let (shutdown, shutdown_signal) = mpsc::channel();
         let run = move || {
             if let Err(error) = confine(&cpus) {
-                tracing::warn!(%error, "cannot keep the thread for traces off the data threads' CPUs; latency may suffer");
+                tracing::warn!(%error, "cannot keep the trace exporter thread off the data threads' CPUs; latency may increase");
             }
             threads::begin(ThreadWork::Files);
             let agent = agent(url.starts_with("https:"), provider);
             let spans = Spans::new(run_id);
-            Sending { url, agent, rings, clock, spans, counters, fails: false, not_before: Instant::now() }
-                .run(&has_ended);
+            ExportLoop { url, agent, rings, clock, spans, counters, is_failing: false, not_before: Instant::now() }
+                .run(&shutdown_signal);
         };
         let thread = std::thread::Builder::new().name("trace".into()).spawn(run);
-        let thread = thread.map_err(|error| format!("cannot start a thread for traces: {error}"))?;
-        Ok(Some(Self { _ending: ending, thread, counters: block }))
+        let thread = thread.map_err(|error| format!("cannot start the trace exporter thread: {error}"))?;
+        Ok(Some(Self { _shutdown: shutdown, thread, counters: block }))
     }
 
     pub fn counters(&self) -> Arc<CounterBlock> {
         self.counters.clone()
     }
 
-    /// Sends what is left, once the workers have ended, unless the collector takes longer than `patience`.
-    pub fn end(self, patience: Duration) {
-        let Self { _ending, thread, .. } = self;
-        drop(_ending);
-        let deadline = Instant::now() + patience;
+    /// Flushes the remaining traces, waiting at most `timeout` for the collector. Call this after the workers have
+    /// stopped.
+    pub fn end(self, timeout: Duration) {
+        let Self { _shutdown, thread, .. } = self;
+        drop(_shutdown);
+        let deadline = Instant::now() + timeout;
         while !thread.is_finished() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 }
 
-/// Looks for trusted authorities only where they are needed: there are many.
+/// Builds the HTTP client. The system's CA certificates are loaded only for HTTPS, because there are many of them.
 fn agent(needs_tls: bool, provider: Arc<CryptoProvider>) -> ureq::Agent {
-    let config =
-        ureq::Agent::config_builder().timeout_global(Some(PATIENCE)).max_redirects(0).http_status_as_error(false);
-    // A collector is mostly on the same host or network.
+    let config = ureq::Agent::config_builder()
+        .timeout_global(Some(REQUEST_TIMEOUT))
+        .max_redirects(0)
+        .http_status_as_error(false);
+    // Bypass any proxy, because the collector is usually on the same host or network.
     let mut config = config.proxy(None);
     if needs_tls {
         let found = rustls_native_certs::load_native_certs().certs;
@@ -94,22 +101,22 @@ fn agent(needs_tls: bool, provider: Arc<CryptoProvider>) -> ureq::Agent {
     config.build().into()
 }
 
-struct Sending {
+struct ExportLoop {
     url: String,
     agent: ureq::Agent,
     rings: Vec<spsc::Consumer<Trace>>,
     clock: Clock,
     spans: Spans,
     counters: Counters,
-    /// The last request did, and that was logged.
-    fails: bool,
+    /// Whether the last request failed. Used to log only the first failure in a series.
+    is_failing: bool,
     /// Earliest time of the next request, from the collector's `Retry-After`.
     not_before: Instant,
 }
 
-impl Sending {
-    fn run(mut self, has_ended: &mpsc::Receiver<()>) {
-        while has_ended.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
+impl ExportLoop {
+    fn run(mut self, shutdown_signal: &mpsc::Receiver<()>) {
+        while shutdown_signal.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
             if Instant::now() >= self.not_before {
                 self.send();
             }
@@ -140,13 +147,13 @@ impl Sending {
             Err(error) => (span_count, error),
         };
         let url = without_credentials(&self.url);
-        if rejected_spans > 0 && !self.fails {
-            tracing::warn!(%url, %error, rejected_spans, "the collector does not take traces; they are lost until it does");
-        } else if rejected_spans == 0 && self.fails {
-            tracing::info!(%url, "the collector takes traces again");
+        if rejected_spans > 0 && !self.is_failing {
+            tracing::warn!(%url, %error, rejected_spans, "the collector is not accepting traces; traces are lost until it recovers");
+        } else if rejected_spans == 0 && self.is_failing {
+            tracing::info!(%url, "the collector is accepting traces again");
         }
-        self.fails = rejected_spans > 0;
-        // The collector does not report which spans it rejected, so the same share of the traces counts as lost.
+        self.is_failing = rejected_spans > 0;
+        // The collector does not report which spans it rejected, so count the same fraction of traces as lost.
         let lost = (rejected_spans * traces.len() as u64).div_ceil(span_count);
         self.counters.add(Counter::TRACES_LOST, lost);
         self.counters.add(Counter::TRACES_SENT, traces.len() as u64 - lost);
@@ -167,7 +174,7 @@ impl Sending {
             self.not_before = Instant::now() + delay.unwrap_or_default();
             return Err(format!("status {}", response.status().as_u16()));
         }
-        // Some collectors respond with JSON or text, which reports no rejected spans.
+        // Some collectors respond with JSON or text. Treat that as no rejected spans.
         Ok(ExportTraceServiceResponse::decode(&*body.map_err(|error| error.to_string())?).unwrap_or_default())
     }
 }

@@ -1,20 +1,24 @@
-//! Chooses the events of a link that are traced.
+//! Samples the events on a link for tracing.
 //!
-//! - **Thread**: the dispatcher's. **In**: how far it has pushed. **Out**: marks, for the worker at the link's other end.
+//!
+//!
+//! - **Thread**: the dispatcher's thread.
+//! - **Input**: the sequence number up to which the dispatcher has pushed events.
+//! - **Output**: marks for the worker that consumes the link.
 
 use fastrand::Rng;
 
 use crate::queue::spsc;
 use crate::runtime::clock::{Clock, Nanos};
 
-/// Marks that a worker may leave unread. It reads one for each burst.
+/// Capacity of the mark ring. The worker reads one mark per burst.
 const MARKS: usize = 64;
 
-/// An event by its place on the link.
+/// Identifies a sampled event by its sequence number on the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub sequence: u64,
-    /// When it became visible to the worker.
+    /// When the event became visible to the worker.
     pub dispatched: Nanos,
 }
 
@@ -23,20 +27,21 @@ pub(crate) struct Marker {
     clock: Clock,
     interval: Nanos,
     next: Nanos,
-    /// Sequence of the first event that the worker does not see yet.
+    /// Sequence number of the first event that is not yet visible to the worker.
     published: u64,
     random: Rng,
 }
 
 impl Marker {
-    /// The marker, and the worker's end.
+    /// Creates a marker, and the consumer from which the worker reads marks.
     pub fn new(clock: Clock, events_per_s: u32) -> (Self, spsc::Consumer<Mark>) {
         let (marks, consumer) = spsc::ring(MARKS);
         let interval = 1_000_000_000 / Nanos::from(events_per_s.max(1));
         (Self { marks, clock, interval, next: 0, published: 0, random: Rng::with_seed(1) }, consumer)
     }
 
-    /// Call it before the events up to `sequence` become visible to the worker, so that it finds their mark in time.
+    /// Marks one of the new events if a sample is due. Call this before publishing the events up to `sequence`, so that
+    /// the worker sees the mark first.
     pub fn look(&mut self, sequence: u64) {
         let first = std::mem::replace(&mut self.published, sequence);
         let now = if sequence > first { self.clock.now() } else { return };
@@ -45,7 +50,7 @@ impl Marker {
         }
         // Randomize the interval and the event within the burst, so that periodic traffic cannot bias the sample.
         self.next = now + self.interval / 2 + self.random.u64(..self.interval);
-        // A full ring: the worker is far behind, and has enough to trace.
+        // If the ring is full, the worker is far behind and has enough marks already.
         let _ = self.marks.push(Mark { sequence: self.random.u64(first..sequence), dispatched: now });
         self.marks.publish();
     }
@@ -59,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_event_may_be_marked_and_no_more_than_wanted_a_second() {
+    fn sampling_is_uniform_and_rate_limited() {
         let time = Arc::new(AtomicU64::new(1));
         let (mut marker, mut marks) = Marker::new(Clock::manual(time.clone()), 100);
         let (mut places, mut count) = ([0; 8], 0);
@@ -74,7 +79,7 @@ mod tests {
             }
             marks.release();
         }
-        // 100 seconds.
+        // The loop simulates 100 seconds at 100 marks per second.
         assert!((9_000..=10_000).contains(&count), "{count}");
         assert!(places.iter().all(|place| *place > 900), "{places:?}");
     }

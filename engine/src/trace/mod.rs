@@ -1,12 +1,12 @@
-//! The way of single events through the stages, as spans of OpenTelemetry.
+//! Traces sampled events through the pipeline stages, and exports them as OpenTelemetry spans.
 //!
 //! ```text
 //!   dispatcher: Marker ── marks ──► worker: Probe ── traces ──► the exporter's thread ──► collector
 //! ```
 //!
-//! - **Threads**: a marker belongs to a dispatcher's link, a probe to a worker. Neither allocates, locks or formats anything.
-//! - **Overload**: a trace that finds no room on its ring, or that the collector does not take in time, is left out and counted.
-//! - **Invariant**: without `tracing.endpoint` there are no markers and no probes.
+//! - **Threads**: each dispatcher link has a marker, and each worker has a probe. Neither allocates, locks or formats.
+//! - **Overload**: a trace is dropped and counted if its ring is full or the collector does not accept it in time.
+//! - **Invariant**: no markers or probes exist unless `tracing.endpoint` is set.
 
 mod exporter;
 mod marker;
@@ -20,46 +20,47 @@ pub(crate) use probe::{Found, Probe};
 use crate::frame::Class;
 use crate::runtime::clock::Nanos;
 
-/// Bytes of a topic that a trace has room for.
+/// Maximum number of topic bytes stored in a trace.
 const TOPIC_BYTES: usize = 64;
-/// Traces of one worker that wait for the exporter: more than `tracing.events_per_s` allows between two of its looks.
+/// Capacity of each worker's trace ring. It exceeds the number of traces that `tracing.events_per_s` allows per export
+/// interval.
 const RING: usize = 2048;
 
-/// What became of an event at its worker.
+/// The outcome of an event at its worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Processed,
     Duplicate,
-    /// It waits for another attempt, behind one of its topic, or in a window. What comes then is not traced.
+    /// The event is waiting for a retry, for an earlier event of its topic, or in a window. Later steps are not traced.
     Waiting,
-    /// The reason's released name.
+    /// The event was dead-lettered. Contains the stable name of the reason.
     DeadLettered(&'static str),
-    /// The event log did not take it.
+    /// The event could not be written to the event log.
     Lost,
 }
 
-/// Times are those of the engine's clock.
+/// The timeline of one sampled event. All times are from the engine's clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Trace {
     pub id: Option<[u8; 16]>,
     pub class: Class,
     topic_length: u8,
     topic: [u8; TOPIC_BYTES],
-    /// Time between the XDP program's stamp and `arrived`; zero where there is none.
+    /// Nanoseconds between the XDP program's timestamp and `arrived`, or zero if there is no timestamp.
     pub waited_ns: u32,
-    /// An ingest agent took it.
+    /// When an ingest agent received the event.
     pub arrived: Nanos,
     pub dispatched: Nanos,
-    /// Its worker began with it, and was done with it.
+    /// When the worker started handling the event. `handled` is when it finished.
     pub started: Nanos,
     pub handled: Nanos,
-    /// The event log has it, or has refused it.
+    /// When the event log stored or rejected the event.
     pub logged: Option<Nanos>,
     pub outcome: Outcome,
 }
 
 impl Trace {
-    /// The topic, or the beginning of a long one.
+    /// Returns the topic, truncated if it is long.
     pub fn topic(&self) -> &[u8] {
         &self.topic[..usize::from(self.topic_length)]
     }

@@ -1,7 +1,11 @@
-//! Notes what becomes of the marked events at their worker.
+//! Records the timing and outcome of marked events at a worker.
 //!
-//! - **Thread**: the worker's. **In**: marks from each dispatcher. **Out**: traces, for the exporter.
-//! - **Invariant**: a marked event is a burst of its own, so that its times are not those of its neighbours.
+//!
+//!
+//! - **Thread**: the worker's thread.
+//! - **Input**: marks from each dispatcher.
+//! - **Output**: traces for the exporter.
+//! - **Invariant**: a marked event is handled as a burst of one, so that its timing does not include other events.
 
 use std::collections::VecDeque;
 
@@ -12,38 +16,38 @@ use crate::queue::spsc;
 use crate::runtime::clock::{Clock, Nanos};
 use crate::storage::LogOutcome;
 
-/// Traced events that may wait for the event log.
+/// Maximum number of traces that may wait for the event log.
 const UNLOGGED: usize = 1024;
 
-/// What a worker knows of a marked event once it is done with it.
+/// The result of handling a marked event, as reported by the worker.
 pub(crate) struct Found {
     pub started: Nanos,
     pub outcome: Outcome,
-    /// If it goes into the event log: the number of events that wait for that before it.
+    /// Number of events ahead of this one in the event log's queue. `None` if the event is not logged.
     pub before_in_log: Option<usize>,
 }
 
 pub(crate) struct Probe {
     class: Class,
     clock: Clock,
-    /// In the order of the worker's rings, with the next mark of each.
+    /// The mark consumer and the next pending mark for each of the worker's rings.
     marks: Vec<(spsc::Consumer<Mark>, Option<Mark>)>,
     traces: spsc::Producer<Trace>,
-    /// Events that the event log has answered for.
+    /// Number of events for which the event log has reported an outcome.
     settled: u64,
-    /// Traces that wait for it, with what `settled` will be then.
+    /// Traces waiting for the event log, each with the value of `settled` at which it is complete.
     unlogged: VecDeque<(u64, Trace)>,
 }
 
 impl Probe {
-    /// The probe, and the exporter's end.
+    /// Creates a probe, and the consumer from which the exporter reads traces.
     pub fn new(class: Class, clock: Clock, marks: Vec<spsc::Consumer<Mark>>) -> (Self, spsc::Consumer<Trace>) {
         let (traces, consumer) = spsc::ring(RING);
         let marks = marks.into_iter().map(|marks| (marks, None)).collect();
         (Self { class, clock, marks, traces, settled: 0, unlogged: VecDeque::with_capacity(UNLOGGED) }, consumer)
     }
 
-    /// How many of the `count` events from `sequence` on the worker may take now.
+    /// Returns how many of the `count` events starting at `sequence` the worker may take in its next burst.
     pub fn limit(&mut self, ring: usize, sequence: u64, count: usize) -> usize {
         let (marks, next) = &mut self.marks[ring];
         if next.is_none() && marks.available(1) > 0 {
@@ -57,13 +61,13 @@ impl Probe {
         }
     }
 
-    /// The mark of the event with this sequence, if it has one.
+    /// Takes the mark for the event with this sequence number, if there is one.
     pub fn take_mark(&mut self, ring: usize, sequence: u64) -> Option<Mark> {
         let mark = self.marks[ring].1.take_if(|mark| mark.sequence <= sequence);
         mark.filter(|mark| mark.sequence == sequence)
     }
 
-    /// Notes a marked event. Returns the number of traces that had to be left out.
+    /// Records a marked event. Returns the number of traces dropped.
     #[cold]
     pub fn note(&mut self, mark: Mark, event: &Event, frames: &Frames, found: Found) -> u64 {
         let (view, arrival) = (frames.view(event), frames.run_of_one(event));
@@ -82,7 +86,7 @@ impl Probe {
         };
         trace.set_topic(view.topic_bytes());
         match found.before_in_log {
-            None => self.give(trace),
+            None => self.export(trace),
             Some(_) if self.unlogged.len() == UNLOGGED => 1,
             Some(before) => {
                 self.unlogged.push_back((self.settled + before as u64 + 1, trace));
@@ -91,21 +95,21 @@ impl Probe {
         }
     }
 
-    /// The event log has answered for the next `count` events. Returns the number of traces that had to be left out.
+    /// Records the event log's outcome for the next `count` events. Returns the number of traces dropped.
     pub fn settle(&mut self, count: u32, outcome: LogOutcome) -> u64 {
         self.settled += u64::from(count);
-        let mut left_out = 0;
+        let mut dropped = 0;
         while let Some((_, mut trace)) = self.unlogged.pop_front_if(|(settled, _)| *settled <= self.settled) {
             trace.logged = Some(self.clock.now());
             if !matches!(outcome, LogOutcome::Durable | LogOutcome::Written) {
                 trace.outcome = Outcome::Lost;
             }
-            left_out += self.give(trace);
+            dropped += self.export(trace);
         }
-        left_out
+        dropped
     }
 
-    fn give(&mut self, trace: Trace) -> u64 {
+    fn export(&mut self, trace: Trace) -> u64 {
         let given = self.traces.push(trace);
         self.traces.publish();
         u64::from(given.is_err())

@@ -1,4 +1,4 @@
-//! Makes OpenTelemetry's spans of a trace: one for the event, and one below it for each stage.
+//! Converts a trace to OpenTelemetry spans: a root span for the event, and a child span for each stage.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -13,7 +13,7 @@ use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span, Sta
 use super::{Outcome, Trace};
 use crate::runtime::clock::Nanos;
 
-/// Makes the spans of one run of the engine.
+/// Builds the spans for one run of the engine.
 pub(super) struct Spans {
     run_id: String,
     random: RandomState,
@@ -30,7 +30,8 @@ impl Spans {
         Self { run_id, random: RandomState::new(), count: 0 }
     }
 
-    /// A request with all of them. `to_unix` is what to add to the engine's clock for the time of day.
+    /// Builds an export request for `traces`. `to_unix` is the offset from the engine's clock to UNIX time, in
+    /// nanoseconds.
     pub fn request(&mut self, traces: &[Trace], to_unix: i64) -> ExportTraceServiceRequest {
         let version = env!("CARGO_PKG_VERSION");
         let spans = traces.iter().flat_map(|trace| self.of(trace, to_unix)).collect();
@@ -51,12 +52,12 @@ impl Spans {
 
     fn random(&mut self) -> u64 {
         self.count += 1;
-        // Zero is no id.
+        // Zero is not a valid id.
         self.random.hash_one(self.count).max(1)
     }
 
     fn of(&mut self, trace: &Trace, to_unix: i64) -> Vec<Span> {
-        // The event's id. Events without one, and those whose id is zero, which OpenTelemetry forbids, get a random one.
+        // Use the event id as the trace id. If it is missing or zero, which OpenTelemetry forbids, use a random id.
         let id = trace.id.filter(|id| *id != [0; 16]);
         let trace_id =
             id.map_or_else(|| [self.random().to_be_bytes(), self.random().to_be_bytes()].concat(), Vec::from);
@@ -70,7 +71,7 @@ impl Spans {
             name: name.to_owned(),
             kind: SpanKind::Internal.into(),
             start_time_unix_nano: start.wrapping_add_signed(to_unix),
-            // Clocks of two CPUs may differ by some nanoseconds.
+            // The clocks of two CPUs may differ by a few nanoseconds.
             end_time_unix_nano: end.max(start).wrapping_add_signed(to_unix),
             ..Span::default()
         };
@@ -117,7 +118,7 @@ fn attributes(trace: &Trace, id: Option<[u8; 16]>) -> Vec<KeyValue> {
 fn status(outcome: Outcome) -> Option<Status> {
     let message = match outcome {
         Outcome::DeadLettered(reason) => reason,
-        Outcome::Lost => "the event log did not take it",
+        Outcome::Lost => "the event could not be written to the event log",
         Outcome::Processed | Outcome::Duplicate | Outcome::Waiting => return None,
     };
     Some(Status { message: message.to_owned(), code: StatusCode::Error.into() })
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stages_follow_each_other_below_the_event() {
+    fn stage_spans_are_consecutive_children_of_the_event_span() {
         let spans = Spans::new("run".into()).of(&trace(Some([7; 16])), 1_000_000);
         let of = |name: &str| {
             let span = spans.iter().find(|span| span.name == name).unwrap();
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn events_without_an_id_get_one_of_their_own() {
+    fn events_without_an_id_get_a_random_trace_id() {
         let mut spans = Spans::new("run".into());
         let ids = [None, None, Some([0; 16])].map(|id| spans.of(&trace(id), 0).remove(0).trace_id);
         assert!(ids.iter().all(|id| id.len() == 16 && *id != [0; 16]));
