@@ -1,4 +1,4 @@
-//! Identities of clients: the file of users, and what holds for clients without an identity.
+//! Client authentication settings: the users file, and the policy for anonymous clients.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -16,15 +16,16 @@ use super::{Config, Tls};
 /// Client authentication settings for the TCP port and the admin port.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Access {
-    /// Users with their tokens or certificates, and their rights. `None`: there are no identities, and every client may do everything.
+    /// The file that lists users, with their credentials and permissions. `None` disables authentication, so every
+    /// client has full access.
     #[serde(serialize_with = "super::path")]
     pub users_file: Option<PathBuf>,
-    /// Whether clients without an identity may do everything. `None`: only where there are no identities.
+    /// Whether unauthenticated clients have full access. With `None`, they do only if there is no users file.
     pub allow_anonymous: Option<bool>,
-    /// How long a client may take until it has authenticated.
+    /// Time allowed for a client to authenticate.
     #[serde(rename = "auth_timeout_ms", serialize_with = "millis")]
     pub auth_timeout: Duration,
-    /// Failed attempts that an address has within a minute; 0: any number.
+    /// Maximum number of failed attempts per address per minute. 0 means unlimited.
     pub max_auth_failures: u32,
 }
 
@@ -33,9 +34,10 @@ impl Default for Access {
         Self {
             users_file: None,
             allow_anonymous: None,
-            // Long enough for a few lost packets on a slow line.
+            // Long enough to survive a few lost packets on a slow link.
             auth_timeout: Duration::from_secs(10),
-            // A client with a wrong token reconnects some ten times a minute; several may share an address.
+            // A client with a wrong token reconnects about ten times a minute, and several clients may share an
+            // address.
             max_auth_failures: 100,
         }
     }
@@ -58,13 +60,13 @@ impl Access {
             auth_timeout: s.millis("auth_timeout_ms", range(100, 600_000, "ms"), d.auth_timeout),
             max_auth_failures: s.integer(
                 "max_auth_failures",
-                range(0, 1_000_000, "attempts a minute, 0: any number"),
+                range(0, 1_000_000, "attempts per minute, 0: unlimited"),
                 d.max_auth_failures,
             ),
         }
     }
 
-    /// Whether clients have identities.
+    /// Returns whether authentication is enabled.
     pub const fn is_on(&self) -> bool {
         self.users_file.is_some()
     }
@@ -83,22 +85,23 @@ pub(super) fn read_hosts(s: &mut Section<'_, '_>) -> Vec<String> {
     hosts.unwrap_or_default()
 }
 
-/// A port that clients beyond this host reach, where they need no identity.
+/// A port that other hosts can reach without authentication.
 pub(super) struct OpenPort {
     pub key: &'static str,
     pub address: IpAddr,
-    /// What its clients may do.
+    /// A description of what its clients can do, for use in messages.
     pub clients_may: &'static str,
 }
 
 impl Config {
-    /// Ports that are open to everybody. UDP and inputs are not among them: what sends there cannot show an identity.
+    /// Returns the ports that other hosts can use without authentication. UDP and input ports are excluded, because
+    /// their senders cannot authenticate as users.
     pub(super) fn open_ports(&self) -> Vec<OpenPort> {
         if self.access.is_on() {
             return Vec::new();
         }
         let Self { listen, tcp, admin, tls, .. } = self;
-        // Clients that show a certificate are known.
+        // Requiring a client certificate counts as authentication.
         let asks = |tls: &Tls| tls.client_ca_file.is_some();
         let ports = [
             (

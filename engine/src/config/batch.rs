@@ -1,4 +1,4 @@
-//! Windows of the batch class.
+//! Window settings for the batch class.
 
 use std::time::Duration;
 
@@ -8,17 +8,17 @@ use super::limit::{Limit, power_of_two, range};
 use super::millis;
 use super::reader::Section;
 
-/// Window memory for each event on average. It decides how many events a worker's windows have places for.
+/// Assumed average window memory per event, in bytes. Determines how many events a worker's windows can hold.
 const EVENT_BYTES: u64 = 128;
 
-/// Limits of a window; it closes at the first that it reaches.
+/// Limits for a window. The window closes when it reaches any of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
 pub struct Window {
-    /// With 1 there are no windows: events are handled one by one.
+    /// Maximum number of events. A value of 1 disables windows, so events are handled individually.
     pub max_events: u32,
-    /// Bytes of the events' frames.
+    /// Maximum total size of the events' frames, in bytes.
     pub max_bytes: u32,
-    /// Time since its first event.
+    /// Maximum time since the window's first event.
     #[serde(rename = "max_ms", serialize_with = "millis")]
     pub max_time: Duration,
 }
@@ -30,7 +30,7 @@ impl Default for Window {
 }
 
 impl Window {
-    /// Reads the limits; missing ones are those of `default`.
+    /// Reads the limits, taking missing values from `default`.
     pub(super) fn read(s: &mut Section<'_, '_>, default: Self) -> Self {
         Self {
             max_events: s.integer("max_events", range(1, 65_536, "events"), default.max_events),
@@ -39,7 +39,7 @@ impl Window {
         }
     }
 
-    /// Whether there are windows at all.
+    /// Returns whether windows are enabled.
     pub const fn is_on(&self) -> bool {
         self.max_events > 1
     }
@@ -48,7 +48,7 @@ impl Window {
 /// Window settings of the batch class. A window is a group of events that the handler receives in one call.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Batch {
-    /// Limits for topics without their own.
+    /// Default limits, for topics that do not set their own.
     #[serde(flatten)]
     pub window: Window,
     /// Memory and number of windows available to each batch worker.
@@ -62,7 +62,7 @@ pub struct WindowMemory {
     /// Size in bytes. When the memory is full, the worker closes the window that is due next.
     #[serde(rename = "memory_bytes")]
     pub bytes: u64,
-    /// Windows that are open or wait for a retry at one time.
+    /// Maximum number of windows that can be open or awaiting a retry at once.
     pub windows: u32,
 }
 
@@ -73,7 +73,7 @@ impl Default for WindowMemory {
 }
 
 impl WindowMemory {
-    /// Number of events that there are places for.
+    /// Returns the number of events that the memory can hold.
     pub const fn events(&self) -> u64 {
         self.bytes / EVENT_BYTES
     }
@@ -93,28 +93,28 @@ impl Batch {
         batch
     }
 
-    /// Reads a topic's own window.
+    /// Reads a topic's window settings.
     pub(super) fn read_topic(&self, s: &mut Section<'_, '_>) -> Window {
         let window = Window::read(s, self.window);
         self.check(s, &window);
         window
     }
 
-    /// A window larger than half of the memory would always be closed early.
+    /// Rejects windows larger than half of the memory, which would always close early.
     fn check(&self, s: &Section<'_, '_>, window: &Window) {
         let Self { memory, .. } = self;
         if window.is_on() && u64::from(window.max_bytes) > memory.bytes / 2 {
             s.error(
                 "max_bytes",
-                format!("{} bytes are more than half of batch.memory_bytes ({} bytes)", window.max_bytes, memory.bytes),
+                format!("{} bytes is more than half of batch.memory_bytes ({} bytes)", window.max_bytes, memory.bytes),
             );
         }
         if window.is_on() && u64::from(window.max_events) > memory.events() / 2 {
             s.error(
                 "max_events",
                 format!(
-                    "{} events are more than half of what a window memory of {} bytes has places for ({}, one for \
-                     {EVENT_BYTES} bytes)",
+                    "{} events is more than half the capacity of {} bytes of window memory ({} events, at \
+                     {EVENT_BYTES} bytes each)",
                     window.max_events,
                     memory.bytes,
                     memory.events()

@@ -1,4 +1,4 @@
-//! The cluster: which topics are replicated, and by which nodes.
+//! Cluster settings: which topics are replicated, and on which nodes.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,44 +15,47 @@ use super::storage::{check_name, read_filters};
 use super::tls::file;
 use super::{Config, TopicOrder, millis};
 
-/// More would make each event wait for more disks, and survive hardly anything else.
+/// Maximum number of nodes. More nodes would make every event wait for more disks, with little gain in fault tolerance.
 const NODES_MAX: usize = 7;
-const NODE: Limit = range(1, 65_535, "id of a node");
+const NODE: Limit = range(1, 65_535, "node id");
 
 /// Replication settings: the replicated topics and the nodes that store them.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Cluster {
-    /// Topics in the replicated stream. Empty: this engine is alone.
+    /// Topics stored in the replicated stream. If empty, the engine runs standalone.
     pub topics: Vec<TopicFilter>,
-    /// This host, among `nodes`.
+    /// This host's id in `nodes`.
     pub node: Option<u64>,
-    /// Initial members of the cluster, the same on every node. After bootstrap, an entry overrides the address that its node joined with.
+    /// Initial members of the cluster, which must be the same on every node. After bootstrap, an entry overrides the
+    /// address that its node joined with.
     pub nodes: Vec<ClusterNode>,
-    /// `None`: the address of this host's entry.
+    /// Address to listen on for other nodes. Defaults to the address in this host's entry in `nodes`.
     pub listen: Option<SocketAddr>,
-    /// The name of the stream.
+    /// Name of the replicated stream.
     pub stream: Box<str>,
-    /// Size in bytes above which the oldest segments are deleted, except those with events within `dedup.window_ms`.
+    /// Size in bytes above which the oldest segments are deleted. Segments with events within `dedup.window_ms` are
+    /// kept.
     pub retention_bytes: u64,
-    /// Events that wait for the leader.
+    /// Size of the buffer for events waiting for the leader, in bytes.
     pub buffer_bytes: u64,
-    /// Minimum time without contact to a leader before a node starts an election. The wait can be up to twice as long.
+    /// Minimum time without contact with a leader before a node starts an election. The wait can be up to twice as
+    /// long.
     #[serde(rename = "election_timeout_ms", serialize_with = "millis")]
     pub election_timeout: Duration,
     /// Mutual TLS between the nodes. Without it, anything that can reach the cluster port can modify the stream.
     pub tls: ClusterTls,
 }
 
-/// A first member of the cluster.
+/// An initial member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ClusterNode {
     /// Node id, unique in the cluster and permanently tied to one data directory.
     pub id: u64,
-    /// Host and port at which the other nodes reach it.
+    /// Host and port that other nodes use to reach this node.
     pub address: Box<str>,
 }
 
-/// TLS between nodes. Each shows its certificate to the others.
+/// Mutual TLS settings for connections between nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ClusterTls {
     /// PEM file with this node's certificate, issued for the host in its address. `None` disables TLS.
@@ -61,7 +64,7 @@ pub struct ClusterTls {
     /// PEM file with the certificate's unencrypted private key.
     #[serde(serialize_with = "super::path")]
     pub key_file: Option<PathBuf>,
-    /// The authority of all nodes' certificates, and of no others.
+    /// The CA that issues the nodes' certificates. It must not issue any other certificates.
     #[serde(serialize_with = "super::path")]
     pub ca_file: Option<PathBuf>,
 }
@@ -106,7 +109,7 @@ impl Cluster {
                 || "the name of a stream".to_owned(),
                 |value| match value {
                     Value::Text(name) => check_name(name).map(|()| Box::from(name.as_ref())),
-                    other => Err(format!("expected the name of a stream, found {other} (quote it if text is meant)")),
+                    other => Err(format!("expected the name of a stream, found {other} (quote it to use it as text)")),
                 },
             ),
             retention_bytes: s.integer("retention_bytes", range(2 << 20, 1 << 50, "bytes"), d.retention_bytes),
@@ -120,12 +123,12 @@ impl Cluster {
         }
     }
 
-    /// Whether this engine is a node of a cluster.
+    /// Returns whether this engine is a cluster node.
     pub fn is_on(&self) -> bool {
         !self.topics.is_empty()
     }
 
-    /// The address at which the others reach this node.
+    /// Returns the address that other nodes use to reach this node.
     pub fn own_address(&self) -> Option<&str> {
         self.nodes.iter().find(|node| Some(node.id) == self.node).map(|node| &*node.address)
     }
@@ -143,7 +146,7 @@ fn read_nodes(s: &mut Section<'_, '_>) -> Vec<ClusterNode> {
         });
         let node = read.flatten()?;
         if let Some(other) = nodes.iter().find(|other| other.id == node.id || other.address == node.address) {
-            item.error(format!("node {} at {} is listed already", other.id, other.address));
+            item.error(format!("node {} at {} is already listed", other.id, other.address));
         }
         nodes.push(node);
         Some(())
@@ -151,7 +154,7 @@ fn read_nodes(s: &mut Section<'_, '_>) -> Vec<ClusterNode> {
     nodes
 }
 
-/// A name is looked up anew for each connection.
+/// Validates a `host:port` address. The host name is not resolved here, but on each connection attempt.
 fn address(text: &str) -> Result<Box<str>, String> {
     let parts = text.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
     let is_host = |host: &str| !host.is_empty() && !host.contains(char::is_whitespace) && !host.contains(['/', '@']);
@@ -161,40 +164,42 @@ fn address(text: &str) -> Result<Box<str>, String> {
     }
 }
 
-/// What a cluster needs of the other sections.
+/// Validates the cluster settings against the other sections.
 pub(super) fn check(config: &Config, findings: &Findings) {
     let Config { cluster, storage, topics, .. } = config;
     let tls = &cluster.tls;
     let files = [&tls.cert_file, &tls.key_file, &tls.ca_file];
     if files.iter().any(|file| file.is_some()) && files.iter().any(|file| file.is_none()) {
-        let message = "TLS between nodes takes cert_file, key_file and ca_file; not all of them are set";
+        let message = "TLS between nodes requires cert_file, key_file and ca_file, but not all of them are set";
         findings.conflict(&["cluster.tls.cert_file", "cluster.tls.key_file", "cluster.tls.ca_file"], message);
     }
     if !cluster.is_on() {
         return;
     }
     if storage.directory.is_none() {
-        findings
-            .conflict(&["cluster.topics", "storage.directory"], "replicated events are on disk: set storage.directory");
+        findings.conflict(
+            &["cluster.topics", "storage.directory"],
+            "replicated topics are stored on disk: set storage.directory",
+        );
     }
     if cluster.own_address().is_none() {
-        let message = "cluster.node has to be the id of one of cluster.nodes: that of this host";
+        let message = "cluster.node must be set to this host's id in cluster.nodes";
         findings.conflict(&["cluster.node", "cluster.nodes", "cluster.topics"], message);
     }
     if storage.streams.iter().any(|stream| stream.name == cluster.stream) {
-        let message = format!("storage.streams has a stream {} of its own: name one of them otherwise", cluster.stream);
+        let message = format!("storage.streams also has a stream named {}: rename one of them", cluster.stream);
         findings.conflict(&["cluster.stream", "storage.streams", "cluster.topics"], message);
     }
     let segment_bytes = storage.segment_bytes;
     if cluster.retention_bytes < segment_bytes * 2 {
         let message = format!(
-            "retention_bytes ({}) does not hold two segments of {segment_bytes} bytes",
+            "retention_bytes ({}) must hold at least two segments of {segment_bytes} bytes",
             cluster.retention_bytes
         );
         findings.conflict(&["cluster.retention_bytes", "storage.segment_bytes", "cluster.topics"], message);
     }
     if cluster.buffer_bytes < 2 * u64::from(config.limits.frame_bytes) {
-        let message = "buffer_bytes does not hold two frames of the limit";
+        let message = "buffer_bytes must hold at least two frames of the maximum size";
         findings.conflict(&["cluster.buffer_bytes", "limits.frame_bytes", "cluster.topics"], message);
     }
     for topic in topics {
@@ -224,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_reads_back() {
+    fn a_valid_cluster_is_parsed() {
         let config = parse(&format!("topics: ['orders/#'], node: 2, {NODES}"), "storage: {directory: /data}").unwrap();
         assert!(config.cluster.is_on() && config.cluster.own_address() == Some("[::1]:7400"));
         assert_eq!((config.validate(), config.warnings()), (Ok(()), Vec::new()));
@@ -238,24 +243,20 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_refused_with_its_place() {
+    fn invalid_settings_are_rejected_with_their_location() {
         let whole = format!("topics: ['o/#'], node: 1, {NODES}");
         let storage = "storage: {directory: /data}";
         for (cluster, rest, words) in [
             (&whole[..], "", "set storage.directory"),
-            (&format!("topics: [o], {NODES}"), storage, "cluster.node has to be"),
-            (&format!("topics: [o], node: 4, {NODES}"), storage, "cluster.node has to be"),
+            (&format!("topics: [o], {NODES}"), storage, "cluster.node must be"),
+            (&format!("topics: [o], node: 4, {NODES}"), storage, "cluster.node must be"),
             ("nodes: [{id: 1, address: a}]", "", "a host with a port"),
             ("nodes: [{id: 1, address: 'a:0'}]", "", "a host with a port"),
             ("nodes: [{address: 'a:1'}]", "", "needs an id"),
-            ("nodes: [{id: 1, address: 'a:1'}, {id: 1, address: 'b:1'}]", "", "listed already"),
+            ("nodes: [{id: 1, address: 'a:1'}, {id: 1, address: 'b:1'}]", "", "already listed"),
             ("node: 0", "", "1..=65535"),
             ("tls: {cert_file: /a}", "", "not all of them are set"),
-            (
-                &whole,
-                "storage: {directory: /data, streams: [{name: replicated, topics: [a]}]}",
-                "name one of them otherwise",
-            ),
+            (&whole, "storage: {directory: /data, streams: [{name: replicated, topics: [a]}]}", "rename one of them"),
             (
                 &whole,
                 "storage: {directory: /data}\ntopics: [{name: o/1, class: batch, order: strict}]",

@@ -1,6 +1,6 @@
-//! Parses YAML text into a tree of values, within the engine's limits.
+//! Parses YAML text into a tree of values, enforcing size limits.
 //!
-//! Anchors, aliases, merge keys and several documents are refused: a configuration needs none of them, and without
+//! Anchors, aliases, merge keys and multiple documents are rejected. A configuration does not need them, and without
 //! them the size of the tree is bounded by the size of the text.
 
 use serde_saphyr::options::{DuplicateKeyPolicy, MergeKeyPolicy};
@@ -10,27 +10,29 @@ use super::topics::TOPICS_MAX;
 use crate::text::yaml;
 pub(super) use crate::text::yaml::{Entry, Node, Value, shown};
 
-/// Largest text that is parsed: a full topic table with names of the default limit.
+/// Maximum document size, in bytes. This fits a full topic table with names of the default maximum length.
 pub(super) const TEXT_BYTES_MAX: usize = 512 << 20;
 
-/// The deepest key is at level 4. Deeper text is still parsed, so that the error names the unknown key.
+/// Maximum nesting depth. The deepest valid key is at level 4, but deeper text is parsed so that the error can name the
+/// unknown key.
 const DEPTH_MAX: usize = 32;
 
-/// Parses the text of one document; an empty one is `Null`.
+/// Parses a single YAML document. An empty document gives `Null`.
 pub(super) fn parse(text: &str) -> Result<Node<'_>, ConfigError> {
-    // A YAML reader takes its positions as 32-bit numbers, and memory for the tree is several times the text.
+    // The YAML parser uses 32-bit positions, and the tree needs several times as much memory as the text.
     if text.len() > TEXT_BYTES_MAX {
         return Err(ConfigError {
             at: Some(Position::START),
             key: String::new(),
-            message: format!("{} bytes of text are more than the {TEXT_BYTES_MAX} allowed", text.len()),
+            message: format!("the file has {} bytes, but the limit is {TEXT_BYTES_MAX}", text.len()),
         });
     }
     yaml::parse(text, options()).map_err(|yaml::Error { at, key, message }| ConfigError { at: Some(at), key, message })
 }
 
 fn options() -> serde_saphyr::Options {
-    // Nodes of one topic: the map, a key and a value for each of its five keys, and as much for the three of its window.
+    // Each topic needs one node for its map, two for each of its five keys, and the same again for its three-key
+    // window.
     let nodes = TOPICS_MAX * 20;
     serde_saphyr::options! {
         budget: serde_saphyr::budget! {
@@ -44,7 +46,7 @@ fn options() -> serde_saphyr::Options {
             max_aliases: 0,
         },
         merge_keys: MergeKeyPolicy::Error,
-        // The typed reader reports them, with the line of the first one.
+        // The typed reader reports duplicates, including the line of the first occurrence.
         duplicate_keys: DuplicateKeyPolicy::PassThrough,
         reject_unsupported_tags: true,
     }

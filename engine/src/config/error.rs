@@ -1,4 +1,4 @@
-//! Configuration errors: place, key and allowed values.
+//! Configuration errors, with their location, key and allowed values.
 
 use std::fmt;
 
@@ -8,27 +8,27 @@ use crate::text::yaml::value_hint;
 /// A single error in a configuration file, with its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
-    /// `None` when the file could not be read at all.
+    /// Position in the file, or `None` if the file could not be read.
     pub at: Option<Position>,
-    /// Dotted path of the key; empty when the text is no YAML document of keys.
+    /// Dotted path of the key. Empty if the text is not a valid YAML mapping.
     pub key: String,
     /// Description of the problem, without the file, position and key.
     pub message: String,
 }
 
-/// All errors of one file in the order of the text, printed one a line.
+/// All errors in one file, in file order. They are printed one per line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigErrors {
     /// Name of the file, as printed before each error.
     pub file: String,
     /// Errors in the order of their position in the file.
     pub errors: Vec<ConfigError>,
-    /// Number of further errors: a list of a million topics can have a million.
+    /// Number of additional errors that were not kept. A list of a million topics can produce a million errors.
     pub omitted: usize,
 }
 
 impl ConfigErrors {
-    /// Adds the likely cause to each error whose line in `text` suggests one.
+    /// Appends a hint about the likely cause to each error, if its line in `text` suggests one.
     pub(super) fn with_hints(mut self, text: &str) -> Self {
         for ConfigError { at, message, .. } in &mut self.errors {
             *message += &at.map(|at| value_hint(text, at, message)).unwrap_or_default();

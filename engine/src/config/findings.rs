@@ -1,4 +1,4 @@
-//! Errors and positions of keys, collected while a document is read.
+//! Collects errors and key positions while a document is read.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -6,10 +6,10 @@ use std::collections::HashMap;
 use super::error::{ConfigError, ConfigErrors, Position};
 use super::places::Places;
 
-/// Errors that are kept; more are only counted.
+/// Maximum number of errors to keep. Further errors are only counted.
 const ERRORS_MAX: usize = 50;
 
-/// The collection. All sections of a document share it, on one thread.
+/// The errors and key positions of one document. All of its sections share this value, on one thread.
 #[derive(Default)]
 pub(super) struct Findings {
     state: RefCell<State>,
@@ -19,7 +19,8 @@ pub(super) struct Findings {
 struct State {
     errors: Vec<ConfigError>,
     omitted: usize,
-    /// Positions of the keys in the text, for rules over several keys. Topics are left out, since no such rule names one.
+    /// Position of each key, for rules that involve several keys. Topics are omitted, because no such rule refers to
+    /// one.
     positions: HashMap<String, Position>,
     /// Every known key with its allowed values.
     #[cfg(test)]
@@ -37,23 +38,23 @@ impl Findings {
         }
     }
 
-    /// Reports a combination of keys, at the last of them that stands in the text.
+    /// Reports a conflict between `keys`, at the position of whichever appears last in the file.
     pub fn conflict(&self, keys: &[&str], message: impl Into<String>) {
         let blamed = {
             let state = self.state.borrow();
             keys.iter().filter_map(|key| Some((*state.positions.get(*key)?, *key))).max()
         };
-        // Defaults do not conflict with each other, so one of the keys is in the text.
+        // Defaults never conflict with each other, so at least one of the keys is in the file.
         let (at, key) = blamed.unwrap_or((Position::START, keys.first().copied().unwrap_or_default()));
         self.error(at, key, message);
     }
 
-    /// Remembers where a key's value stands.
+    /// Records the position of a key's value.
     pub fn place(&self, path: String, at: Position) {
         self.state.borrow_mut().positions.insert(path, at);
     }
 
-    /// Notes a known key and its allowed values.
+    /// Records a known key and its allowed values.
     #[cfg(test)]
     pub fn key(&self, path: String, allowed: String) {
         self.state.borrow_mut().keys.push((path, allowed));

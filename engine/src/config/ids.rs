@@ -1,4 +1,4 @@
-//! The `id` of an input: which part of a payload identifies a message, and how its sequence numbers are tracked.
+//! The `id` setting of an input: which part of a payload identifies a message, and how sequence numbers are tracked.
 
 use serde::{Serialize, Serializer};
 
@@ -8,11 +8,11 @@ use super::reader::Section;
 use super::words::{IdScope, SequenceFormat};
 use super::{Config, Input};
 
-/// A field in the payload of any datagram.
-const ID_AT: Limit = range(0, 65_000, "bytes before it");
+/// Allowed offsets of the id field. The range covers the payload of any datagram.
+const ID_AT: Limit = range(0, 65_000, "offset in bytes");
 const ID_BYTES: Limit = range(1, 64, "bytes");
 
-/// What tells two copies of one message from two messages.
+/// The part of a payload that identifies a message, for deduplication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InputId {
     /// A field of the payload.
@@ -26,10 +26,11 @@ pub enum InputId {
     Payload,
 }
 
-/// Options of an [`InputId`]. In the configuration file they are keys of `id`.
+/// Options for an [`InputId`]. In the configuration file, they are keys under `id`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct IdOptions {
-    /// Senders that share one id space. `None` acts as [`IdScope::Topic`], with a warning if the topic contains `{source}`.
+    /// Which senders share an id space. `None` acts as [`IdScope::Topic`], with a warning if the topic contains
+    /// `{source}`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scope: Option<IdScope>,
     /// Encoding of the sequence number in the id field.
@@ -65,7 +66,7 @@ fn is_auto(format: &SequenceFormat) -> bool {
     *format == SequenceFormat::Auto
 }
 
-/// Returns the longest field whose number fits in 64 bits.
+/// Returns the maximum length of a field in `format` whose value fits in 64 bits.
 const fn bytes_max(format: SequenceFormat) -> u16 {
     match format {
         SequenceFormat::Auto | SequenceFormat::BigEndian | SequenceFormat::LittleEndian => 8,
@@ -74,7 +75,7 @@ const fn bytes_max(format: SequenceFormat) -> u16 {
     }
 }
 
-/// An id with its options, as the configuration file has them.
+/// An id and its options, in the form used by the configuration file.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum WrittenId {
@@ -108,7 +109,7 @@ impl Serialize for InputId {
     }
 }
 
-/// Serializes inputs with the options inside their `id`.
+/// Serializes inputs with their id options nested under `id`.
 pub(super) fn serialize_inputs<S: Serializer>(inputs: &[Input], serializer: S) -> Result<S::Ok, S::Error> {
     #[derive(Serialize)]
     struct WrittenInput {
@@ -123,9 +124,9 @@ pub(super) fn serialize_inputs<S: Serializer>(inputs: &[Input], serializer: S) -
     }))
 }
 
-/// Reads the key `id` of an input.
+/// Reads an input's `id` key.
 pub(super) fn read(s: &mut Section<'_, '_>) -> (Option<InputId>, IdOptions) {
-    const ALLOWED: &str = "null | payload | {at: bytes before it, bytes: its length}";
+    const ALLOWED: &str = "null | payload | {at: offset in bytes, bytes: length}";
     if s.is_group("id") {
         let (id, options) = s.section("id", read_group);
         return (Some(id), options);
@@ -147,7 +148,7 @@ fn read_group(s: &mut Section<'_, '_>) -> (InputId, IdOptions) {
     let field = InputId::Field { at: s.integer("at", ID_AT, 0), bytes: s.integer("bytes", ID_BYTES, 8) };
     let id = if s.boolean("payload", false) { InputId::Payload } else { field };
     if id == InputId::Payload && (s.has("at") || s.has("bytes")) {
-        s.error("payload", "give either `payload: true` or a field with `at` and `bytes`, not both");
+        s.error("payload", "set either `payload: true` or a field with `at` and `bytes`, not both");
     }
     let scope = s.word("scope", IdScope::Topic);
     let options = IdOptions {
@@ -170,7 +171,7 @@ fn read_group(s: &mut Section<'_, '_>) -> (InputId, IdOptions) {
 }
 
 impl Config {
-    /// Returns warnings about ids that probably drop distinct messages, or keep copies.
+    /// Returns warnings about id settings that are likely to drop distinct messages or let duplicates through.
     pub(super) fn id_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         for (index, input) in self.inputs.iter().enumerate().filter(|(_, input)| input.id.is_some()) {
@@ -192,8 +193,8 @@ impl Config {
             };
             if let Some(other) = self.inputs[..index].iter().find(differs) {
                 warnings.push(format!(
-                    "{place} has other options than the id of input {}, which has the same topic, so the two are not treated as one \
-                     feed. Give both the same scope, sequence and reset",
+                    "{place} has different options from the id of input {}, which has the same topic, so the two \
+                     are not treated as one feed. Give both the same scope, sequence and reset",
                     other.name
                 ));
             }
@@ -238,7 +239,7 @@ mod tests {
     fn invalid_options_are_rejected_with_the_rule() {
         for (id, words) in [
             ("{scope: host}", "id.scope: value `host` is not one of topic | sender"),
-            ("{payload: true, at: 4}", "id.payload: give either"),
+            ("{payload: true, at: 4}", "id.payload: set either"),
             ("{payload: true, reset: true}", "id.reset: needs a field with"),
             ("{bytes: 9, reset: true}", "id.reset: needs a field of at most 8 bytes; this one has 9"),
             ("{bytes: 20, sequence: decimal}", "id.sequence: needs a field of at most 19 bytes"),
@@ -258,6 +259,6 @@ mod tests {
         assert_eq!(warnings(&given), [""; 0]);
         assert_eq!(warnings(&[("feed", "{at: 4}"), ("feed", "{at: 8, scope: topic}")]), [""; 0]);
         let unequal = warnings(&[("feed", "{reset: true}"), ("feed", "{at: 0}")]);
-        assert!(unequal.len() == 1 && unequal[0].contains("than the id of input udp-1"), "{unequal:?}");
+        assert!(unequal.len() == 1 && unequal[0].contains("from the id of input udp-1"), "{unequal:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Inputs: addresses and ports, the kernel's UDP socket, XDP, TCP, and the limits of a frame.
+//! Ingest settings: listen addresses, the kernel UDP socket, XDP, TCP and frame size limits.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -14,21 +14,21 @@ use super::reader::{Section, ip_address};
 use super::senders::Senders;
 use super::words::{ChecksumPolicy, Gro, Priority, XdpMode, XdpRequire};
 
-/// Bytes of one slot in a socket's frame pool: room for the largest UDP datagram.
+/// Size of a slot in a socket's frame pool, in bytes. This fits the largest UDP datagram.
 pub const SOCKET_SLOT_BYTES: u32 = 64 * 1024;
 
-/// 0 takes any free port; the engine prints it at the start.
-const PORT: Limit = range(0, 65_535, "port, 0: any free one");
-/// From what one full batch needs twice over, to 1 GiB of address space.
+/// Allowed port numbers. 0 selects any free port, which the engine prints at startup.
+const PORT: Limit = range(0, 65_535, "port, 0: any free port");
+/// Allowed slot counts, from enough for two full batches up to 1 GiB of address space.
 const SOCKET_SLOTS: Limit = power_of_two(16, 16_384, "slots of 64 KiB");
-/// The highest is above what one NIC queue brings.
-const RATE_PER_SOURCE: Limit = range(0, 10_000_000, "datagrams a second, 0: any number");
-const BURST_PER_SOURCE: Limit = range(0, 10_000_000, "datagrams, 0: those of one second");
-/// The kernel's own bound of a device's queues is far above what any NIC has.
+/// Allowed per-source rates. The maximum is more than one NIC queue can deliver.
+const RATE_PER_SOURCE: Limit = range(0, 10_000_000, "datagrams per second, 0: unlimited");
+const BURST_PER_SOURCE: Limit = range(0, 10_000_000, "datagrams, 0: one second's worth");
+/// Allowed NIC queue indexes. The kernel's own limit is far higher than any real NIC needs.
 const NIC_QUEUE: Limit = range(0, 1023, "receive queue");
 const NIC_QUEUES_MAX: usize = 256;
 const MULTICAST_GROUPS_MAX: usize = 256;
-/// IFNAMSIZ less the closing NUL.
+/// IFNAMSIZ minus the terminating NUL.
 const INTERFACE_BYTES_MAX: usize = 15;
 
 /// Addresses and ports on which the engine receives events in its own wire format.
@@ -67,26 +67,27 @@ impl Listen {
     }
 }
 
-/// The kernel's UDP socket: for datagrams that XDP does not steer, and for all of them without XDP.
+/// Settings for the kernel UDP socket, which receives the datagrams that XDP does not steer, or all datagrams if XDP is
+/// not in use.
 ///
-/// The limits on senders hold for datagrams that XDP steers as well.
+/// The sender limits also apply to datagrams that XDP steers.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Udp {
-    /// To the port for the engine's own frames. Inputs have lists of their own.
+    /// Networks allowed to send to `listen.udp_port`. Each input has its own list.
     pub allow: Senders,
-    /// Datagrams a second from one address, to all ports together; 0: any number.
+    /// Maximum number of datagrams per second from one address, across all ports. 0 means unlimited.
     pub rate_per_source: u32,
-    /// Datagrams from one address at once; 0: those of one second.
+    /// Maximum burst of datagrams from one address. 0 allows one second's worth.
     pub burst_per_source: u32,
-    /// Sockets on the port, each with an agent of its own, by SO_REUSEPORT.
+    /// Number of sockets that share the port through SO_REUSEPORT. Each has its own agent.
     pub sockets: u32,
-    /// Datagrams taken by one `recvmmsg`.
+    /// Maximum number of datagrams per `recvmmsg` call.
     pub batch: u32,
     /// Whether the sockets use `UDP_GRO` to receive several datagrams from one sender at once.
     pub gro: Gro,
-    /// SO_RCVBUF of each socket.
+    /// Receive buffer size (SO_RCVBUF) of each socket, in bytes.
     pub receive_buffer_bytes: u32,
-    /// Slots of [`SOCKET_SLOT_BYTES`] in each socket's frame pool.
+    /// Number of slots of [`SOCKET_SLOT_BYTES`] in each socket's frame pool.
     pub slots: u32,
     /// Maximum priority of events from the kernel socket. Higher priorities are lowered to it.
     pub max_priority: Priority,
@@ -109,7 +110,7 @@ impl Default for Udp {
 }
 
 impl Udp {
-    /// How fast one address may send.
+    /// Returns the rate limit for each source address.
     pub const fn source_rate(&self) -> SourceRate {
         let burst = if self.burst_per_source == 0 { self.rate_per_source } else { self.burst_per_source };
         SourceRate::new(self.rate_per_source, burst)
@@ -122,7 +123,7 @@ impl Udp {
             rate_per_source: s.integer("rate_per_source", RATE_PER_SOURCE, d.rate_per_source),
             burst_per_source: s.integer("burst_per_source", BURST_PER_SOURCE, d.burst_per_source),
             sockets: s.integer("sockets", range(1, 64, "sockets"), d.sockets),
-            // The kernel takes no more than UIO_MAXIOV messages in one call.
+            // The kernel accepts at most UIO_MAXIOV messages per call.
             batch: s.integer("batch", range(1, 1024, "datagrams"), d.batch),
             gro: s.word("gro", d.gro),
             receive_buffer_bytes: s.integer(
@@ -157,7 +158,7 @@ impl Serialize for XdpQueues {
 /// Settings for receiving UDP through AF_XDP, which bypasses the kernel's network stack and firewall.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Xdp {
-    /// `None`: no XDP; only the kernel's socket serves the port.
+    /// The interface to attach to. `None` disables XDP, so only the kernel socket serves the port.
     pub interface: Option<String>,
     /// Receive queues that get an AF_XDP socket.
     pub queues: XdpQueues,
@@ -165,13 +166,13 @@ pub struct Xdp {
     pub require: XdpRequire,
     /// Attach point of the XDP program: the driver or the generic hook.
     pub mode: XdpMode,
-    /// Whether a queue's socket may share its frames with the driver, where the driver can.
+    /// Whether to use zero-copy mode if the driver supports it.
     pub zero_copy: bool,
-    /// Bytes of one UMEM frame, the driver's headroom included.
+    /// Size of a UMEM frame in bytes, including the driver's headroom.
     pub frame_bytes: u32,
-    /// Frames in the UMEM of each queue.
+    /// Number of frames in each queue's UMEM.
     pub frames: u32,
-    /// Descriptors in the rx ring of each queue. The fill ring is as deep as the UMEM has frames.
+    /// Number of descriptors in each queue's rx ring. The fill ring has one entry per UMEM frame.
     pub rx_ring: u32,
     /// Whether the XDP program verifies UDP checksums, and how it treats a mismatch.
     pub verify_udp_checksum: ChecksumPolicy,
@@ -189,8 +190,8 @@ impl Default for Xdp {
             require: XdpRequire::Any,
             mode: XdpMode::Auto,
             zero_copy: true,
-            // 4096 frames of 2048 bytes are a UMEM of 8 MiB. Larger ones were slower: with 16384 frames and deeper
-            // rings a queue ran at 2.7 M packets/s instead of 4.0 to 4.2 M, because the memory no longer stayed in cache.
+            // 4096 frames of 2048 bytes make an 8 MiB UMEM. Larger UMEMs are slower because they do not stay in cache:
+            // with 16384 frames and deeper rings, a queue handled 2.7 M packets/s instead of 4.0 to 4.2 M.
             frame_bytes: 2048,
             frames: 4096,
             rx_ring: 4096,
@@ -221,7 +222,7 @@ impl Xdp {
 }
 
 pub(super) fn interface_name(name: &str) -> Result<String, String> {
-    // What the kernel's dev_valid_name refuses.
+    // These are the rules of the kernel's dev_valid_name.
     let is_valid = (1..=INTERFACE_BYTES_MAX).contains(&name.len())
         && name != "."
         && name != ".."
@@ -229,7 +230,7 @@ pub(super) fn interface_name(name: &str) -> Result<String, String> {
     if is_valid {
         Ok(name.to_owned())
     } else {
-        let bound = format!("1..={INTERFACE_BYTES_MAX} bytes without `/`, `:` or blanks");
+        let bound = format!("1..={INTERFACE_BYTES_MAX} bytes without `/`, `:` or whitespace");
         Err(format!("value `{}` is not the name of an interface: {bound}", shown(name)))
     }
 }
@@ -252,7 +253,7 @@ fn read_queues(s: &mut Section<'_, '_>, default: XdpQueues) -> XdpQueues {
         Some(())
     });
     if count == 0 {
-        s.error("queues", "the list is empty: name at least one queue, or `all`");
+        s.error("queues", "the list is empty: specify at least one queue, or `all`");
     }
     XdpQueues::These(queues)
 }
@@ -276,28 +277,30 @@ pub(super) fn read_multicast_groups(s: &mut Section<'_, '_>) -> Option<Vec<IpAdd
 pub struct Tcp {
     /// Whether the engine listens for TCP clients. In-process publishers and subscribers also require it.
     pub enabled: bool,
-    /// Number of ingest agents that the connections are distributed over.
+    /// Number of ingest agents that share the connections.
     pub agents: u32,
-    /// Connections open at once, over all agents together.
+    /// Maximum number of open connections, across all agents.
     pub max_connections: u32,
-    /// Bytes read from one connection before the next one gets its turn.
+    /// Maximum number of bytes read from one connection before moving on to the next.
     pub connection_budget_bytes: u32,
-    /// Slots of [`SOCKET_SLOT_BYTES`] in each agent's frame pool. A class has a quarter of them, shared by its workers.
+    /// Number of slots of [`SOCKET_SLOT_BYTES`] in each agent's frame pool. Each class gets a quarter of them, shared
+    /// among its workers.
     pub slots: u32,
-    /// Slots of `limits.frame_bytes` in each agent, for frames above [`SOCKET_SLOT_BYTES`]; one is reserved for each class.
+    /// Number of slots of `limits.frame_bytes` per agent, for frames larger than [`SOCKET_SLOT_BYTES`]. One is reserved
+    /// for each class.
     pub large_slots: u32,
     /// How long a connection waits for a large slot before it is closed with an error.
     #[serde(rename = "large_wait_ms", serialize_with = "millis")]
     pub large_wait: Duration,
-    /// How long a connection that has a large slot may take for every 64 KiB of the frame.
+    /// Time allowed for each 64 KiB of a frame while a connection holds a large slot.
     #[serde(rename = "large_fill_ms", serialize_with = "millis")]
     pub large_fill: Duration,
     /// How long a client may leave its acknowledgements unread before its connection is closed with an error.
     #[serde(rename = "ack_wait_ms", serialize_with = "millis")]
     pub ack_wait: Duration,
-    /// Memory of each agent for unfinished frames, and for frames that wait for credit.
+    /// Memory per agent for incomplete frames and frames waiting for credit, in bytes.
     pub carry_bytes: u64,
-    /// The engine closes a connection that has sent nothing for this time; `None`: never.
+    /// Time after which a connection that has sent nothing is closed. `None` disables the timeout.
     #[serde(rename = "idle_timeout_ms", serialize_with = "super::optional_millis")]
     pub idle_timeout: Option<Duration>,
     /// Maximum priority of events from TCP clients. Higher priorities are lowered to it.
@@ -313,11 +316,12 @@ impl Default for Tcp {
             connection_budget_bytes: SOCKET_SLOT_BYTES,
             slots: 256,
             large_slots: 8,
-            // Longer than a stalled connection may keep its slot, so that a few of those do not make all others give up.
+            // Longer than a stalled connection can hold its slot, so that a few stalled connections do not make the
+            // others time out.
             large_wait: Duration::from_millis(10_000),
-            // 13 kB/s, which leaves an ordinary sender seconds for retransmissions.
+            // This is 13 kB/s, which leaves a normal sender several seconds for retransmissions.
             large_fill: Duration::from_millis(5000),
-            // Long enough for a client that its disk or a debugger stops for a moment.
+            // Long enough for a client that is briefly paused by its disk or a debugger.
             ack_wait: Duration::from_millis(10_000),
             carry_bytes: 16 << 20,
             idle_timeout: None,
@@ -355,10 +359,10 @@ impl Tcp {
     }
 }
 
-/// Largest sizes of a frame; anything above is malformed.
+/// Size limits for frames. A frame that exceeds them is malformed.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Limits {
-    /// The largest value a frame's length field may have.
+    /// Maximum value of a frame's length field, in bytes.
     pub frame_bytes: u32,
     /// Maximum length of a topic in bytes.
     pub topic_bytes: u16,

@@ -1,4 +1,4 @@
-//! Inputs: ports whose datagrams or lines are events, without the engine's own frames.
+//! Inputs: ports that accept raw datagrams or lines as events, instead of the engine's wire format.
 
 use std::net::IpAddr;
 
@@ -15,30 +15,30 @@ use super::stream::StreamOptions;
 use super::topics;
 use super::words::{InputFormat, Priority};
 
-/// Each has sockets of its own, and a bit in a word that tells which of them have datagrams.
+/// Maximum number of inputs. Each input has its own sockets, and one bit in a 64-bit readiness mask.
 pub const INPUTS_MAX: usize = 64;
 
-/// The longest topic that an input may give to an event: with the rest of a frame's head it fits before the payload of an IPv4
-/// datagram in an AF_XDP frame.
+/// Maximum length of an input's topic, in bytes. The topic and the rest of the frame header must fit in front of an
+/// IPv4 datagram's payload in an AF_XDP frame.
 pub const INPUT_TOPIC_BYTES_MAX: usize = 255;
 
 const NAME_BYTES_MAX: usize = 64;
 const PORT: Limit = range(1, 65_535, "port");
-/// An IPv6 address in full.
+/// Length of an unabbreviated IPv6 address.
 const SOURCE_BYTES_MAX: usize = 39;
 
-/// One port, what comes there, and which events that makes.
+/// An input: a port, the format of the data it receives, and how that data becomes events.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Input {
-    /// Given, or made of transport and port: `udp-514`.
+    /// Name of the input. Defaults to the transport and port, such as `udp-514`.
     pub name: Box<str>,
-    /// Either this or `tcp_port` is there.
+    /// UDP port to listen on. Exactly one of `udp_port` and `tcp_port` is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub udp_port: Option<u16>,
     /// TCP port to listen on. `None` for a UDP input.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tcp_port: Option<u16>,
-    /// `None`: that of the listener for the engine's own frames.
+    /// Bind address. Defaults to `listen.udp_address` or `listen.tcp_address`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
     /// Framing of the received data: one event per datagram or one per line.
@@ -50,22 +50,23 @@ pub struct Input {
     /// Part of the payload from which the deduplication id is derived. With `None`, events have no id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<InputId>,
-    /// Scope and sequence options of `id`. A serialized configuration has them inside `id`.
+    /// Scope and sequence options for `id`. They are serialized under `id`.
     #[serde(skip)]
     pub id_options: IdOptions,
     /// Multicast groups to join for this input.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub multicast_groups: Vec<IpAddr>,
-    /// Senders from which the groups are received (source-specific multicast). If empty, any sender.
+    /// Senders to receive the groups from (source-specific multicast). If empty, any sender is accepted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub multicast_sources: Vec<IpAddr>,
-    /// Interface on which the groups are joined. `None`: that of `address`, or `xdp.interface`, or that of the route to the group.
+    /// Interface on which to join the groups. Defaults to the interface of `address`, then `xdp.interface`, then the
+    /// interface of the route to the group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub multicast_interface: Option<String>,
-    /// Networks that may send to its port.
+    /// Networks allowed to send to this input.
     #[serde(skip_serializing_if = "Senders::is_all")]
     pub allow: Senders,
-    /// Framing, TLS and proxies of a TCP input.
+    /// Framing, TLS and proxy settings for a TCP input.
     #[serde(flatten)]
     pub stream: StreamOptions,
 }
@@ -87,7 +88,7 @@ impl Input {
     }
 }
 
-/// A topic that may name where an event comes from.
+/// A topic name that can contain the placeholders `{source}`, `{port}` and `{input}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct TopicPattern(Box<str>);
@@ -95,14 +96,12 @@ pub struct TopicPattern(Box<str>);
 const SOURCE: &str = "{source}";
 
 impl TopicPattern {
-    /// Checks a pattern; the reason on failure is for the operator.
+    /// Parses and validates a pattern. The error message is intended for the operator.
     pub fn parse(text: &str) -> Result<Self, String> {
         let shown = shown(text);
         let rest = [SOURCE, "{port}", "{input}"].iter().fold(text.to_owned(), |rest, known| rest.replace(known, "0"));
         if rest.contains(['{', '}']) {
-            return Err(format!(
-                "topic `{shown}` has braces around something else than {{source}}, {{port}} or {{input}}"
-            ));
+            return Err(format!("topic `{shown}` has an unknown placeholder; use {{source}}, {{port}} or {{input}}"));
         }
         topics::check_name(text, u16::MAX).map(|()| Self(text.into()))
     }
@@ -116,21 +115,21 @@ impl TopicPattern {
         self.0.contains(SOURCE)
     }
 
-    /// The topic's parts, between which the sender's address stands.
+    /// Expands `{port}` and `{input}`, and splits the topic at each `{source}`.
     pub fn around_source(&self, port: u16, input: &str) -> Vec<String> {
-        // The name last: it may contain braces of its own.
+        // Substitute the name last, because it may itself contain braces.
         let text = self.0.replace("{port}", &port.to_string());
         text.split(SOURCE).map(|part| part.replace("{input}", input)).collect()
     }
 
-    /// Bytes of the longest topic that the pattern can give.
+    /// Returns the maximum length of the expanded topic, in bytes.
     fn bytes_max(&self, port: u16, input: &str) -> usize {
         let parts = self.around_source(port, input);
         parts.iter().map(String::len).sum::<usize>() + (parts.len() - 1) * SOURCE_BYTES_MAX
     }
 }
 
-/// Tells which topics an input may give to its events.
+/// Matches the topics that an input can produce.
 #[derive(Clone, Debug)]
 pub struct InputTopics(Vec<String>);
 
@@ -147,7 +146,7 @@ impl InputTopics {
     }
 }
 
-/// Reads the list.
+/// Reads the `inputs` list.
 pub(super) fn read(s: &mut Section<'_, '_>, topic_bytes: u16) -> Vec<Input> {
     let mut inputs: Vec<Input> = Vec::new();
     s.list("inputs", INPUTS_MAX, "inputs", |item| {
@@ -170,9 +169,10 @@ fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16, earlier: &[Input]) -> O
     let (udp_port, tcp_port) = (port(s, "udp_port"), port(s, "tcp_port"));
     match (s.has("udp_port"), s.has("tcp_port")) {
         (false, false) => s.error("udp_port", "is missing; each input needs a udp_port or a tcp_port"),
-        (true, true) => {
-            s.error("tcp_port", "give a udp_port or a tcp_port, not both; two inputs may have the same topic")
-        }
+        (true, true) => s.error(
+            "tcp_port",
+            "set either udp_port or tcp_port, not both; to use both, add a second input with the same topic",
+        ),
         _ => {}
     }
     let (kind, port) = if tcp_port.is_some() { ("tcp", tcp_port) } else { ("udp", udp_port) };
@@ -183,7 +183,7 @@ fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16, earlier: &[Input]) -> O
     if !s.has("format") {
         s.error("format", "is missing; each input needs a format, datagram or lines");
     } else if tcp_port.is_some() && format == InputFormat::Datagram {
-        s.error("format", "there are no datagrams in a TCP stream; use lines");
+        s.error("format", "a TCP input cannot use the datagram format; use lines");
     }
     let topic = s.value(
         "topic",
@@ -191,7 +191,7 @@ fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16, earlier: &[Input]) -> O
         || "text".to_owned(),
         |value| match value {
             Value::Text(text) => TopicPattern::parse(text).map(Some),
-            other => Err(format!("expected a topic, found {other} (quote it if text is meant)")),
+            other => Err(format!("expected a topic, found {other} (quote it to use it as text)")),
         },
     );
     if !s.has("topic") {
@@ -203,14 +203,14 @@ fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16, earlier: &[Input]) -> O
     {
         s.error(
             "topic",
-            format!("can become {longest} bytes long; {topic_bytes} are allowed (limits.topic_bytes, at most 255)"),
+            format!("can expand to {longest} bytes, but the limit is {topic_bytes} (limits.topic_bytes, at most 255)"),
         );
     }
     let priority = s.word("priority", Priority::Medium);
     let (id, id_options) = ids::read(s);
     let multicast_groups = read_multicast_groups(s).unwrap_or_default();
     if tcp_port.is_some() && !multicast_groups.is_empty() {
-        s.error("multicast_groups", "a TCP input has no multicast groups");
+        s.error("multicast_groups", "a TCP input cannot join multicast groups");
     }
     let multicast_sources = multicast::read_sources(s, &multicast_groups);
     let multicast_interface = multicast::read_interface(s, &multicast_groups);
@@ -240,7 +240,10 @@ fn check_name(name: &str) -> Result<Box<str>, String> {
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain) {
         Ok(name.into())
     } else {
-        Err(format!("name `{}` is not 1 to {NAME_BYTES_MAX} letters, digits, -, _ and .", shown(name)))
+        Err(format!(
+            "name `{}` must be 1 to {NAME_BYTES_MAX} characters long and contain only letters, digits, -, _ and .",
+            shown(name)
+        ))
     }
 }
 
@@ -273,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_served_is_refused_with_the_rule() {
+    fn invalid_inputs_are_rejected_with_the_rule() {
         let valid = "udp_port: 514, format: datagram, topic: t";
         let long = "t".repeat(220);
         for (input, words) in [
@@ -286,13 +289,13 @@ mod tests {
             ("{udp_port: 514, format: lines, topic: 'a/{host}'}", "{source}, {port} or {input}"),
             ("{udp_port: 514, format: lines, topic: 'a/#'}", "wildcard"),
             ("{udp_port: 514, format: lines, topic: '$esc/a'}", "reserved"),
-            (&format!("{{udp_port: 514, format: lines, topic: '{long}/{{source}}'}}"), "can become 260 bytes long"),
+            (&format!("{{udp_port: 514, format: lines, topic: '{long}/{{source}}'}}"), "can expand to 260 bytes"),
             (&format!("{{{valid}, name: 'a b'}}"), "letters, digits"),
             (&format!("{{{valid}, id: line}}"), "payload"),
             (&format!("{{{valid}, id: {{at: 0, bytes: 65}}}}"), "1..=64"),
             (&format!("{{{valid}, multicast_groups: [10.0.0.1]}}"), "not a multicast address"),
             (&format!("{{{valid}, allow: [10.0.0.1/8]}}"), "the network is 10.0.0.0/8"),
-            (&format!("{{{valid}}}, {{{valid}, name: b}}"), "already input udp-514's"),
+            (&format!("{{{valid}}}, {{{valid}, name: b}}"), "already used by input udp-514"),
             (&format!("{{{valid}}}, {{udp_port: 515, format: lines, topic: t, name: udp-514}}"), "listed twice"),
             ("{udp_port: 8082, format: lines, topic: t}", "configured twice"),
             ("{tcp_port: 8081, format: lines, topic: t}", "configured twice"),
@@ -304,7 +307,7 @@ mod tests {
             );
         }
         let many: Vec<String> = (1..=65).map(|port| format!("{{udp_port: {port}, format: lines, topic: t}}")).collect();
-        assert!(parse(&many.join(", ")).unwrap_err().contains("more than the 64 allowed"));
+        assert!(parse(&many.join(", ")).unwrap_err().contains("(the limit is 64)"));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The configured layout: which agents share a thread, and on which CPU.
+//! Layout settings: which agents share a thread, and which CPU each thread runs on.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -16,12 +16,12 @@ const CPU: Limit = range(0, 8191, "CPU number");
 const NODE: Limit = range(0, 1023, "NUMA node");
 const RUNNERS_MAX: usize = 256;
 const AGENTS_MAX: usize = 1024;
-/// Longest thread name that the kernel keeps.
+/// The kernel truncates thread names to this many bytes.
 const NAME_BYTES_MAX: usize = 15;
 
-/// Kinds with several agents, numbered from 0.
+/// Agent kinds that can have several instances, numbered from 0.
 pub(super) const NUMBERED_KINDS: [&str; 7] = ["xdp", "udp", "tcp", "dispatcher", "realtime", "transactional", "batch"];
-/// Kinds with a single agent.
+/// Agent kinds that have a single instance.
 const SINGLE_AGENTS: [&str; 1] = ["dead-letter"];
 
 /// Assignment of agents to threads, and of threads to CPUs.
@@ -29,18 +29,18 @@ const SINGLE_AGENTS: [&str; 1] = ["dead-letter"];
 pub struct Layout {
     /// Strategy for distributing agents over threads.
     pub mode: LayoutMode,
-    /// CPUs the data path may use; empty: all that the process may run on.
+    /// CPUs that the data path may use. If empty, it may use all CPUs available to the process.
     pub cpus: Vec<u32>,
-    /// NUMA node of the interface; `None`: as the firmware says.
+    /// NUMA node of the interface. `None` uses the node reported by the firmware.
     pub numa_node: Option<u32>,
-    /// CPUs of the interface's NAPI threads; empty: the kernel polls in its softirqs.
+    /// CPUs for the interface's NAPI threads. If empty, the kernel polls in softirq context.
     pub napi_cpus: Vec<u32>,
-    /// Idle strategy of runners that do not name one.
+    /// Default idle strategy for runners.
     pub idle: Idle,
-    /// How often an agent whose poll costs a system call is polled while others on its thread are busy.
+    /// Polling interval for agents whose poll needs a system call, while other agents on the same thread are busy.
     #[serde(rename = "poll_interval_us", serialize_with = "super::micros")]
     pub poll_interval: Duration,
-    /// The threads of an explicit layout; empty in every other mode.
+    /// The threads of an explicit layout. Empty in all other modes.
     pub runners: Vec<Runner>,
 }
 
@@ -52,38 +52,39 @@ impl Default for Layout {
             numa_node: None,
             napi_cpus: Vec::new(),
             idle: Idle::Auto,
-            // An empty recvmmsg costs 0.4 µs and an empty epoll_wait 0.15 µs: at 50 µs that is about 1 % of a core.
+            // An empty recvmmsg takes 0.4 µs and an empty epoll_wait 0.15 µs, so polling every 50 µs uses about 1 % of
+            // a core.
             poll_interval: Duration::from_micros(50),
             runners: Vec::new(),
         }
     }
 }
 
-/// One pinned thread and the agents on it.
+/// A data thread and the agents that it runs.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Runner {
     /// Name of the thread, at most 15 bytes.
     pub name: String,
-    /// `None`: not pinned.
+    /// The CPU to pin the thread to, or `None` to leave it unpinned.
     pub cpu: Option<u32>,
-    /// `Auto`: as `layout.idle` says.
+    /// Idle strategy. `Auto` uses `layout.idle`.
     pub idle: Idle,
     /// Patterns that select the agents on this thread. An agent goes to the runner with the most specific match.
     pub agents: Vec<AgentPattern>,
 }
 
-/// Matches one agent, or all of a kind that no closer pattern matches.
+/// A pattern that matches one agent, or all agents of a kind that have no more specific match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AgentPattern {
-    /// `xdp-0`, `dead-letter`
+    /// A single agent, such as `xdp-0` or `dead-letter`.
     One(String),
-    /// `xdp-*` as `xdp-`, and `*` as the empty prefix.
+    /// A name prefix. `xdp-*` is stored as `xdp-`, and `*` as the empty string.
     Rest(String),
 }
 
 impl AgentPattern {
-    /// How closely the pattern matches the agent: larger is closer, `None` not at all.
-    fn closeness(&self, agent: &str) -> Option<u8> {
+    /// Returns how specifically the pattern matches `agent` (higher is more specific), or `None` if it does not match.
+    fn specificity(&self, agent: &str) -> Option<u8> {
         match self {
             Self::One(name) => (name == agent).then_some(2),
             Self::Rest(prefix) => agent.starts_with(prefix.as_str()).then_some(u8::from(!prefix.is_empty())),
@@ -107,13 +108,13 @@ impl Serialize for AgentPattern {
 }
 
 impl Layout {
-    /// The runner of an explicit layout that has the agent: the one with the closest pattern.
+    /// Returns the index of the runner whose pattern matches `agent` most specifically, in an explicit layout.
     pub fn runner_of(&self, agent: &str) -> Option<usize> {
-        let closeness = |runner: &Runner| runner.agents.iter().filter_map(|pattern| pattern.closeness(agent)).max();
+        let specificity = |runner: &Runner| runner.agents.iter().filter_map(|pattern| pattern.specificity(agent)).max();
         self.runners
             .iter()
             .enumerate()
-            .filter_map(|(index, runner)| Some((closeness(runner)?, index)))
+            .filter_map(|(index, runner)| Some((specificity(runner)?, index)))
             .max()
             .map(|(_, index)| index)
     }
@@ -136,7 +137,7 @@ impl Layout {
     }
 }
 
-/// A number that may also be `null`.
+/// Reads an integer that may be `null`.
 fn optional_integer(s: &mut Section<'_, '_>, key: &'static str, limit: Limit) -> Option<u32> {
     s.value(
         key,
@@ -186,10 +187,10 @@ fn read_runners(s: &mut Section<'_, '_>, allowed: &[u32]) -> Option<Vec<Runner>>
 
 fn check_cpu(s: &Section<'_, '_>, cpu: u32, allowed: &[u32], pinned: &mut HashSet<u32>) {
     if !allowed.is_empty() && !allowed.contains(&cpu) {
-        s.error("cpu", format!("CPU {cpu} is not among layout.cpus"));
+        s.error("cpu", format!("CPU {cpu} is not in layout.cpus"));
     }
     if !pinned.insert(cpu) {
-        let instead = "put the agents of both on one runner";
+        let instead = "move the agents of both runners to a single runner";
         s.error("cpu", format!("another runner is already pinned to CPU {cpu}: {instead}"));
     }
 }
@@ -209,7 +210,9 @@ fn read_name(s: &mut Section<'_, '_>) -> String {
             {
                 Ok(name.to_string())
             }
-            other => Err(format!("expected a name of 1..={NAME_BYTES_MAX} of a-z, 0-9 and -, found {other}")),
+            other => {
+                Err(format!("expected a name of 1..={NAME_BYTES_MAX} characters from a-z, 0-9 and -, found {other}"))
+            }
         },
     )
 }
@@ -218,7 +221,7 @@ fn read_agents(s: &mut Section<'_, '_>, placed: &mut HashSet<String>) -> Vec<Age
     let agents = s.list("agents", AGENTS_MAX, "agent names", |item| {
         let pattern = AgentPattern::parse(item.text()?).map_err(|message| item.error(message)).ok()?;
         if !placed.insert(pattern.to_string()) {
-            item.error(format!("{pattern} is already placed"));
+            item.error(format!("{pattern} is already assigned to a runner"));
         }
         Some(pattern)
     });
@@ -245,11 +248,11 @@ impl AgentPattern {
         parsed.ok_or_else(|| {
             let kinds = NUMBERED_KINDS.map(|kind| format!("{kind}-N")).join(", ");
             let single = SINGLE_AGENTS.join(", ");
-            format!("value `{}` names no agent; use {kinds} (N: a number or *), {single} or *", shown(text))
+            format!("value `{}` is not an agent name; use {kinds} (N: a number or *), {single} or *", shown(text))
         })
     }
 
-    /// Kind and number of the one agent named, if it is of a numbered kind.
+    /// Returns the kind and number of the agent, if the pattern selects a single numbered agent.
     pub(super) fn numbered(&self) -> Option<(&str, u32)> {
         let Self::One(name) = self else { return None };
         let (kind, number) = name.rsplit_once('-')?;
@@ -257,7 +260,7 @@ impl AgentPattern {
     }
 }
 
-/// Digits without a leading zero: the agent is found by comparing names.
+/// Returns whether `text` is a number without leading zeros. Agents are matched by name, so `01` would not match `1`.
 fn is_number(text: &str) -> bool {
     (text == "0" || !text.starts_with('0'))
         && text.len() <= 4

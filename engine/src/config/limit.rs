@@ -1,10 +1,11 @@
-//! Allowed values of a whole number: stated once for each key, and used by the check, its message and the test of the documentation.
+//! Allowed ranges of integer keys. Each range is declared once, and used for validation, error messages and the
+//! documentation test.
 
 use std::fmt;
 
 use crate::text::units::Unit;
 
-/// Allowed values of a whole number.
+/// The allowed values of an integer key.
 #[derive(Clone, Copy)]
 pub(super) struct Limit {
     min: u64,
@@ -17,18 +18,18 @@ pub(super) const fn range(min: u64, max: u64, unit: &'static str) -> Limit {
     Limit { min, max, power_of_two: false, unit }
 }
 
-/// For rings, pools and tables, whose index is masked.
+/// Returns a limit that also requires a power of two, for rings, pools and tables that mask their index.
 pub(super) const fn power_of_two(min: u64, max: u64, unit: &'static str) -> Limit {
     Limit { min, max, power_of_two: true, unit }
 }
 
 impl Limit {
-    /// Returns the unit of a size or a duration, which is the first word of the description, as in "ms, 0: never".
+    /// Returns the unit of a size or duration. This is the first word of the description, as in "ms, 0: never".
     pub fn unit(self) -> Option<Unit> {
         self.unit.split([' ', ',', '/']).next().and_then(Unit::named)
     }
 
-    /// Returns the value, or an error that names the allowed ones.
+    /// Returns `value` if it is allowed, and otherwise an error that states the allowed range.
     pub fn check(self, value: u64) -> Result<u64, String> {
         if !(self.min..=self.max).contains(&value) {
             let Self { min, max, unit, .. } = self;

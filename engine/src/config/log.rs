@@ -1,4 +1,4 @@
-//! Messages on standard error: how severe they have to be, by module, and their format.
+//! Logging settings: the level of each module, and the output format.
 
 use serde::ser::SerializeStruct as _;
 use serde::{Serialize, Serializer};
@@ -7,9 +7,9 @@ use super::document::{Value, shown};
 use super::reader::Section;
 use super::words::{LogFormat, LogLevel, Word};
 
-/// First segments of the log targets.
+/// The first path segment of each log target.
 ///
-/// Targets are a released interface. A file whose module path differs from its target names the target in `LOG_TARGET`.
+/// Log targets are a released interface. A file whose module path differs from its target sets `LOG_TARGET`.
 const MODULES: &[&str] = &[
     "access",
     "cluster",
@@ -28,7 +28,7 @@ const MODULES: &[&str] = &[
 /// Level and format of the log messages on standard error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Log {
-    /// Of all modules that have none of their own.
+    /// Default level, for modules without an override.
     pub level: LogLevel,
     /// Per-module overrides of `level`.
     pub modules: Vec<ModuleLevel>,
@@ -36,7 +36,7 @@ pub struct Log {
     pub format: LogFormat,
 }
 
-/// The level of one module, such as `ingest`, or of a part of it, such as `ingest::tcp`.
+/// The log level for a module such as `ingest`, or a submodule such as `ingest::tcp`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ModuleLevel {
     /// Log target without the `eventstream::` prefix.
@@ -62,7 +62,8 @@ impl Log {
         Self { format: s.word("format", d.format), ..levels }
     }
 
-    /// The same with other levels, written as in `log.level`: `info, ingest=debug`. The reason on failure is for the operator.
+    /// Returns a copy with the levels in `text`, which uses the syntax of `log.level`, such as `info, ingest=debug`.
+    /// The error message is intended for the operator.
     pub fn with_levels(&self, text: &str) -> Result<Self, String> {
         let mut read = Self { level: Self::default().level, modules: Vec::new(), format: self.format };
         for (index, part) in text.split(',').map(str::trim).enumerate() {
@@ -74,7 +75,7 @@ impl Log {
             match module {
                 Some(module) if is_module(module) => read.modules.push(ModuleLevel { module: module.into(), level }),
                 Some(module) => {
-                    return Err(format!("`{}` is none of the modules {}", shown(module), MODULES.join(", ")));
+                    return Err(format!("unknown module `{}`; valid modules: {}", shown(module), MODULES.join(", ")));
                 }
                 None if index > 0 => {
                     return Err(format!("`{}` has no module; write MODULE={}", shown(part), shown(part)));
@@ -85,14 +86,15 @@ impl Log {
         Ok(read)
     }
 
-    /// The levels as `log.level` has them.
+    /// Formats the levels in the syntax of `log.level`.
     pub fn levels(&self) -> String {
         let modules = self.modules.iter().map(|ModuleLevel { module, level }| format!(", {module}={level}"));
         std::iter::once(self.level.to_string()).chain(modules).collect()
     }
 }
 
-/// A part of a module is not looked up: there are as many as files.
+/// Returns whether `name` is a valid module path. Only the first segment is looked up, because every source file is a
+/// submodule.
 fn is_module(name: &str) -> bool {
     let mut parts = name.split("::");
     let is_name = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
@@ -115,9 +117,9 @@ mod tests {
 
     use super::*;
 
-    /// Returns the log targets of the files below `directory`, without the leading `eventstream::`.
+    /// Returns the log targets of the files under `directory`, without the leading `eventstream::`.
     ///
-    /// A file logs under its module path, `module`, unless it sets `LOG_TARGET`.
+    /// A file's target is its module path, `module`, unless it sets `LOG_TARGET`.
     fn log_targets(directory: &Path, module: &str) -> BTreeSet<String> {
         let mut targets = BTreeSet::new();
         for path in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
@@ -145,7 +147,7 @@ mod tests {
         targets
     }
 
-    /// Operators select messages by these names, so moving a file must not change them.
+    /// Operators filter messages by target, so moving a file must not change its target.
     #[test]
     fn log_targets_are_stable_and_each_can_have_a_level() {
         let engine = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -154,7 +156,7 @@ mod tests {
             targets.extend(log_targets(&engine.join(name).join("src"), &format!("eventstream_{name}")));
         }
         let released: BTreeSet<String> = include_str!("tests/log_targets.txt").lines().map(Into::into).collect();
-        assert_eq!(targets, released, "a moved file must set LOG_TARGET; a new target goes into log_targets.txt");
+        assert_eq!(targets, released, "a moved file must set LOG_TARGET; add new targets to log_targets.txt");
         let modules: BTreeSet<&str> = targets.iter().filter_map(|target| target.split("::").next()).collect();
         assert_eq!(Vec::from_iter(modules), MODULES);
     }

@@ -1,7 +1,7 @@
-//! Configuration: YAML text in, a validated [`Config`] out.
+//! Parses YAML text into a validated [`Config`].
 //!
-//! Runs at the start, and on the control plane's thread for each reload; never on the data path. A `Config` holds plain values whose
-//! ranges and combinations have been checked, so no later code checks them again.
+//! This runs at startup and on the control plane for each reload, never on the data path. A `Config` holds plain values
+//! whose ranges and combinations have been checked, so later code does not check them again.
 
 #![forbid(unsafe_code)]
 
@@ -84,7 +84,7 @@ pub use words::{
     LogFormat, LogLevel, Priority, SequenceFormat, TlsVersion, TopicOrder, XdpMode, XdpRequire,
 };
 
-/// Everything that can be configured. `configs/default.yaml` explains every key, its unit, range and default.
+/// The engine's complete configuration. `configs/default.yaml` documents the unit, range and default of every key.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
     /// Addresses and ports for incoming events.
@@ -99,7 +99,7 @@ pub struct Config {
     pub tls: Tls,
     /// Client authentication and permissions, for the TCP port and the admin port.
     pub access: Access,
-    /// Ports for what is not in the engine's frames.
+    /// Ports that accept raw datagrams or lines instead of the engine's wire format.
     #[serde(serialize_with = "ids::serialize_inputs")]
     pub inputs: Vec<Input>,
     /// Maximum frame and topic sizes.
@@ -126,7 +126,7 @@ pub struct Config {
     pub dlq: Dlq,
     /// Data directory and event log.
     pub storage: Storage,
-    /// Topics that several engines keep together.
+    /// Replication of topics across several engines.
     pub cluster: Cluster,
     /// Limits for subscribers.
     pub subscriptions: Subscriptions,
@@ -140,16 +140,16 @@ pub struct Config {
     pub drain: Drain,
     /// Level and format of log messages.
     pub log: Log,
-    /// Of `eventstream run`; the library leaves it to the program.
+    /// User and sandbox settings for `eventstream run`. The library ignores them.
     pub process: Process,
     /// OpenTelemetry tracing of sampled events.
     pub tracing: Tracing,
-    /// Where each value comes from, for error messages.
+    /// The source location of each value, for error messages.
     #[serde(skip)]
     pub places: Places,
 }
 
-/// One keeps up with several NIC queues.
+/// Default number of dispatchers. One dispatcher can keep up with several NIC queues.
 const DISPATCHERS: u32 = 1;
 
 impl Default for Config {
@@ -194,7 +194,8 @@ impl Config {
         with_text(path.as_ref(), Self::parse)
     }
 
-    /// Expands environment variables in a text's values, and validates it; `file_name` is what error messages call it.
+    /// Parses and validates `text`, expanding environment variables in its values. `file_name` is used in error
+    /// messages.
     pub fn parse(text: &str, file_name: &str) -> Result<Self, ConfigErrors> {
         Self::parse_with(text, file_name, &text::yaml::environment)
     }
@@ -206,7 +207,8 @@ impl Config {
         let warnings = text::yaml::expand(&mut document, lookup);
         let findings = Findings::default();
         let mut config = reader::read_root(&document, &findings, Self::read);
-        // Rules over several keys run only on valid values; otherwise they could blame a default that replaced a wrong one.
+        // Only run cross-key rules if all values are valid. Otherwise they could blame a default that replaced an
+        // invalid value.
         if findings.is_clean() {
             rules::check(&config, &findings);
         }
@@ -218,13 +220,13 @@ impl Config {
         Ok(config)
     }
 
-    /// The limits of a topic's windows, if it has any.
+    /// Returns the window limits for `topic`, or `None` if it does not use windows.
     pub fn window_of(&self, topic: &Topic) -> Option<Window> {
         let window = topic.window.unwrap_or(self.batch.window);
         (topic.class == Class::Batch && window.is_on()).then_some(window)
     }
 
-    /// Returns one line that describes where an input listens, for the operator.
+    /// Returns a one-line description of where an input listens.
     pub fn describe_input(&self, input: &Input) -> String {
         let (protocol, default) = match (input.tcp_port, &input.stream.tls) {
             (None, _) => ("udp", self.listen.udp_address),
@@ -233,24 +235,24 @@ impl Config {
         };
         let address = std::net::SocketAddr::new(input.address.unwrap_or(default), input.port());
         let is_local = input.address.is_none() && default.is_loopback();
-        let hint = if is_local { " (this host only; set the input's `address` to accept others)" } else { "" };
+        let hint = if is_local { " (this host only; set the input's `address` to accept other hosts)" } else { "" };
         format!("input {} listens on {protocol} {address}{hint}", input.name)
     }
 
-    /// UDP ports that XDP steers: that of the engine's frames, and those of inputs without an address of their own.
+    /// Returns the UDP ports that XDP steers: `listen.udp_port`, and the ports of inputs without their own address.
     pub fn steered_ports(&self) -> Vec<u16> {
         let inputs = self.inputs.iter().filter(|input| input.address.is_none() && input.takes_unicast(&self.inputs));
         std::iter::once(self.listen.udp_port).chain(inputs.filter_map(|input| input.udp_port)).collect()
     }
 
-    /// The networks that may send to each port that XDP steers.
+    /// Returns the allowed senders for each port that XDP steers.
     pub fn senders_of_steered_ports(&self) -> Vec<(u16, &Senders)> {
         let inputs = self.inputs.iter().filter(|input| input.address.is_none() && input.takes_unicast(&self.inputs));
         let inputs = inputs.filter_map(|input| Some((input.udp_port?, &input.allow)));
         std::iter::once((self.listen.udp_port, &self.udp.allow)).chain(inputs).collect()
     }
 
-    /// Multicast groups to join: those of the interface, and those of inputs.
+    /// Returns all multicast groups to join, from `xdp.multicast_groups` and from the inputs.
     pub fn multicast_groups(&self) -> Vec<IpAddr> {
         let mut groups = self.xdp.multicast_groups.clone();
         for group in self.inputs.iter().flat_map(|input| &input.multicast_groups) {
@@ -261,7 +263,7 @@ impl Config {
         groups
     }
 
-    /// Whether any topic has windows.
+    /// Returns whether any topic uses windows.
     pub fn has_windows(&self) -> bool {
         self.batch.window.is_on() || self.topics.iter().any(|topic| self.window_of(topic).is_some())
     }
@@ -303,7 +305,7 @@ impl Config {
     }
 }
 
-/// Reads a file as text, and gives it to `parse` with the name that error messages call it.
+/// Reads a file, and calls `parse` with its text and the file name to use in error messages.
 fn with_text<T>(path: &Path, parse: impl FnOnce(&str, &str) -> Result<T, ConfigErrors>) -> Result<T, ConfigErrors> {
     let file = path.display().to_string();
     let refuse = |at, message| ConfigErrors {
@@ -316,7 +318,7 @@ fn with_text<T>(path: &Path, parse: impl FnOnce(&str, &str) -> Result<T, ConfigE
     parse(&text, &file)
 }
 
-/// Reads a file up to just above the largest text, so that a device or a wrong file cannot fill the memory.
+/// Reads at most one byte more than the size limit, so that a device or the wrong file cannot exhaust memory.
 fn read_bounded(path: &Path) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let file = std::fs::File::open(path)?;
@@ -324,7 +326,7 @@ fn read_bounded(path: &Path) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The position after the last character of a text.
+/// Returns the position after the last character of `text`.
 fn end_of(text: &str) -> Position {
     let last_line = text.rsplit('\n').next().unwrap_or_default();
     let number = |n: usize| u32::try_from(n).unwrap_or(u32::MAX).saturating_add(1);
@@ -340,7 +342,7 @@ fn optional_millis<S: Serializer>(duration: &Option<Duration>, serializer: S) ->
     millis(&duration.unwrap_or_default(), serializer)
 }
 
-/// A path as text; `null` for `None`.
+/// Serializes a path as a string, or `None` as `null`.
 fn path<S: Serializer>(path: &Option<PathBuf>, serializer: S) -> Result<S::Ok, S::Error> {
     path.as_ref().map(|path| path.to_string_lossy()).serialize(serializer)
 }

@@ -7,11 +7,12 @@ use super::ingest::interface_name;
 use super::reader::{Section, ip_address};
 
 const SOURCES_MAX: usize = 64;
-/// Maximum number of pairs of group and source in one input. Each pair takes a socket.
+/// Maximum number of (group, source) pairs per input. Each pair needs a socket.
 const CHANNELS_MAX: usize = 256;
 
 impl Input {
-    /// Returns each group that the input joins, once for each of its sources. A multicast `address` stands in for missing groups.
+    /// Returns the (group, source) pairs that the input joins. If `address` is a multicast address and no groups are
+    /// listed, it is used as the group.
     pub(crate) fn channels(&self) -> Vec<(IpAddr, Option<IpAddr>)> {
         match self.address {
             Some(group) if group.is_multicast() && self.multicast_groups.is_empty() => vec![(group, None)],
@@ -19,14 +20,14 @@ impl Input {
         }
     }
 
-    /// Returns whether this input receives the unicast datagrams of its UDP port. That is the port's input without multicast groups,
-    /// or else its first one.
+    /// Returns whether this input receives the unicast datagrams on its UDP port. They go to the input without
+    /// multicast groups if there is one, and otherwise to the first input on the port.
     pub(crate) fn takes_unicast(&self, inputs: &[Self]) -> bool {
         let on_port = inputs.iter().filter(|input| input.udp_port.is_some() && input.udp_port == self.udp_port);
         on_port.min_by_key(|input| !input.multicast_groups.is_empty()).is_some_and(|input| input.name == self.name)
     }
 
-    /// Explains why the input cannot have the same port as `other`, if it cannot.
+    /// Returns an error message if this input cannot share a port with `other`.
     pub(super) fn port_conflict(&self, other: &Self) -> Option<String> {
         if (self.udp_port, self.tcp_port) != (other.udp_port, other.tcp_port) {
             return None;
@@ -34,8 +35,8 @@ impl Input {
         let (port, name) = (self.port(), &other.name);
         if self.multicast_groups.is_empty() && other.multicast_groups.is_empty() {
             let hint =
-                if self.udp_port.is_some() { "; inputs on one port need different multicast_groups" } else { "" };
-            return Some(format!("port {port} is already input {name}'s{hint}"));
+                if self.udp_port.is_some() { "; inputs that share a port need different multicast_groups" } else { "" };
+            return Some(format!("port {port} is already used by input {name}{hint}"));
         }
         if matches!((&self.multicast_interface, &other.multicast_interface), (Some(own), Some(other)) if own != other) {
             return None;
@@ -46,8 +47,8 @@ impl Input {
             theirs.iter().any(|(other_group, other_source)| group == other_group && overlaps(other_source))
         })?;
         Some(format!(
-            "input {name} already receives {group} on port {port}; give both inputs different multicast_sources, or \
-             each its own multicast_interface"
+            "input {name} already receives {group} on port {port}; give the inputs different multicast_sources or \
+             a different multicast_interface"
         ))
     }
 }
@@ -86,10 +87,7 @@ pub(super) fn read_sources(s: &mut Section<'_, '_>, groups: &[IpAddr]) -> Vec<Ip
     if let Some(group) = groups.iter().find(|group| !sources.is_empty() && !has_family(&sources, group)) {
         s.error(KEY, format!("has no source of the same IP version as the group {group}"));
     } else if count > CHANNELS_MAX {
-        s.error(
-            KEY,
-            format!("{count} pairs of group and source are more than the {CHANNELS_MAX} allowed for one input"),
-        );
+        s.error(KEY, format!("{count} pairs of group and source exceed the limit of {CHANNELS_MAX} per input"));
     }
     sources
 }
@@ -104,7 +102,7 @@ pub(super) fn read_interface(s: &mut Section<'_, '_>, groups: &[IpAddr]) -> Opti
     interface
 }
 
-/// Returns the name of an input that is not given one: `udp-514`, and `udp-514-2` for the second input on that port.
+/// Returns the default name of an input, such as `udp-514`, or `udp-514-2` for the second input on that port.
 pub(super) fn default_name(kind: &str, port: Option<u16>, earlier: &[Input]) -> Box<str> {
     let sharing = earlier.iter().filter(|input| kind == "udp" && input.udp_port == port).count();
     let suffix = if sharing == 0 { String::new() } else { format!("-{}", sharing + 1) };
@@ -115,7 +113,7 @@ pub(super) fn default_name(kind: &str, port: Option<u16>, earlier: &[Input]) -> 
 mod tests {
     use super::super::Config;
 
-    /// Parses inputs on one port, each given by its further keys.
+    /// Parses inputs that share a port. Each string holds one input's additional keys.
     fn parse(inputs: &[&str]) -> Result<Config, String> {
         let inputs: Vec<_> =
             inputs.iter().map(|keys| format!("{{udp_port: 7, format: lines, topic: t, {keys}}}")).collect();

@@ -1,4 +1,4 @@
-//! Whole numbers with or without a unit, and what is wrong with values that are none.
+//! Parses integers with an optional unit, and explains why invalid values are rejected.
 
 use super::document::Value;
 use super::limit::Limit;
@@ -18,13 +18,13 @@ pub(super) fn integer(value: &Value<'_>, limit: Limit) -> Result<u64, String> {
     match value {
         Value::Integer(value) => limit.check(*value),
         Value::Number(written) => Err(not_plain(written, limit)),
-        // Without quotes it would be a number.
+        // The value would be a number if it were not quoted.
         Value::Text(text)
             if !text.has_variables()
                 && text.contains(|c: char| c.is_ascii_digit())
                 && text.trim().parse::<f64>().is_ok() =>
         {
-            Err(format!("value `{text}` is text because of its quotes: write the number without them, {limit}"))
+            Err(format!("value `{text}` is quoted, which makes it text: remove the quotes; allowed: {limit}"))
         }
         other => {
             let without_separators = digits_of(other).map(|digits| format!(": write {digits}")).unwrap_or_default();
@@ -33,7 +33,7 @@ pub(super) fn integer(value: &Value<'_>, limit: Limit) -> Result<u64, String> {
     }
 }
 
-/// Of a number that is not one of plain digits, such as `1.5`, `1e3`, `-1` or `08082`.
+/// Returns the error message for a number that is not written as plain digits, such as `1.5`, `1e3`, `-1` or `08082`.
 fn not_plain(written: &str, limit: Limit) -> String {
     let digits = written.trim_start_matches(['-', '+']);
     let value = written.parse::<f64>().unwrap_or(f64::NAN);
@@ -44,13 +44,13 @@ fn not_plain(written: &str, limit: Limit) -> String {
     }
     match digits.trim_start_matches('0') {
         plain if plain.len() < digits.len() && !plain.is_empty() && value > 0.0 => {
-            format!("value {written} begins with a zero: write {plain}")
+            format!("value {written} has a leading zero: write {plain}")
         }
         _ => format!("value {written} is outside {limit}"),
     }
 }
 
-/// The digits of a number that is written with separators between groups of three, such as `1.048.576` or `1 048 576`.
+/// Returns the digits of a number written with thousands separators, such as `1.048.576` or `1 048 576`.
 fn digits_of(value: &Value<'_>) -> Option<String> {
     let Value::Text(text) = value else { return None };
     let mut groups = text.trim().split(['.', ',', ' ', '\'', '\u{2019}', '\u{a0}', '\u{202f}']);

@@ -1,4 +1,4 @@
-//! Operation: thresholds and control socket, admin server, draining.
+//! Operational settings: overload thresholds, the control socket, the admin server and graceful shutdown.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -16,21 +16,21 @@ use super::tls::Tls;
 /// Control plane settings: the load shedding thresholds and the control socket.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Control {
-    /// The operator's socket. `None`: `/run/eventstream/control.sock`, or `$XDG_RUNTIME_DIR/eventstream/control.sock`
-    /// for a user who cannot write there, or the same under a private folder for one without a session.
+    /// Path of the control socket. Defaults to `/run/eventstream/control.sock`. If the user cannot write there,
+    /// `$XDG_RUNTIME_DIR/eventstream/control.sock` is used, or a private directory if there is no login session.
     #[serde(serialize_with = "super::path")]
     pub socket: Option<PathBuf>,
-    /// Interval at which the inputs are compared with the thresholds.
+    /// Interval at which the load measurements are compared with the thresholds.
     #[serde(rename = "evaluate_ms", serialize_with = "millis")]
     pub evaluate: Duration,
-    /// Shortest time in a state before a milder one may follow.
+    /// Minimum time in a state before the engine can move to a less severe state.
     #[serde(rename = "dwell_ms", serialize_with = "millis")]
     pub dwell: Duration,
-    /// Time for which a backlog counts as a burst instead of an overload. Zero turns backpressure on datagrams off.
+    /// How long a backlog is treated as a burst rather than overload. Zero disables backpressure for datagrams.
     #[serde(rename = "burst_ms", serialize_with = "millis")]
     pub burst: Duration,
-    /// The engine leaves a state only if the busiest data thread, with the shed events added to its load, would be busy for at most this
-    /// share of its time. 0: not considered.
+    /// Maximum projected utilization for leaving an overload state, in percent. The projection is the busiest data
+    /// thread's load plus the events being shed. 0 disables this check.
     pub readmit_percent: u32,
     /// Thresholds of the `DROPPING` state, which sheds datagram events of batch and low priority.
     pub dropping: Thresholds,
@@ -62,7 +62,7 @@ impl Default for Control {
     }
 }
 
-/// `sun_path` holds 108 bytes, the closing NUL included.
+/// `sun_path` holds 108 bytes, including the terminating NUL.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
 
 impl Control {
@@ -73,30 +73,26 @@ impl Control {
             evaluate: s.millis("evaluate_ms", range(10, 10_000, "ms"), d.evaluate),
             dwell: s.millis("dwell_ms", range(0, 600_000, "ms"), d.dwell),
             burst: s.millis("burst_ms", range(0, 600_000, "ms, 0: datagrams never wait"), d.burst),
-            readmit_percent: s.integer(
-                "readmit_percent",
-                range(0, 100, "percent, 0: not looked at"),
-                d.readmit_percent,
-            ),
+            readmit_percent: s.integer("readmit_percent", range(0, 100, "percent, 0: disabled"), d.readmit_percent),
             dropping: s.section("dropping", |s| Thresholds::read(s, d.dropping)),
             emergency: s.section("emergency", |s| Thresholds::read(s, d.emergency)),
         }
     }
 
-    /// Possible paths of the control socket, best first: the system's runtime directory, then the user's. Those of the user are evaluated
-    /// only when needed.
-    pub fn socket_paths(&self, of_the_user: impl IntoIterator<Item = PathBuf>) -> impl Iterator<Item = PathBuf> {
+    /// Returns the candidate control socket paths in order of preference: the system's runtime directory, then the
+    /// user's. The user's directories are evaluated lazily.
+    pub fn socket_paths(&self, user_directories: impl IntoIterator<Item = PathBuf>) -> impl Iterator<Item = PathBuf> {
         let named = self.socket.clone();
-        let folders = std::iter::once(PathBuf::from("/run")).chain(of_the_user);
-        // A configured path has no alternatives.
-        let usual = named.is_none().then(|| folders.map(|folder| folder.join("eventstream/control.sock")));
+        let directories = std::iter::once(PathBuf::from("/run")).chain(user_directories);
+        // An explicitly configured path has no fallbacks.
+        let usual = named.is_none().then(|| directories.map(|directory| directory.join("eventstream/control.sock")));
         named.into_iter().chain(usual.into_iter().flatten())
     }
 }
 
 fn socket_path(path: &str) -> Result<PathBuf, String> {
     if path.len() > SOCKET_PATH_BYTES_MAX {
-        Err(format!("{} bytes are more than the {SOCKET_PATH_BYTES_MAX} a socket's path may have", path.len()))
+        Err(format!("the path has {} bytes, but a socket path can have at most {SOCKET_PATH_BYTES_MAX}", path.len()))
     } else if !path.starts_with('/') || path.ends_with('/') || path.contains('\0') {
         Err(format!("value `{}` is not the absolute path of a file", shown(path)))
     } else {
@@ -104,8 +100,8 @@ fn socket_path(path: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// Thresholds of a state. The engine enters it when one input reaches its `enter`, and leaves it when all are at or below their
-/// `leave`. `None`: the input is ignored.
+/// Thresholds for an overload state. The engine enters the state when any measurement reaches its `enter` value, and
+/// leaves when all are at or below their `leave` values. A measurement whose threshold is `None` is ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Thresholds {
     /// Threshold for the occupancy of the fullest queue between two stages, in percent.
@@ -136,7 +132,7 @@ impl Thresholds {
         }
     }
 
-    /// Each input by its key, for rules and messages that go over all of them.
+    /// Returns each threshold with its key name.
     pub fn by_input(&self) -> [(&'static str, Option<Threshold>); 4] {
         [
             ("queue_depth_percent", self.queue_depth_percent),
@@ -147,7 +143,7 @@ impl Thresholds {
     }
 }
 
-/// Checks that `leave` is below `enter`; without that distance the state would flap.
+/// The values at which the engine enters and leaves a state. `leave` must be below `enter`, or the state would flap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Threshold {
     /// Value at or above which the engine enters the state.
@@ -187,9 +183,9 @@ pub struct Admin {
     pub address: IpAddr,
     /// TCP port of the HTTP server. 0 selects any free port.
     pub port: u16,
-    /// Host names that a port on loopback without users accepts, besides `localhost` and IP addresses.
+    /// Host names to accept in addition to `localhost` and IP addresses, when the port is on loopback and has no users.
     pub hosts: Vec<String>,
-    /// With a certificate, the port takes TLS clients only.
+    /// TLS settings. If a certificate is set, the port only accepts TLS connections.
     pub tls: Tls,
 }
 
@@ -211,7 +207,7 @@ impl Admin {
         Self {
             enabled: s.boolean("enabled", d.enabled),
             address: s.address("address", d.address),
-            port: s.integer("port", range(0, 65_535, "port, 0: any free one"), d.port),
+            port: s.integer("port", range(0, 65_535, "port, 0: any free port"), d.port),
             hosts: read_hosts(s),
             tls: s.section("tls", Tls::read),
         }
@@ -221,7 +217,7 @@ impl Admin {
 /// Graceful shutdown settings. During a drain, the engine accepts no new events and completes those in flight.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Drain {
-    /// Longest drain; events in flight after that are reported as such.
+    /// Maximum duration of the drain. Events that have not completed by then are reported as in flight.
     #[serde(rename = "timeout_ms", serialize_with = "millis")]
     pub timeout: Duration,
 }

@@ -1,4 +1,5 @@
-//! Reads single keys of a file that has mistakes elsewhere, for commands that only need to find a running engine or its files.
+//! Reads individual keys from a file that has errors elsewhere, for commands that only need to locate a running engine
+//! or its files.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -9,10 +10,11 @@ use super::{Config, ConfigErrors, reader, with_text};
 use crate::text::yaml;
 
 impl Config {
-    /// Loads a file for a command that needs only the first of `keys` that is set, each given as section and key.
+    /// Loads a file for a command that only needs the first of `keys` that is set. Each key is a (section, key) pair.
     ///
-    /// If the file has unrelated errors, returns them with a configuration in which all other keys have their defaults. Fails if an error
-    /// may affect the key: a command must not talk to another engine because `control.socket` is misspelled.
+    /// If the file has unrelated errors, returns them along with a configuration in which all other keys have their
+    /// defaults. Fails if an error could affect the key, so that a misspelled `control.socket` does not send a command
+    /// to the wrong engine.
     #[doc(hidden)]
     pub fn load_keys(path: &Path, keys: &[(&str, &str)]) -> Result<(Self, Option<ConfigErrors>), ConfigErrors> {
         with_text(path, |text, file_name| Self::parse_keys(text, file_name, keys))
@@ -35,7 +37,7 @@ impl Config {
             Some(_) => return Err(errors),
             None => Self::default(),
         };
-        // A service has variables that the operator's shell lacks, so the file may well be valid.
+        // The service may have environment variables that the operator's shell lacks, so the file could still be valid.
         Ok((config, Some(errors).filter(|_| !lacks_variables.get())))
     }
 }
@@ -96,7 +98,7 @@ fn block_of(text: &str, section: &str) -> String {
     lines.collect()
 }
 
-/// Whether `key` appears as a key anywhere outside comments.
+/// Returns whether `key` appears as a key anywhere outside comments.
 fn mentions(text: &str, key: &str) -> bool {
     let code = text.lines().map(|line| line.trim_start()).filter(|line| !line.starts_with('#'));
     code.flat_map(|line| line.split(" #").next().unwrap_or(line).split(['{', ','])).any(|part| {

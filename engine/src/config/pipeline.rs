@@ -1,4 +1,4 @@
-//! The pipeline's configuration: queues, workers, retries, spill pools, deduplication, gap tracking, dead letters.
+//! Pipeline settings: queues, workers, retries, spill pools, deduplication, gap tracking and dead letters.
 
 use std::time::Duration;
 
@@ -15,16 +15,17 @@ use crate::dedup::Scope;
 /// Capacities of the queues between pipeline stages, in events.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Queues {
-    /// Cells of each ingest agent's lane in its dispatcher's MPSC queue.
+    /// Capacity of each ingest agent's section of its dispatcher's MPSC queue.
     pub mpsc_depth: u32,
-    /// Cells of each SPSC ring from a dispatcher to a worker.
+    /// Capacity of each SPSC ring from a dispatcher to a worker.
     pub spsc_depth: u32,
 }
 
 impl Default for Queues {
     fn default() -> Self {
-        // Depths from 2 Ki to 64 Ki made no difference in speed at low occupancy on one machine, and up to 8 % on another with
-        // smaller caches. Deeper than the pools have frames, so that a class's share of the pool is what limits it, not a ring.
+        // At low occupancy, depths from 2 Ki to 64 Ki performed the same on one machine, and differed by up to 8 % on
+        // another with smaller caches. The defaults exceed the size of the frame pools, so a class is limited by its
+        // share of the pool rather than by a ring.
         Self { mpsc_depth: 65_536, spsc_depth: 16_384 }
     }
 }
@@ -33,14 +34,15 @@ impl Queues {
     pub(super) fn read(s: &mut Section<'_, '_>) -> Self {
         let d = Self::default();
         Self {
-            // Ingest claims up to 256 cells at once: two claims must fit, or producers wait for each other.
+            // An ingest agent claims up to 256 cells at once. Two claims must fit, or producers would wait for each
+            // other.
             mpsc_depth: s.integer("mpsc_depth", power_of_two(512, 1 << 22, "events"), d.mpsc_depth),
             spsc_depth: s.integer("spsc_depth", power_of_two(64, 1 << 20, "events"), d.spsc_depth),
         }
     }
 }
 
-/// How many workers each class has.
+/// The number of workers in each class, and their stall timeout.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Workers {
     /// Number of realtime workers, which neither retry events nor write them to the event log.
@@ -49,7 +51,7 @@ pub struct Workers {
     pub transactional: u32,
     /// Number of batch workers, which handle events one at a time or in windows, with retries.
     pub batch: u32,
-    /// A worker that has events and finishes none for this time counts as stalled.
+    /// Time after which a worker that has pending events but completes none is considered stalled.
     #[serde(rename = "stall_ms", serialize_with = "millis")]
     pub stall: Duration,
 }
@@ -82,18 +84,18 @@ impl Workers {
     }
 }
 
-/// Retries in the transactional and batch workers.
+/// Retry policy of the transactional and batch workers.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Retry {
-    /// Calls of the handler for one event, the first included.
+    /// Maximum number of handler calls per event, including the first attempt.
     pub max_attempts: u32,
-    /// The pause before the second attempt; it doubles from there.
+    /// Delay before the first retry. The delay doubles for each further retry.
     #[serde(rename = "backoff_initial_ms", serialize_with = "millis")]
     pub backoff_initial: Duration,
     /// Maximum delay between two attempts.
     #[serde(rename = "backoff_max_ms", serialize_with = "millis")]
     pub backoff_max: Duration,
-    /// Events of a worker that wait for their next attempt.
+    /// Maximum number of events per worker that can be waiting for a retry.
     pub queue_depth: u32,
 }
 
@@ -120,7 +122,8 @@ impl Retry {
     }
 }
 
-/// Spill pools: memory for copies of events whose worker pins its share of a frame pool. Each class has its own.
+/// Spill pool settings. Each class has a spill pool, into which events are copied when their worker already holds its
+/// full share of a frame pool.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Spill {
     /// Size of each class's spill pool in bytes. Must hold at least two frames of `limits.frame_bytes`.
@@ -143,14 +146,14 @@ impl Spill {
 /// Settings for deduplication by event id. Events without an id are never duplicates.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Dedup {
-    /// How long an id is remembered, unless the table fills first.
+    /// How long an id is kept, unless the table fills up first.
     #[serde(rename = "window_ms", serialize_with = "millis")]
     pub window: Duration,
-    /// Ids the table holds.
+    /// Maximum number of ids in the deduplication table.
     pub capacity: u32,
-    /// Classes whose events are deduplicated; a topic may say otherwise for itself.
+    /// Classes whose events are deduplicated. Individual topics can override this.
     pub classes: Vec<Class>,
-    /// Scope of clients' ids. `None`: global, with a warning if there are users.
+    /// Scope of client-supplied ids. `None` acts as global, with a warning if users are configured.
     pub scope: Option<DedupScope>,
 }
 
@@ -166,7 +169,7 @@ impl Default for Dedup {
 }
 
 impl Dedup {
-    /// Whether events of topics without entry are deduplicated.
+    /// Returns, for each class, whether events are deduplicated when their topic has no entry.
     pub fn by_class(&self) -> [bool; 3] {
         Class::ALL.map(|class| self.classes.contains(&class))
     }
@@ -211,7 +214,7 @@ fn read_classes(s: &mut Section<'_, '_>) -> Option<Vec<Class>> {
     Some(classes)
 }
 
-/// Missing, late and repeated sequences of producers whose ids are a number and a sequence.
+/// Settings for detecting missing, late and repeated events from producers whose ids contain a sequence number.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct GapTracking {
     /// Whether gaps are tracked. Requires ids made of an 8-byte producer number and an 8-byte sequence number.
@@ -236,18 +239,19 @@ impl GapTracking {
     }
 }
 
-/// The dead letter queue. Failed and shed events have separate bounds, so that a flood of shed ones evicts no failed one.
+/// Dead letter queue settings. Failed and shed events have separate limits, so a flood of shed events cannot evict
+/// failed events.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Dlq {
     /// Memory for failed events in bytes, used without `storage.directory`. When it is full, the oldest are evicted.
     pub failed_memory_bytes: u64,
     /// Memory for shed events in bytes, used without `storage.directory`. When it is full, the oldest are evicted.
     pub shed_memory_bytes: u64,
-    /// With a data directory the letters are there instead.
+    /// Disk space for failed events in bytes, used instead of `failed_memory_bytes` when `storage.directory` is set.
     pub failed_disk_bytes: u64,
     /// Disk space for shed events in bytes, used instead of `shed_memory_bytes` when `storage.directory` is set.
     pub shed_disk_bytes: u64,
-    /// Shed events are kept at this rate at most; beyond it they are counted as lost.
+    /// Maximum rate at which shed events are stored, in bytes per second. Events above this rate are counted as lost.
     pub shed_bytes_per_s: u64,
 }
 

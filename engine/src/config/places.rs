@@ -1,20 +1,20 @@
-//! Where each value of a configuration comes from, for errors that only show on the machine that it runs on.
+//! Tracks the source of each configuration value, for errors that can only be detected on the target machine.
 
 use std::collections::HashMap;
 
 use super::error::Position;
 
-/// The origin of every key: a place in a file, an option of the command line, or the default.
+/// The source of every key: a position in a file, a command-line option, or the default.
 #[derive(Clone, Debug, Default)]
 pub struct Places {
     file: Option<String>,
     positions: HashMap<String, Position>,
     overrides: HashMap<&'static str, &'static str>,
-    /// Warnings about how the file is written, which its values no longer show.
+    /// Warnings about the file's text that cannot be derived from the parsed values.
     pub(super) warnings: Vec<String>,
 }
 
-/// Always equal: configurations with the same values are equal, wherever the values come from.
+/// All values compare equal, so that configurations with the same values are equal regardless of their source.
 impl PartialEq for Places {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -26,23 +26,24 @@ impl Places {
         Self { file: Some(file.to_owned()), positions, ..Self::default() }
     }
 
-    /// Notes that an option of the command line has set a key.
+    /// Records that a command-line option set `key`.
     pub fn override_by(&mut self, key: &'static str, option: &'static str) {
         self.overrides.insert(key, option);
     }
 
-    /// Whether the file has this key, or an option of the command line sets it.
+    /// Returns whether `key` is set in the file or by a command-line option.
     pub fn has(&self, key: &str) -> bool {
         self.overrides.contains_key(key) || self.positions.contains_key(key)
     }
 
-    /// Whether the file has no key at all.
+    /// Returns whether the file has no keys.
     pub fn is_empty(&self) -> bool {
         self.positions.is_empty()
     }
 
-    /// A key with its place, as an error message begins: `c.yaml:3:5: layout.cpus[0]`, `--cpus: layout.cpus[0]`, or
-    /// `layout.mode (default)`. What stands nowhere itself has the place of the group it is in.
+    /// Formats a key and its location as an error message prefix, such as `c.yaml:3:5: layout.cpus[0]`, `--cpus:
+    /// layout.cpus[0]` or `layout.mode (default)`. A key that is not in the file uses the location of its enclosing
+    /// section.
     pub fn of(&self, key: &str) -> String {
         let mut enclosing = key;
         loop {
@@ -65,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_without_a_place_has_that_of_its_group() {
+    fn a_missing_key_uses_the_location_of_its_section() {
         let positions = [("layout", 2), ("layout.runners[1].cpu", 7)]
             .map(|(key, line)| (key.to_owned(), Position { line, column: 3 }));
         let mut places = Places::of_file("c.yaml", positions.into());

@@ -1,4 +1,4 @@
-//! What the process `eventstream run` may do. A program that embeds the engine keeps its own rights.
+//! Privilege settings for the `eventstream run` process.
 
 use serde::Serialize;
 
@@ -8,9 +8,9 @@ use super::reader::Section;
 /// Privileges of the `eventstream run` process. These settings do not affect a program that embeds the engine.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Process {
-    /// The user to run as, by name or number. `None`: the one that starts the process.
+    /// The user to run as, by name or numeric id. With `None`, the process keeps the user that started it.
     pub user: Option<String>,
-    /// Whether threads give up system calls that the engine never makes.
+    /// Whether to install a seccomp filter that blocks system calls that the engine never uses.
     pub filter_system_calls: bool,
 }
 
@@ -23,7 +23,7 @@ impl Default for Process {
 impl Process {
     pub(super) fn read(s: &mut Section<'_, '_>) -> Self {
         Self {
-            user: s.optional_text("user", "a user's name or number in quotes", user),
+            user: s.optional_text("user", "a user name, or a numeric user id in quotes", user),
             filter_system_calls: s.boolean("filter_system_calls", Self::default().filter_system_calls),
         }
     }
@@ -32,5 +32,5 @@ impl Process {
 fn user(name: &str) -> Result<String, String> {
     let is_name =
         !name.is_empty() && !name.chars().any(|c| c.is_whitespace() || c.is_control() || c == ':' || c == '/');
-    if is_name { Ok(name.to_owned()) } else { Err(format!("value `{}` is not the name of a user", shown(name))) }
+    if is_name { Ok(name.to_owned()) } else { Err(format!("value `{}` is not a valid user name", shown(name))) }
 }

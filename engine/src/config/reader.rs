@@ -1,6 +1,6 @@
 //! Reads a document's sections into typed values, and collects errors.
 //!
-//! A wrong value is reported and replaced by its default, so that one run finds every mistake.
+//! An invalid value is reported and replaced by its default, so that a single pass finds all errors.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -33,7 +33,7 @@ impl fmt::Display for Path<'_> {
     }
 }
 
-/// A value in a list, with its place.
+/// A list item and its position.
 pub(super) struct Item<'p, 'a> {
     pub at: Position,
     pub value: &'p Value<'a>,
@@ -46,12 +46,12 @@ impl Item<'_, '_> {
         self.findings.error(self.at, self.path.to_string(), self.value.masked(message.into()));
     }
 
-    /// Takes the item as a group of keys.
+    /// Reads the item as a section.
     pub fn section<T>(&self, read: impl FnOnce(&mut Section<'_, '_>) -> T) -> Option<T> {
         self.group(true, read)
     }
 
-    /// The same for lists that are never long: remembers where each item and its keys stand.
+    /// Like [`Self::section`], but also records the positions of the item and its keys. Only use this for short lists.
     pub fn placed_section<T>(&self, read: impl FnOnce(&mut Section<'_, '_>) -> T) -> Option<T> {
         self.place();
         self.group(false, read)
@@ -75,26 +75,26 @@ impl Item<'_, '_> {
         number.map_err(|message| self.error(message)).ok()
     }
 
-    /// Takes the item as text and remembers where it stands.
+    /// Reads the item as text, and records its position.
     pub fn text(&self) -> Option<&str> {
         let Value::Text(text) = self.value else {
-            self.error(format!("expected text, found {} (quote it if text is meant)", self.value));
+            self.error(format!("expected text, found {} (quote it to use it as text)", self.value));
             return None;
         };
         self.place();
         Some(text)
     }
 
-    /// Remembers where the item stands.
+    /// Records the item's position.
     pub fn place(&self) {
         self.findings.place(self.path.to_string(), self.at);
     }
 }
 
-/// One group of keys that is being read.
+/// A YAML mapping that is being read.
 pub(super) struct Section<'p, 'a> {
     path: Path<'p>,
-    /// Where the group begins.
+    /// The position at which the section starts.
     pub at: Position,
     entries: &'p [Entry<'a>],
     known: Vec<&'static str>,
@@ -107,7 +107,7 @@ pub(super) fn read_root<T>(node: &Node<'_>, findings: &Findings, read: impl FnOn
     let entries: &[Entry<'_>] = match &node.value {
         Value::Map(entries) => entries,
         Value::Null => &[],
-        // The value is not quoted: this may be the wrong file, such as one with a password.
+        // Do not print the value, because this could be the wrong file, such as one that contains a password.
         other => {
             let found = if matches!(other, Value::List(_)) { "a list" } else { "a single value" };
             findings.error(node.at, "", format!("expected a group of keys, found {found}"));
@@ -130,12 +130,12 @@ impl<'p, 'a> Section<'p, 'a> {
             if !self.known.contains(&entry.key.as_ref()) {
                 let path = Path::Key(&self.path, &entry.key).to_string();
                 let known = self.known.join(", ");
-                self.findings.error(entry.at, path, format!("unknown key; known here: {known}"));
+                self.findings.error(entry.at, path, format!("unknown key; valid keys: {known}"));
             }
         }
     }
 
-    /// Finds a key, and notes it as known with its allowed values.
+    /// Looks up a key, and registers it as a known key with its allowed values.
     fn take(&mut self, key: &'static str, allowed: impl FnOnce() -> String) -> Option<&'p Node<'a>> {
         self.known.push(key);
         #[cfg(test)]
@@ -148,7 +148,7 @@ impl<'p, 'a> Section<'p, 'a> {
         let mut found = self.entries.iter().filter(|entry| entry.key == key);
         let first = found.next()?;
         for repeated in found {
-            self.error_at(repeated.at, key, format!("repeats the key of line {}", first.at.line));
+            self.error_at(repeated.at, key, format!("duplicate key, first set on line {}", first.at.line));
         }
         if !self.is_listed {
             let path = Path::Key(&self.path, key).to_string();
@@ -161,7 +161,7 @@ impl<'p, 'a> Section<'p, 'a> {
         Some(&first.node)
     }
 
-    /// How many items a key's list has; `None` if its value is no list.
+    /// Returns the length of the list at `key`, or `None` if the value is not a list.
     pub fn list_len(&self, key: &str) -> Option<usize> {
         let entry = self.entries.iter().find(|entry| entry.key == key)?;
         match &entry.node.value {
@@ -170,7 +170,7 @@ impl<'p, 'a> Section<'p, 'a> {
         }
     }
 
-    /// Whether a key's value is a group of keys.
+    /// Returns whether the value of `key` is a mapping.
     pub fn is_group(&self, key: &str) -> bool {
         self.entries.iter().any(|entry| entry.key == key && matches!(entry.node.value, Value::Map(_)))
     }
@@ -179,7 +179,7 @@ impl<'p, 'a> Section<'p, 'a> {
         self.entries.iter().any(|entry| entry.key == key)
     }
 
-    /// Reports a value of this section, or the section itself when it has no such key.
+    /// Reports an error at the value of `key`, or at the start of the section if the key is missing.
     pub fn error(&self, key: &str, message: impl Into<String>) {
         match self.entries.iter().find(|entry| entry.key == key) {
             Some(Entry { node, .. }) => self.error_at(node.at, key, node.value.masked(message.into())),
@@ -191,7 +191,7 @@ impl<'p, 'a> Section<'p, 'a> {
         self.findings.error(at, Path::Key(&self.path, key).to_string(), message);
     }
 
-    /// Reads a key with `parse`. If that fails, the error is reported and `default` is used.
+    /// Reads a key with `parse`. On failure, reports the error and returns `default`.
     pub fn value<T>(
         &mut self,
         key: &'static str,
@@ -261,7 +261,7 @@ impl<'p, 'a> Section<'p, 'a> {
         )
     }
 
-    /// Text that may also be `null`, checked by `parse`.
+    /// Reads text that may be `null`, and validates it with `parse`.
     pub fn optional_text<T>(
         &mut self,
         key: &'static str,
@@ -275,12 +275,12 @@ impl<'p, 'a> Section<'p, 'a> {
             |value| match value {
                 Value::Null => Ok(None),
                 Value::Text(text) => parse(text).map(Some),
-                other => Err(format!("expected null or {what}, found {other} (quote it if text is meant)")),
+                other => Err(format!("expected null or {what}, found {other} (quote it to use it as text)")),
             },
         )
     }
 
-    /// A group of keys; one that is missing or empty has all its defaults.
+    /// Reads a nested section. A missing or empty section gets its defaults.
     pub fn section<T>(&mut self, key: &'static str, read: impl FnOnce(&mut Section<'_, '_>) -> T) -> T {
         let node = self.take(key, String::new);
         let (at, entries): (_, &[Entry<'_>]) = match node.map(|node| (node.at, &node.value)) {
@@ -300,7 +300,7 @@ impl<'p, 'a> Section<'p, 'a> {
         read
     }
 
-    /// A group of keys that may also be the word `off`.
+    /// Reads a nested section, or returns `None` if the value is `off`.
     pub fn section_or_off<T>(&mut self, key: &'static str, read: impl FnOnce(&mut Section<'_, '_>) -> T) -> Option<T> {
         let off = |entry: &Entry<'_>| matches!(&entry.node.value, Value::Text(text) if text == "off");
         if self.entries.iter().any(|entry| entry.key == key && off(entry)) {
@@ -310,7 +310,7 @@ impl<'p, 'a> Section<'p, 'a> {
         Some(self.section(key, read))
     }
 
-    /// A list whose items `read` takes one by one; `None` when the key is not there.
+    /// Reads a list by calling `read` for each item. Returns `None` if the key is missing or invalid.
     pub fn list<T>(
         &mut self,
         key: &'static str,
@@ -327,7 +327,7 @@ impl<'p, 'a> Section<'p, 'a> {
             }
         };
         if items.len() > count_max {
-            let message = format!("{} {what} are more than the {count_max} allowed", items.len());
+            let message = format!("too many {what}: {} (the limit is {count_max})", items.len());
             self.error_at(node.at, key, message);
             return None;
         }

@@ -1,4 +1,4 @@
-//! Decides which changes of a configuration a running engine can apply.
+//! Determines which configuration changes a running engine can apply.
 
 use std::collections::HashMap;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::words::TopicOrder;
 use super::{Class, Config, Storage, Topic};
 
-/// Keys, and groups of keys, whose changes need no restart: they are read from snapshots that can be swapped.
+/// Keys and sections that can change without a restart, because they are read from replaceable snapshots.
 const LIVE: &[&str] = &[
     "topics",
     "inputs",
@@ -25,12 +25,12 @@ const LIVE: &[&str] = &[
     "log",
 ];
 
-/// The keys in which two configurations differ.
+/// The keys that differ between two configurations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReloadDiff {
-    /// Applied at once.
+    /// Changed keys that are applied immediately.
     pub live: Vec<String>,
-    /// Applied only at the next start; the log names them.
+    /// Changed keys that only take effect after a restart. They are listed in the log.
     pub restart: Vec<String>,
 }
 
@@ -41,24 +41,25 @@ impl ReloadDiff {
     }
 }
 
-/// Sorts the differences by whether they can be applied live.
+/// Compares two configurations, and groups the changed keys by whether they need a restart.
 pub fn diff_reload(old: &Config, new: &Config) -> ReloadDiff {
     let mut diff = ReloadDiff::default();
     if old.topics != new.topics {
         diff.live.push("topics".to_owned());
     }
-    // The topics have been compared; as values they would be far larger than everything else.
+    // Leave out the topics. They were compared above, and would be far larger than the rest as JSON values.
     let value = |config: &Config, storage: &Storage| {
         let rest = Config { topics: Vec::new(), storage: storage.clone(), ..config.clone() };
         serde_json::to_value(rest).unwrap_or_default()
     };
-    // Retention is live, also inside the list of streams. Any storage key that still differs afterwards needs a restart.
+    // Retention can change live, including per stream. Any other change under `storage` needs a restart.
     let storage = old.storage.with_retention_of(&new.storage);
     let (applied, mut retention) = (value(old, &storage), ReloadDiff::default());
     compare("", &value(old, &old.storage), &applied, &mut retention);
     diff.live.extend(retention.restart);
     compare("", &applied, &value(new, &new.storage), &mut diff);
-    // Another kind of listener; and nobody is to switch off identities by leaving out a line.
+    // Turning TLS on or off needs a different kind of listener. Turning authentication on or off also needs a restart,
+    // so that deleting a line by accident cannot disable it.
     let switched = [
         ("tls.", old.tls.is_on() != new.tls.is_on()),
         ("admin.tls.", old.admin.tls.is_on() != new.admin.tls.is_on()),
@@ -73,9 +74,11 @@ pub fn diff_reload(old: &Config, new: &Config) -> ReloadDiff {
     diff
 }
 
-/// Refuses to move a topic to another class if it has windows or strict order. Its events may wait in the old class, in a window or behind a
-/// retry, for as long as more of them come, and those in the new class would overtake them. Events of other topics wait only for
-/// retries, where others overtake them anyway.
+/// Returns an error message if `new` moves a topic with windows or strict order to another class.
+///
+/// Such a topic's events can stay queued in the old class, in a window or behind a retry, for as long as more arrive.
+/// Events in the new class would overtake them. Other topics can move, because their events only wait for retries,
+/// where they can be overtaken anyway.
 pub fn refused_move(old: &Config, new: &Config) -> Option<String> {
     let waits = |topic: &&Topic| topic.order == TopicOrder::Strict || old.window_of(topic).is_some();
     let mut waiting = old.topics.iter().filter(waits).peekable();
@@ -85,25 +88,26 @@ pub fn refused_move(old: &Config, new: &Config) -> Option<String> {
         let Topic { name, class: from, order, .. } = topic;
         let to = classes.get(&**name).filter(|to| *to != from)?;
         let (has, without) = match order {
-            TopicOrder::Strict => ("is in strict order", "order: relaxed"),
+            TopicOrder::Strict => ("uses strict order", "order: relaxed"),
             TopicOrder::Relaxed => ("has windows", "window: {max_events: 1}"),
         };
         Some(format!(
-            "topic `{name}` {has} and cannot move from {from} to {to}, because its new events would overtake waiting ones; first reload with {without}, then move it when none wait any more, or restart"
+            "topic `{name}` {has} and cannot move from {from} to {to}, because new events would overtake queued \
+             ones; first reload with {without}, then move the topic once its queued events have completed, or \
+             restart"
         ))
     })
 }
 
-/// Refuses a file that was read again and may be unfinished, or cut off: as it stands it would remove every topic or input.
+/// Returns an error message if a reloaded file looks incomplete or truncated, because applying it would remove every
+/// topic or input.
 pub fn refused_file(old: &Config, new: &Config) -> Option<String> {
     if new.places.is_empty() {
-        return Some(
-            "the file is empty, or has only comments; a configuration of defaults says `topics: []`".to_owned(),
-        );
+        return Some("the file is empty or contains only comments; to use the defaults, write `topics: []`".to_owned());
     }
     let lists = [("topics", old.topics.len()), ("inputs", old.inputs.len())];
     let (list, removed) = lists.into_iter().find(|(list, count)| *count > 0 && !new.places.has(list))?;
-    Some(format!("the file has no `{list}`, and the engine has {removed}; `{list}: []` removes them"))
+    Some(format!("the file has no `{list}` key, but the engine has {removed}; to remove them all, write `{list}: []`"))
 }
 
 fn compare(path: &str, old: &Value, new: &Value, diff: &mut ReloadDiff) {

@@ -1,4 +1,5 @@
-//! Rules over several keys. Each is checked on the validated values and reported at a key that takes part in it.
+//! Validation rules that involve several keys. They run on values that are individually valid, and each error is
+//! reported at one of the keys involved.
 
 use super::access::OpenPort;
 use super::findings::Findings;
@@ -9,16 +10,16 @@ use super::words::{LayoutMode, XdpMode, XdpRequire};
 use super::{Config, StreamPolicy, Tls};
 use crate::frame::Class;
 
-/// Bytes between a frame's length field and its topic, with id and time: what the longest topic needs besides itself.
+/// Maximum number of header bytes between a frame's length field and its topic, including the id and timestamp.
 const FRAME_OVERHEAD_BYTES: u32 = 1 + 2 + 16 + 8;
 
-/// The least that can be shared out: an eighth of a TCP agent's credits may be under way to the dispatcher.
+/// Minimum number of credits per TCP agent, because an eighth of them may be in transit to the dispatcher.
 const CREDITS_MIN: u32 = 8;
 
-/// Memory one TCP agent may set aside for frames above a slot.
+/// Maximum memory that one TCP agent may reserve for large slots, in bytes.
 const LARGE_SLOTS_BYTES_MAX: u64 = 4 << 30;
 
-/// What an input's frame may need: the longest datagram, a topic of 255 bytes and the rest of the head.
+/// Maximum frame size that an input can produce: the largest datagram, a 255-byte topic and the rest of the header.
 const INPUT_FRAME_BYTES: u32 = SOCKET_SLOT_BYTES + 512;
 
 pub(super) fn check(config: &Config, findings: &Findings) {
@@ -39,7 +40,7 @@ pub(super) fn check(config: &Config, findings: &Findings) {
         findings.conflict(
             &["retry.backoff_initial_ms", "retry.backoff_max_ms"],
             format!(
-                "the first pause ({} ms) is longer than the longest ({} ms)",
+                "the initial backoff ({} ms) is longer than the maximum backoff ({} ms)",
                 config.retry.backoff_initial.as_millis(),
                 config.retry.backoff_max.as_millis()
             ),
@@ -53,7 +54,7 @@ fn check_ingest(config: &Config, findings: &Findings) {
         findings.conflict(
             &["udp.batch", "udp.slots"],
             format!(
-                "{} slots do not hold two batches of {} datagrams; one is read while the other is processed",
+                "{} slots cannot hold two batches of {} datagrams; one batch is read while the other is processed",
                 udp.slots, udp.batch
             ),
         );
@@ -63,7 +64,7 @@ fn check_ingest(config: &Config, findings: &Findings) {
     if network_count > NETWORKS_MAX {
         findings.conflict(
             &["udp.allow", "inputs"],
-            format!("{network_count} networks in all lists together are more than the {NETWORKS_MAX} allowed"),
+            format!("too many networks in all allow lists combined: {network_count} (the limit is {NETWORKS_MAX})"),
         );
     }
     if xdp.rx_ring > xdp.frames {
@@ -79,17 +80,23 @@ fn check_ingest(config: &Config, findings: &Findings) {
         );
     }
     if !xdp.zero_copy && xdp.require == XdpRequire::Zerocopy {
-        findings.conflict(&["xdp.zero_copy", "xdp.require"], "zero-copy is both required and forbidden".to_owned());
+        findings.conflict(
+            &["xdp.zero_copy", "xdp.require"],
+            "xdp.require is zerocopy, but xdp.zero_copy is false".to_owned(),
+        );
     }
     if tcp.enabled && tcp.agents > tcp.max_connections {
         findings.conflict(
             &["tcp.agents", "tcp.max_connections"],
-            format!("{} agents share {} connections; each needs at least one", tcp.agents, tcp.max_connections),
+            format!(
+                "{} agents cannot share {} connections; each agent needs at least one",
+                tcp.agents, tcp.max_connections
+            ),
         );
     }
 }
 
-/// Each class must have a share of slots and credits.
+/// Checks that every class gets a share of the slots and credits.
 fn check_tcp_shares(config: &Config, findings: &Findings) {
     let (tcp, depth) = (&config.tcp, config.queues.spsc_depth);
     if !tcp.enabled {
@@ -99,7 +106,8 @@ fn check_tcp_shares(config: &Config, findings: &Findings) {
         findings.conflict(
             &["tcp.agents", "queues.spsc_depth"],
             format!(
-                "half of a ring of {depth} events is less than {CREDITS_MIN} for each of {} TCP agents",
+                "a ring of {depth} events is too small: half of it must hold at least {CREDITS_MIN} events for \
+                 each of the {} TCP agents",
                 tcp.agents
             ),
         );
@@ -109,13 +117,17 @@ fn check_tcp_shares(config: &Config, findings: &Findings) {
         if tcp.slots / 4 < workers {
             findings.conflict(
                 &["tcp.slots", &format!("workers.{class}")],
-                format!("a quarter of {} slots is less than one for each of {workers} {class} workers", tcp.slots),
+                format!(
+                    "{} slots are too few: each class gets a quarter of them, and needs at least one for each of its \
+                 {workers} {class} workers",
+                    tcp.slots
+                ),
             );
         }
     }
 }
 
-/// The largest frame must fit into every buffer that may have to hold it.
+/// Checks that the largest frame fits in every buffer that may have to hold it.
 fn check_frame_limits(config: &Config, findings: &Findings) {
     let frame_bytes = config.limits.frame_bytes;
     let topic_bytes = u32::from(config.limits.topic_bytes);
@@ -123,8 +135,8 @@ fn check_frame_limits(config: &Config, findings: &Findings) {
         findings.conflict(
             &["limits.topic_bytes", "limits.frame_bytes"],
             format!(
-                "a topic of {topic_bytes} bytes and {FRAME_OVERHEAD_BYTES} bytes of header do not fit a frame of \
-                 {frame_bytes} bytes"
+                "a topic of {topic_bytes} bytes plus {FRAME_OVERHEAD_BYTES} bytes of header does not fit in a \
+                 frame of {frame_bytes} bytes"
             ),
         );
     }
@@ -133,7 +145,8 @@ fn check_frame_limits(config: &Config, findings: &Findings) {
         findings.conflict(
             &["tcp.large_slots", "limits.frame_bytes"],
             format!(
-                "without large slots no frame above {} bytes can be taken over TCP, and the limit is {frame_bytes}",
+                "large slots are required to receive frames larger than {} bytes over TCP, and limits.frame_bytes \
+                 is {frame_bytes}",
                 SOCKET_SLOT_BYTES - 4
             ),
         );
@@ -142,8 +155,8 @@ fn check_frame_limits(config: &Config, findings: &Findings) {
         findings.conflict(
             &["tcp.large_slots", "limits.frame_bytes"],
             format!(
-                "{large_slots} large slots of {frame_bytes} bytes are more than the {LARGE_SLOTS_BYTES_MAX} bytes \
-                 an agent may set aside"
+                "{large_slots} large slots of {frame_bytes} bytes exceed the limit of {LARGE_SLOTS_BYTES_MAX} \
+                 bytes per agent"
             ),
         );
     }
@@ -156,13 +169,13 @@ fn check_frame_limits(config: &Config, findings: &Findings) {
         if bytes < u64::from(frame_bytes) * 2 {
             findings.conflict(
                 &[key, "limits.frame_bytes"],
-                format!("{key} ({bytes}) does not hold two frames of the limit ({frame_bytes} bytes)"),
+                format!("{key} ({bytes}) must hold at least two frames of the maximum size ({frame_bytes} bytes)"),
             );
         }
     }
 }
 
-/// The largest frame must fit what it is written to, and what is deleted must not be needed any more.
+/// Checks that the largest frame fits in storage, and that retention does not delete data that is still needed.
 fn check_storage(config: &Config, findings: &Findings) {
     let (storage, frame_bytes) = (&config.storage, u64::from(config.limits.frame_bytes));
     let holders = [("storage.segment_bytes", storage.segment_bytes), ("storage.buffer_bytes", storage.buffer_bytes)];
@@ -170,7 +183,7 @@ fn check_storage(config: &Config, findings: &Findings) {
         if bytes < frame_bytes * 2 {
             findings.conflict(
                 &[key, "limits.frame_bytes"],
-                format!("{key} ({bytes}) does not hold two frames of the limit ({frame_bytes} bytes)"),
+                format!("{key} ({bytes}) must hold at least two frames of the maximum size ({frame_bytes} bytes)"),
             );
         }
     }
@@ -180,7 +193,7 @@ fn check_storage(config: &Config, findings: &Findings) {
         if bytes < frame_bytes * 8 {
             findings.conflict(
                 &[key, "limits.frame_bytes"],
-                format!("{key} ({bytes}) does not hold eight frames of the limit ({frame_bytes} bytes)"),
+                format!("{key} ({bytes}) must hold at least eight frames of the maximum size ({frame_bytes} bytes)"),
             );
         }
     }
@@ -198,21 +211,21 @@ fn check_retention(config: &Config, path: &str, policy: &StreamPolicy, findings:
     };
     let (bytes, segment_bytes) = (policy.retention_bytes, config.storage.segment_bytes);
     if bytes < segment_bytes * 2 {
-        let message = format!("retention_bytes ({bytes}) does not hold two segments of {segment_bytes} bytes");
+        let message = format!("retention_bytes ({bytes}) must hold at least two segments of {segment_bytes} bytes");
         conflict("retention_bytes", "storage.segment_bytes", message);
     }
     let window = config.dedup.window;
     if let Some(age) = policy.retention_age.filter(|age| *age < window) {
         let (age, window) = (age.as_millis(), window.as_millis());
         let message = format!(
-            "retention_age_ms ({age}) is less than dedup.window_ms ({window}): after a start, ids are remembered from what \
-             is kept"
+            "retention_age_ms ({age}) must be at least dedup.window_ms ({window}), because ids are restored from \
+             the log at startup"
         );
         conflict("retention_age_ms", "dedup.window_ms", message);
     }
 }
 
-/// Half a set-up would leave a port open that is meant to be protected.
+/// Rejects incomplete TLS settings, which would leave the port unprotected.
 fn check_tls(section: &str, tls: &Tls, findings: &Findings) {
     let (cert, key, client_ca) = ("cert_file", "key_file", "client_ca_file");
     let wants = [
@@ -223,20 +236,20 @@ fn check_tls(section: &str, tls: &Tls, findings: &Findings) {
     for (key, is_set, other, is_other_set) in wants {
         if is_set && !is_other_set {
             let (key, other) = (format!("{section}.{key}"), format!("{section}.{other}"));
-            findings.conflict(&[&key], format!("{key} needs {other}: TLS takes a certificate and its key"));
+            findings.conflict(&[&key], format!("{key} needs {other}: TLS requires both a certificate and its key"));
         }
     }
 }
 
-/// `allow_anonymous: false` is a promise that no port is open to everybody.
+/// Checks that no port is open to unauthenticated remote clients if `allow_anonymous` is false.
 fn check_access(config: &Config, findings: &Findings) {
     if config.access.allow_anonymous != Some(false) {
         return;
     }
     for OpenPort { key, address, clients_may } in config.open_ports() {
         let message = format!(
-            "clients need no identity, and {key} is {address}: every host that reaches the port could {clients_may}. Set \
-             access.users_file, or listen on a loopback address"
+            "authentication is disabled and {key} is {address}, so any host that can reach the port could \
+             {clients_may}. Set access.users_file, or listen on a loopback address"
         );
         findings.conflict(&["access.allow_anonymous", key], message);
     }
@@ -244,7 +257,7 @@ fn check_access(config: &Config, findings: &Findings) {
 
 fn check_user(config: &Config, findings: &Findings) {
     if config.process.user.is_some() && !config.layout.napi_cpus.is_empty() {
-        let message = "layout.napi_cpus does not work with process.user: only root may set it";
+        let message = "layout.napi_cpus requires root, and cannot be combined with process.user";
         findings.conflict(&["process.user", "layout.napi_cpus"], message);
     }
 }
@@ -261,7 +274,7 @@ fn check_ports(config: &Config, findings: &Findings) {
     }
 }
 
-/// Ports that are taken already, and frames that could not hold what an input makes of a datagram.
+/// Checks that the inputs' ports are not used elsewhere, and that the frame size limit fits the largest datagram.
 fn check_inputs(config: &Config, findings: &Findings) {
     let Config { listen, admin, tcp, limits, inputs, .. } = config;
     for (index, input) in inputs.iter().enumerate() {
@@ -278,12 +291,15 @@ fn check_inputs(config: &Config, findings: &Findings) {
             }
         }
         if input.tcp_port.is_some() && !tcp.enabled {
-            let message = format!("input {} needs TCP, and tcp.enabled is false", input.name);
+            let message = format!("input {} needs TCP, but tcp.enabled is false", input.name);
             findings.conflict(&[&format!("inputs[{index}].tcp_port"), "tcp.enabled"], message);
         }
     }
     if !inputs.is_empty() && limits.frame_bytes < INPUT_FRAME_BYTES {
-        let message = format!("inputs need frames of {INPUT_FRAME_BYTES} bytes, the longest datagram and its topic");
+        let message = format!(
+            "inputs need a frame size limit of at least {INPUT_FRAME_BYTES} bytes, to fit the largest datagram and \
+         its topic"
+        );
         findings.conflict(&["inputs", "limits.frame_bytes"], message);
     }
 }
@@ -319,7 +335,7 @@ fn check_layout(config: &Config, findings: &Findings) {
         (true, true) => findings.conflict(&["layout.mode"], "mode explicit needs layout.runners"),
         (false, false) => findings.conflict(
             &["layout.mode", "layout.runners"],
-            format!("runners need mode explicit; the mode is {}", layout.mode),
+            format!("runners require mode explicit, but the mode is {}", layout.mode),
         ),
         _ => {}
     }
@@ -348,24 +364,24 @@ fn check_layout(config: &Config, findings: &Findings) {
     }
 }
 
-/// Every agent that is known to exist needs a thread. How many queues the NIC has is known only at boot, so agents of
-/// the kind xdp are checked there.
+/// Checks that every agent is assigned to a thread. XDP agents are checked at startup instead, when the number of NIC
+/// queues is known.
 fn check_all_placed(config: &Config, findings: &Findings) {
     let numbered = NUMBERED_KINDS.into_iter().filter_map(|kind| Some((kind, agent_count(config, kind)?.0)));
     let names = numbered.flat_map(|(kind, count)| (0..count).map(move |number| format!("{kind}-{number}")));
-    // With a data directory it is on the log writer's thread.
+    // With a data directory, the dead letter agent runs on the log writer's thread.
     let dead_letter = config.storage.directory.is_none().then(|| "dead-letter".to_owned());
     for name in names.chain(dead_letter) {
         if config.layout.runner_of(&name).is_none() {
             findings.conflict(
                 &["layout.runners"],
-                format!("no runner has agent {name}; add it to one, or add `*` for the rest"),
+                format!("agent {name} is not assigned to a runner; add it to one, or use `*` for all remaining agents"),
             );
         }
     }
 }
 
-/// Number of agents of a kind, and the key that decides it; `None` if it depends on the machine.
+/// Returns the number of agents of a kind and the key that sets it, or `None` if the number depends on the machine.
 fn agent_count(config: &Config, kind: &str) -> Option<(u32, &'static str)> {
     match kind {
         "udp" => Some((config.udp.sockets, "udp.sockets")),

@@ -1,4 +1,4 @@
-//! Networks whose hosts may send to a port.
+//! Allow lists of the networks that may send to a port.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -8,7 +8,7 @@ use serde::{Serialize, Serializer};
 use super::document::{Value, shown};
 use super::reader::Section;
 
-/// Over all ports together: each is an entry of a map in the kernel.
+/// Maximum number of networks across all ports. Each network takes one entry in a BPF map.
 pub const NETWORKS_MAX: usize = eventstream_steer::maps::NETWORK_COUNT;
 
 const ALLOWED: &str = "all | [network, ...], such as 10.0.0.0/8 or fd00::/8";
@@ -21,7 +21,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// The reason on failure is for the operator.
+    /// Parses a network in CIDR notation, or a single address. The error message is intended for the operator.
     pub fn parse(text: &str) -> Result<Self, String> {
         let unknown = || format!("value `{}` is not a network such as 10.0.0.0/8 or fd00::/8", shown(text));
         let (address, bits) = match text.split_once('/') {
@@ -33,16 +33,16 @@ impl Network {
         let prefix_bits = match bits {
             None => bits_max,
             Some(bits) if bits.is_empty() || !bits.bytes().all(|byte| byte.is_ascii_digit()) => return Err(unknown()),
-            Some(bits) => bits
-                .parse()
-                .ok()
-                .filter(|bits| *bits <= bits_max)
-                .ok_or_else(|| format!("value `{}`: an {family} network has 0 to {bits_max} bits", shown(text)))?,
+            Some(bits) => {
+                bits.parse().ok().filter(|bits| *bits <= bits_max).ok_or_else(|| {
+                    format!("value `{}`: an {family} prefix must have 0 to {bits_max} bits", shown(text))
+                })?
+            }
         };
         let network = Self { address: first_of(address, prefix_bits), prefix_bits };
         if network.address != address {
             return Err(format!(
-                "value `{}` has bits set behind the first {prefix_bits}; the network is {network}",
+                "value `{}` has host bits set after the first {prefix_bits} bits; the network is {network}",
                 shown(text)
             ));
         }
@@ -54,7 +54,7 @@ impl Network {
         }
     }
 
-    /// The first address.
+    /// Returns the first address in the network.
     pub const fn address(&self) -> IpAddr {
         self.address
     }
@@ -106,7 +106,7 @@ impl Senders {
         matches!(self, Self::All)
     }
 
-    /// None of them if everybody may send.
+    /// Returns the allowed networks. The list is empty if any address may send.
     pub fn networks(&self) -> &[Network] {
         match self {
             Self::All => &[],
@@ -149,7 +149,7 @@ impl Senders {
             Some(())
         });
         if count == 0 {
-            s.error(key, "the list is empty; name the networks, or `all`");
+            s.error(key, "the list is empty; specify at least one network, or `all`");
         }
         Self::These(networks)
     }
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_is_what_it_prints() {
+    fn networks_round_trip() {
         for (text, printed) in [
             ("10.0.0.0/8", "10.0.0.0/8"),
             ("0.0.0.0/0", "0.0.0.0/0"),
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_network_is_refused_with_the_rule() {
+    fn invalid_networks_are_rejected_with_the_rule() {
         for (text, words) in [
             ("", "is not a network such as"),
             ("localhost", "is not a network such as"),
@@ -222,8 +222,8 @@ mod tests {
         };
         assert!(parse(NETWORKS_MAX - 1, 1).is_ok());
         let above = parse(NETWORKS_MAX, 1).unwrap_err();
-        assert!(above.contains("1025 networks in all lists together are more than the 1024 allowed"), "{above}");
+        assert!(above.contains("too many networks in all allow lists combined: 1025 (the limit is 1024)"), "{above}");
         let one_list = parse(NETWORKS_MAX + 1, 1).unwrap_err();
-        assert!(one_list.contains("udp.allow: 1025 networks are more than the 1024 allowed"), "{one_list}");
+        assert!(one_list.contains("udp.allow: too many networks: 1025 (the limit is 1024)"), "{one_list}");
     }
 }

@@ -1,4 +1,4 @@
-//! Storage: the data directory, streams of the event log, and their sync and retention policies.
+//! Storage settings: the data directory, the event log's streams, and their sync and retention policies.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,23 +15,23 @@ use super::{millis, optional_millis};
 /// Settings of the data directory, which holds the event log, dead letters and durable subscription positions.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Storage {
-    /// `None`: nothing is kept on disk.
+    /// Path of the data directory. With `None`, nothing is stored on disk.
     #[serde(serialize_with = "super::path")]
     pub directory: Option<PathBuf>,
     /// Maximum size of a segment file in bytes. Retention deletes whole segments.
     pub segment_bytes: u64,
-    /// For each stream: memory for records that are not durable yet.
+    /// Size of each stream's buffer for records that are not yet durable, in bytes.
     pub buffer_bytes: u64,
-    /// Free disk space in bytes below which the oldest segments of all streams are deleted. 0 turns this off.
+    /// Free disk space in bytes below which the oldest segments of all streams are deleted. 0 disables this.
     pub min_free_bytes: u64,
-    /// Policy of the stream `default`, and of streams without their own.
+    /// Policy for the stream `default`, which other streams inherit unless they override it.
     #[serde(flatten)]
     pub policy: StreamPolicy,
     /// Additional streams. A topic goes to the first stream that matches it, or else to the stream `default`.
     pub streams: Vec<Stream>,
 }
 
-/// When records are synced and deleted.
+/// A stream's sync and retention policy.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct StreamPolicy {
     /// Policy for syncing written records to disk.
@@ -41,7 +41,7 @@ pub struct StreamPolicy {
     pub fsync_every: Duration,
     /// Size of the stream in bytes above which the oldest segments are deleted.
     pub retention_bytes: u64,
-    /// `None`: only by bytes.
+    /// Age after which segments are deleted. With `None`, retention depends only on size.
     #[serde(rename = "retention_age_ms", serialize_with = "optional_millis")]
     pub retention_age: Option<Duration>,
 }
@@ -86,7 +86,7 @@ impl Storage {
         let policy = StreamPolicy::read(s, &d.policy);
         Self {
             directory: s.optional_text("directory", "an absolute path", directory),
-            // Positions in it are aligned, and what is set aside for it is a whole number of pages.
+            // Positions in a segment are aligned, and its preallocated size is a whole number of pages.
             segment_bytes: s.integer("segment_bytes", range(1 << 20, 4 << 30, "bytes"), d.segment_bytes),
             buffer_bytes: s.integer("buffer_bytes", range(1 << 20, 4 << 30, "bytes"), d.buffer_bytes),
             min_free_bytes: s.integer("min_free_bytes", range(0, 1 << 50, "bytes, 0: off"), d.min_free_bytes),
@@ -95,13 +95,13 @@ impl Storage {
         }
     }
 
-    /// Returns the name and policy of every stream, `default` last.
+    /// Returns the name and policy of every stream, with `default` last.
     pub(crate) fn policies(&self) -> impl Iterator<Item = (&str, &StreamPolicy)> {
         self.streams.iter().map(|stream| (&*stream.name, &stream.policy)).chain([(DEFAULT_STREAM, &self.policy)])
     }
 
-    /// Returns these settings with the retention of `new`, which is the part that a reload applies. Limits that are meant for another
-    /// directory, or for none, must not delete events in this one.
+    /// Returns a copy with the retention settings from `new`, which a reload can apply. If `new` has a different data
+    /// directory or none, nothing changes, because its limits must not delete events in this directory.
     pub(crate) fn with_retention_of(&self, new: &Self) -> Self {
         let mut this = self.clone();
         if new.directory != self.directory {
@@ -152,7 +152,7 @@ fn read_stream(s: &mut Section<'_, '_>, policy: &StreamPolicy) -> Option<Stream>
         || "text".to_owned(),
         |value| match value {
             Value::Text(name) => check_name(name).map(|()| Some(Box::from(name.as_ref()))),
-            other => Err(format!("expected the name of a stream, found {other} (quote it if text is meant)")),
+            other => Err(format!("expected the name of a stream, found {other} (quote it to use it as text)")),
         },
     );
     if !s.has("name") {
@@ -175,7 +175,7 @@ fn read_filter(item: &Item<'_, '_>) -> Option<TopicFilter> {
     TopicFilter::parse(text).map_err(|why| item.error(format!("filter `{}`: {why}", shown(text)))).ok()
 }
 
-/// It is the name of a folder.
+/// Validates a stream name, which is also used as a directory name.
 pub(super) fn check_name(name: &str) -> Result<(), String> {
     let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'_';
     if name == DEFAULT_STREAM {
@@ -183,7 +183,7 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
     } else if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain) {
         Ok(())
     } else {
-        Err(format!("name `{}` is not 1 to {NAME_BYTES_MAX} of a-z, 0-9, - and _", shown(name)))
+        Err(format!("name `{}` must be 1 to {NAME_BYTES_MAX} characters from a-z, 0-9, - and _", shown(name)))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Settings that only TCP inputs have: framing, TLS and the PROXY protocol.
+//! Settings specific to TCP inputs: framing, TLS and the PROXY protocol.
 
 use serde::Serialize;
 
@@ -7,10 +7,10 @@ use super::senders::Senders;
 use super::tls::Tls;
 use super::words::{Framing, TlsVersion};
 
-/// How a TCP input reads its connections.
+/// Settings for how a TCP input reads its connections.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct StreamOptions {
-    /// Method of finding the end of each message.
+    /// How messages are delimited.
     #[serde(skip_serializing_if = "is_auto")]
     pub framing: Framing,
     /// Certificates and limits for TLS. With `None`, the input accepts only plain TCP.

@@ -8,11 +8,11 @@ use super::reader::Section;
 /// Limits on subscriptions and on the data buffered for slow subscribers.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Subscriptions {
-    /// Subscriptions of one connection.
+    /// Maximum number of subscriptions per connection.
     pub per_connection: u32,
-    /// Bytes that may wait for one connection that does not read.
+    /// Maximum number of bytes buffered for a connection that is not reading.
     pub backlog_bytes: u32,
-    /// Durable subscriptions and groups.
+    /// Maximum number of durable subscriptions and consumer groups.
     pub names: u32,
 }
 
@@ -20,9 +20,9 @@ impl Default for Subscriptions {
     fn default() -> Self {
         Self {
             per_connection: 1024,
-            // A second of what an ordinary client reads; more would only make what it reads late.
+            // About one second of data for a typical client. A larger backlog would only add latency.
             backlog_bytes: 4 << 20,
-            // All of them are in one file that is written whole each second in which something was done.
+            // All positions are stored in one file, which is rewritten every second while any of them changes.
             names: 1024,
         }
     }

@@ -1,4 +1,5 @@
-//! What the configuration promises: the documentation is the defaults, every rule names its place, no text panics.
+//! Tests that the documented defaults match the code, that every error has a location, and that no input causes a
+//! panic.
 
 mod refusals;
 mod typing;
@@ -14,7 +15,7 @@ use super::*;
 const DEFAULT_YAML: &str = include_str!("../../../configs/default.yaml");
 const DEDICATED_YAML: &str = include_str!("../../../configs/dedicated.yaml");
 
-/// What a file may say, a program may set: the checks for both agree.
+/// Parses `text`, and checks that `validate` also accepts the result.
 fn parse(text: &str) -> Result<Config, String> {
     let config = Config::parse(text, "c.yaml").map_err(|errors| errors.to_string())?;
     assert_eq!(config.validate(), Ok(()), "{text}");
@@ -33,7 +34,7 @@ fn the_documented_defaults_are_the_defaults() {
     assert_eq!(parse(DEFAULT_YAML), Ok(Config::default()));
 }
 
-/// The defaults as YAML parse to themselves, so printing a configuration and reading it again changes nothing.
+/// Printing the default configuration as YAML and parsing it again gives the same configuration.
 #[test]
 fn a_printed_configuration_reads_back() {
     let printed = serde_saphyr::to_string(&Config::default()).expect("prints");
@@ -53,7 +54,7 @@ fn leaf_keys(path: &str, value: &Json, keys: &mut BTreeSet<String>) {
     }
 }
 
-/// Key paths of the documentation, each with the comment lines right above it.
+/// Returns each key path in `default.yaml`, with the comment lines directly above it.
 fn documented_keys() -> Vec<(String, Vec<&'static str>)> {
     let mut path: Vec<&str> = Vec::new();
     let mut comment = Vec::new();
@@ -81,9 +82,10 @@ fn every_key_is_documented_and_every_documented_key_exists() {
     assert_eq!(documented, keys);
 }
 
-/// The reader itself says what it allows: a limit that changes in the code changes in the documentation.
+/// The allowed values come from the reader, so this test fails if a limit changes in the code but not in the
+/// documentation.
 #[test]
-fn every_comment_says_what_it_does_and_what_is_allowed() {
+fn every_key_documents_its_purpose_and_allowed_values() {
     let document = document::parse(DEFAULT_YAML).expect("parses");
     let findings = Findings::default();
     reader::read_root(&document, &findings, Config::read);
@@ -93,7 +95,7 @@ fn every_comment_says_what_it_does_and_what_is_allowed() {
         if allowed.is_empty() {
             assert!(!comment.is_empty(), "{key} has no comment");
         } else {
-            assert!(comment.len() >= 2, "{key}: nothing says what it does");
+            assert!(comment.len() >= 2, "{key}: the comment has no description");
             assert_eq!(comment.last(), Some(&allowed.as_str()), "{key}");
         }
     }
@@ -111,7 +113,7 @@ fn the_dedicated_example_places_every_agent() {
 }
 
 #[test]
-fn the_closest_pattern_has_the_agent() {
+fn the_most_specific_pattern_wins() {
     let text = "layout: {mode: explicit, runners: [{name: a, agents: ['*']}, {name: b, agents: ['xdp-*']}, \
                 {name: c, agents: [xdp-1]}]}";
     let layout = parse(text).expect("valid").layout;
@@ -120,7 +122,7 @@ fn the_closest_pattern_has_the_agent() {
 }
 
 #[test]
-fn values_arrive_as_their_types() {
+fn values_are_parsed_into_their_types() {
     let text = "
 listen: {udp_address: 198.18.0.1, tcp_address: '::1', tcp_port: 0}
 xdp: {interface: veth-a, queues: [0, 1], require: native, multicast_groups: [239.1.2.3, 'ff02::1']}
@@ -149,12 +151,12 @@ control: {socket: /tmp/c.sock, dropping: {loss_per_million: off, pool_used_perce
 
 #[test]
 fn the_control_socket_falls_back_to_the_users_directory() {
-    let mut asked = 0;
-    let of_the_user = ["/run/user/7", "/tmp/runtime-7"].into_iter().inspect(|_| asked += 1).map(Into::into);
-    let paths: Vec<_> = Control::default().socket_paths(of_the_user).take(2).collect();
-    let expected = ["/run", "/run/user/7"].map(|folder| format!("{folder}/eventstream/control.sock"));
+    let mut evaluated = 0;
+    let user_directories = ["/run/user/7", "/tmp/runtime-7"].into_iter().inspect(|_| evaluated += 1).map(Into::into);
+    let paths: Vec<_> = Control::default().socket_paths(user_directories).take(2).collect();
+    let expected = ["/run", "/run/user/7"].map(|directory| format!("{directory}/eventstream/control.sock"));
     assert_eq!(paths, expected.map(std::path::PathBuf::from));
-    assert_eq!(asked, 1, "the second may have to be made");
+    assert_eq!(evaluated, 1, "the second directory must not be evaluated, because that may create it");
 }
 
 #[test]
@@ -166,7 +168,7 @@ fn all_mistakes_of_a_file_are_reported_at_once_in_order() {
         "dir/c.yaml:2:10: udp.batch: value 0 is outside 1..=1024 (datagrams)\n\
          dir/c.yaml:3:8: udp.gro: value `maybe` is not one of auto | on | off\n\
          dir/c.yaml:5:16: limits.frame_bytes: expected a whole number, 64..=16777216 (bytes), found `big`\n\
-         dir/c.yaml:6:1: useless: unknown key; known here: limits, batch, listen, xdp, udp, tcp, tls, access, inputs, queues, dispatchers, \
+         dir/c.yaml:6:1: useless: unknown key; valid keys: limits, batch, listen, xdp, udp, tcp, tls, access, inputs, queues, dispatchers, \
          topics, workers, retry, spill, dedup, gap_tracking, dlq, storage, cluster, subscriptions, layout, control, admin, drain, log, process, tracing"
     );
 }
@@ -194,7 +196,7 @@ fn files_that_cannot_be_read_as_text_are_named() {
 }
 
 #[test]
-fn settings_in_vain_are_named() {
+fn ineffective_settings_give_a_warning() {
     assert_eq!(parse(DEFAULT_YAML).expect("valid").warnings(), [""; 0]);
     let text = "storage:\n  fsync: always\n  streams: [{name: a, topics: [b]}]\n";
     let warnings = parse(text).expect("valid").warnings();
@@ -203,14 +205,14 @@ fn settings_in_vain_are_named() {
 }
 
 #[test]
-fn tokens_that_cross_a_network_without_tls_are_warned_of() {
+fn tokens_sent_over_a_network_without_tls_give_a_warning() {
     let warnings = |text: &str| parse(text).expect("valid").warnings();
     let users = "access: {users_file: /u.yaml}\ndedup: {scope: topic}\n";
     let tls = "{cert_file: /c.pem, key_file: /k.pem}";
     let open = format!("listen: {{tcp_address: '::'}}\nadmin: {{address: 10.0.0.1}}\n{users}");
     let found = warnings(&open);
     assert!(
-        found.len() == 2 && found[0].starts_with("c.yaml:1:23: listen.tcp_address is beyond loopback"),
+        found.len() == 2 && found[0].starts_with("c.yaml:1:23: listen.tcp_address is not a loopback address"),
         "{found:?}"
     );
     assert!(found[0].ends_with("Set tls.cert_file and tls.key_file") && found[1].contains("admin.tls.key_file"));
@@ -220,7 +222,7 @@ fn tokens_that_cross_a_network_without_tls_are_warned_of() {
 }
 
 #[test]
-fn a_program_s_mistakes_are_those_of_a_file() {
+fn validate_reports_the_same_errors_as_parsing() {
     let changed = |change: fn(&mut Config)| {
         let mut config = parse("topics: [{name: a, class: batch}]").expect("valid");
         change(&mut config);
@@ -234,15 +236,16 @@ fn a_program_s_mistakes_are_those_of_a_file() {
         changed(|config| config.topics[0].name = "a/#".into()).contains("topics[0].name: topic `a/#` has a wildcard")
     );
     assert!(
-        changed(|config| config.retry.backoff_initial = Duration::from_secs(60)).contains("the first pause (60000 ms)")
+        changed(|config| config.retry.backoff_initial = Duration::from_secs(60))
+            .contains("the initial backoff (60000 ms)")
     );
     let mut relative = Config::default();
     relative.storage.directory = Some("data".into());
-    assert_eq!(relative.validate(), Ok(()), "relative to where the program runs");
+    assert_eq!(relative.validate(), Ok(()), "a relative path is resolved against the working directory");
 }
 
 #[test]
-fn an_unfinished_file_replaces_no_topics() {
+fn an_incomplete_file_does_not_remove_topics() {
     let old = parse("topics: [{name: a, class: batch}]").expect("valid");
     let refused = |text: &str| refused_file(&old, &parse(text).expect("valid"));
     for unfinished in ["", "# topics:\n", "udp: {batch: 1}\n"] {
@@ -253,13 +256,13 @@ fn an_unfinished_file_replaces_no_topics() {
 }
 
 #[test]
-fn a_topic_table_is_long_but_not_without_end() {
+fn the_topic_table_has_a_size_limit() {
     let entry = |number: usize| format!("  - {{name: t/{number}, class: batch}}\n");
     let text: String = std::iter::once("topics:\n".to_owned()).chain((0..50_000).map(entry)).collect();
     assert_eq!(parse(&text).expect("valid").topics.len(), 50_000);
 
     let text = format!("topics:\n{}", "- a\n".repeat(TOPICS_MAX + 1));
-    let expected = "c.yaml:2:3: topics: 1000001 topics are more than the 1000000 allowed";
+    let expected = "c.yaml:2:3: topics: too many topics: 1000001 (the limit is 1000000)";
     assert_eq!(parse(&text).expect_err("too many"), expected);
 }
 
@@ -282,18 +285,19 @@ topics:
 }
 
 #[test]
-fn there_are_as_many_different_windows_as_topic_words_can_name() {
+fn the_number_of_distinct_windows_is_limited() {
     let entry =
         |number: u32| format!("- {{name: t/{number}, class: batch, window: {{max_events: {}}}}}\n", number % 31 + 2);
     let text = |count: u32| (0..count).fold("topics:\n".to_owned(), |text, number| text + &entry(number));
     assert_eq!(parse(&text(30)).expect("valid").topics.len(), 30);
-    let expected = "c.yaml:32:3: topics[30]: too many different windows; 30 are allowed besides that of `batch`";
+    let expected =
+        "c.yaml:32:3: topics[30]: too many different window settings; 30 are allowed in addition to those in `batch`";
     assert_eq!(parse(&text(31)).expect_err("too many"), expected);
     assert!(parse(&text(62)).expect_err("too many").starts_with(expected));
 }
 
 #[test]
-fn a_reload_applies_topics_and_thresholds_and_names_the_rest() {
+fn a_reload_applies_live_keys_and_lists_the_rest() {
     let old = Config::default();
     assert!(diff_reload(&old, &old.clone()).is_empty());
     let text = "topics: [{name: a, class: batch}]\n\
@@ -326,9 +330,9 @@ proptest! {
         let _ = parse(&text);
     }
 
-    /// The documented file with a piece cut out and another put in reaches every reader with wrong values.
+    /// Replaces a random part of `default.yaml`, so that every reader is exercised with invalid values.
     #[test]
-    fn no_damage_to_a_valid_file_panics(
+    fn corrupting_a_valid_file_never_panics(
         cut in 0..DEFAULT_YAML.len(),
         length in 0usize..40,
         put in "[-0-9a-z:{}\\[\\], \\n'\"]{0,20}",
@@ -342,7 +346,7 @@ proptest! {
     }
 
     #[test]
-    fn any_number_is_taken_or_refused_with_its_place(number in any::<i128>()) {
+    fn any_number_is_accepted_or_rejected_with_its_location(number in any::<i128>()) {
         let text = format!("queues:\n  mpsc_depth: {number}\n");
         match parse(&text) {
             Ok(config) => prop_assert_eq!(i128::from(config.queues.mpsc_depth), number),

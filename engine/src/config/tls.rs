@@ -1,4 +1,4 @@
-//! TLS on the port of TCP clients.
+//! TLS settings for the TCP port.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,17 +11,20 @@ use super::millis;
 use super::reader::Section;
 use super::words::TlsVersion;
 
-/// TLS for TCP clients. With a certificate, the TCP port takes TLS clients only: a port that took both would let a client that forgot its
-/// options send everything in the clear, and nobody would notice.
+/// TLS settings for TCP clients.
+///
+/// If a certificate is set, the port only accepts TLS connections. If it accepted both, a misconfigured client could
+/// send everything in plaintext without anyone noticing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Tls {
-    /// The engine's certificate, and those between it and its authority. `None`: no TLS.
+    /// PEM file with the engine's certificate and any intermediate certificates. `None` disables TLS.
     #[serde(serialize_with = "super::path")]
     pub cert_file: Option<PathBuf>,
     /// PEM file with the certificate's unencrypted private key. Required if `cert_file` is set.
     #[serde(serialize_with = "super::path")]
     pub key_file: Option<PathBuf>,
-    /// Authorities of clients. With it, each client needs a certificate of one of them.
+    /// PEM file with the CAs for client certificates. If set, every client must present a certificate issued by one of
+    /// them.
     #[serde(serialize_with = "super::path")]
     pub client_ca_file: Option<PathBuf>,
     /// Oldest TLS version that clients may use.
@@ -29,7 +32,7 @@ pub struct Tls {
     /// Maximum time that a client may take to complete the handshake.
     #[serde(rename = "handshake_timeout_ms", serialize_with = "millis")]
     pub handshake_timeout: Duration,
-    /// Unfinished handshakes of each TCP agent's clients.
+    /// Maximum number of handshakes in progress per TCP agent.
     pub max_handshakes: u32,
 }
 
@@ -40,9 +43,9 @@ impl Default for Tls {
             key_file: None,
             client_ca_file: None,
             min_version: TlsVersion::V13,
-            // Long enough for a few lost packets on a slow line.
+            // Long enough to survive a few lost packets on a slow link.
             handshake_timeout: Duration::from_secs(10),
-            // Each may hold up to 64 KiB of a client's messages: 16 MiB in all.
+            // Each handshake can buffer up to 64 KiB from the client, for a total of 16 MiB.
             max_handshakes: 256,
         }
     }
@@ -53,7 +56,7 @@ impl Tls {
         Self::read_over(s, Self::default())
     }
 
-    /// Reads the section with the defaults `d`.
+    /// Reads the section, taking defaults from `d`.
     pub(super) fn read_over(s: &mut Section<'_, '_>, d: Self) -> Self {
         Self {
             cert_file: s.optional_text("cert_file", "an absolute path", file),
@@ -65,7 +68,7 @@ impl Tls {
         }
     }
 
-    /// Whether the TCP port speaks TLS.
+    /// Returns whether TLS is enabled.
     pub const fn is_on(&self) -> bool {
         self.cert_file.is_some()
     }

@@ -1,4 +1,4 @@
-//! The topic table's entries as configured.
+//! The entries of the `topics` list.
 
 use std::collections::{HashMap, HashSet};
 
@@ -10,10 +10,11 @@ use super::limit::range;
 use super::reader::{Section, integer, word};
 use super::words::{Class, Priority, TopicOrder, Word};
 
-/// Number of different windows, including that of `batch`: the dispatcher passes a window's number on with each event.
+/// Maximum number of distinct window settings, including those in `batch`. The dispatcher passes the window's index
+/// along with each event.
 pub const WINDOWS_MAX: usize = 31;
 
-/// The most entries the table takes.
+/// Maximum number of entries in the topic table.
 pub const TOPICS_MAX: usize = 1_000_000;
 
 /// Per-topic settings: a fixed class, and optional overrides for deduplication, ordering and windows.
@@ -21,30 +22,32 @@ pub const TOPICS_MAX: usize = 1_000_000;
 pub struct Topic {
     /// Exact name of the topic, without wildcards.
     pub name: Box<str>,
-    /// The entry's class, or that of its priority.
+    /// The topic's class, either set directly or derived from its priority.
     pub class: Class,
-    /// `None`: as `dedup.classes` says for the class.
+    /// Whether to deduplicate the topic's events. With `None`, `dedup.classes` decides.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dedup: Option<bool>,
     /// Whether later events of the topic may overtake an event that is waiting for a retry.
     pub order: TopicOrder,
-    /// `None`: as `batch` says.
+    /// Window limits for this topic. With `None`, the limits in `batch` apply.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub window: Option<Window>,
 }
 
-/// Reads the list; names longer than `topic_bytes` could never match a topic that passes the limit.
+/// Reads the `topics` list. Names longer than `topic_bytes` are rejected, because no valid event could match them.
 pub(super) fn read(s: &mut Section<'_, '_>, topic_bytes: u16, batch: &Batch) -> Vec<Topic> {
     let mut lines: HashMap<Box<str>, u32> = HashMap::new();
     let mut windows = HashSet::from([batch.window]);
     let topics = s.list("topics", TOPICS_MAX, "topics", |item| {
         let topic = item.section(|s| read_topic(s, topic_bytes, batch))??;
         if let Some(first) = lines.insert(topic.name.clone(), item.at.line) {
-            item.error(format!("topic `{}` is already in the list, line {first}", shown(&topic.name)));
+            item.error(format!("topic `{}` is already listed on line {first}", shown(&topic.name)));
         }
         if topic.window.is_some_and(|window| window.is_on() && windows.insert(window)) && windows.len() > WINDOWS_MAX {
             let count = WINDOWS_MAX - 1;
-            item.error(format!("too many different windows; {count} are allowed besides that of `batch`"));
+            item.error(format!(
+                "too many different window settings; {count} are allowed in addition to those in `batch`"
+            ));
         }
         Some(topic)
     });
@@ -58,17 +61,17 @@ fn read_topic(s: &mut Section<'_, '_>, topic_bytes: u16, batch: &Batch) -> Optio
         || "text".to_owned(),
         |value| match value {
             Value::Text(name) => check_name(name, topic_bytes).map(|()| Some(Box::from(name.as_ref()))),
-            other => Err(format!("expected the name of a topic, found {other} (quote it if text is meant)")),
+            other => Err(format!("expected the name of a topic, found {other} (quote it to use it as text)")),
         },
     );
     if !s.has("name") {
-        s.error("name", "is missing; each entry needs the name of its topic");
+        s.error("name", "is missing; each entry needs a topic name");
     }
     let class = s.value("class", None, Class::allowed, |value| word(value).map(Some));
     let priority = s.value("priority", None, Priority::allowed, |value| priority(value).map(Some));
     match (s.has("class"), s.has("priority")) {
         (false, false) => s.error("class", "is missing; each entry needs a class or a priority"),
-        (true, true) => s.error("priority", "give a class or a priority, not both"),
+        (true, true) => s.error("priority", "set either class or priority, not both"),
         _ => {}
     }
     let dedup = s.optional_boolean("dedup");
@@ -77,12 +80,12 @@ fn read_topic(s: &mut Section<'_, '_>, topic_bytes: u16, batch: &Batch) -> Optio
     let window = Some(s.section("window", |s| batch.read_topic(s))).filter(|_| has_window);
     let class = class.or(priority.map(Priority::class))?;
     if window.is_some() && class != Class::Batch {
-        s.error("window", format!("only batch topics can have windows, and this one is {class}"));
+        s.error("window", format!("only batch topics can have windows, but this topic's class is {class}"));
     }
     Some(Topic { name: name?, class, dedup, order, window })
 }
 
-/// By word, or by its number on the wire.
+/// Parses a priority given by name or by its number in the wire format.
 fn priority(value: &Value<'_>) -> Result<Priority, String> {
     let is_number = match value {
         Value::Text(text) => text.has_variables() && text.starts_with(|c: char| c.is_ascii_digit()),
@@ -95,7 +98,7 @@ fn priority(value: &Value<'_>) -> Result<Priority, String> {
     Ok(Priority::from_wire(u8::try_from(wire).unwrap_or(u8::MAX)))
 }
 
-/// Refuses names that the parser would refuse in a published event.
+/// Rejects topic names that the frame parser would reject in a published event.
 pub(super) fn check_name(name: &str, topic_bytes: u16) -> Result<(), String> {
     let shown = shown(name);
     if !(1..=usize::from(topic_bytes)).contains(&name.len()) {
@@ -103,7 +106,7 @@ pub(super) fn check_name(name: &str, topic_bytes: u16) -> Result<(), String> {
     } else if name.contains('\0') {
         Err(format!("topic `{shown}` contains a NUL"))
     } else if name.split('/').any(|level| level == "+" || level == "#") {
-        Err(format!("topic `{shown}` has a wildcard; each entry names a single topic"))
+        Err(format!("topic `{shown}` has a wildcard; each entry must name a single topic"))
     } else if name.starts_with("$esc/") {
         Err(format!("topic `{shown}` starts with `$esc/`, which is reserved for the protocol"))
     } else {

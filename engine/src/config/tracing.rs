@@ -1,4 +1,4 @@
-//! Traces of single events.
+//! Settings for tracing individual events.
 
 use serde::Serialize;
 
@@ -9,9 +9,9 @@ use super::reader::Section;
 /// Settings for exporting traces of sampled events to an OpenTelemetry collector, using OTLP over HTTP.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Tracing {
-    /// Base address of the collector. `None`: no event is traced.
+    /// Base URL of the collector. `None` disables tracing.
     pub endpoint: Option<String>,
-    /// Traced events of each worker and dispatcher, at most.
+    /// Maximum number of events traced per second by each worker and dispatcher.
     pub events_per_s: u32,
 }
 
@@ -26,7 +26,7 @@ impl Tracing {
         let d = Self::default();
         Self {
             endpoint: s.optional_text("endpoint", "an address such as http://127.0.0.1:4318", endpoint),
-            events_per_s: s.integer("events_per_s", range(1, 1000, "events a second"), d.events_per_s),
+            events_per_s: s.integer("events_per_s", range(1, 1000, "events per second"), d.events_per_s),
         }
     }
 }
@@ -37,7 +37,7 @@ fn endpoint(text: &str) -> Result<String, String> {
     let Some(address) = address.filter(|address| is_http(address) && address.query().is_none()) else {
         return Err(format!("value `{}` is not an address such as http://127.0.0.1:4318", shown(text)));
     };
-    // It would stand in the log, and be sent in the clear. What stands before the `@` is not repeated here either.
+    // Credentials in the URL would appear in the log and be sent in plaintext. The error does not echo them either.
     let has_password = address.authority().is_some_and(|authority| authority.as_str().contains('@'));
-    if has_password { Err("an address with a user is not supported".to_owned()) } else { Ok(text.to_owned()) }
+    if has_password { Err("credentials in the address are not supported".to_owned()) } else { Ok(text.to_owned()) }
 }

@@ -1,6 +1,6 @@
-//! The file of users: how the engine knows each, and what it may do.
+//! The users file, which holds each user's credentials and permissions.
 //!
-//! It is a file of its own, because a command edits it, and because fewer people may need to read it than the configuration.
+//! It is separate from the configuration, because a command edits it and because it may need stricter read permissions.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -16,52 +16,55 @@ use super::reader::{self, Section, word};
 use super::words::{AdminAction, Priority, Word};
 
 const USERS_MAX: usize = 100_000;
-/// Filters of one user. Each is looked at when a client changes its topic.
+/// Maximum number of filters in each of a user's lists. They are all checked whenever a client switches topic.
 const FILTERS_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 64;
 const CERTIFICATE_BYTES_MAX: usize = 255;
 
-/// The SHA-256 of a token.
+/// The SHA-256 hash of a token.
 pub type TokenHash = [u8; 32];
 
-/// One identity with its rights. What is not named is not allowed.
+/// A user and its permissions. Anything that is not listed is denied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct User {
     /// Name of the user, unique in the users file.
     pub name: Box<str>,
-    /// Of its token. Either this or `certificate` is there, or both.
+    /// Hash of the user's token. At least one of this field and `certificate` is set.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "hex")]
     pub token_sha256: Option<TokenHash>,
-    /// A name in its certificate.
+    /// The name that identifies the user in a TLS client certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate: Option<Box<str>>,
     /// Filters for the topics that the user may publish to. An empty list allows none.
     pub publish: Vec<TopicFilter>,
     /// Filters for the topics that the user may subscribe to. An empty list allows none.
     pub subscribe: Vec<TopicFilter>,
-    /// Names of durable subscriptions and groups that only the users who list them may use. A final `*` matches any ending.
+    /// Durable subscription and consumer group names reserved for the users that list them. A trailing `*` matches any
+    /// suffix.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub durable_names: Vec<String>,
-    /// Maximum number of durable subscriptions and groups that the user may create. `None`: no more than remain free.
+    /// Maximum number of durable subscriptions and consumer groups that the user may create. With `None`, the user may
+    /// hold no more than the number that remain free.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_durable_names: Option<u32>,
-    /// The highest priority that its events may have; a higher one is lowered to it.
+    /// Maximum priority of the user's events. Higher priorities are lowered to it.
     pub max_priority: Priority,
-    /// `None`: as many as it likes.
+    /// Rate limit in events per second. `None` means unlimited.
     pub events_per_s: Option<u64>,
-    /// Rate limit in bytes per second over all of the user's connections, enforced by backpressure. `None`: unlimited.
+    /// Rate limit in bytes per second across all of the user's connections, enforced by backpressure. `None` means
+    /// unlimited.
     pub bytes_per_s: Option<u64>,
-    /// What it may ask for over HTTP.
+    /// The read-only actions that the user may perform on the admin port.
     pub admin: Vec<AdminAction>,
-    /// Whether it may change the running engine over HTTP: `control` in the list `admin`.
+    /// Whether the user may modify the running engine over HTTP. Set by `control` in the `admin` list.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub may_control: bool,
-    /// Where its entry begins.
+    /// The line on which the user's entry starts.
     #[serde(skip)]
     pub line: u32,
 }
 
-/// A word in a user's list `admin`.
+/// An entry in a user's `admin` list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AdminRight {
     Ask(AdminAction),
@@ -78,24 +81,24 @@ impl Word for AdminRight {
 }
 
 impl User {
-    /// The same with the rights of these words.
-    pub(crate) fn with_admin(self, rights: &[AdminRight]) -> Self {
-        let action = |right: &AdminRight| match right {
+    /// Returns the user with the given admin permissions.
+    pub(crate) fn with_admin(self, permissions: &[AdminRight]) -> Self {
+        let action = |permission: &AdminRight| match permission {
             AdminRight::Ask(action) => Some(*action),
             AdminRight::Control => None,
         };
-        let may_control = rights.contains(&AdminRight::Control);
-        Self { admin: rights.iter().filter_map(action).collect(), may_control, ..self }
+        let may_control = permissions.contains(&AdminRight::Control);
+        Self { admin: permissions.iter().filter_map(action).collect(), may_control, ..self }
     }
 
-    /// The words of the list `admin`.
+    /// Returns the entries of the `admin` list, as they are written in the file.
     pub(crate) fn admin_words(&self) -> Vec<&'static str> {
         let control = self.may_control.then_some("control");
         self.admin.iter().map(|action| action.as_str()).chain(control).collect()
     }
 }
 
-/// A hash as text.
+/// Formats a hash as hexadecimal.
 pub fn hex_of(hash: &TokenHash) -> String {
     hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -104,20 +107,20 @@ fn hex<S: Serializer>(hash: &Option<TokenHash>, serializer: S) -> Result<S::Ok, 
     hash.as_ref().map(hex_of).serialize(serializer)
 }
 
-/// Reads and validates a file of users.
+/// Reads and validates a users file.
 pub fn load_users(path: impl AsRef<Path>) -> Result<Vec<User>, ConfigErrors> {
     super::with_text(path.as_ref(), parse_users)
 }
 
-/// Validates a text; `file_name` is what error messages call it.
+/// Parses and validates the text of a users file. `file_name` is used in error messages.
 pub fn parse_users(text: &str, file_name: &str) -> Result<Vec<User>, ConfigErrors> {
     let refuse = |error| ConfigErrors { file: file_name.to_owned(), errors: vec![error], omitted: 0 };
     let document = document::parse(text.trim_start_matches('\u{feff}')).map_err(refuse)?;
     let findings = Findings::default();
     let users = reader::read_root(&document, &findings, |s| {
-        // A file that is empty, or cut off, must not pass for one without users.
+        // An empty or truncated file must not be mistaken for an empty list of users.
         if !s.has("users") {
-            s.error("users", "is missing; a file without users says `users: []`");
+            s.error("users", "is missing; for a file without users, write `users: []`");
         }
         read_list(s)
     });
@@ -130,13 +133,15 @@ fn read_list(s: &mut Section<'_, '_>) -> Vec<User> {
         let user = item.section(|s| read_user(s, item.at))??;
         let User { name, token_sha256, certificate, line, .. } = &user;
         if let Some(first) = names.insert(name.clone(), *line) {
-            item.error(format!("user `{name}` is already in the list, line {first}"));
+            item.error(format!("user `{name}` is already listed on line {first}"));
         }
         if let Some(first) = token_sha256.and_then(|hash| tokens.insert(hash, *line)) {
-            item.error(format!("its token is that of line {first}; each user needs one of its own"));
+            item.error(format!("has the same token as the user on line {first}; each user needs a unique token"));
         }
         if let Some(first) = certificate.clone().and_then(|certificate| certificates.insert(certificate, *line)) {
-            item.error(format!("its certificate is that of line {first}; each user needs one of its own"));
+            item.error(format!(
+                "has the same certificate as the user on line {first}; each user needs a unique certificate"
+            ));
         }
         Some(user)
     });
@@ -148,12 +153,12 @@ fn read_user(s: &mut Section<'_, '_>, at: Position) -> Option<User> {
         check_name(name).map(|()| Box::<str>::from(name))
     });
     if !s.has("name") {
-        s.error("name", "is missing; each user needs one");
+        s.error("name", "is missing; each user needs a name");
     }
     let token_sha256 = s.optional_text("token_sha256", "64 hexadecimal digits", token_hash);
     let certificate = s.optional_text("certificate", "a name in the user's certificate", |name| match name.len() {
         1..=CERTIFICATE_BYTES_MAX => Ok(Box::<str>::from(name)),
-        length => Err(format!("a name of {length} bytes is outside 1..={CERTIFICATE_BYTES_MAX} bytes")),
+        length => Err(format!("the name has {length} bytes, but must have 1..={CERTIFICATE_BYTES_MAX}")),
     });
     if !s.has("token_sha256") && !s.has("certificate") {
         s.error("token_sha256", "is missing; each user needs token_sha256, certificate or both");
@@ -168,26 +173,33 @@ fn read_user(s: &mut Section<'_, '_>, at: Position) -> Option<User> {
         max_durable_names: Some(s.integer("max_durable_names", range(0, 65_536, "names"), u32::MAX))
             .filter(|most| *most != u32::MAX),
         max_priority: s.word("max_priority", Priority::Critical),
-        events_per_s: unlimited(s.integer("events_per_s", range(0, 1_000_000_000, "events a second, 0: no limit"), 0)),
-        bytes_per_s: unlimited(s.integer("bytes_per_s", range(0, 1 << 40, "bytes a second, 0: no limit"), 0)),
+        events_per_s: unlimited(s.integer(
+            "events_per_s",
+            range(0, 1_000_000_000, "events per second, 0: no limit"),
+            0,
+        )),
+        bytes_per_s: unlimited(s.integer("bytes_per_s", range(0, 1 << 40, "bytes per second, 0: no limit"), 0)),
         admin: Vec::new(),
         may_control: false,
         name: name?,
         line: at.line,
     };
-    let rights = s.list("admin", AdminRight::WORDS.len(), "actions", |item| {
+    let permissions = s.list("admin", AdminRight::WORDS.len(), "actions", |item| {
         word(item.value).map_err(|message| item.error(message)).ok()
     });
-    Some(user.with_admin(&rights.unwrap_or_default()))
+    Some(user.with_admin(&permissions.unwrap_or_default()))
 }
 
-/// The reason on failure is for the operator.
+/// Validates a user name. The error message is intended for the operator.
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-@".contains(&byte);
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {
         Ok(())
     } else {
-        Err(format!("`{}` is no name: 1 to {NAME_BYTES_MAX} letters, digits, `_`, `.`, `-` or `@`", shown(name)))
+        Err(format!(
+            "`{}` is not a valid name: use 1 to {NAME_BYTES_MAX} letters, digits, `_`, `.`, `-` or `@`",
+            shown(name)
+        ))
     }
 }
 
@@ -198,7 +210,7 @@ pub(crate) fn check_durable_name(pattern: &str) -> Result<(), String> {
     if !pattern.is_empty() && name.len() <= NAME_BYTES_MAX && name.bytes().all(is_allowed) {
         return Ok(());
     }
-    let rule = format!("1 to {NAME_BYTES_MAX} letters, digits, `_`, `.` or `-`, and optionally a final `*`");
+    let rule = format!("use 1 to {NAME_BYTES_MAX} letters, digits, `_`, `.` or `-`, optionally followed by `*`");
     Err(format!("`{}` is not a durable name: {rule}", shown(pattern)))
 }
 
@@ -212,13 +224,13 @@ fn durable_names(s: &mut Section<'_, '_>) -> Vec<String> {
 
 fn token_hash(text: &str) -> Result<TokenHash, String> {
     let wrong = || {
-        // What stands here may be the token itself: it is not repeated.
+        // Do not echo the value, because it may be the token itself.
         let what = if text.starts_with(eventstream_protocol::TOKEN_PREFIX) {
             "this is a token, not its SHA-256"
         } else {
-            "this is no SHA-256"
+            "this is not a SHA-256 hash"
         };
-        format!("{what}: 64 hexadecimal digits, as `eventstream user add` writes them")
+        format!("{what}: expected 64 hexadecimal digits, as written by `eventstream user add`")
     };
     let mut hash = TokenHash::default();
     if text.len() != 2 * hash.len() || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
@@ -234,7 +246,7 @@ fn token_hash(text: &str) -> Result<TokenHash, String> {
 fn filters(s: &mut Section<'_, '_>, key: &'static str) -> Vec<TopicFilter> {
     let read = s.list(key, FILTERS_MAX, "topic filters", |item| {
         let Value::Text(text) = item.value else {
-            item.error(format!("expected a topic filter, found {} (quote it if text is meant)", item.value));
+            item.error(format!("expected a topic filter, found {} (quote it to use it as text)", item.value));
             return None;
         };
         let filter = TopicFilter::parse(text);
@@ -254,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_user_does_not_have_is_not_allowed() {
+    fn unlisted_permissions_are_denied() {
         let text = format!(
             "users:\n- name: a\n  token_sha256: {HASH}\n- {{name: b, certificate: b.example, publish: ['b/#'], admin: [metrics, control]}}\n"
         );
@@ -272,8 +284,11 @@ mod tests {
         for (text, wanted) in [
             ("", "users.yaml:1:1: users: is missing"),
             ("users:\n- name: a\n", "users.yaml:2:3: users[0].token_sha256: is missing"),
-            ("users:\n- {name: a b, certificate: a}\n", "users.yaml:2:10: users[0].name: `a b` is no name"),
-            ("users:\n- {name: a, token_sha256: ab}\n", "users.yaml:2:27: users[0].token_sha256: this is no SHA-256"),
+            ("users:\n- {name: a b, certificate: a}\n", "users.yaml:2:10: users[0].name: `a b` is not a valid name"),
+            (
+                "users:\n- {name: a, token_sha256: ab}\n",
+                "users.yaml:2:27: users[0].token_sha256: this is not a SHA-256 hash",
+            ),
             (
                 "users:\n- {name: a, certificate: a, publish: ['a#']}\n",
                 "users[0].publish[0]: filter `a#`: `#` is a level",
@@ -287,21 +302,24 @@ mod tests {
                 "users:\n- {name: a, certificate: a, durable_names: ['a*b']}\n",
                 "durable_names[0]: `a*b` is not a durable name",
             ),
-            ("users:\n- {name: a, certificate: a, pubish: []}\n", "users[0].pubish: unknown key; known here: name,"),
+            ("users:\n- {name: a, certificate: a, pubish: []}\n", "users[0].pubish: unknown key; valid keys: name,"),
             (
                 "users:\n- {name: a, certificate: a}\n- {name: a, certificate: b}\n",
                 "users.yaml:3:3: users[1]: user `a` is already",
             ),
-            ("users:\n- {name: a, certificate: a}\n- {name: b, certificate: a}\n", "its certificate is that of line 2"),
+            (
+                "users:\n- {name: a, certificate: a}\n- {name: b, certificate: a}\n",
+                "same certificate as the user on line 2",
+            ),
         ] {
-            let said = refused(text);
-            assert!(said.contains(wanted), "{text}: {said}");
+            let error = refused(text);
+            assert!(error.contains(wanted), "{text}: {error}");
         }
     }
 
     #[test]
-    fn a_token_in_the_place_of_its_hash_is_not_repeated() {
-        let said = refused("users:\n- {name: a, token_sha256: esc_secret}\n");
-        assert!(said.contains("this is a token, not its SHA-256") && !said.contains("secret"), "{said}");
+    fn a_token_given_instead_of_its_hash_is_not_echoed() {
+        let error = refused("users:\n- {name: a, token_sha256: esc_secret}\n");
+        assert!(error.contains("this is a token, not its SHA-256") && !error.contains("secret"), "{error}");
     }
 }

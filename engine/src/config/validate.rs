@@ -1,6 +1,6 @@
-//! Checks a configuration that a program has changed, by the rules for a file.
+//! Validates a configuration that was built or modified in code.
 //!
-//! Its values go through the reader once more, as if they stood in a file: there is one statement of each rule.
+//! The values are passed through the file reader again, so each rule is defined only once.
 
 use std::path::{Path, PathBuf};
 
@@ -11,19 +11,19 @@ use super::error::{ConfigError, ConfigErrors, Position};
 use super::findings::Findings;
 use super::{Config, reader, rules};
 
-/// What errors call a configuration that no file has as it is.
+/// The name used in errors for a configuration that did not come from a file.
 const NAME: &str = "configuration";
 
 impl Config {
-    /// Checks every value and combination. [`load`](Self::load) and [`parse`](Self::parse) have done so; a program that sets fields
-    /// may set wrong ones.
+    /// Checks every value and combination of values. [`load`](Self::load) and [`parse`](Self::parse) already do this,
+    /// so it is only needed after setting fields in code.
     pub fn validate(&self) -> Result<(), ConfigErrors> {
         let refuse = |message| ConfigErrors {
             file: NAME.to_owned(),
             errors: vec![ConfigError { at: None, key: String::new(), message }],
             omitted: 0,
         };
-        // In a file only absolute paths are allowed, as it does not say from where on.
+        // The reader only accepts absolute paths, so resolve relative paths first.
         let mut config = self.clone();
         config.storage.directory = config.storage.directory.map(absolute);
         config.control.socket = config.control.socket.map(absolute);

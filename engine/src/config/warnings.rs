@@ -1,4 +1,4 @@
-//! What a valid configuration says in vain, and what it leaves open.
+//! Warnings about settings that are valid, but ineffective or insecure.
 
 use std::net::IpAddr;
 
@@ -7,26 +7,27 @@ use super::{Config, Position, Storage, Stream};
 use crate::text::topic::star_warning;
 use crate::text::yaml;
 
-/// Maximum number of warnings about `*`: a topic table can have a million.
+/// Maximum number of warnings about `*`. A topic table could otherwise produce a million.
 const STAR_WARNINGS_MAX: usize = 10;
 
-/// Formats a warning of the YAML reader.
+/// Formats a warning from the YAML reader, with its location.
 pub(super) fn located(file: &str, yaml::Error { at: Position { line, column }, message, .. }: &yaml::Error) -> String {
     format!("{file}:{line}:{column}: {message}")
 }
 
 impl Config {
-    /// Settings without effect, ports that are open to everybody, ports where tokens can be read on their way, and a cluster of two, each
-    /// with its place: a mistake more often than a wish.
+    /// Returns warnings about likely mistakes, each with its location. These include settings that have no effect,
+    /// ports that are open to any host, tokens sent without TLS, and two-node clusters.
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.in_vain();
+        let mut warnings = self.ineffective_settings();
         warnings.extend(self.id_warnings());
         warnings.extend(self.places.warnings.iter().cloned().chain(self.stars()));
         if self.access.allow_anonymous.is_none() {
             let open = |OpenPort { key, clients_may, .. }| {
                 format!(
-                    "{} is beyond loopback, and clients need no identity: every host that reaches the port may {clients_may}. Set \
-                     access.users_file, or access.allow_anonymous: true if that is meant",
+                    "{} is not a loopback address and authentication is disabled, so any host that can reach the \
+                     port may {clients_may}. Set access.users_file, or set access.allow_anonymous: true if this \
+                     is intended",
                     self.places.of(key)
                 )
             };
@@ -42,12 +43,13 @@ impl Config {
         }
         if self.cluster.is_on() && self.cluster.nodes.len() == 2 {
             let place = self.places.of("cluster.nodes");
-            warnings.push(format!("{place} has two nodes: replicated topics stop when either is lost. Add a third"));
+            warnings
+                .push(format!("{place} has two nodes, so replicated topics stop if either fails. Add a third node"));
         }
         warnings
     }
 
-    /// Warns of a `*` in topics and filters.
+    /// Returns warnings about `*` in topics and filters.
     fn stars(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         let mut check = |topic: &str, key: std::fmt::Arguments<'_>| {
@@ -83,15 +85,15 @@ impl Config {
         };
         let warning = |(_, key, _, section)| {
             format!(
-                "{} is beyond loopback, and the port has no TLS: everybody on the way can read the clients' tokens. Set \
-                 {section}.cert_file and {section}.key_file",
+                "{} is not a loopback address and the port has no TLS, so anyone on the network path can read the \
+                 clients' tokens. Set {section}.cert_file and {section}.key_file",
                 self.places.of(key)
             )
         };
         ports.into_iter().filter(is_readable).map(warning).collect()
     }
 
-    fn in_vain(&self) -> Vec<String> {
+    fn ineffective_settings(&self) -> Vec<String> {
         let (storage, default) = (&self.storage, Storage::default());
         if storage.directory.is_some() {
             return Vec::new();
@@ -105,10 +107,10 @@ impl Config {
             ("storage.min_free_bytes", storage.min_free_bytes != default.min_free_bytes),
             ("storage.streams", !storage.streams.is_empty()),
         ];
-        let in_vain = settings.into_iter().filter(|(_, is_changed)| *is_changed);
+        let ineffective_settings = settings.into_iter().filter(|(_, is_changed)| *is_changed);
         let warning = |(key, _)| {
-            format!("{} has no effect without storage.directory: no event is kept on disk", self.places.of(key))
+            format!("{} has no effect without storage.directory: events are not stored on disk", self.places.of(key))
         };
-        in_vain.map(warning).collect()
+        ineffective_settings.map(warning).collect()
     }
 }

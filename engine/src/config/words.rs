@@ -1,7 +1,7 @@
-//! The closed vocabularies of the configuration: every value that is one of a few words.
+//! Enums for configuration values that are one of a fixed set of keywords.
 //!
-//! A word is written down once, in its enum; reading, printing and the list of allowed words in an error message all
-//! come from that table.
+//! Each keyword is defined once, in its enum. Parsing, printing and the list of allowed values in error messages all
+//! use that definition.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use serde::{Serialize, Serializer};
 
 pub use crate::frame::{Class, Priority};
 
-/// A type whose values are written in the configuration as one of a few words.
+/// A type whose values are written as keywords in the configuration.
 pub(crate) trait Word: Copy + 'static {
     const WORDS: &'static [(&'static str, Self)];
 
@@ -17,7 +17,7 @@ pub(crate) trait Word: Copy + 'static {
         Self::WORDS.iter().find(|(known, _)| *known == word).map(|(_, value)| *value)
     }
 
-    /// The allowed words as an error message and the documentation name them.
+    /// Returns the allowed keywords, formatted for error messages and the documentation.
     fn allowed() -> String {
         let words: Vec<&str> = Self::WORDS.iter().map(|(word, _)| *word).collect();
         words.join(" | ")
@@ -31,7 +31,7 @@ macro_rules! words {
         pub enum $name { $($(#[$variant_doc])* $variant,)+ }
 
         impl $name {
-            /// The word that stands for this value in the configuration.
+            /// Returns the keyword for this value in the configuration.
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $word,)+ }
             }
@@ -76,9 +76,9 @@ impl Word for Priority {
 words! {
     /// Which senders of an input share one id space.
     IdScope {
-        /// All senders to all inputs with the same topic pattern.
+        /// All senders share one id space, across all inputs with the same topic pattern.
         Topic = "topic",
-        /// Each sender address has its own.
+        /// Each sender address has its own id space.
         Sender = "sender",
     }
 }
@@ -102,51 +102,51 @@ words! {
 words! {
     /// The set of events among which a client's id must be unique.
     DedupScope {
-        /// All events, whatever their topics.
+        /// Ids must be unique across all topics.
         Global = "global",
-        /// The events of one topic.
+        /// Ids must be unique within each topic.
         Topic = "topic",
     }
 }
 
 words! {
-    /// Whether a topic's later events may overtake one that waits for a retry.
+    /// Whether a topic's later events may overtake an event that is waiting for a retry.
     TopicOrder {
-        /// Later events overtake it.
+        /// Later events may overtake an event that is waiting for a retry.
         Relaxed = "relaxed",
-        /// Later events wait for it, as far as the retry queue has room.
+        /// Later events wait for the retried event, as long as the retry queue has capacity.
         Strict = "strict",
     }
 }
 
 words! {
-    /// Method of finding the end of each message in a TCP stream.
+    /// How messages are delimited in a TCP stream.
     Framing {
-        /// Detects the method for each connection.
+        /// Detects the framing of each connection.
         Auto = "auto",
         /// A message ends with LF or CR LF.
         Newline = "newline",
         /// A message ends with a NUL byte.
         Nul = "nul",
-        /// A message follows its length and a space (RFC 6587).
+        /// Each message is preceded by its length and a space (RFC 6587).
         OctetCount = "octet_count",
     }
 }
 
 words! {
-    /// How the payloads of an input become events.
+    /// How an input splits the data that it receives into events.
     InputFormat {
-        /// Each datagram is one.
+        /// Each datagram is one event.
         Datagram = "datagram",
-        /// Each line is one.
+        /// Each line is one event.
         Lines = "lines",
     }
 }
 
 words! {
-    /// UDP_GRO on the kernel socket.
+    /// Whether the kernel socket uses UDP_GRO.
     Gro {
-        /// Off: with it the kernel's count of dropped datagrams is a lower bound.
+        /// Same as `Off`, because GRO makes the kernel undercount dropped datagrams.
         Auto = "auto",
         /// Enabled. Faster, but the kernel counts a dropped group of datagrams as one drop.
         On = "on",
@@ -166,13 +166,13 @@ words! {
 }
 
 words! {
-    /// What a user may do over the admin port.
+    /// An action that a user may be allowed to perform on the admin port.
     AdminAction {
-        /// Ask for the state and whether the engine is ready.
+        /// Query the engine's state and readiness.
         Health = "health",
         /// Read the Prometheus metrics at `/metrics`.
         Metrics = "metrics",
-        /// Read the report with the ledger.
+        /// Read the report, including the ledger.
         Report = "report",
     }
 }
@@ -180,11 +180,11 @@ words! {
 words! {
     /// When written records are synced to disk.
     FsyncPolicy {
-        /// At once.
+        /// Syncs immediately after writing.
         Always = "always",
-        /// At intervals.
+        /// Syncs at a fixed interval.
         Every = "every",
-        /// When the kernel decides to.
+        /// Leaves syncing to the kernel.
         Never = "never",
     }
 }
@@ -192,7 +192,7 @@ words! {
 words! {
     /// The mode that every queue must reach for the engine to start.
     XdpRequire {
-        /// Every fallback is acceptable, down to the kernel socket.
+        /// Accepts any mode, including the fallback to the kernel socket.
         Any = "any",
         /// Requires XDP in the driver, with or without zero-copy.
         Native = "native",
@@ -204,7 +204,7 @@ words! {
 words! {
     /// Where the XDP program may be attached.
     XdpMode {
-        /// In the driver if possible, else in the generic hook.
+        /// Attaches in the driver if possible, and otherwise in the generic hook.
         Auto = "auto",
         /// Attaches only in the driver.
         Native = "native",
@@ -216,7 +216,7 @@ words! {
 words! {
     /// Whether the engine verifies the UDP checksum of steered datagrams itself.
     ChecksumPolicy {
-        /// Verified except on veth, where the checksums of local senders are partial.
+        /// Verifies on all interfaces except veth, where local senders leave checksums incomplete.
         Auto = "auto",
         /// Verifies on every interface, and drops datagrams with a wrong checksum.
         Always = "always",
@@ -226,35 +226,35 @@ words! {
 }
 
 words! {
-    /// How agents are spread over threads.
+    /// How agents are assigned to threads.
     LayoutMode {
-        /// Dedicated where there are CPUs enough, shared where not.
+        /// Uses `Dedicated` if there are enough CPUs, and otherwise `Shared`.
         Auto = "auto",
-        /// As few threads as the CPUs given, agents folded onto them in data-path order.
+        /// Uses at most one thread per CPU, and assigns agents to the threads in data-path order.
         Shared = "shared",
-        /// One agent a thread.
+        /// Runs each agent on its own thread.
         Dedicated = "dedicated",
-        /// As `layout.runners` says.
+        /// Uses the assignment in `layout.runners`.
         Explicit = "explicit",
     }
 }
 
 words! {
-    /// What a runner does when none of its agents had work.
+    /// The strategy that a runner uses when none of its agents has work.
     Idle {
-        /// Spins where the runner has a CPU of its own, backs off where CPUs are shared.
+        /// Spins if the runner has a dedicated CPU, and backs off if the CPU is shared.
         Auto = "auto",
         /// Spins continuously. Has the lowest latency and uses the whole CPU.
         BusySpin = "busy_spin",
         /// Yields the CPU to other threads between polls, but never blocks.
         Yield = "yield",
-        /// Spin, then yield, then block until a descriptor or another runner wakes it.
+        /// Spins, then yields, then blocks until a file descriptor or another runner wakes it up.
         Backoff = "backoff",
     }
 }
 
 words! {
-    /// The least severe message that is still logged.
+    /// The minimum severity of messages to log.
     LogLevel {
         /// Logs only errors.
         Error = "error",
@@ -270,11 +270,11 @@ words! {
 }
 
 words! {
-    /// What a message looks like.
+    /// The format of log messages.
     LogFormat {
         /// Human-readable lines.
         Text = "text",
-        /// An object a line.
+        /// One JSON object per line.
         Json = "json",
     }
 }

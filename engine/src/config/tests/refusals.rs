@@ -1,9 +1,9 @@
-//! Every rule, with a text that breaks it and the message that says where and what would have been allowed.
+//! Tests every validation rule with an invalid configuration and its expected error message.
 
 use super::parse;
 
 #[test]
-fn every_refusal_names_the_place_and_what_is_allowed() {
+fn every_error_has_its_location_and_the_allowed_values() {
     let table = include_str!("refusals.txt");
     for case in table.split("\n\n") {
         let lines = case.lines().filter(|line| !line.starts_with("# "));

@@ -1,4 +1,4 @@
-//! Units, variables and hints: files as people type them.
+//! Tests for units, environment variables, and hints about common typing mistakes.
 
 use std::time::Duration;
 
