@@ -1,8 +1,8 @@
-//! The ledger's counts for each input.
+//! Per-input counts in the ledger.
 
 use serde::{Deserialize, Serialize};
 
-/// Counts of one input.
+/// Counts for one input.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InputFlow {
@@ -12,15 +12,15 @@ pub struct InputFlow {
     pub format: String,
     /// Topic pattern of the input, with its placeholders unexpanded.
     pub topic: String,
-    /// Absent for TCP, where there are none.
+    /// Datagram counts. Absent for TCP inputs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub datagrams: Option<InputDatagrams>,
     /// Events accepted from the input.
     pub events: u64,
-    /// Absent unless the input's id is tracked as a sequence number.
+    /// Sequence gaps and resets. Absent unless the input's id is tracked as a sequence number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sequence: Option<InputSequence>,
-    /// Messages of a TCP input that were too long or truncated.
+    /// Messages that a TCP input refused because they were too long or truncated.
     pub lines_refused: u64,
     /// Bytes and connections of a TCP input. Absent for UDP.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -28,7 +28,7 @@ pub struct InputFlow {
 }
 
 impl InputFlow {
-    /// Describes the input's equation if it does not hold.
+    /// Returns a description of the imbalance if the input's counts do not add up.
     pub(super) fn imbalance(&self) -> Option<String> {
         let (unit, terms, left, right) = match (self.datagrams, self.stream) {
             (Some(counts), _) => ("datagrams", "parsed + malformed", counts.received, counts.parsed + counts.malformed),
@@ -41,7 +41,7 @@ impl InputFlow {
     }
 }
 
-/// Sequence gaps and resets of an input's feed. All inputs of one feed report the same occurrences.
+/// Sequence gaps and resets in an input's feed. All inputs of a feed report the same gaps and resets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InputSequence {
@@ -49,7 +49,7 @@ pub struct InputSequence {
     pub gaps: u64,
     /// Sequence numbers that were skipped, and that no input of the feed delivered within one second.
     pub missing: u64,
-    /// Times that a sender started its sequence over.
+    /// Number of times that a sender restarted its sequence.
     pub resets: u64,
     /// Messages and gaps that could not be tracked. If this is not zero, `missing` is a lower bound.
     pub untracked: u64,
@@ -64,7 +64,7 @@ impl std::ops::AddAssign for InputSequence {
     }
 }
 
-/// Datagrams of one input. They are part of those in [`Datagrams`](super::Datagrams).
+/// Datagram counts for one input. They are included in [`Datagrams`](super::Datagrams).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InputDatagrams {
@@ -76,7 +76,7 @@ pub struct InputDatagrams {
     pub malformed: u64,
 }
 
-/// Bytes and connections of one TCP input. Bytes are counted after decryption, and without PROXY headers.
+/// Byte and connection counts for one TCP input. Bytes are counted after decryption, and exclude PROXY headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InputStream {
@@ -88,11 +88,11 @@ pub struct InputStream {
     pub framing_bytes: u64,
     /// Bytes of refused messages and refused connections.
     pub refused_bytes: u64,
-    /// Bytes that wait for the rest of their message, or for capacity in the pipeline.
+    /// Bytes waiting for the rest of their message, or for capacity in the pipeline.
     pub buffered_bytes: u64,
     /// Connections refused because of their address, their handshake, their framing or a limit.
     pub connections_refused: u64,
-    /// Connections that their sender did not close normally. The sender may have lost messages that were in flight.
+    /// Connections that the sender did not close cleanly. Messages that were in flight may have been lost.
     pub connections_interrupted: u64,
 }
 

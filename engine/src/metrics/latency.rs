@@ -1,36 +1,40 @@
-//! Latencies: the measured spans, and how they are reported.
+//! The latency spans that the engine measures, and their representation in the report.
 
 use serde::{Deserialize, Serialize};
 
 use super::{Histogram, LatencySummary};
 
-/// A measured part of an event's path.
+/// A part of an event's path whose latency is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Span {
-    /// From the XDP program to the ingest agent: the time in the AF_XDP ring. Recorded for packets with a stamp.
+    /// Time in the AF_XDP ring, from the XDP program to the ingest agent. Recorded for packets that have a timestamp.
     RxToConsumed,
-    /// From the ingest agent until the dispatcher has published the event to its worker. Recorded for the first event of each burst.
+    /// Time from the ingest agent until the dispatcher publishes the event to its worker. Recorded for the first event
+    /// of each burst.
     ConsumedToDispatched,
-    /// From the ingest agent until a worker begins the burst with the event.
+    /// Time from the ingest agent until a worker starts the burst that contains the event.
     ConsumedToHandler,
-    /// From the XDP program until a worker begins the burst with the event. Recorded for packets with a stamp.
+    /// Time from the XDP program until a worker starts the burst that contains the event. Recorded for packets that
+    /// have a timestamp.
     RxToHandler,
-    /// From the frame's sent time, by the sender's clock, to the same. One value for all events of a slot in one burst.
+    /// Time from the frame's send timestamp, by the sender's clock, until a worker starts the event's burst. Events
+    /// from the same slot in one burst share one value.
     SendToHandler,
-    /// One `fdatasync` of an event log segment.
+    /// Duration of one `fdatasync` of an event log segment.
     LogSync,
 }
 
-/// Histograms with their spans; several agents may record the same span.
+/// Latency histograms, each with its span. Several agents may record the same span.
 pub type Spans = Vec<(Span, Histogram)>;
 
-/// The report's `latency_ns`. A span without records is absent.
+/// The `latency_ns` section of the report. Spans without samples are omitted.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Latencies {
-    /// Equals `consumed_to_handler` if no packet had a stamp.
+    /// Time from reception until a worker starts the event's burst. Equals `consumed_to_handler` if no packet had a
+    /// timestamp.
     pub rx_to_handler: LatencySummary,
-    /// Where `rx_to_handler` begins.
+    /// The starting point of `rx_to_handler`.
     pub rx_is: Rx,
     /// Time from the XDP program until the ingest agent takes the packet off the AF_XDP ring. Sampled.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -41,7 +45,7 @@ pub struct Latencies {
     /// Time from the ingest agent until a worker starts the burst that contains the event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub consumed_to_handler: Option<LatencySummary>,
-    /// Time from the frame's sent time, by the sender's clock, until a worker starts the event's burst. Sampled.
+    /// Time from the frame's send timestamp, by the sender's clock, until a worker starts the event's burst. Sampled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub send_to_handler: Option<LatencySummary>,
     /// Duration of one `fdatasync` of an event log segment.
@@ -49,19 +53,19 @@ pub struct Latencies {
     pub log_sync: Option<LatencySummary>,
 }
 
-/// Where `rx_to_handler` begins.
+/// The starting point of the `rx_to_handler` span.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Rx {
-    /// The XDP program saw the packet.
+    /// The span starts when the XDP program sees the packet.
     XdpProgram,
-    /// The ingest agent took the datagram, because no packet had a stamp.
+    /// The span starts when the ingest agent dequeues the datagram, because no packet had a timestamp.
     #[default]
     Consumed,
 }
 
 impl Rx {
-    /// The name in the report.
+    /// Returns the name used in the report.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::XdpProgram => "xdp_program",
@@ -89,7 +93,7 @@ impl Latencies {
         }
     }
 
-    /// Every span with records, by its key in the report.
+    /// Returns every span that has samples, with its key in the report.
     pub fn named(&self) -> impl Iterator<Item = (&'static str, LatencySummary)> {
         let rx_to_handler = Some(self.rx_to_handler).filter(|summary| summary.count > 0);
         let all = [

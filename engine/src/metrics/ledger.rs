@@ -1,8 +1,8 @@
-//! The ledger: every datagram and every event in exactly one counter, and the equations that say so.
+//! The ledger, which accounts for every datagram and event in exactly one counter, and the equations that verify this.
 //!
-//! No term is derived from the others. `accepted` is counted by ingest, outcomes by workers, `in flight` from queue
-//! occupancy and held events; the equations between them are checks, not definitions. They hold exactly when nothing is in
-//! flight. While the engine works, a difference is at most the number of events that moved between two readings.
+//! Every term is counted independently. Ingest agents count `accepted`, workers count outcomes, and `in flight` comes
+//! from queue occupancy and held events, so the equations are real checks. They hold exactly when nothing is in flight.
+//! While the engine is running, they can differ by up to the number of events that moved while the counters were read.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::{Counter, CounterBlock, DeadLetterReason, InputFlow, LostReason, MalformedReason, NO_QUORUM};
 use crate::frame::Class;
 
-/// Counts by reason; reasons that never occurred are left out.
+/// Counts keyed by reason. Reasons that never occurred are omitted.
 pub type ByReason = BTreeMap<&'static str, u64>;
 
-/// Why an event was dropped for a subscription: its client did not read in time, or had gone.
+/// Reasons for dropping an event for a subscription: the client was too slow, or had disconnected.
 const SUBSCRIPTION_DROPS: [(&str, Counter); 2] =
     [("slow", Counter::SUBSCRIPTION_DROPPED_SLOW), ("gone", Counter::SUBSCRIPTION_DROPPED_GONE)];
 
-/// Reads counts by reason. Those of a newer engine that this version cannot name are `other`.
+/// Deserializes counts by reason. Unknown reasons from a newer engine are counted as `other`.
 fn by_known_reason<'de, D: Deserializer<'de>>(from: D) -> Result<ByReason, D::Error> {
     let names = || {
         let malformed = MalformedReason::ALL.iter().map(|reason| reason.name());
@@ -33,17 +33,17 @@ fn by_known_reason<'de, D: Deserializer<'de>>(from: D) -> Result<ByReason, D::Er
     Ok(reasons)
 }
 
-/// What the XDP program and the kernel did with the datagrams of a queue.
+/// Packets that the kernel dropped after the XDP program steered them, by cause.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KernelDrops {
-    /// The kernel found no free UMEM frame, or the packet did not fit one.
+    /// Packets dropped because there was no free UMEM frame, or because they did not fit in a frame.
     pub rx_dropped: u64,
-    /// The rx ring was full.
+    /// Packets dropped because the rx ring was full.
     pub rx_ring_full: u64,
-    /// The packet was steered to a socket that could not receive it.
+    /// Packets steered to a socket that could not receive them.
     pub redirect_failed: u64,
-    /// Explains losses among the others; never added.
+    /// Number of times that the fill ring was empty. This helps explain the other counts, and is not part of any total.
     pub fill_ring_empty: u64,
 }
 
@@ -63,9 +63,9 @@ pub struct Datagrams {
     pub refused: u64,
     /// Packets that the XDP program dropped because of a wrong UDP checksum.
     pub filtered: u64,
-    /// Dropped by the XDP program: from a network that may not send to the port.
+    /// Packets that the XDP program dropped because the source network is not allowed on the port.
     pub source_refused: u64,
-    /// Dropped by the XDP program: above `udp.rate_per_source`.
+    /// Packets that the XDP program dropped because the sender exceeded `udp.rate_per_source`.
     pub source_over_rate: u64,
     /// Datagrams taken from AF_XDP rings.
     pub consumed: u64,
@@ -73,10 +73,11 @@ pub struct Datagrams {
     pub socket_received: u64,
     /// Datagrams that the kernel dropped because a socket's buffer was full or its filter rejected them.
     pub socket_dropped: u64,
-    /// Explains part of `socket_dropped`; never added.
+    /// The part of `socket_dropped` that was dropped while the engine was paused or draining. Not added to any total.
     pub socket_refused: u64,
-    /// The same as [`source_refused`](Self::source_refused) and [`source_over_rate`](Self::source_over_rate), of datagrams read from
-    /// kernel sockets. In neither `socket_received` nor `socket_dropped`.
+    /// Like [`source_refused`](Self::source_refused), but for datagrams read from kernel sockets. Neither this count
+    /// nor the socket equivalent of [`source_over_rate`](Self::source_over_rate) is included in `socket_received` or
+    /// `socket_dropped`.
     pub socket_source_refused: u64,
     /// Datagrams read from kernel sockets and dropped because their sender exceeded `udp.rate_per_source`.
     pub socket_source_over_rate: u64,
@@ -95,13 +96,13 @@ pub struct Datagrams {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TcpFrames {
-    /// Frames found in the streams. The other fields add up to this.
+    /// Total number of frames read from connections. The other fields add up to this.
     pub found: u64,
     /// Frames that became events.
     pub accepted: u64,
-    /// Control frames.
+    /// Number of control frames.
     pub control: u64,
-    /// Whole, and of a client that may not publish them.
+    /// Valid frames that the client was not authorized to publish.
     pub refused: u64,
     /// Malformed frames, by reason.
     #[serde(deserialize_with = "by_known_reason")]
@@ -128,13 +129,13 @@ pub struct Events {
     pub accepted: u64,
     /// Events replayed from the dead letter queue.
     pub replayed: u64,
-    /// Events of replicated topics that this node took from others, and from itself, as the cluster's leader.
+    /// Events on replicated topics that this node received as the leader, from other nodes or from itself.
     pub from_nodes: u64,
     /// Events that a handler completed, by class.
     pub processed: Processed,
-    /// Events of replicated topics that the leader has answered. Its own ledger has what became of them.
+    /// Events on replicated topics that the leader has acknowledged. Their outcomes are in the leader's ledger.
     pub forwarded: u64,
-    /// Events from nodes that were given back, because this node stopped leading.
+    /// Events returned to the nodes that forwarded them, because this node lost leadership.
     pub returned: u64,
     /// Events whose id had been seen before.
     pub duplicate: u64,
@@ -148,7 +149,7 @@ pub struct Events {
     pub in_flight: u64,
 }
 
-/// Dead letters by outcome.
+/// Counts of dead letters entering and leaving the queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeadLetters {
@@ -166,28 +167,29 @@ pub struct DeadLetters {
     pub held: u64,
 }
 
-/// Events for subscriptions, counted once for each subscription that they match.
+/// Delivery counts for subscriptions. An event is counted once for each subscription that it matches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Subscriptions {
     /// Events that matched a subscription.
     pub matched: u64,
-    /// Repeated deliveries.
+    /// Number of redeliveries.
     pub redelivered: u64,
     /// Events sent to a subscriber.
     pub delivered: u64,
     /// Events that were not sent, by reason.
     #[serde(deserialize_with = "by_known_reason")]
     pub dropped: ByReason,
-    /// Events that wait to be sent.
+    /// Events waiting to be sent.
     pub waiting: u64,
-    /// Live events left out for all subscribers because the sending thread had no room. In none of the other terms.
+    /// Live events dropped for all subscribers because the sending thread's queue was full. Not included in the other
+    /// counts.
     pub overflowed: u64,
-    /// Records that no member of a group did. They are in the dead letter queue besides their own outcome.
+    /// Records that a consumer group failed to process. They are dead-lettered in addition to their original outcome.
     pub dead_lettered: u64,
 }
 
-/// Acknowledgements that clients over TCP asked for.
+/// Counts of the acknowledgements that TCP clients requested.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Acks {
@@ -197,11 +199,11 @@ pub struct Acks {
     pub sent: u64,
     /// Acknowledgements whose connection closed before they were written.
     pub undeliverable: u64,
-    /// The event has not ended, or the client has not read.
+    /// Acknowledgements not yet sent, because the event has not completed or the client is not reading.
     pub outstanding: u64,
 }
 
-/// Hand-overs between stages: they locate a leak that the totals only show.
+/// Event counts at the boundaries between stages. If the totals do not balance, these show where events went missing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Stages {
@@ -211,25 +213,25 @@ pub struct Stages {
     pub dispatched: Processed,
     pub dispatcher_dead_lettered: u64,
     pub dispatcher_lost: u64,
-    /// Events from nodes that wait for the worker of replicated topics.
+    /// Events from cluster nodes that are waiting for the worker for replicated topics.
     pub waiting_from_nodes: u64,
-    /// Events from nodes that ended before they got there.
+    /// Events from cluster nodes that completed before reaching that worker.
     pub node_events_ended: u64,
     pub node_events_admitted: u64,
     pub worker_queues: Processed,
     pub taken: Processed,
-    /// Includes events behind a retry and events in a window.
+    /// Events waiting for a retry, including events queued behind them and events in a window.
     pub waiting_for_retry: u64,
     pub dead_letter_queues: u64,
 }
 
-/// All tables of one run.
+/// The accounting of all datagrams and events in one run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Ledger {
     /// Whether all of the ledger's equations hold and nothing is in flight.
     pub balanced: bool,
-    /// The equations that do not hold, with both sides.
+    /// The equations that do not hold, with the values of both sides.
     pub imbalances: Vec<String>,
     /// Outcomes of UDP packets and datagrams.
     pub datagrams: Datagrams,
@@ -250,7 +252,7 @@ pub struct Ledger {
     pub stages: Stages,
 }
 
-/// Reads one counter over all agents.
+/// Sums counters across all agents.
 pub struct Totals<'a>(pub &'a [std::sync::Arc<CounterBlock>]);
 
 impl Totals<'_> {
@@ -349,7 +351,7 @@ impl Totals<'_> {
             malformed: self.malformed(Counter::datagram_malformed),
             consumed: self.sum(Counter::DATAGRAMS_CONSUMED),
             socket_received: self.sum(Counter::DATAGRAMS_SOCKET_RECEIVED),
-            // Before what it is a part of.
+            // Read this before `socket_dropped`, which includes it.
             socket_refused: self.sum(Counter::DATAGRAMS_SOCKET_REFUSED),
             socket_dropped: self.sum(Counter::DATAGRAMS_SOCKET_DROPPED),
             socket_source_refused: self.sum(Counter::DATAGRAMS_SOCKET_SOURCE_REFUSED),
@@ -378,8 +380,9 @@ impl Processed {
 }
 
 impl Ledger {
-    /// Reads the agents' counters. Outcomes are read before the events they belong to, so that a live reading shows too few outcomes
-    /// rather than too many. The caller adds kernel and occupancy figures before [`settle`](Self::settle).
+    /// Reads the agents' counters. Outcomes are read before accepted events, so a live reading can undercount outcomes
+    /// but never overcount them. The caller must add the kernel counts and queue occupancy before calling
+    /// [`settle`](Self::settle).
     pub fn read(totals: &Totals<'_>) -> Self {
         let dlq = totals.dead_letters();
         let acks = totals.acks();
@@ -394,7 +397,7 @@ impl Ledger {
         Self { datagrams, tcp_frames, events, dlq, acks, subscriptions, stages, ..Self::default() }
     }
 
-    /// Computes `in_flight` from the occupancies, and `balanced` with the equations that do not hold.
+    /// Computes `in_flight` from the queue occupancy, checks the equations, and sets `imbalances` and `balanced`.
     pub fn settle(&mut self) {
         let stages = &self.stages;
         let before_workers = stages.waiting_at_ingest + stages.ingest_queue + stages.waiting_from_nodes;
@@ -415,7 +418,7 @@ impl Ledger {
         self.balanced = self.imbalances.is_empty();
     }
 
-    /// Name, left side and right side of each equation.
+    /// Returns the name, left side and right side of each equation.
     fn equations(&self) -> Vec<(&'static str, u64, u64)> {
         let sum = |reasons: &ByReason| reasons.values().sum::<u64>();
         let (d, t, e, s) = (&self.datagrams, &self.tcp_frames, &self.events, &self.stages);

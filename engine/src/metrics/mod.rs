@@ -1,4 +1,4 @@
-//! The engine's [`Report`], and the [`Ledger`] in it that accounts for every datagram and event.
+//! The engine's [`Report`], including the [`Ledger`] that accounts for every datagram and event.
 //!
 //! The control thread builds both from the counters that the data threads publish.
 

@@ -1,21 +1,23 @@
-//! What `--report` writes, and the control socket and `/report` serve. Released keys keep their names and meaning.
+//! The report that `--report` writes, and that the control socket and `/report` serve. Released keys must keep their
+//! names and meanings.
 //!
-//! `eventstream status` reads it back, also from an engine of another version: unknown keys are ignored, and missing ones are zero.
+//! `eventstream status` may parse a report from a different engine version, so unknown keys are ignored and missing
+//! keys default to zero.
 
 use serde::{Deserialize, Serialize};
 
 use super::{DiskTrouble, Latencies, Ledger};
 
-/// The mode that a receive queue got, and why it got no better one.
+/// The mode of a receive queue, and the reason if it is not the fastest mode.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueReport {
     /// Name of the network interface, or `any` if none is configured.
     pub iface: String,
     /// Index of the receive queue on the interface.
     pub queue: u32,
-    /// `xdp-native-zerocopy`, `xdp-native-copy`, `xdp-generic-copy` or `socket`.
+    /// The queue's mode: `xdp-native-zerocopy`, `xdp-native-copy`, `xdp-generic-copy` or `socket`.
     pub mode: String,
-    /// Reason why the queue did not get a better mode. Empty if there is no better mode.
+    /// Reason why the queue is not using a faster mode. Empty if there is no faster mode.
     pub reason: String,
 }
 
@@ -24,7 +26,7 @@ pub struct QueueReport {
 pub struct InterfaceReport {
     /// Name of the network interface.
     pub name: String,
-    /// `up`, `no_carrier`, `down` or `missing`.
+    /// The link state: `up`, `no_carrier`, `down` or `missing`.
     pub state: String,
 }
 
@@ -40,7 +42,7 @@ pub struct Rates {
     pub bits_per_s: f64,
 }
 
-/// Slots of all frame pools by state.
+/// Slot counts across all frame pools, by state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FrameLevels {
@@ -58,11 +60,11 @@ pub struct FrameLevels {
     pub pools: Vec<PoolLevels>,
 }
 
-/// Slots of one frame pool by state.
+/// Slot counts of one frame pool, by state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PoolLevels {
-    /// Name of the pool, usually that of the agent that owns it, such as `udp-0`.
+    /// Name of the pool. This is usually the name of the agent that owns it, such as `udp-0`.
     pub owner: String,
     /// Total number of slots in the pool.
     pub slots: u64,
@@ -80,22 +82,22 @@ pub struct PoolLevels {
 pub struct DedupLevels {
     /// Configured deduplication window in nanoseconds.
     pub window_ns: u64,
-    /// Age of the id that was forgotten last: less than `window_ns` when the table is full.
+    /// Age of the most recently evicted id, in nanoseconds. This is less than `window_ns` when the table is full.
     pub effective_window_ns: u64,
-    /// Room for this many ids.
+    /// Maximum number of ids in the table.
     pub capacity: u64,
-    /// Cells in use.
+    /// Number of table cells in use.
     pub occupied: u64,
-    /// Ids forgotten before their window was over.
+    /// Ids evicted before the end of their window.
     pub evicted_early: u64,
-    /// Events let through without remembering their id, because every possible cell belonged to an event in flight.
+    /// Events admitted without storing their id, because every candidate cell belonged to an event in flight.
     pub unremembered: u64,
 }
 
 /// The requested and the actual NUMA node of a frame pool's memory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemoryReport {
-    /// Name of the pool, usually that of the agent that owns it, such as `xdp-0`.
+    /// Name of the pool. This is usually the name of the agent that owns it, such as `xdp-0`.
     pub owner: String,
     /// Size of the pool's memory in bytes.
     pub bytes: u64,
@@ -103,13 +105,13 @@ pub struct MemoryReport {
     pub huge_pages: bool,
     /// The requested NUMA node.
     pub node: Option<u32>,
-    /// `bound`, `preferred`, or why neither; empty if no node was requested.
+    /// The NUMA policy: `bound`, `preferred`, or the reason why neither could be set. Empty if no node was requested.
     pub policy: String,
-    /// Pages on each node; empty if the kernel does not say.
+    /// Number of pages on each NUMA node. Empty if the kernel does not report this.
     pub pages: std::collections::BTreeMap<u32, u64>,
 }
 
-/// A thread, its agents and its load.
+/// The placement, agents and load of a data thread.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RunnerReport {
@@ -121,24 +123,24 @@ pub struct RunnerReport {
     pub idle: String,
     /// Names of the agents that the thread runs.
     pub agents: Vec<String>,
-    /// Time since the thread's start.
+    /// Time since the thread started, in nanoseconds.
     pub elapsed_ns: u64,
     /// Nanoseconds spent in rounds in which at least one agent had work.
     pub busy_ns: u64,
     /// Ratio of `busy_ns` to `elapsed_ns`, from 0 to 1.
     pub busy_share: f64,
-    /// Busy time divided by the number of all accepted events.
+    /// Busy time in nanoseconds, divided by the total number of accepted events.
     pub busy_ns_per_event: f64,
-    /// Why the thread could not be pinned.
+    /// The error, if the thread could not be pinned.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
-/// What an ingest agent has taken in: that of a receive queue, a kernel socket, or TCP clients.
+/// Totals for one ingest agent, which serves a NIC queue, a kernel socket or TCP clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct IngestReport {
-    /// `xdp-QUEUE`, `udp-N` or `tcp-N`.
+    /// Name of the agent: `xdp-QUEUE`, `udp-N` or `tcp-N`.
     pub agent: String,
     /// Datagrams received since startup. 0 for a TCP agent.
     pub datagrams: u64,
@@ -146,11 +148,11 @@ pub struct IngestReport {
     pub events: u64,
     /// Bytes received since startup, excluding packet headers.
     pub bytes: u64,
-    /// Datagrams that the kernel dropped because this agent was late.
+    /// Datagrams that the kernel dropped because this agent did not keep up.
     pub dropped: u64,
 }
 
-/// How long a worker has worked on events: mostly its handler's time.
+/// The time that a worker has spent processing events, which is mostly handler time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WorkerReport {
@@ -160,7 +162,7 @@ pub struct WorkerReport {
     pub busy_ns: u64,
 }
 
-/// A topic or a sender, and how many events come with it.
+/// The event rate of one topic or sender.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TrafficShare {
@@ -170,23 +172,23 @@ pub struct TrafficShare {
     pub events_per_s: f64,
 }
 
-/// What the traffic consisted of in the last seconds. Estimated by samples, of which there are up to 1,000 a second for each dispatcher.
+/// A breakdown of the last few seconds of traffic, estimated from up to 1,000 samples per second per dispatcher.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Traffic {
     /// Estimated events per second over all topics and senders.
     pub events_per_s: f64,
-    /// Topics and senders among the samples.
+    /// Number of distinct topics among the samples.
     pub topic_count: u64,
     /// Number of distinct sender IP addresses among the samples.
     pub sender_count: u64,
-    /// Those with the most events.
+    /// Topics with the highest event rates, in descending order.
     pub topics: Vec<TrafficShare>,
     /// Senders with the highest event rates, in descending order.
     pub senders: Vec<TrafficShare>,
 }
 
-/// A thread in which the kernel polls the interface, and its CPU.
+/// A kernel thread that polls the interface, and its CPU.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NapiReport {
     /// Name of the kernel thread.
@@ -195,55 +197,56 @@ pub struct NapiReport {
     pub cpu: u32,
 }
 
-/// The cluster as this host's node sees it, which takes no answer of another node.
+/// This node's view of the cluster. It is built from local state, without contacting other nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterReport {
-    /// 0: the first members have not founded the cluster yet.
+    /// This node's id, or 0 if the cluster has not been bootstrapped yet.
     pub node: u64,
-    /// `leader`, `candidate`, `follower` or `learner`; `waiting` before the cluster is founded.
+    /// This node's role: `leader`, `candidate`, `follower` or `learner`, or `waiting` before the cluster is
+    /// bootstrapped.
     pub role: String,
-    /// Absent if this node knows none.
+    /// Id of the current leader, if known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leader: Option<u64>,
     /// Current election term known to this node.
     pub term: u64,
-    /// Entries of the log that this node has, knows to be committed, and has applied.
+    /// Index of the last entry in this node's log.
     pub last_entry: u64,
     /// Index of the last log entry that this node knows to be committed.
     pub committed_entry: u64,
     /// Index of the last log entry that this node has applied.
     pub applied_entry: u64,
-    /// The offset of the next event. Nodes with the same applied entry have the same offset and checksum.
+    /// Offset of the next event. Nodes with the same applied entry have the same offset and checksum.
     pub next_offset: u64,
     /// Running checksum of all log entries up to `applied_entry`.
     pub checksum: u32,
     /// Current members of the cluster, as known to this node.
     pub members: Vec<ClusterMember>,
-    /// Nodes that this one refused, and why.
+    /// Messages describing the nodes that this node rejected, and why.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub refusals: Vec<String>,
-    /// Corruption in this node's log that it has found and could not repair so far.
+    /// Corruption that this node has found in its log and has not yet repaired.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub corruption: Vec<String>,
-    /// Why this node takes no part, or does not vote. A disk fault clears once the node has recovered from it.
+    /// Reason why this node is not participating or not voting. A disk fault is cleared once the node has recovered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// Why this node cannot serve the replicated stream now. Absent if it can.
+    /// Reason why this node cannot currently serve the replicated stream. Absent if it can.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trouble: Option<ClusterTrouble>,
-    /// When the certificate of `cluster.tls` expires, in seconds since the UNIX epoch. Absent without TLS.
+    /// Expiry time of the certificate in `cluster.tls`, in seconds since the UNIX epoch. Absent without TLS.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate_expires_s: Option<u64>,
 }
 
-/// Why a node cannot serve the replicated stream.
+/// The reason why a node cannot serve the replicated stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterTrouble {
-    /// `waiting`, `failed`, `stalled`, `not_member`, `no_leader` or `corrupt`.
+    /// The reason code: `waiting`, `failed`, `stalled`, `not_member`, `no_leader` or `corrupt`.
     pub reason: String,
-    /// The cause, for people.
+    /// A human-readable description of the cause.
     pub message: String,
 }
 
@@ -255,22 +258,23 @@ pub struct ClusterMember {
     pub node: u64,
     /// Host and port at which the other nodes reach the member.
     pub address: String,
-    /// A node without a vote receives the log until it has caught up.
+    /// Whether the member is a voter. A learner receives the log, but does not vote until it has caught up.
     pub votes: bool,
     /// Whether the reporting node has a connection to the member. Always true for the reporting node itself.
     pub connected: bool,
-    /// Time since its last message. Absent for this node, and if there was none.
+    /// Time since the member's last message, in milliseconds. Absent for the reporting node, and if no message was
+    /// received.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub silent_ms: Option<u64>,
-    /// Entries that it has not confirmed, if this node leads.
+    /// Number of entries that the member has not acknowledged. Only the leader reports this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lag: Option<u64>,
-    /// Why there is no connection.
+    /// Reason why the member is not connected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
 }
 
-/// The report.
+/// A snapshot of the engine's state, counters and ledger.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
@@ -280,13 +284,13 @@ pub struct Report {
     pub seconds: f64,
     /// Name of the engine's current [`State`](crate::engine::State).
     pub state: String,
-    /// Changes of the state since the start.
+    /// Number of state transitions since startup.
     pub state_transitions: u64,
     /// Mode of each receive queue.
     pub queues: Vec<QueueReport>,
     /// State of `xdp.interface`, and of each interface on which multicast groups are joined.
     pub interfaces: Vec<InterfaceReport>,
-    /// One message for each configured multicast group that is not joined at present.
+    /// One message for each configured multicast group that is not currently joined.
     pub multicast_failures: Vec<String>,
     /// Placement and load of each data thread.
     pub runners: Vec<RunnerReport>,
@@ -300,26 +304,26 @@ pub struct Report {
     pub ledger: Ledger,
     /// Latency percentiles since startup, in nanoseconds.
     pub latency_ns: Latencies,
-    /// Sum over the runners: the CPU time of one event from rx to the end of its handler.
+    /// Average CPU time per event in nanoseconds, from reception until its handler returns, summed over all runners.
     pub busy_ns_per_event: f64,
     /// Current occupancy of the frame pools.
     pub frames: FrameLevels,
-    /// Absent if nothing is deduplicated.
+    /// State of the deduplication table. Absent if deduplication is disabled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dedup: Option<DedupLevels>,
-    /// Links to workers that had events and finished none for `workers.stall_ms`.
+    /// Number of worker queues that hold events but have made no progress for `workers.stall_ms`.
     pub stalled_links: u64,
-    /// What cannot be written to disk now.
+    /// Components that currently cannot write to disk, with their errors.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disk_troubles: Vec<DiskTrouble>,
-    /// Absent where no topic is replicated.
+    /// The cluster's status. Absent if no topic is replicated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterReport>,
-    /// All counters that are in no equation, such as wake-ups, retries and connections.
+    /// Counters that are not part of the ledger, such as wake-ups, retries and connections.
     pub counters: std::collections::BTreeMap<String, u64>,
-    /// Events on each link.
+    /// Number of events in each queue between agents.
     pub depths: std::collections::BTreeMap<String, u64>,
-    /// The number of events that fit on each link.
+    /// Capacity of each queue between agents, in events.
     pub capacities: std::collections::BTreeMap<String, u64>,
     /// Totals of each ingest agent.
     pub ingest: Vec<IngestReport>,

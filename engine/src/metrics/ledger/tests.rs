@@ -1,4 +1,4 @@
-//! Every equation notices one event too few or too many.
+//! Tests that the equations detect any count that is off by one.
 
 use super::*;
 
@@ -43,7 +43,7 @@ fn a_run_that_adds_up_is_balanced() {
 }
 
 #[test]
-fn a_ledger_reads_back_what_it_has_written() {
+fn a_ledger_round_trips_through_json() {
     let mut ledger = balanced();
     ledger.subscriptions.dropped = ByReason::from([("slow", 3)]);
     let written = serde_json::to_value(&ledger).unwrap();
@@ -54,7 +54,7 @@ fn a_ledger_reads_back_what_it_has_written() {
 }
 
 #[test]
-fn one_event_too_few_or_too_many_anywhere_shows() {
+fn any_count_that_is_off_by_one_is_detected() {
     let tampers: &[fn(&mut Ledger)] = &[
         |l| l.datagrams.program_runs += 1,
         |l| l.datagrams.steered += 1,
