@@ -1,4 +1,4 @@
-//! Requests about the cluster on the control socket.
+//! Cluster requests on the control socket.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -20,7 +20,7 @@ pub enum ClusterRequest {
 }
 
 impl ClusterRequest {
-    /// Waits for other nodes.
+    /// Executes the request. May block while waiting for other nodes.
     pub(super) fn answer(self, cluster: &NodeLink) -> Result<Value, String> {
         let value = |overview: ClusterOverview| serde_json::to_value(overview).map_err(|error| error.to_string());
         match self {

@@ -1,4 +1,4 @@
-//! The control socket: one JSON request a line, one JSON answer a line. Only the engine's own user and root may use it.
+//! The control socket. Requests and responses are JSON, one per line. Only the engine's own user and root may connect.
 
 use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
@@ -23,26 +23,26 @@ use crate::storage::letters::LetterFilter;
 use crate::storage::topics::TopicFilter;
 use crate::subscribe::NameKind;
 
-/// Longest request line. Requests are a few words long.
+/// Maximum length of a request line, in bytes. Real requests are much shorter.
 const REQUEST_BYTES_MAX: u64 = 4096;
 
 /// A request to a running engine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Request {
-    /// The live report.
+    /// Returns the live report.
     Status,
     State,
     SetState {
         state: String,
     },
-    /// Reads the configuration file again.
+    /// Reloads the configuration file.
     Reload,
-    /// Lists the dead letters that match, one a line.
+    /// Lists the matching dead letters, one per line.
     DlqList(Listing),
     /// Shows one dead letter with its payload.
     DlqShow {
-        /// failed or shed.
+        /// The dead letter queue: `failed` or `shed`.
         queue: String,
         offset: u64,
     },
@@ -52,25 +52,25 @@ pub enum Request {
     DlqPurge(Which),
     /// Starts a replay of the dead letters that match.
     DlqReplay(Replay),
-    /// The progress of the last replay.
+    /// Returns the progress of the most recent replay.
     DlqReplayStatus,
-    /// Lists durable subscriptions and groups.
+    /// Lists durable subscriptions and consumer groups.
     Subscriptions,
-    /// Deletes a durable subscription or group without members.
+    /// Deletes a durable subscription or consumer group that has no members.
     SubscriptionDelete {
         name: String,
         #[serde(default)]
         kind: Option<NameKind>,
     },
-    /// Asks for the cluster that replicates topics, or changes it.
+    /// Inspects or changes the cluster.
     Cluster(ClusterRequest),
 }
 
-/// Selects dead letters; all given conditions must hold.
+/// A filter for dead letters. A dead letter must match all of the conditions that are set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Which {
-    /// failed or shed.
+    /// The dead letter queue: `failed` or `shed`.
     pub queue: Option<String>,
     pub reason: Option<String>,
     /// A topic filter.
@@ -83,9 +83,9 @@ pub struct Which {
 #[serde(default, deny_unknown_fields)]
 pub struct Listing {
     pub which: Which,
-    /// The largest number of letters.
+    /// Maximum number of dead letters to list.
     pub limit: Option<u64>,
-    /// With payloads and all other fields.
+    /// Whether to include the payload and all other fields.
     pub whole: bool,
 }
 
@@ -93,7 +93,7 @@ pub struct Listing {
 #[serde(default, deny_unknown_fields)]
 pub struct Replay {
     pub which: Which,
-    /// The largest number of letters a second.
+    /// Maximum number of dead letters to replay per second.
     pub per_s: Option<u64>,
 }
 
@@ -118,15 +118,14 @@ impl Which {
     }
 }
 
-/// The listening socket, removed when dropped.
+/// The listening control socket. Dropping it removes the socket file.
 pub struct ControlSocket {
     listener: UnixListener,
     path: PathBuf,
 }
 
 impl ControlSocket {
-    /// Binds the first of `paths` that works, and does not evaluate the ones after it. Replaces a socket file that no process
-    /// listens on.
+    /// Binds the first usable path in `paths`, without evaluating the rest. A stale socket file is replaced.
     pub fn bind(paths: impl IntoIterator<Item = PathBuf>) -> Result<Self, String> {
         let mut refused = Vec::new();
         for path in paths {
@@ -142,12 +141,13 @@ impl ControlSocket {
         &self.path
     }
 
-    /// Serves connections until the task is dropped. A request for a reload is answered at once, and passed on to `reloads`.
+    /// Serves connections until the task is dropped. Reload requests are acknowledged immediately and forwarded to
+    /// `reloads`.
     pub async fn serve(self, control: Control, reloads: mpsc::Sender<()>) {
         self.serve_with(control, Reloads::Unanswered(reloads)).await;
     }
 
-    /// The same, but a request for a reload is answered with its result: with what `reloads` answers.
+    /// Like [`Self::serve`], but waits for each reload to finish and responds with the result from `reloads`.
     pub async fn serve_waiting(self, control: Control, reloads: mpsc::Sender<ReloadRequest>) {
         self.serve_with(control, Reloads::Answered(reloads)).await;
     }
@@ -155,12 +155,12 @@ impl ControlSocket {
     async fn serve_with(self, control: Control, reloads: Reloads) {
         loop {
             match self.listener.accept().await {
-                // The asker sees the end, and the event log keeps its descriptors.
+                // Close the connection, because the remaining file descriptors are reserved for the event log.
                 Ok((stream, _)) if !descriptors::may_keep(&stream, descriptors::Use::Reader) => drop(stream),
                 Ok((stream, _)) => {
-                    tokio::spawn(answer(stream, control.clone(), reloads.clone()));
+                    tokio::spawn(serve_connection(stream, control.clone(), reloads.clone()));
                 }
-                // Out of descriptors: wait for some to be closed instead of spinning.
+                // Out of file descriptors. Wait for some to be closed instead of spinning.
                 Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             }
         }
@@ -174,12 +174,12 @@ impl Drop for ControlSocket {
 }
 
 fn bind_one(path: &Path) -> io::Result<UnixListener> {
-    if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder)?;
+    if let Some(directory) = path.parent() {
+        fs::create_dir_all(directory)?;
     }
     if path.exists() {
         if std::os::unix::net::UnixStream::connect(path).is_ok() {
-            return Err(io::Error::new(io::ErrorKind::AddrInUse, "another engine uses it"));
+            return Err(io::Error::new(io::ErrorKind::AddrInUse, "in use by another engine"));
         }
         fs::remove_file(path)?;
     }
@@ -188,7 +188,7 @@ fn bind_one(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn answer(stream: UnixStream, control: Control, reloads: Reloads) {
+async fn serve_connection(stream: UnixStream, control: Control, reloads: Reloads) {
     let own = rustix::process::geteuid().as_raw();
     let allowed = stream.peer_cred().is_ok_and(|peer| peer.uid() == own || peer.uid() == 0);
     let (read, mut write) = stream.into_split();
@@ -201,7 +201,7 @@ async fn answer(stream: UnixStream, control: Control, reloads: Reloads) {
         _ if !allowed => {
             Err("permission denied: only the engine's user and root may use its control socket".to_owned())
         }
-        Err(error) => Err(format!("request: {error}")),
+        Err(error) => Err(format!("invalid request: {error}")),
         Ok(Request::DlqList(Listing { which, limit, whole })) => match Query::list(&which, limit, whole) {
             Ok(query) => send(query, &control, &mut write).await.map(Value::from),
             Err(error) => Err(error),
@@ -213,12 +213,12 @@ async fn answer(stream: UnixStream, control: Control, reloads: Reloads) {
         Ok(Request::Reload) => reloads.ask(&mut write).await.map(Value::from),
         Ok(request) => execute(request, &control).await,
     };
-    let answer = match result {
+    let response = match result {
         Ok(value) => json!({ "ok": value }),
         Err(message) => json!({ "error": message }),
     };
-    // The client may have gone, and needs no answer then.
-    let _ = write.write_all(format!("{answer}\n").as_bytes()).await;
+    // Ignore write errors: the client may have disconnected.
+    let _ = write.write_all(format!("{response}\n").as_bytes()).await;
 }
 
 async fn execute(request: Request, control: &Control) -> Result<Value, String> {
@@ -234,11 +234,13 @@ async fn execute(request: Request, control: &Control) -> Result<Value, String> {
         }
         request => {
             let control = control.clone();
-            // Waits for the disk.
+            // These requests can block on disk I/O.
             let asked = tokio::task::spawn_blocking(move || match request {
-                Request::Subscriptions | Request::SubscriptionDelete { .. } => ask_of_names(request, &control),
+                Request::Subscriptions | Request::SubscriptionDelete { .. } => {
+                    execute_subscription_request(request, &control)
+                }
                 Request::Cluster(request) => request.answer(control.cluster()?),
-                request => ask_of_letters(&request, &control),
+                request => execute_dlq_request(&request, &control),
             });
             asked.await.map_err(|error| error.to_string())?
         }
@@ -248,8 +250,8 @@ async fn execute(request: Request, control: &Control) -> Result<Value, String> {
 pub(super) const IN_MEMORY: &str =
     "the engine keeps dead letters only in memory; set storage.directory to list, purge and replay them";
 
-fn ask_of_names(request: Request, control: &Control) -> Result<Value, String> {
-    let names = control.names().ok_or("the engine has no subscriptions, because tcp.enabled is false")?;
+fn execute_subscription_request(request: Request, control: &Control) -> Result<Value, String> {
+    let names = control.names().ok_or("subscriptions are disabled because tcp.enabled is false")?;
     if let Ok(node) = control.cluster() {
         node.wait_for_names()?;
     }
@@ -260,7 +262,7 @@ fn ask_of_names(request: Request, control: &Control) -> Result<Value, String> {
     value.map_err(|error| error.to_string())
 }
 
-fn ask_of_letters(request: &Request, control: &Control) -> Result<Value, String> {
+fn execute_dlq_request(request: &Request, control: &Control) -> Result<Value, String> {
     let letters = control.dead_letters().ok_or(IN_MEMORY)?;
     let value = match request {
         Request::DlqStats(which) => {
@@ -281,7 +283,8 @@ fn ask_of_letters(request: &Request, control: &Control) -> Result<Value, String>
     value.map_err(|error| error.to_string())
 }
 
-/// Sends a request to a running engine. Calls `each` with each dead letter of the answer as it arrives.
+/// Sends a request to a running engine and returns the response. Calls `each` for every dead letter in the response as
+/// it arrives.
 pub fn ask(
     paths: impl IntoIterator<Item = PathBuf>,
     request: &Request,
@@ -291,15 +294,18 @@ pub fn ask(
     for path in paths {
         match std::os::unix::net::UnixStream::connect(&path) {
             Ok(stream) => {
-                return converse(stream, request, each).map_err(|error| format!("{}: {error}", path.display()));
+                return exchange(stream, request, each).map_err(|error| format!("{}: {error}", path.display()));
             }
             Err(error) => refused.push(format!("{}: {error}", path.display())),
         }
     }
-    Err(format!("no running engine found; start one, or name its configuration with --config ({})", refused.join("; ")))
+    Err(format!(
+        "no running engine found; start one, or pass its configuration file with --config ({})",
+        refused.join("; ")
+    ))
 }
 
-fn converse(
+fn exchange(
     mut stream: std::os::unix::net::UnixStream,
     request: &Request,
     mut each: impl FnMut(Value) -> Result<(), String>,
@@ -312,12 +318,12 @@ fn converse(
     loop {
         line.clear();
         reader.read_line(&mut line).map_err(text)?;
-        let mut answer: Value = serde_json::from_str(&line).map_err(|error| format!("answer: {error}"))?;
-        if let Some(letter) = answer.get_mut("letter") {
+        let mut response: Value = serde_json::from_str(&line).map_err(|error| format!("invalid response: {error}"))?;
+        if let Some(letter) = response.get_mut("letter") {
             each(letter.take())?;
-        } else if let Some(error) = answer.get("error").and_then(Value::as_str) {
+        } else if let Some(error) = response.get("error").and_then(Value::as_str) {
             return Err(error.to_owned());
-        } else if let Some(ok) = answer.get_mut("ok") {
+        } else if let Some(ok) = response.get_mut("ok") {
             return Ok(ok.take());
         }
     }
@@ -328,17 +334,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn no_place_is_asked_for_behind_the_one_that_was_bound() {
+    async fn bind_does_not_evaluate_paths_after_the_first_usable_one() {
         let scratch = tempfile::tempdir().unwrap();
-        let folder = scratch.path();
-        // The first one cannot be had: a file is no folder.
-        fs::write(folder.join("file"), "").unwrap();
+        let directory = scratch.path();
+        // The first path cannot be bound, because its parent is a regular file.
+        fs::write(directory.join("file"), "").unwrap();
         let mut asked = Vec::new();
-        let places = ["file/control.sock", "second/control.sock", "third/control.sock"].map(|place| folder.join(place));
-        let socket =
-            ControlSocket::bind(places.iter().inspect(|place| asked.push(place.to_path_buf())).cloned()).unwrap();
-        assert_eq!((socket.path(), &asked[..]), (places[1].as_path(), &places[..2]));
+        let paths = ["file/control.sock", "second/control.sock", "third/control.sock"].map(|path| directory.join(path));
+        let socket = ControlSocket::bind(paths.iter().inspect(|path| asked.push(path.to_path_buf())).cloned()).unwrap();
+        assert_eq!((socket.path(), &asked[..]), (paths[1].as_path(), &paths[..2]));
         drop(socket);
-        assert!(!folder.join("third").exists());
+        assert!(!directory.join("third").exists());
     }
 }

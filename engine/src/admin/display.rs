@@ -1,4 +1,4 @@
-//! The report, laid out for reading: a line a second, and tables for `status` and at the end of a run.
+//! Formats the report as text: the periodic status line, and the tables printed by `status` and at shutdown.
 
 use std::fmt::Write;
 use std::io::IsTerminal as _;
@@ -7,13 +7,13 @@ use std::sync::LazyLock;
 use crate::metrics::{ByReason, DiskTrouble, InputFlow, QueueReport, Report, RunnerReport, Rx};
 use crate::text::escape::escaped_json;
 
-/// Returns JSON for standard output. For a terminal, also escapes the control characters that JSON allows in strings.
+/// Prepares JSON for standard output. On a terminal, also escapes the control characters that JSON allows in strings.
 pub fn json_for_stdout(json: String) -> String {
     static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| std::io::stdout().is_terminal());
     if *IS_TERMINAL { escaped_json(json) } else { json }
 }
 
-/// Prints what happened between two reports.
+/// Formats the periodic status line from the difference between two reports.
 #[derive(Debug, Default)]
 pub struct StatusLine {
     last: Option<(f64, Totals)>,
@@ -29,10 +29,10 @@ struct Totals {
     malformed: u64,
 }
 
-/// Busy and elapsed time of each runner.
+/// Busy and elapsed time of each runner, in nanoseconds.
 type Loads = Vec<(u64, u64)>;
 
-/// The share of its time that the busiest runner was busy between two looks, in percent.
+/// Returns the utilization of the busiest runner between two samples, in percent.
 fn busiest(now: &Loads, before: &Loads) -> u64 {
     let share = |(index, (busy, elapsed)): (usize, &(u64, u64))| {
         let (busy_before, elapsed_before) = before.get(index).copied().unwrap_or_default();
@@ -45,7 +45,7 @@ fn total(reasons: &ByReason) -> u64 {
     reasons.values().sum()
 }
 
-/// `1234567` as `1.23M`.
+/// Abbreviates a number, for example `1234567` as `1.23M`.
 pub fn short(value: f64) -> String {
     match value {
         v if v >= 1e9 => format!("{:.2}G", v / 1e9),
@@ -55,7 +55,7 @@ pub fn short(value: f64) -> String {
     }
 }
 
-/// `1234567` as `1,234,567`.
+/// Formats a number with thousands separators, for example `1234567` as `1,234,567`.
 fn grouped(count: u64) -> String {
     let digits = count.to_string();
     let mut out = String::new();
@@ -73,7 +73,7 @@ fn micros(ns: u64) -> String {
 }
 
 impl StatusLine {
-    /// The line for this report; rates are since the last one.
+    /// Returns the status line for `report`. Rates cover the time since the previous report.
     pub fn next(&mut self, report: &Report) -> String {
         let ledger = &report.ledger;
         let kernel = &ledger.datagrams.kernel;
@@ -115,30 +115,30 @@ impl StatusLine {
         if now.malformed > before.malformed {
             line += &format!("  malformed {}/s", rate(now.malformed, before.malformed));
         }
-        if let Some(trouble) = report.disk_troubles.first() {
-            line += &format!("  {}: {}", disk_word(trouble), trouble.what);
+        if let Some(fault) = report.disk_troubles.first() {
+            line += &format!("  {}: {}", disk_fault_label(fault), fault.what);
         }
         line
     }
 }
 
-const fn disk_word(trouble: &DiskTrouble) -> &'static str {
-    if trouble.disk_full { "DISK FULL" } else { "DISK FAILS" }
+const fn disk_fault_label(fault: &DiskTrouble) -> &'static str {
+    if fault.disk_full { "DISK FULL" } else { "DISK FAILS" }
 }
 
-/// What `eventstream status` prints on a terminal: the state and speed, then the ledger and the times so far.
+/// Formats the terminal output of `eventstream status`: the state and throughput, followed by the ledger and latencies.
 pub fn status_page(report: &Report) -> String {
     let Report { run_id, seconds, state, state_transitions, rates, frames, queues, .. } = report;
     let free = (frames.free + frames.kernel) * 100 / frames.slots.max(1);
     let mut out = format!(
-        "{state} for {seconds:.0} s, state changes: {state_transitions}, run {run_id}\n\
-         {} datagrams/s, {} events/s, {:.2} Gbit/s on average; {free}% of the frame slots free\n",
+        "{state} for {seconds:.0} s, state changes: {state_transitions}, run {run_id}\n{} datagrams/s, {} \
+         events/s, {:.2} Gbit/s on average; {free}% of frame slots free\n",
         short(rates.datagrams_per_s),
         short(rates.events_per_s),
         rates.bits_per_s / 1e9,
     );
-    for trouble in &report.disk_troubles {
-        let _ = writeln!(out, "{}: {}: {}", disk_word(trouble), trouble.what, trouble.error);
+    for fault in &report.disk_troubles {
+        let _ = writeln!(out, "{}: {}: {}", disk_fault_label(fault), fault.what, fault.error);
     }
     for QueueReport { iface, queue, mode, reason } in queues {
         let reason = if reason.is_empty() { String::new() } else { format!("  ({reason})") };
@@ -146,13 +146,13 @@ pub fn status_page(report: &Report) -> String {
     }
     let _ = write!(out, "\n{}", ledger_table(report));
     if !report.ledger.balanced {
-        out += "  The engine went on while its counters were read: small differences are events on their way.\n";
+        out += "  The counters were read while the engine was running, so small differences are events in flight.\n";
     }
     let _ = write!(out, "\n{}", time_table(report));
     out
 }
 
-/// Every datagram and every event, by what became of it.
+/// Formats the ledger as a table of datagram and event counts by outcome.
 pub fn ledger_table(report: &Report) -> String {
     let mut table = Table::default();
     let ledger = &report.ledger;
@@ -162,8 +162,8 @@ pub fn ledger_table(report: &Report) -> String {
     table.rows("passed to the kernel: ", d.passed_reasons.iter().map(|(k, v)| (k.as_str(), *v)));
     table.row("refused (paused or draining)", d.refused);
     table.row("filtered (wrong checksum)", d.filtered);
-    table.row("refused (source may not send)", d.source_refused);
-    table.row("refused (source is above its rate)", d.source_over_rate);
+    table.row("refused (source not allowed)", d.source_refused);
+    table.row("refused (source over rate limit)", d.source_over_rate);
     table.head("steered into AF_XDP", d.steered);
     table.row("consumed", d.consumed);
     table.row("dropped by the kernel: rx_dropped", d.kernel.rx_dropped);
@@ -171,10 +171,10 @@ pub fn ledger_table(report: &Report) -> String {
     table.row("dropped by the kernel: redirect_failed", d.kernel.redirect_failed);
     table.note("of these, fill ring empty", d.kernel.fill_ring_empty);
     table.head("datagrams from the kernel socket", d.socket_received);
-    table.note("more were dropped by the kernel", d.socket_dropped);
+    table.note("also dropped by the kernel", d.socket_dropped);
     table.note("of these, while paused or draining", d.socket_refused);
-    table.note("refused: source may not send", d.socket_source_refused);
-    table.note("refused: source is above its rate", d.socket_source_over_rate);
+    table.note("refused: source not allowed", d.socket_source_refused);
+    table.note("refused: source over rate limit", d.socket_source_over_rate);
     table.note("truncated", d.truncated);
     table.head("datagrams received", d.consumed + d.socket_received);
     table.row("parsed", d.parsed);
@@ -182,20 +182,20 @@ pub fn ledger_table(report: &Report) -> String {
     table.head("TCP frames", t.found);
     table.row("accepted", t.accepted);
     table.row("control", t.control);
-    table.row("refused (their client may not publish them)", t.refused);
+    table.row("refused (not authorized to publish)", t.refused);
     table.reasons("malformed: ", &t.malformed);
     table.head("events accepted", e.accepted);
-    table.note("more were replayed dead letters", e.replayed);
-    table.note("more came from nodes of the cluster, this one included", e.from_nodes);
+    table.note("plus replayed dead letters", e.replayed);
+    table.note("plus events from cluster nodes", e.from_nodes);
     table.row("processed realtime", e.processed.realtime);
     table.row("processed transactional", e.processed.transactional);
     table.row("processed batch", e.processed.batch);
     if e.forwarded + e.returned > 0 {
         table.row("forwarded to the cluster's leader", e.forwarded);
-        table.row("given back to nodes of the cluster", e.returned);
+        table.row("returned to cluster nodes", e.returned);
     }
     table.row("duplicate", e.duplicate);
-    table.note("ids forgotten before their window", report.dedup.map_or(0, |dedup| dedup.evicted_early));
+    table.note("deduplication ids evicted early", report.dedup.map_or(0, |dedup| dedup.evicted_early));
     table.reasons("dead-lettered: ", &e.dead_lettered);
     table.reasons("lost: ", &e.lost);
     table.row("in flight", e.in_flight);
@@ -204,12 +204,12 @@ pub fn ledger_table(report: &Report) -> String {
         table.head(&format!("events from input {name}"), *events);
         if let Some(datagrams) = datagrams {
             table.note("datagrams", datagrams.received);
-            table.note("of these malformed", datagrams.malformed);
+            table.note("of these, malformed", datagrams.malformed);
         }
         if let Some(sequence) = sequence {
-            table.note("missing in its feed's sequence", sequence.missing);
+            table.note("missing sequence numbers", sequence.missing);
             table.note("sequence resets", sequence.resets);
-            table.note("untracked in the sequence", sequence.untracked);
+            table.note("sequence not tracked", sequence.untracked);
         }
         table.note("messages refused: too long or truncated", *lines_refused);
         if let Some(stream) = stream {
@@ -231,10 +231,10 @@ pub fn ledger_table(report: &Report) -> String {
         table.row("delivered", subscriptions.delivered);
         table.reasons("dropped: ", &subscriptions.dropped);
         table.row("waiting", subscriptions.waiting);
-        table.note("live events left out for all of them", subscriptions.overflowed);
+        table.note("live events dropped for all subscribers", subscriptions.overflowed);
     }
     table.head("dead letters held", ledger.dlq.held);
-    table.note("evicted to make room", ledger.dlq.evicted);
+    table.note("evicted to free space", ledger.dlq.evicted);
     let mut out = table.0;
     let _ = writeln!(out, "balanced: {}", ledger.balanced);
     for imbalance in &ledger.imbalances {
@@ -243,26 +243,26 @@ pub fn ledger_table(report: &Report) -> String {
     out
 }
 
-/// How long events waited, and what they cost.
+/// Formats a table of latency percentiles and the CPU time that each runner spends per event.
 pub fn time_table(report: &Report) -> String {
     let latency = &report.latency_ns;
     let mut out = format!("{:<44}{:>10}{:>10}{:>10}{:>10}\n", "time in µs", "p50", "p99", "p99.9", "max");
     for (name, span) in latency.named() {
         let mut name = name.replace("_to_", " to ");
         if name == "rx to handler" && latency.rx_is == Rx::Consumed {
-            name += " (rx = consumed: no stamps)";
+            name += " (measured from dequeue)";
         }
         let [p50, p99, p999, max] = [span.p50, span.p99, span.p999, span.max].map(micros);
         let _ = writeln!(out, "  {name:<42}{p50:>10}{p99:>10}{p999:>10}{max:>10}");
     }
     for RunnerReport { name, busy_share, busy_ns_per_event, .. } in &report.runners {
         let what = format!("runner {name} busy");
-        let _ = writeln!(out, "{what:<44}{:>9.1}%{busy_ns_per_event:>10.1} ns an event", busy_share * 100.0);
+        let _ = writeln!(out, "{what:<44}{:>9.1}%{busy_ns_per_event:>10.1} ns per event", busy_share * 100.0);
     }
     out
 }
 
-/// Heads are always shown, rows and notes only with a count above zero.
+/// A two-column text table. Headings are always shown; rows and notes are omitted when their count is zero.
 #[derive(Default)]
 struct Table(String);
 
@@ -285,7 +285,7 @@ impl Table {
         self.rows(prefix, reasons.iter().map(|(reason, count)| (*reason, *count)));
     }
 
-    /// A figure that explains others and is in no sum.
+    /// Adds an informational row that is not part of any total.
     fn note(&mut self, what: &str, count: u64) {
         self.row(&format!("({what})"), count);
     }
@@ -305,9 +305,9 @@ mod tests {
     fn a_full_disk_is_in_the_status_line_and_on_the_page() {
         let mut report = Report::default();
         assert!(!StatusLine::default().next(&report).contains("DISK"));
-        let (what, error) = ("event log default".to_owned(), "no room".to_owned());
+        let (what, error) = ("event log default".to_owned(), "no space".to_owned());
         report.disk_troubles.push(DiskTrouble { what, disk_full: true, error });
         assert!(StatusLine::default().next(&report).ends_with("DISK FULL: event log default"));
-        assert!(status_page(&report).contains("DISK FULL: event log default: no room\n"));
+        assert!(status_page(&report).contains("DISK FULL: event log default: no space\n"));
     }
 }

@@ -1,10 +1,11 @@
-//! An event as a line of JSON with its payload as text: what `tail --json` prints, and `send --json` reads.
+//! The JSON Lines event format that `tail --json` prints and `send --json` reads. Payloads are stored as text.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::{Deserialize, Serialize};
 
-/// Keys that are not there are not known, or not wanted. A payload that is not UTF-8 is in `payload_base64`.
+/// One event as a line of JSON. Unknown or inapplicable values are omitted or null. A payload that is not valid UTF-8
+/// is stored in `payload_base64`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EventLine {
@@ -20,7 +21,7 @@ pub struct EventLine {
     pub class: Option<String>,
     #[serde(default)]
     pub priority: Option<String>,
-    /// 32 hexadecimal digits.
+    /// The event id, as 32 hexadecimal digits.
     #[serde(default)]
     pub id: Option<String>,
     #[serde(default)]
@@ -31,10 +32,10 @@ pub struct EventLine {
     pub epoch: Option<u32>,
     #[serde(default)]
     pub offset: Option<u64>,
-    /// 1 for the first delivery.
+    /// The delivery attempt, starting at 1.
     #[serde(default)]
     pub delivery: Option<u8>,
-    /// Of a dead letter, as the two below.
+    /// The dead letter queue. This field, `reason` and `rejection` are set only for dead letters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -44,7 +45,8 @@ pub struct EventLine {
 }
 
 impl EventLine {
-    /// Reads a line. `None` for a notice about events that are missing, which `tail --json` and `log export` print among others.
+    /// Parses a line. Returns `None` for the notices about missing events that `tail --json` and `log export` also
+    /// print.
     pub fn parse(line: &[u8]) -> Result<Option<Self>, String> {
         serde_json::from_slice(line)
             .map(Some)
@@ -58,27 +60,27 @@ impl EventLine {
         }
     }
 
-    /// Takes the payload out.
+    /// Removes the payload from the line and returns it decoded.
     pub fn take_payload(&mut self) -> Result<Vec<u8>, String> {
         match (self.payload.take(), self.payload_base64.take()) {
             (Some(text), None) => Ok(text.into_bytes()),
             (None, Some(text)) => BASE64.decode(text).map_err(|error| format!("payload_base64: {error}")),
-            _ => Err("give either payload or payload_base64".to_owned()),
+            _ => Err("exactly one of payload and payload_base64 is required".to_owned()),
         }
     }
 }
 
-/// Whether a line says something about events that are not there.
+/// Returns whether `line` is a notice about missing events rather than an event.
 pub(crate) fn is_notice(line: &[u8]) -> bool {
     let value = serde_json::from_slice::<serde_json::Value>(line).unwrap_or_default();
     ["gap", "dropped", "reconnected"].iter().any(|notice| value.get(notice).is_some())
 }
 
-/// An error of one line: without the number of the line, which is always 1.
+/// Formats a parse error for a single line. Omits serde's line number, which is always 1.
 pub(crate) fn shown(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let what = text.split(" at line ").next().unwrap_or(&text);
-    let expected = if error.is_data() { "" } else { "; each line is a JSON object" };
+    let expected = if error.is_data() { "" } else { "; each line must be a JSON object" };
     format!("{what} at column {}{expected}", error.column())
 }
 
@@ -87,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn payloads_are_text_where_they_can_be() {
+    fn utf8_payloads_are_stored_as_text() {
         for payload in [&b"gr\xc3\xbcn\n"[..], b"", b"\x00\xff"] {
             let mut line = EventLine { topic: "t".into(), ..EventLine::default() };
             line.set_payload(payload);
@@ -101,10 +103,10 @@ mod tests {
     }
 
     #[test]
-    fn notices_are_no_events_and_errors_name_the_column() {
+    fn notices_are_skipped_and_errors_include_the_column() {
         assert_eq!(EventLine::parse(br#"{"gap":{"from":1,"until":2}}"#), Ok(None));
         for (line, wanted) in [
-            (&br#"{"topic":"a""#[..], "EOF while parsing an object at column 12; each line is a JSON object"),
+            (&br#"{"topic":"a""#[..], "EOF while parsing an object at column 12; each line must be a JSON object"),
             (br#"{"topic":"a","colour":1}"#, "unknown field `colour`"),
             (br#"{"payload":"a"}"#, "missing field `topic`"),
         ] {

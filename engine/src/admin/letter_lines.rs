@@ -1,9 +1,10 @@
-//! Sends a running engine's dead letters to a client of the control socket, one a line.
+//! Streams a running engine's dead letters to a control socket client, one per line.
 //!
-//! - **Threads**: a blocking task reads letters from the files, by a snapshot of those that are held; the socket's task writes
-//!   them. The log writer only makes the snapshot.
-//! - **Overload**: reading stops while the client does not take what was read; a few chunks of bounded size lie between.
-//! - **Lines**: `{"letter": …}` for each letter, `{}` as a keepalive while none matches, and the answer at the end.
+//! - **Threads**: the log writer takes a snapshot of the stored dead letters. A blocking task reads them from the
+//!   files, and the connection's task writes them to the socket.
+//! - **Overload**: the two tasks are connected by a small, bounded queue of chunks, so a slow client pauses the reader.
+//! - **Lines**: `{"letter": …}` for each dead letter, `{}` as a keepalive while nothing matches, and finally the
+//!   response.
 
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::OwnedWriteHalf;
@@ -16,18 +17,18 @@ use crate::storage::LetterControl;
 use crate::storage::format::{LetterQueue, RecordView};
 use crate::storage::letters::LetterFilter;
 
-/// A chunk is sent when it has at least this many bytes.
+/// Size at which a chunk is sent, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Chunks that may wait for the client.
+/// Maximum number of chunks queued for the client.
 const CHUNKS: usize = 4;
-/// A keepalive follows each time this many bytes were read without a match, which takes less than a second.
+/// Number of bytes read without a match after which a keepalive is sent. Reading this much takes less than a second.
 const KEEPALIVE_BYTES: usize = 16 << 20;
 
-/// Selects letters and their form.
+/// Specifies which dead letters to send, and in how much detail.
 pub(super) struct Query {
     queue: Option<LetterQueue>,
     filter: LetterFilter,
-    /// Only the letter with this offset.
+    /// If set, selects only the dead letter at this offset.
     offset: Option<u64>,
     limit: u64,
     with_payloads: bool,
@@ -45,7 +46,7 @@ impl Query {
     }
 }
 
-/// Sends the letters to the client. Returns their number.
+/// Sends the matching dead letters to the client, and returns how many were sent.
 pub(super) async fn send(query: Query, control: &Control, write: &mut OwnedWriteHalf) -> Result<u64, String> {
     let letters = control.dead_letters().ok_or(super::control_socket::IN_MEMORY)?.clone();
     let (sender, mut chunks) = mpsc::channel(CHUNKS);
@@ -55,7 +56,7 @@ pub(super) async fn send(query: Query, control: &Control, write: &mut OwnedWrite
             break;
         }
     }
-    // Ends the reading if the client has gone.
+    // Stops the reader if the client has disconnected.
     drop(chunks);
     reading.await.map_err(|error| error.to_string())?
 }
@@ -87,12 +88,13 @@ fn read(query: &Query, letters: &LetterControl, chunks: mpsc::Sender<Vec<u8>>) -
 struct Lines {
     chunks: mpsc::Sender<Vec<u8>>,
     chunk: Vec<u8>,
-    /// Bytes of letters read since the last chunk.
+    /// Number of bytes read since the last chunk was sent.
     unmatched_bytes: usize,
 }
 
 impl Lines {
-    /// Adds a line for a letter that matches; `matching` says whether with its payload. Returns false when the client has gone.
+    /// Adds a line for `letter` if `matching` is `Some`, including the payload if it is `Some(true)`. Returns false if
+    /// the client has disconnected.
     fn add(&mut self, matching: Option<bool>, queue: LetterQueue, letter: &RecordView<'_>) -> Result<bool, String> {
         self.unmatched_bytes += letter.frame.len();
         if let Some(with_payload) = matching {

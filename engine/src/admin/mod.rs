@@ -1,7 +1,7 @@
-//! Operator interfaces of a running engine: control socket, HTTP, metrics and the overview.
+//! Operator interfaces of a running engine: the control socket, HTTP, metrics and the overview.
 //!
-//! Everything here runs on the main thread, on one tokio runtime. It reads published counters and stores the state, and touches
-//! nothing else of the data path.
+//! This module runs on the main thread, on one tokio runtime. It reads published counters and sets the engine's state,
+//! and does not otherwise touch the data path.
 
 mod cluster;
 mod control_socket;
@@ -17,7 +17,7 @@ pub(crate) mod record_line;
 mod released;
 mod reload_request;
 mod signals;
-mod socket_places;
+mod socket_paths;
 pub(crate) mod time;
 
 pub use cluster::ClusterRequest;
@@ -31,5 +31,5 @@ pub use prometheus::prometheus;
 pub use released::*;
 pub use reload_request::ReloadRequest;
 pub use signals::{Signal, Signals};
-pub use socket_places::{existing_private_folder, private_folder, sockets_of_users};
+pub use socket_paths::{existing_private_folder, private_folder, sockets_of_users};
 pub use time::parse as parse_time;

@@ -1,4 +1,4 @@
-//! The web page at the admin address: static files out of the program itself, and the overview that they show.
+//! The admin port's web page: static files embedded in the binary, and the overview that they display.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -13,23 +13,24 @@ use axum::{Json, Router};
 use super::overview::{Overview, Watcher};
 use crate::engine::Control;
 
-/// Rates are those of at least this time, however many pages ask.
+/// Minimum interval over which rates are computed, regardless of how many browsers are polling.
 const STEP: Duration = Duration::from_millis(900);
-/// After a longer break rates since the last look say nothing of now: they are taken anew, over a shorter time.
-const BREAK: Duration = Duration::from_secs(5);
+/// Age at which the previous sample is too old to give current rates. A new pair of samples is then taken, `FIRST_STEP`
+/// apart.
+const STALE_AFTER: Duration = Duration::from_secs(5);
 const FIRST_STEP: Duration = Duration::from_millis(250);
 
-/// What the browser may load: this page's own files, and no others.
+/// Content security policy. The browser may load only this page's own files.
 const POLICY: &str = "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'";
 
-/// All pages share one look a second.
-struct Looks {
+/// Caches the overview, so that all browsers share one sample per second.
+struct OverviewCache {
     control: Control,
     seen: Mutex<(Watcher, Option<(Instant, Overview)>)>,
 }
 
-impl Looks {
-    /// May wait, for the engine or for a moment to pass.
+impl OverviewCache {
+    /// Returns the current overview. May block on the engine, or sleep between two samples.
     fn overview(&self) -> Overview {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         let (watcher, last) = &mut *seen;
@@ -43,7 +44,7 @@ impl Looks {
             let names = self.control.names().and_then(|names| names.list().ok());
             watcher.look(&self.control.report(), names.unwrap_or_default())
         };
-        if age.is_none_or(|age| age > BREAK) {
+        if age.is_none_or(|age| age > STALE_AFTER) {
             look();
             std::thread::sleep(FIRST_STEP);
         }
@@ -54,21 +55,21 @@ impl Looks {
 }
 
 pub(super) fn routes(control: Control) -> Router {
-    let looks = Arc::new(Looks { control, seen: Mutex::default() });
+    let cache = Arc::new(OverviewCache { control, seen: Mutex::default() });
     Router::new()
         .route("/", file("text/html; charset=utf-8", include_str!("page/index.html")))
         .route("/page.css", file("text/css; charset=utf-8", include_str!("page/page.css")))
         .route("/page.js", file("text/javascript; charset=utf-8", include_str!("page/page.js")))
         .route("/overview", get(overview))
-        .with_state(looks)
+        .with_state(cache)
 }
 
-fn file(kind: &'static str, text: &'static str) -> MethodRouter<Arc<Looks>> {
-    // Another version of the engine has other files under the same names.
+fn file(kind: &'static str, text: &'static str) -> MethodRouter<Arc<OverviewCache>> {
+    // Disable caching, because other engine versions serve different files under the same names.
     let headers = [(CONTENT_TYPE, kind), (CONTENT_SECURITY_POLICY, POLICY), (CACHE_CONTROL, "no-cache")];
     get(move || async move { (headers, text) })
 }
 
-async fn overview(Extract(looks): Extract<Arc<Looks>>) -> Result<impl IntoResponse, StatusCode> {
-    super::http::elsewhere(move || looks.overview()).await.map(Json)
+async fn overview(Extract(cache): Extract<Arc<OverviewCache>>) -> Result<impl IntoResponse, StatusCode> {
+    super::http::run_blocking(move || cache.overview()).await.map(Json)
 }

@@ -1,4 +1,4 @@
-//! Records as JSON lines, as `export` writes and `import` reads them.
+//! The JSON Lines record format that `export` writes and `import` reads.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,7 +14,7 @@ use crate::storage::format::{
 };
 use crate::text::escape::escaped;
 
-/// One record. `head` is the frame's byte of flags and priority.
+/// One log record. `head` is the frame header byte that holds the flags and the priority.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Line {
@@ -32,7 +32,7 @@ pub(crate) struct Line {
     pub kind: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Why a member of a group rejected it.
+    /// The reason that a consumer group member gave for rejecting the event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rejection: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -48,15 +48,15 @@ pub(crate) struct Line {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sent_time_ns: Option<u64>,
     pub topic: String,
-    /// Base64.
+    /// The payload, in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub payload: Option<String>,
-    /// The same; what `tail --json` and `send --json` call it.
+    /// An alternative key for the base64 payload, as used by `tail --json` and `send --json`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub payload_base64: Option<String>,
 }
 
-/// A letter as one line of a list.
+/// A one-line summary of a dead letter, for listings.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 pub(crate) struct Row {
     queue: String,
@@ -95,7 +95,7 @@ impl std::fmt::Display for Row {
     }
 }
 
-/// A letter with all its fields and its payload.
+/// Converts a dead letter to JSON, including all fields and the payload.
 pub(crate) fn whole(queue: LetterQueue, letter: &RecordView<'_>) -> serde_json::Result<serde_json::Value> {
     let mut value = serde_json::to_value(Line::of(letter))?;
     value["queue"] = queue.as_str().into();
@@ -149,20 +149,25 @@ impl Line {
             (None, Some(text)) => ("payload_base64", text),
             _ => {
                 return Err(
-                    "give either payload or payload_base64, both in base64; --text reads payload as text".to_owned()
+                    "exactly one of payload and payload_base64 is required, in base64; use --text to read payload \
+                     as text"
+                        .to_owned(),
                 );
             }
         };
-        STANDARD.decode(text).map_err(|error| format!("{key} is not base64: {error}; --text reads payload as text"))
+        STANDARD
+            .decode(text)
+            .map_err(|error| format!("{key} is not base64: {error}; use --text to read payload as text"))
     }
 
-    /// Whether the payload was probably meant as text, though it can be read as base64: it was written by hand, and gives no text.
+    /// Returns whether the payload is probably plain text that happens to be valid base64. This is assumed if the line
+    /// was not exported and the payload does not decode to UTF-8.
     pub fn looks_like_text(&self) -> bool {
         let is_exported = self.head.is_some() || self.payload.is_none();
         !is_exported && self.payload().is_ok_and(|payload| std::str::from_utf8(&payload).is_err())
     }
 
-    /// The frame as it was on the wire.
+    /// Rebuilds the frame in its original wire format.
     pub fn frame(&self) -> Result<Vec<u8>, String> {
         let payload = self.payload()?;
         let priority = match &self.priority {
@@ -178,7 +183,7 @@ impl Line {
         let header = FrameHeader { priority, id, sent_time_ns: self.sent_time_ns, flags };
         let mut frame = Vec::new();
         crate::frame::encode(&mut frame, &header, self.topic.as_bytes(), &payload);
-        // On the wire several numbers mean critical.
+        // Several wire values mean critical, so preserve the original bits.
         if let Some(head) = self.head.filter(|head| Priority::from_wire(*head) == priority) {
             let byte = &mut frame[crate::frame::LENGTH_BYTES];
             *byte = *byte & !PRIORITY_MASK | head & PRIORITY_MASK;
@@ -186,7 +191,7 @@ impl Line {
         Ok(frame)
     }
 
-    /// The record that this line describes, with its [`frame`](Self::frame).
+    /// Builds the record that this line describes, using the result of [`frame`](Self::frame).
     pub fn record<'f>(&'f self, frame: &'f [u8], now_ns: u64) -> Result<Record<'f>, String> {
         let class = Class::ALL.into_iter().find(|class| class.as_str() == self.class);
         let kind = Kind::ALL.into_iter().find(|kind| kind.as_str() == self.kind);
@@ -214,7 +219,7 @@ impl Line {
 impl TryFrom<Line> for EventLine {
     type Error = String;
 
-    /// The same with its payload as text, as `tail --json` prints it.
+    /// Converts a record to the format of `tail --json`, which has the payload as text.
     fn try_from(line: Line) -> Result<Self, String> {
         let payload = line.payload()?;
         let mut event = Self {
@@ -239,7 +244,7 @@ impl TryFrom<Line> for EventLine {
 impl TryFrom<EventLine> for Line {
     type Error = String;
 
-    /// An event to be imported. Without a class it gets that of its priority.
+    /// Converts an event for import. If it has no class, the class is derived from its priority.
     fn try_from(mut event: EventLine) -> Result<Self, String> {
         let payload = event.take_payload()?;
         let named = event.priority.as_deref().unwrap_or(Priority::Medium.as_str());
@@ -266,7 +271,7 @@ impl TryFrom<EventLine> for Line {
     }
 }
 
-/// A letter as the engine shows it, with its payload as text.
+/// Converts a dead letter from the engine's JSON format to the one with a text payload.
 pub(crate) fn letter_as_text(mut letter: serde_json::Value) -> Result<serde_json::Value, String> {
     let queue = letter.as_object_mut().and_then(|letter| letter.remove("queue"));
     let line: Line = serde_json::from_value(letter).map_err(|error| error.to_string())?;
@@ -275,7 +280,7 @@ pub(crate) fn letter_as_text(mut letter: serde_json::Value) -> Result<serde_json
     serde_json::to_value(line).map_err(|error| error.to_string())
 }
 
-/// A reason, with the group for `consumer:GROUP`.
+/// A dead letter reason, including the group name in the case of `consumer:GROUP`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamedReason {
     pub reason: DeadLetterReason,
@@ -321,7 +326,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_line_gives_the_frame_back_byte_by_byte(
+        fn a_frame_round_trips_through_a_line(
             (head, topic, payload) in (any::<u8>(), "[a-zä/]{1,20}", prop::collection::vec(any::<u8>(), 0..60)),
             (id, sent) in (any::<[u8; 16]>(), any::<u64>()),
         ) {
@@ -352,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_say_little_are_enough_and_wrong_ones_are_refused() {
+    fn minimal_lines_are_accepted_and_invalid_lines_are_rejected() {
         let read = |text: &str| {
             let line: Line = serde_json::from_str(text).map_err(|error| error.to_string())?;
             let frame = line.frame()?;
@@ -376,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_written_by_hand_and_gives_no_text_looks_like_text() {
+    fn only_handwritten_payloads_that_do_not_decode_to_utf8_look_like_text() {
         for (line, wanted) in [
             (r#"{"class": "batch", "topic": "a", "payload": "open"}"#, true),
             (r#"{"class": "batch", "topic": "a", "payload": "b3Blbg=="}"#, false),

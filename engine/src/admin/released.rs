@@ -1,8 +1,8 @@
-//! Released paths of items that have moved.
+//! Re-exports that keep the released paths of moved items working.
 
 pub use crate::cli::{ClusterOptions, SubscriptionsCommand, UserCommand};
 
-/// Commands on a data directory.
+/// Commands that operate on a data directory.
 pub mod offline {
     pub use crate::cli::{DlqCommand, LogCommand, Verdict};
 }

@@ -1,4 +1,4 @@
-//! Requests for a reload, and how long the asker is kept.
+//! Reload requests, and the responses to the clients that sent them.
 
 use std::time::Duration;
 
@@ -6,37 +6,37 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::{mpsc, oneshot};
 
-/// Interval of the lines that keep an asker waiting: clients of the control socket give up after ten seconds without any.
+/// Interval between keepalive lines during a reload. Control socket clients time out after ten seconds of silence.
 const KEEPALIVE: Duration = Duration::from_secs(2);
-const DRAINING: &str = "the engine is draining and does not reload";
-/// Precedes the keys that a reload could not apply. Released engines use the same words.
+const DRAINING: &str = "cannot reload: the engine is shutting down";
+/// Prefix for the list of keys that a reload could not apply. Must match the text that released engines send.
 const NEEDS_RESTART: &str = "these changes need a restart: ";
 
-/// A request to read the configuration again, and the way back to the asker.
+/// A request to reload the configuration, with a channel for the result.
 #[derive(Debug)]
 pub struct ReloadRequest(Option<oneshot::Sender<Result<Vec<String>, String>>>);
 
 impl ReloadRequest {
-    /// One that nobody waits for.
+    /// Creates a request that expects no response, as when a signal triggers the reload.
     pub const fn by_signal() -> Self {
         Self(None)
     }
 
-    /// Returns whether the control socket's response to a reload lists changes that were not applied.
+    /// Returns whether a reload response from the control socket lists changes that were not applied.
     pub fn needs_restart(response: &str) -> bool {
         response.contains(NEEDS_RESTART)
     }
 
-    /// Tells the asker the keys that need a restart, or why nothing has changed.
+    /// Sends the result to the client: the keys that need a restart, or the reason why the reload failed.
     pub fn answer(self, reloaded: Result<Vec<String>, String>) {
-        if let Some(asker) = self.0 {
-            // The asker may have gone.
-            let _ = asker.send(reloaded);
+        if let Some(client) = self.0 {
+            // The client may have disconnected.
+            let _ = client.send(reloaded);
         }
     }
 }
 
-/// Where requests go.
+/// The channel that receives reload requests.
 #[derive(Clone)]
 pub(super) enum Reloads {
     Unanswered(mpsc::Sender<()>),
@@ -44,7 +44,7 @@ pub(super) enum Reloads {
 }
 
 impl Reloads {
-    /// Returns what the asker is told.
+    /// Requests a reload and returns the response for the client.
     pub async fn ask(&self, write: &mut OwnedWriteHalf) -> Result<String, String> {
         let reloads = match self {
             Self::Unanswered(reloads) => {

@@ -1,15 +1,15 @@
-//! Signals as values.
+//! Converts UNIX signals into requests.
 
 use std::io;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-/// A request that came as a signal.
+/// A request delivered by a signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
-    /// SIGTERM or SIGINT: drain and end.
+    /// SIGTERM or SIGINT: shut down gracefully.
     End,
-    /// SIGHUP: read the configuration again.
+    /// SIGHUP: reload the configuration.
     Reload,
 }
 

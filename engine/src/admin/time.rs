@@ -1,4 +1,5 @@
-//! Parses the times of all commands, and prints times in RFC 3339. Internally, times are nanoseconds since the UNIX epoch.
+//! Parses time arguments for all commands, and formats times as RFC 3339. Times are represented as nanoseconds since
+//! the UNIX epoch.
 
 use time::format_description::well_known::Rfc3339;
 use time::macros::format_description;
@@ -9,7 +10,8 @@ use crate::text::units;
 
 const SECOND_NS: i128 = 1_000_000_000;
 
-/// Parses a duration ago, a date in UTC, an RFC 3339 time, `@` with a UNIX time, or plain seconds since the UNIX epoch.
+/// Parses a relative time (a duration before now), a UTC date, an RFC 3339 time, `@` followed by a UNIX time, or plain
+/// seconds since the UNIX epoch.
 pub fn parse(text: &str) -> Result<u64, String> {
     let time_ns = match text.strip_prefix('@') {
         Some(number) => unix_time(number),
@@ -20,14 +22,15 @@ pub fn parse(text: &str) -> Result<u64, String> {
     };
     let time_ns = time_ns.ok_or_else(|| {
         format!(
-            "`{text}` is not a time; write 1h for an hour ago, 2026-11-24 for midnight UTC, 2026-11-24T10:30:00Z, the same with an offset \
-             such as +01:00 in place of the Z, or @ with seconds or nanoseconds since 1970"
+            "`{text}` is not a time; use 1h for an hour ago, 2026-11-24 for midnight UTC, 2026-11-24T10:30:00Z \
+             (or with an offset such as +01:00 instead of Z), or @ followed by seconds or nanoseconds since 1970"
         )
     })?;
     time_ns.try_into().map_err(|_| format!("`{text}` is out of range: times must be between the years 1970 and 2554"))
 }
 
-/// Tells the unit by magnitude. Each unit's range starts in 1973, and the next coarser unit would put that number after the year 5000.
+/// Parses a UNIX time, inferring the unit from its magnitude. Each unit's range starts in 1973; in the next coarser
+/// unit, the same number would be after the year 5000.
 fn unix_time(text: &str) -> Option<i128> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let whole = i128::from(whole.parse::<u64>().ok()?);
@@ -45,7 +48,7 @@ fn unix_time(text: &str) -> Option<i128> {
 fn calendar_time(text: &str) -> Option<i128> {
     let time = match text.as_bytes().get(10) {
         None => Date::parse(text, format_description!("[year]-[month]-[day]")).ok()?.midnight().assume_utc(),
-        // The crate accepts any character between the date and the time.
+        // The `time` crate accepts any separator between the date and the time, so check it here.
         Some(b'T' | b't' | b' ') => OffsetDateTime::parse(text, &Rfc3339).ok()?,
         Some(_) => return None,
     };
@@ -57,7 +60,7 @@ fn ago(text: &str) -> Option<i128> {
     Some((i128::from(unix_now()) - duration_ns).max(0))
 }
 
-/// Formats a time in UTC, to the millisecond. Returns `-` for 0, which means no time.
+/// Formats a time in UTC with millisecond precision. Returns `-` for 0, which means that the time is not set.
 pub(crate) fn shown(time_ns: u64) -> String {
     let format = format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z");
     let time = OffsetDateTime::from_unix_timestamp_nanos(time_ns.into()).ok().filter(|_| time_ns > 0);
@@ -69,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_read_back() {
+    fn times_round_trip() {
         for (text, seconds) in [
             ("1970-01-01T00:00:00.000Z", 0),
             ("2000-02-29T12:00:01.000Z", 951_825_601),
@@ -88,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn unix_times_dates_and_durations_are_times() {
+    fn unix_times_dates_and_durations_are_parsed() {
         let time_ns = 1_795_478_400_000_000_000;
         for text in ["2026-11-24", "@1795478400", "@1795478400000", "@1795478400000000", "@1795478400000000000"] {
             assert_eq!(parse(text), Ok(time_ns), "{text}");

@@ -1,7 +1,7 @@
-//! The user that a request is from, and whether it has the right to it.
+//! Authentication and authorization for the admin port.
 //!
-//! A request names its user by a bearer token (RFC 6750), from a browser by a password (RFC 7617), or its connection does by a certificate. Clients without either learn nothing:
-//! not even which paths there are.
+//! A client authenticates with a bearer token (RFC 6750), a Basic password (RFC 7617, for browsers), or a TLS client
+//! certificate. Unauthenticated clients learn nothing, not even which paths exist.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,17 +19,18 @@ use super::connections::Peer;
 use crate::config::AdminAction;
 use crate::server::access::{AccessControl, Credential, Denied, Identity};
 
-/// For supervisors, which only want to know whether anything answers.
+/// Path of the liveness probe, which needs no authentication.
 pub(super) const OPEN_PATH: &str = "/livez";
-/// For readiness probes that cannot send a token, such as the kubelet's.
+/// Path of the unauthenticated readiness probe, for callers such as the kubelet that cannot send a token.
 pub(super) const READY_PATH: &str = "/ready";
 
-/// The same routes for clients that may use them.
+/// Wraps `router` so that requests must be authenticated and authorized.
 pub(super) fn guarded(router: Router, access: Arc<AccessControl>) -> Router {
     router.layer(from_fn_with_state(access, authorize))
 }
 
-/// What a user has to be allowed for a path. Whatever is not named here shows as much as the report.
+/// Returns the permission required for `path`. Unlisted paths expose the same data as the report, so they require its
+/// permission.
 const fn action_of(path: &str) -> AdminAction {
     match path.as_bytes() {
         b"/metrics" => AdminAction::Metrics,
@@ -38,7 +39,8 @@ const fn action_of(path: &str) -> AdminAction {
     }
 }
 
-/// The token in a request's header: `Bearer TOKEN`, or as a browser sends it, `Basic` with the token as the password of any user.
+/// Extracts the token from an `Authorization` header: either `Bearer TOKEN`, or `Basic` with the token as the password
+/// and any user name.
 fn token_in(header: &HeaderValue) -> Option<String> {
     let (scheme, value) = header.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
@@ -61,8 +63,8 @@ async fn authorize(
         Ok(identity) => identity,
         Err(denied) => return refusal(denied),
     };
-    // Relaxed: it only decides which connection makes room for another.
-    peer.is_known.store(true, Ordering::Relaxed);
+    // Relaxed: the flag only affects which connection is evicted at the connection limit.
+    peer.is_authenticated.store(true, Ordering::Relaxed);
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return match refused_change(&identity, request.headers()) {
             Some(text) => (StatusCode::FORBIDDEN, text).into_response(),
@@ -77,8 +79,10 @@ async fn authorize(
     (StatusCode::FORBIDDEN, text).into_response()
 }
 
-/// Why a request that changes something is refused. A browser sends the password that it knows with requests of any page's, but not without
-/// saying whose they are.
+/// Returns the reason to reject a request that modifies the engine, or `None` if it is allowed.
+///
+/// Browsers attach a saved password to cross-site requests too, but they also send `Origin`, which is checked to
+/// prevent CSRF.
 fn refused_change(identity: &Identity, headers: &HeaderMap) -> Option<String> {
     let origin = headers.get(ORIGIN).map(|origin| origin.to_str().unwrap_or_default());
     let origin = origin.map(|origin| origin.split_once("://").map_or(origin, |(_, host)| host));
@@ -86,14 +90,14 @@ fn refused_change(identity: &Identity, headers: &HeaderMap) -> Option<String> {
     if !identity.may_control() {
         return Some(format!("user {} does not have `admin: [control]`\n", identity.name()));
     }
-    (origin.is_some() && origin != host).then(|| "requests of other sites' pages change nothing here\n".to_owned())
+    (origin.is_some() && origin != host).then(|| "cross-origin requests may not modify the engine\n".to_owned())
 }
 
 fn identify(access: &AccessControl, peer: &Peer, request: &Request) -> Result<Arc<Identity>, Denied> {
     let Some(header) = request.headers().get(AUTHORIZATION) else {
         let credential = peer.certificate_names.clone().map_or(Credential::Nothing, Credential::Certificate);
         return access.identify(&credential).ok_or_else(|| {
-            access.refused(peer.address, "its request to the admin port has no token");
+            access.refused(peer.address, "the admin port request has no token");
             Denied::UnknownToken
         });
     };
@@ -104,13 +108,13 @@ fn identify(access: &AccessControl, peer: &Peer, request: &Request) -> Result<Ar
 fn refusal(denied: Denied) -> Response {
     match denied {
         Denied::UnknownToken => {
-            let text = "this port needs a token that the engine knows, in the header Authorization: Bearer TOKEN\n";
-            // A browser asks for a password when it is offered `Basic`.
+            let text = "authentication required: send a valid token in the header Authorization: Bearer TOKEN\n";
+            // Offering `Basic` makes a browser prompt for a password.
             let offers = ["Bearer", "Basic realm=\"token as password\""].map(|offer| (WWW_AUTHENTICATE, offer));
             (StatusCode::UNAUTHORIZED, AppendHeaders(offers), text).into_response()
         }
         Denied::TooManyFailures => {
-            let text = "too many attempts from this address have failed; try again in a minute\n";
+            let text = "too many failed attempts from this address; try again in a minute\n";
             (StatusCode::TOO_MANY_REQUESTS, text).into_response()
         }
     }
@@ -121,19 +125,20 @@ mod tests {
     use axum::routing::get;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    use super::super::connections::converse;
+    use super::super::connections::serve_connection;
     use super::*;
     use crate::config;
     use crate::server::access::{Directory, Token};
 
     const SECRET: &str = "the engine's secret";
 
-    /// All that a client gets back for these bytes.
+    /// Sends `request` to the router and returns the complete response.
     async fn answer(router: Router, request: &[u8]) -> String {
         let (mut client, server) = tokio::io::duplex(1 << 20);
-        let served = tokio::spawn(converse(server, Peer::default(), router));
+        let served = tokio::spawn(serve_connection(server, Peer::default(), router));
         client.write_all(request).await.unwrap();
-        // As far as the server gets with that; it does not answer a client that has hung up.
+        // Let the server process the request first, because it does not respond after the client has closed the
+        // connection.
         for _ in 0..50 {
             tokio::task::yield_now().await;
         }
@@ -145,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn fuzzed_requests_without_the_right_token_learn_nothing() {
+    fn fuzzed_requests_without_a_valid_token_leak_nothing() {
         let token = Token::random().unwrap();
         let users = format!("users: [{{name: a, token_sha256: '{}', admin: [report]}}]", config::hex_of(&token.hash()));
         let access = config::Access { max_auth_failures: 0, ..config::Access::default() };
@@ -170,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn only_users_with_the_right_change_something_and_from_no_other_site() {
+    fn changes_require_control_permission_and_the_same_origin() {
         let users = "users: [{name: a, certificate: a, admin: [report]}, {name: b, certificate: b, admin: [control]}]";
         let [reader, operator] = config::parse_users(users, "").unwrap().try_into().unwrap();
         let refused = |identity: &Identity, origin: Option<&'static str>| {

@@ -1,7 +1,8 @@
-//! Connections to the admin port.
+//! Connection handling for the admin port.
 //!
-//! - **Overload**: their number is bounded, and so are the time and memory for the head of a request. While there are as many as there may
-//!   be, further ones wait in the kernel. Where clients need an identity, the oldest that has yet to show one makes room.
+//! - **Overload**: the number of connections is limited, as are the time and memory used to read request headers. At
+//!   the limit, new connections wait in the kernel's backlog. If authentication is enabled, the oldest unauthenticated
+//!   connection is evicted.
 
 use std::collections::VecDeque;
 use std::io;
@@ -25,46 +26,48 @@ use crate::runtime::descriptors;
 use crate::server::Accepted;
 use crate::server::tls::{Port, Server, TlsTasks};
 
-/// Far above what monitoring needs, and below what the descriptors for readers allow.
+/// Maximum number of connections. This is far more than monitoring needs, and fits the file descriptor budget for
+/// readers.
 const CONNECTIONS_MAX: usize = 256;
-/// Time for the head of a request, and between two requests of a connection.
-const HEAD_PATIENCE: Duration = Duration::from_secs(30);
-/// The longest head of a request. hyper takes no less than 8 KiB.
+/// Timeout for reading request headers. Also the idle timeout between requests.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum size of the request headers, in bytes. hyper requires at least 8 KiB.
 const HEAD_BYTES_MAX: usize = 16 << 10;
-/// Pause when the process is out of descriptors or memory.
+/// Delay before accepting again when the process is out of file descriptors or memory.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
-/// Clients that may wait behind their handshake.
+/// Maximum number of clients that have completed the TLS handshake and are waiting to be served.
 const WAITING_MAX: usize = 64;
 
-/// The other side of a connection.
+/// The client at the other end of a connection.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peer {
     pub address: Option<IpAddr>,
-    /// Of its verified certificate.
+    /// The names in the client's verified certificate.
     pub certificate_names: Option<Arc<[String]>>,
-    /// It has put a request as a user.
-    pub is_known: Arc<AtomicBool>,
+    /// Whether the client has sent an authenticated request.
+    pub is_authenticated: Arc<AtomicBool>,
 }
 
-/// The connections that there may be.
-pub(super) struct Places {
+/// Enforces the connection limit.
+pub(super) struct ConnectionSlots {
     free: Arc<Semaphore>,
-    /// Where clients need an identity: those without one, and some that have shown theirs since, the oldest first.
-    strangers: Option<VecDeque<(Arc<AtomicBool>, AbortHandle)>>,
+    /// Eviction candidates, oldest first. Some may have authenticated since they were added. `None` if authentication
+    /// is disabled.
+    unauthenticated: Option<VecDeque<(Arc<AtomicBool>, AbortHandle)>>,
 }
 
-impl Places {
+impl ConnectionSlots {
     pub fn new(need_identity: bool) -> Self {
-        Self { free: Arc::new(Semaphore::new(CONNECTIONS_MAX)), strangers: need_identity.then(VecDeque::new) }
+        Self { free: Arc::new(Semaphore::new(CONNECTIONS_MAX)), unauthenticated: need_identity.then(VecDeque::new) }
     }
 
-    /// Waits for a place. `None`: never.
+    /// Waits for a free connection slot. Returns `None` if the semaphore is closed.
     async fn next(&mut self) -> Option<OwnedSemaphorePermit> {
-        if let Ok(place) = self.free.clone().try_acquire_owned() {
-            return Some(place);
+        if let Ok(slot) = self.free.clone().try_acquire_owned() {
+            return Some(slot);
         }
-        while let Some((is_known, connection)) = self.strangers.as_mut().and_then(VecDeque::pop_front) {
-            if !is_known.load(Ordering::Relaxed) && !connection.is_finished() {
+        while let Some((is_authenticated, connection)) = self.unauthenticated.as_mut().and_then(VecDeque::pop_front) {
+            if !is_authenticated.load(Ordering::Relaxed) && !connection.is_finished() {
                 connection.abort();
                 break;
             }
@@ -72,79 +75,90 @@ impl Places {
         self.free.clone().acquire_owned().await.ok()
     }
 
-    /// Serves a client, which has the place until it goes.
+    /// Spawns a task that serves the client and holds the slot until the client disconnects.
     fn serve(
         &mut self,
-        place: OwnedSemaphorePermit,
+        slot: OwnedSemaphorePermit,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         peer: Peer,
         router: Router,
     ) {
-        let is_known = peer.is_known.clone();
+        let is_authenticated = peer.is_authenticated.clone();
         let task = tokio::spawn(async move {
-            converse(stream, peer, router).await;
-            drop(place);
+            serve_connection(stream, peer, router).await;
+            drop(slot);
         });
-        if let Some(strangers) = &mut self.strangers {
-            if strangers.len() >= 2 * CONNECTIONS_MAX {
-                strangers.retain(|(is_known, task)| !is_known.load(Ordering::Relaxed) && !task.is_finished());
+        if let Some(unauthenticated) = &mut self.unauthenticated {
+            if unauthenticated.len() >= 2 * CONNECTIONS_MAX {
+                unauthenticated.retain(|(is_authenticated, task)| {
+                    !is_authenticated.load(Ordering::Relaxed) && !task.is_finished()
+                });
             }
-            strangers.push_back((is_known, task.abort_handle()));
+            unauthenticated.push_back((is_authenticated, task.abort_handle()));
         }
     }
 }
 
-/// Serves a port without TLS until the runtime ends.
-pub(super) async fn serve(listener: TcpListener, mut places: Places, router: Router) {
-    while let Some(place) = places.next().await {
+/// Serves plain HTTP until the runtime shuts down.
+pub(super) async fn serve(listener: TcpListener, mut slots: ConnectionSlots, router: Router) {
+    while let Some(slot) = slots.next().await {
         match listener.accept().await {
-            // It would take the event log's descriptors.
+            // The remaining file descriptors are reserved for the event log.
             Ok((stream, _)) if !descriptors::may_keep(&stream, descriptors::Use::Reader) => {}
             Ok((stream, address)) => {
                 let peer = Peer { address: Some(address.ip()), ..Peer::default() };
-                places.serve(place, stream, peer, router.clone());
+                slots.serve(slot, stream, peer, router.clone());
             }
             Err(_) => tokio::time::sleep(EXHAUSTED_PAUSE).await,
         }
     }
 }
 
-/// Answers the requests of one client.
-pub(super) async fn converse(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, peer: Peer, router: Router) {
+/// Serves the requests on one connection.
+pub(super) async fn serve_connection(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    peer: Peer,
+    router: Router,
+) {
     let service = TowerToHyperService::new(router.layer(Extension(peer)));
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD_PATIENCE).max_buf_size(HEAD_BYTES_MAX);
-    // An error is the client's: it has gone, or sent no HTTP.
+    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
+    // Errors are caused by the client, which either disconnected or sent invalid HTTP.
     let _ = http.serve_connection(TokioIo::new(stream), service).await;
 }
 
-/// Takes clients over from the tasks that do their handshakes.
+/// Receives connections from the TLS handshake tasks.
 #[derive(Clone)]
-struct Inlet(mpsc::Sender<Accepted>);
+struct HandshakeReceiver(mpsc::Sender<Accepted>);
 
-impl Server for Inlet {
+impl Server for HandshakeReceiver {
     fn take(&self, accepted: Accepted) -> bool {
         self.0.try_send(accepted).is_ok()
     }
 
     fn tls_required() -> Vec<u8> {
-        let text = "this port takes clients with TLS only: use https\n";
+        let text = "this port requires TLS: use https\n";
         let head = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close";
         format!("{head}\r\ncontent-length: {}\r\n\r\n{text}", text.len()).into_bytes()
     }
 }
 
-/// The same for a port with TLS.
-pub(super) fn serve_tls(listener: TcpListener, tls: &TlsTasks, mut places: Places, router: Router) -> io::Result<()> {
+/// Serves HTTPS until the runtime shuts down.
+pub(super) fn serve_tls(
+    listener: TcpListener,
+    tls: &TlsTasks,
+    mut slots: ConnectionSlots,
+    router: Router,
+) -> io::Result<()> {
     let (to, mut clients) = mpsc::channel::<Accepted>(WAITING_MAX);
-    tls.serve(Port { listener: listener.into_std()?, admission: None, to: Inlet(to) });
+    tls.serve(Port { listener: listener.into_std()?, admission: None, to: HandshakeReceiver(to) });
     tokio::spawn(async move {
         while let Some(accepted) = clients.recv().await
-            && let Some(place) = places.next().await
+            && let Some(slot) = slots.next().await
         {
             let peer = peer_of(&accepted);
             let Ok(stream) = UnixStream::from_std(StdUnixStream::from(accepted.socket)) else { continue };
-            places.serve(place, stream, peer, router.clone());
+            slots.serve(slot, stream, peer, router.clone());
         }
     });
     Ok(())

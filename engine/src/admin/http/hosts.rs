@@ -1,4 +1,4 @@
-//! Protects an admin port on loopback that has no users from DNS rebinding, by checking the `Host` header.
+//! Checks the `Host` header to protect an unauthenticated admin port on loopback from DNS rebinding.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use eventstream_text::host;
 
-/// Returns the same routes for requests that name this machine, or one of `hosts`.
+/// Wraps `router` so that it only accepts requests whose `Host` is this machine or one of `hosts`.
 pub(super) fn guarded(router: Router, hosts: Arc<[String]>) -> Router {
     router.layer(from_fn_with_state(hosts, check))
 }

@@ -1,10 +1,11 @@
-//! The admin interface over HTTP: `/metrics` for Prometheus, `/report` with the live ledger, `/health` with the state, for
-//! supervisors `/livez`, `/ready` and `/readyz`, and for people a [page]. Users with the right may change the log's levels at `/log/level`.
+//! The HTTP admin interface. It serves `/metrics` for Prometheus, the live ledger at `/report`, the state at `/health`,
+//! the probes `/livez`, `/ready` and `/readyz`, and a web [page]. Authorized users can change log levels at
+//! `/log/level`.
 //!
 //! ```text
-//!   connections   accepts clients, with or without TLS, and bounds what they may cost
-//!   authorize     the user that a request is from, and whether it has the right to it
-//!   hosts         checks the Host header where there are no users
+//!   connections   accepts clients, with or without TLS, and limits their resource use
+//!   authorize     authenticates and authorizes requests
+//!   hosts         checks the Host header when authentication is disabled
 //! ```
 
 mod authorize;
@@ -20,7 +21,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use axum::routing::{get, put};
 use axum::{Json, Router};
-use connections::Places;
+use connections::ConnectionSlots;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
@@ -28,12 +29,12 @@ use super::page;
 use super::prometheus::{self, Readings, SlowReadings};
 use crate::engine::Control;
 
-/// How long a scrape waits for what a disk may hold up. Prometheus itself gives up after 10 s, unless told otherwise.
-const DISK_PATIENCE: Duration = Duration::from_secs(2);
-/// One look at the disk at a time: while a disk hangs, each further one would keep another thread.
+/// How long a scrape waits for metrics that need disk access. Prometheus's default scrape timeout is 10 s.
+const DISK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Allows one disk read at a time. Otherwise a hung disk would block another thread for every scrape.
 static DISK: Semaphore = Semaphore::const_new(1);
 
-/// Binds the address and serves until the runtime ends. Returns the bound address.
+/// Binds `address` and serves requests until the runtime shuts down. Returns the bound address.
 pub async fn serve(address: SocketAddr, control: Control) -> Result<SocketAddr, String> {
     let listener = TcpListener::bind(address).await.map_err(|error| format!("cannot bind {address}: {error}"))?;
     let bound = listener.local_addr().map_err(|error| format!("admin: {error}"))?;
@@ -46,7 +47,7 @@ pub async fn serve(address: SocketAddr, control: Control) -> Result<SocketAddr, 
         .route("/readyz", get(readiness))
         .merge(changes(&control))
         .with_state(control.clone())
-        // Before the guard, which then holds for the page, too.
+        // Merge the page before adding the guard, so that the guard covers it too.
         .merge(page::routes(control.clone()));
     let router = match control.access() {
         Some(access) => authorize::guarded(router, access.clone()),
@@ -56,66 +57,67 @@ pub async fn serve(address: SocketAddr, control: Control) -> Result<SocketAddr, 
         }
         None => router,
     };
-    let places = Places::new(control.access().is_some());
+    let slots = ConnectionSlots::new(control.access().is_some());
     match control.admin_tls() {
-        Some(tls) => {
-            connections::serve_tls(listener, tls, places, router).map_err(|error| format!("admin: {error}"))?
-        }
-        None => drop(tokio::spawn(connections::serve(listener, places, router))),
+        Some(tls) => connections::serve_tls(listener, tls, slots, router).map_err(|error| format!("admin: {error}"))?,
+        None => drop(tokio::spawn(connections::serve(listener, slots, router))),
     }
     Ok(bound)
 }
 
-/// What changes the engine. Without users every client that reaches the port could, so then only the control socket and a reload do.
+/// Returns the routes that modify the engine. Without authentication any client could use them, so they are disabled,
+/// and changes require the control socket or a reload.
 fn changes(control: &Control) -> Router<Control> {
     let levels = match control.access() {
         Some(_) => put(put_log_level),
-        None => {
-            put(|| async { (StatusCode::FORBIDDEN, "only users can have `admin: [control]`: see access.users_file\n") })
-        }
+        None => put(|| async {
+            (StatusCode::FORBIDDEN, "this request requires a user with `admin: [control]`; see access.users_file\n")
+        }),
     };
     Router::new().route("/log/level", levels)
 }
 
-/// Runs what may wait, for a disk or for a drain to end, on another thread than the one that serves all requests.
-pub(super) async fn elsewhere<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Result<T, StatusCode> {
+/// Runs `read` on a blocking thread, so that waiting for a disk or a drain does not stall other requests.
+pub(super) async fn run_blocking<T: Send + 'static>(
+    read: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, StatusCode> {
     tokio::task::spawn_blocking(read).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
 }
 
 async fn metrics(Extract(control): Extract<Control>) -> Result<impl IntoResponse, StatusCode> {
     let asked = control.clone();
-    let look = async {
+    let disk_read = async {
         let turn = DISK.acquire().await;
-        elsewhere(move || {
+        run_blocking(move || {
             let _turn = turn;
             SlowReadings::read(&asked)
         })
         .await
     };
-    let slow = tokio::time::timeout(DISK_PATIENCE, look).await;
+    let slow = tokio::time::timeout(DISK_TIMEOUT, disk_read).await;
     let slow = slow.ok().and_then(Result::ok).unwrap_or_default();
-    let text = elsewhere(move || prometheus::text(&Readings::with(&control.report(), slow))).await?;
+    let text = run_blocking(move || prometheus::text(&Readings::with(&control.report(), slow))).await?;
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text))
 }
 
 async fn report(Extract(control): Extract<Control>) -> Result<impl IntoResponse, StatusCode> {
-    elsewhere(move || control.report()).await.map(Json)
+    run_blocking(move || control.report()).await.map(Json)
 }
 
 async fn readiness(Extract(control): Extract<Control>) -> Result<impl IntoResponse, StatusCode> {
-    let obstacles = elsewhere(move || control.obstacles()).await?;
+    let obstacles = run_blocking(move || control.obstacles()).await?;
     let status = if obstacles.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     Ok((status, Json(obstacles)))
 }
 
-/// Responds with the status of `/readyz`, without its reasons.
+/// Responds with the same status as `/readyz`, but omits the reasons.
 async fn ready(Extract(control): Extract<Control>) -> Result<impl IntoResponse, StatusCode> {
-    let is_ready = elsewhere(move || control.obstacles().is_empty()).await?;
+    let is_ready = run_blocking(move || control.obstacles().is_empty()).await?;
     Ok(if is_ready { (StatusCode::OK, "ready") } else { (StatusCode::SERVICE_UNAVAILABLE, "not ready") })
 }
 
 async fn put_log_level(Extract(control): Extract<Control>, levels: String) -> (StatusCode, String) {
-    match elsewhere(move || control.set_log_levels(levels.trim())).await {
+    match run_blocking(move || control.set_log_levels(levels.trim())).await {
         Ok(Ok(levels)) => (StatusCode::OK, levels + "\n"),
         Ok(Err(why)) => (StatusCode::BAD_REQUEST, why + "\n"),
         Err(status) => (status, String::new()),

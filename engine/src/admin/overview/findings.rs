@@ -1,4 +1,4 @@
-//! Says in plain words what is wrong. Each rule looks for one cause, and names it only when its signs are there.
+//! Diagnoses problems for the operator. Each rule checks for the symptoms of one cause.
 
 use serde::Serialize;
 
@@ -10,43 +10,47 @@ use crate::metrics::Report;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Events are lost or held up.
+    /// Events are being lost or delayed.
     Problem,
-    /// Nothing is lost yet.
+    /// No events have been lost yet.
     Warning,
 }
 
-/// One thing that is wrong.
+/// A problem or warning to show to the operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     pub severity: Severity,
-    /// What is wrong, in a few words.
+    /// A short summary of the problem.
     pub title: String,
-    /// The signs.
+    /// The observed symptoms.
     pub detail: String,
-    /// What helps.
+    /// The suggested fix.
     pub remedy: String,
 }
 
-/// A link this full in percent is no longer a burst: workers take less than comes.
+/// Queue fill level, in percent, that indicates a slow worker rather than a burst.
 const FULL_LINK: f64 = 50.0;
-/// A queue or sender with this share of the load stands out, where there are several.
+/// Fraction of the total load above which one of several queues or senders is reported.
 const LARGE_SHARE: f64 = 0.6;
-/// Load below which shares say nothing.
-const SLIGHT_PER_S: f64 = 1_000.0;
-/// A consumer that does nothing for this long, with events in its hands, hangs.
-const HUNG_S: f64 = 5.0;
+/// Rate per second below which an uneven load is not reported.
+const MIN_RATE_PER_S: f64 = 1_000.0;
+/// Number of seconds without progress after which a consumer with events in flight is considered stalled.
+const STALLED_S: f64 = 5.0;
 
 pub(super) fn of(overview: &Overview, report: &Report) -> Vec<Finding> {
     let mut found = Vec::new();
     found.extend(state(&overview.state));
     found.extend(overview.disk_troubles.iter().map(|trouble| {
-        let what = if trouble.disk_full { "The disk is full" } else { "The disk fails" };
-        let detail = format!("{}: {}. Publishers that wait for the log stand still.", trouble.what, trouble.error);
-        problem(what.to_owned(), detail, "Make room on the disk of storage.directory; the engine goes on by itself.")
+        let what = if trouble.disk_full { "The disk is full" } else { "The disk is failing" };
+        let detail = format!("{}: {}. Publishers that wait for the log are blocked.", trouble.what, trouble.error);
+        problem(
+            what.to_owned(),
+            detail,
+            "Free up space on the disk that holds storage.directory. The engine resumes automatically.",
+        )
     }));
     found.extend(overview.cluster.iter().flat_map(cluster::findings));
-    // Workers that wait for the disk are not slow.
+    // Do not report workers as slow when they are waiting for the disk.
     if overview.disk_troubles.is_empty() {
         found.extend(slow_workers(overview));
     }
@@ -54,7 +58,7 @@ pub(super) fn of(overview: &Overview, report: &Report) -> Vec<Finding> {
     found.extend(network_losses(overview));
     found.extend(refused_sources(overview));
     found.extend(flooding_sender(overview));
-    found.extend(overview.consumers.iter().filter_map(hung_consumer));
+    found.extend(overview.consumers.iter().filter_map(stalled_consumer));
     found.extend(rejected(overview));
     found.extend(network::findings(report));
     found.sort_by_key(|finding| finding.severity);
@@ -73,30 +77,37 @@ fn state(state: &str) -> Option<Finding> {
     let finding = match state {
         "paused" => warning(
             "The engine is paused".into(),
-            "It takes nothing in.".into(),
-            "`eventstream state set running` lets it go on.",
+            "No new events are accepted.".into(),
+            "Run `eventstream state set running` to resume.",
         ),
-        "draining" => warning("The engine is ending".into(), "It finishes what it has taken in.".into(), ""),
+        "draining" => warning(
+            "The engine is shutting down".into(),
+            "Events that were already accepted are being processed.".into(),
+            "",
+        ),
         "dropping" | "emergency" => problem(
-            "Overload: events of low priority are shed".into(),
+            "Overload: shedding low-priority events".into(),
             format!(
-                "The state is {state}. What is shed goes to the dead letters as far as dlq.shed_bytes_per_s allows."
+                "The state is {state}. Shed events are stored as dead letters, up to the limit in \
+                 dlq.shed_bytes_per_s."
             ),
-            "It ends by itself when the load falls. Faster handlers or more CPUs raise the limit.",
+            "The engine recovers when the load drops. To handle more load, speed up the handlers or add CPUs.",
         ),
         _ => return None,
     };
     Some(finding)
 }
 
-/// Where a worker has a thread of its own its link fills. On a shared thread its time is what the others lack.
+/// Detects a slow handler. If the worker has its own thread, its queue fills up. On a shared thread, it starves the
+/// other agents.
 fn slow_workers(overview: &Overview) -> Option<Finding> {
-    const REMEDY: &str =
-        "The handler takes longer than events leave it. Make it faster, or give its class more workers.";
+    const REMEDY: &str = "The handler cannot keep up with incoming events. Speed it up, or add workers to its class.";
     let handlers = overview.threads.iter().find(|thread| thread.busy_percent > 95.0 && thread.work_percent > 60.0);
     if let Some(thread) = handlers {
-        let detail =
-            format!("Thread {} is busy all the time, {:.0} % of it in handlers.", thread.name, thread.work_percent);
+        let detail = format!(
+            "Thread {} is saturated and spends {:.0} % of its time in handlers.",
+            thread.name, thread.work_percent
+        );
         return Some(problem("A handler is too slow".into(), detail, REMEDY));
     }
     let is_worker = |name: &str| !name.starts_with("ingest") && !name.ends_with("dead-letter");
@@ -108,8 +119,11 @@ fn slow_workers(overview: &Overview) -> Option<Finding> {
         return None;
     }
     let worker = fullest.name.split(" -> ").last().unwrap_or_default();
-    let lost =
-        if lost_per_s > 0.0 { format!(" {} events/s become dead letters.", short(lost_per_s)) } else { String::new() };
+    let lost = if lost_per_s > 0.0 {
+        format!(" {} events/s are being dead-lettered.", short(lost_per_s))
+    } else {
+        String::new()
+    };
     let detail = format!("The queue to {worker} is {:.0} % full.{lost}", fullest.percent);
     Some(problem("A handler is too slow".into(), detail, REMEDY))
 }
@@ -119,41 +133,44 @@ fn hot_queue(ingest: &[Ingest]) -> Option<Finding> {
     let total: f64 = queues.iter().map(|queue| queue.datagrams_per_s).sum();
     let hot = queues.iter().max_by(|one, other| one.datagrams_per_s.total_cmp(&other.datagrams_per_s))?;
     let share = hot.datagrams_per_s / total.max(1.0);
-    // Of two queues one has more than half by chance.
+    // With two queues, one can get more than half of the traffic by chance.
     let stands_out = share > LARGE_SHARE.max(1.5 / queues.len() as f64);
-    if queues.len() < 2 || total < SLIGHT_PER_S || !stands_out {
+    if queues.len() < 2 || total < MIN_RATE_PER_S || !stands_out {
         return None;
     }
     let title = format!("One NIC queue is hot: {}", hot.name);
     let detail = format!(
-        "It gets {:.0} % of the datagrams, and its thread is {:.0} % busy; {} other queues have little to do.",
+        "This queue receives {:.0} % of the datagrams and its thread is {:.0} % busy, while {} other queues are \
+         mostly idle.",
         share * 100.0,
         hot.busy_percent,
         queues.len() - 1
     );
-    let remedy = "The NIC hashes few flows. Spread them by ports (`ethtool -N IFACE rx-flow-hash udp4 sdfn`), or have senders use several.";
+    let remedy = "There are too few flows to spread evenly. Hash on ports too (`ethtool -N IFACE rx-flow-hash udp4 sdfn`), or \
+     send from several source ports.";
     Some(if hot.dropped_per_s > 0.0 { problem(title, detail, remedy) } else { warning(title, detail, remedy) })
 }
 
-/// Losses of datagrams that the configuration or an operator asks for.
+/// Reasons for datagram drops that are intentional, because of the configuration or an operator's command.
 const DELIBERATE: [&str; 4] = ["filtered", "refused", SOURCE_REFUSED, SOURCE_OVER_RATE];
 
-/// What `udp.allow` and `udp.rate_per_source` keep away: an attack, or a sender that was forgotten.
+/// Reports datagrams dropped by `udp.allow` or `udp.rate_per_source`, which indicate an attack or an overlooked sender.
 fn refused_sources(overview: &Overview) -> Vec<Finding> {
     let losses = overview.stages.first().into_iter().flat_map(|stage| &stage.losses);
     let finding = |loss: &Loss| {
         let (title, remedy) = match loss.reason.as_str() {
             SOURCE_REFUSED => (
-                "Datagrams come from networks that may not send",
-                "If the senders are yours, add their networks to udp.allow, or to `allow` of the input.",
+                "Datagrams are arriving from networks that are not allowed",
+                "If the senders are legitimate, add their networks to udp.allow or to the input's `allow` list.",
             ),
             SOURCE_OVER_RATE => (
-                "Senders exceed udp.rate_per_source",
-                "See what they send, and why; or raise the rate, and udp.burst_per_source for bursts.",
+                "Senders are exceeding udp.rate_per_source",
+                "Check why they send so much, or raise the limit. For bursts, raise udp.burst_per_source.",
             ),
             _ => return None,
         };
-        let detail = format!("{} datagrams/s are dropped. The log names a sender.", short(loss.per_s));
+        let detail =
+            format!("{} datagrams/s are being dropped. See the log for a sender's address.", short(loss.per_s));
         (loss.per_s > 0.0).then(|| warning(title.to_owned(), detail, remedy))
     };
     losses.filter_map(finding).collect()
@@ -166,52 +183,59 @@ fn network_losses(overview: &Overview) -> Option<Finding> {
     let busiest = overview.threads.iter().max_by(|one, other| one.busy_percent.total_cmp(&other.busy_percent));
     let busiest =
         busiest.map(|thread| format!(" The busiest thread, {}, is {:.0} % busy.", thread.name, thread.busy_percent));
-    let detail = format!("{} datagrams/s end as {}.{}", short(worst.per_s), worst.reason, busiest.unwrap_or_default());
-    let remedy = "More comes in than the engine takes. Give it more CPUs and NIC queues, or larger buffers.";
-    Some(problem("Datagrams are lost before the engine reads them".into(), detail, remedy))
+    let detail = format!(
+        "{} datagrams/s are being dropped as {}.{}",
+        short(worst.per_s),
+        worst.reason,
+        busiest.unwrap_or_default()
+    );
+    let remedy = "Traffic is arriving faster than the engine can read it. Add CPUs and NIC queues, or increase the buffer \
+     sizes.";
+    Some(problem("Datagrams are being lost before the engine reads them".into(), detail, remedy))
 }
 
 fn flooding_sender(overview: &Overview) -> Option<Finding> {
     let traffic = &overview.traffic;
     let largest = traffic.senders.first()?;
     let share = largest.events_per_s / traffic.events_per_s.max(1.0);
-    if traffic.sender_count < 3 || largest.events_per_s < SLIGHT_PER_S || share < LARGE_SHARE {
+    if traffic.sender_count < 3 || largest.events_per_s < MIN_RATE_PER_S || share < LARGE_SHARE {
         return None;
     }
-    let title = format!("One sender floods the engine: {}", largest.name);
+    let title = format!("One sender is flooding the engine: {}", largest.name);
     let detail = format!(
-        "{} events/s come from it, {:.0} % of all; {} others share the rest.",
+        "This sender accounts for {} events/s, or {:.0} % of the total; {} other senders share the rest.",
         short(largest.events_per_s),
         share * 100.0,
         traffic.sender_count - 1
     );
-    Some(warning(title, detail, "See what that host sends, and why."))
+    Some(warning(title, detail, "Check what that host is sending."))
 }
 
-fn hung_consumer(consumer: &Consumer) -> Option<Finding> {
+fn stalled_consumer(consumer: &Consumer) -> Option<Finding> {
     let Consumer { name, kind, members, late_members, lag, in_flight, stands_for_s, .. } = consumer;
-    // Events that a hanging member never acknowledges become dead letters, so its lag may fall to zero.
+    // Events that a stalled member never acknowledges are dead-lettered, so the lag can drop to zero.
     let lag = lag.filter(|lag| *lag > 0 || *late_members > 0)?;
-    let behind = format!("{lag} events wait");
+    let behind = format!("{lag} events are waiting");
     if *members == 0 {
-        let title = format!("Nobody reads the {kind} {name}");
+        let title = format!("No consumer is connected: {kind} {name}");
         return Some(warning(
             title,
             format!("{behind}."),
-            "Start its consumer, or delete it with `eventstream subscriptions delete`.",
+            "Start the consumer, or remove the subscription with `eventstream subscriptions delete`.",
         ));
     }
-    let hangs = *late_members > 0 || (*in_flight > 0 && *stands_for_s >= HUNG_S);
-    let remedy = "Look at that client: it holds events and acknowledges none.";
+    let hangs = *late_members > 0 || (*in_flight > 0 && *stands_for_s >= STALLED_S);
+    let remedy = "Check the client: it has received events but is not acknowledging them.";
     hangs.then(|| {
         let late = (*late_members).max(1);
-        let detail =
-            format!("{late} of {members} clients acknowledge nothing; {behind}, {in_flight} are with clients.");
-        problem(format!("A consumer hangs: {kind} {name}"), detail, remedy)
+        let detail = format!(
+            "{late} of {members} clients are not acknowledging events; {behind}, and {in_flight} are in flight."
+        );
+        problem(format!("A consumer is stalled: {kind} {name}"), detail, remedy)
     })
 }
 
-/// What senders and handlers get wrong.
+/// Reports unauthorized, refused or malformed input, and handler failures.
 fn rejected(overview: &Overview) -> Vec<Finding> {
     let losses = |place: usize| overview.stages.get(place).into_iter().flat_map(|stage| &stage.losses);
     let of = |losses: &mut dyn Iterator<Item = &Loss>| {
@@ -222,34 +246,34 @@ fn rejected(overview: &Overview) -> Vec<Finding> {
     let mut found = Vec::new();
     let (refused, _) = of(&mut losses(1).filter(|loss| loss.reason == NOT_ALLOWED));
     if refused > 0.0 {
-        let detail = format!("{} events/s are refused. The log names a user and a topic.", short(refused));
-        let remedy = "Correct the client, or give its user the right to publish there.";
-        found.push(warning("Clients publish what they may not".into(), detail, remedy));
+        let detail = format!("{} events/s are being refused. See the log for the user and topic.", short(refused));
+        let remedy = "Fix the client, or give its user permission to publish to the topic.";
+        found.push(warning("Clients are publishing without permission".into(), detail, remedy));
     }
     let is_of_input = |loss: &Loss| [LINES_REFUSED, CONNECTIONS_REFUSED].contains(&loss.reason.as_str());
     let (refused, why) = of(&mut losses(1).filter(|loss| is_of_input(loss)));
     if refused > 0.0 {
         let detail = format!("{}/s: {why}.", short(refused));
-        let remedy = "The log has the input, a sender and the reason.";
-        found.push(warning("A TCP input refuses messages or connections".into(), detail, remedy));
+        let remedy = "See the log for the input, the sender and the reason.";
+        found.push(warning("A TCP input is refusing messages or connections".into(), detail, remedy));
     }
     let (malformed, why) = of(&mut losses(1).filter(|loss| loss.reason != NOT_ALLOWED && !is_of_input(loss)));
     if malformed > 0.0 {
-        let detail = format!("{}/s are not valid: {why}.", short(malformed));
+        let detail = format!("{}/s are invalid: {why}.", short(malformed));
         found.push(warning(
-            "Malformed data arrives".into(),
+            "Malformed data is arriving".into(),
             detail,
-            "Look at what the senders send; the ledger's reasons name the rule.",
+            "Check what the senders are sending. The reasons in the ledger identify the failed check.",
         ));
     }
     let by_handlers = ["rejected", "retries_exhausted", "handler_panic", "retry_overflow"];
     let (failed, why) = of(&mut losses(3).filter(|loss| by_handlers.contains(&loss.reason.as_str())));
     if failed > 0.0 {
-        let detail = format!("{} events/s become dead letters: {why}.", short(failed));
+        let detail = format!("{} events/s are being dead-lettered: {why}.", short(failed));
         found.push(problem(
-            "The handler fails".into(),
+            "The handler is failing".into(),
             detail,
-            "`eventstream dlq list` shows them; `dlq replay` sends them again.",
+            "Inspect them with `eventstream dlq list`, and retry them with `dlq replay`.",
         ));
     }
     found

@@ -1,9 +1,9 @@
-//! What an operator sees at a glance: rates, levels, and in plain words what is wrong. `eventstream top` and the web page show it.
+//! A summary of rates, queue levels and current problems, displayed by `eventstream top` and the web page.
 //!
 //! ```text
 //!   report, names ──► Watcher ──► Overview
-//!   each second       stages      rates and losses on the way of an event
-//!                     findings    what is wrong, its cause, and what helps
+//!   each second       stages      rates and losses at each pipeline stage
+//!                     findings    problems, their causes and suggested fixes
 //! ```
 
 mod cluster;
@@ -22,20 +22,20 @@ use crate::metrics::{ClusterReport, DiskTrouble, Report, Traffic};
 use crate::storage::log::Position;
 use crate::subscribe::{Listed, NameKind};
 
-/// The engine between two looks.
+/// A summary of the engine's activity between two reports.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Overview {
-    /// Since the engine's start.
+    /// Time since the engine started, in seconds.
     pub seconds: f64,
     pub state: String,
-    /// Worst first; empty if nothing is wrong.
+    /// Current problems, most severe first. Empty if the engine is healthy.
     pub findings: Vec<Finding>,
-    /// In the order in which an event passes them.
+    /// The pipeline stages, in processing order.
     pub stages: Vec<Stage>,
     pub bits_per_s: f64,
     pub in_flight: u64,
     pub dead_letters_held: u64,
-    /// From the arrival of an event to its handler, over the whole run.
+    /// Median latency from an event's arrival to its handler since the engine started, in nanoseconds.
     pub latency_p50_ns: u64,
     pub latency_p99_ns: u64,
     pub ingest: Vec<Ingest>,
@@ -44,19 +44,19 @@ pub struct Overview {
     pub traffic: Traffic,
     pub consumers: Vec<Consumer>,
     pub disk_troubles: Vec<DiskTrouble>,
-    /// Absent where no topic is replicated.
+    /// The cluster's status, or `None` if no topic is replicated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterReport>,
 }
 
-/// A receive queue, a kernel socket, or TCP clients.
+/// Traffic statistics for one ingest agent: a NIC queue, a kernel socket or a set of TCP clients.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Ingest {
-    /// `eth0:2`, `socket` or `TCP`, with a number where there are several.
+    /// The display name, such as `eth0:2`, `socket` or `TCP`. A number is appended if there are several of a kind.
     pub name: String,
-    /// That of the receive queue; empty for others.
+    /// The NIC queue's mode. Empty for other kinds of agent.
     pub mode: String,
-    /// Why the queue has no better mode.
+    /// The reason why the queue is not using a faster mode.
     pub reason: String,
     pub datagrams_per_s: f64,
     pub events_per_s: f64,
@@ -64,7 +64,7 @@ pub struct Ingest {
     pub busy_percent: f64,
 }
 
-/// How full a link between two agents is.
+/// The fill level of a queue between two agents.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct LinkLevel {
     pub name: String,
@@ -77,39 +77,40 @@ pub struct ThreadLoad {
     pub name: String,
     pub cpu: Option<u32>,
     pub busy_percent: f64,
-    /// The part of its time that goes into workers, hence mostly into handlers.
+    /// Percentage of the thread's time spent in workers, which is mostly handler time.
     pub work_percent: f64,
     pub agents: Vec<String>,
 }
 
-/// A durable subscription or group.
+/// A durable subscription or consumer group.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Consumer {
     pub name: String,
     pub kind: &'static str,
     pub stream: String,
     pub members: usize,
-    /// Members that have timed out.
+    /// Number of members that have timed out.
     pub late_members: usize,
-    /// Absent where there is no such stream any more.
+    /// Number of events that the consumer is behind, or `None` if the stream no longer exists.
     pub lag: Option<u64>,
     pub in_flight: u64,
-    /// Time in which it has done nothing though events wait.
+    /// Time for which the consumer has made no progress while events were waiting, in seconds.
     pub stands_for_s: f64,
 }
 
-/// Makes overviews, and remembers what it saw last.
+/// Builds overviews by comparing each report with the previous one.
 #[derive(Default)]
 pub struct Watcher {
     before: Option<Report>,
-    /// By kind and name: the position, and since when it is there.
+    /// Each consumer's position and the time at which it last changed, keyed by kind and name.
     positions: HashMap<(&'static str, String), (Position, f64)>,
 }
 
 impl Watcher {
-    /// The overview between the last look and this one. Rates of the first one are those since the engine's start.
+    /// Returns the overview for the interval since the previous call. The first call reports rates since the engine
+    /// started.
     pub fn look(&mut self, now: &Report, names: Vec<Listed>) -> Overview {
-        // The engine has been started anew since.
+        // Discard the previous report if the engine has restarted.
         let before = self.before.take().filter(|before| before.run_id == now.run_id).unwrap_or_default();
         let step = Step { before: &before, now, seconds: (now.seconds - before.seconds).max(1e-3) };
         let mut overview = Overview {
@@ -161,7 +162,7 @@ impl Watcher {
     }
 }
 
-/// Two reports of one run.
+/// Two consecutive reports from the same run.
 struct Step<'a> {
     before: &'a Report,
     now: &'a Report,
@@ -169,7 +170,7 @@ struct Step<'a> {
 }
 
 impl Step<'_> {
-    /// How fast a count has grown.
+    /// Returns the increase in `count` per second.
     fn rate(&self, count: impl Fn(&Report) -> u64) -> f64 {
         count(self.now).saturating_sub(count(self.before)) as f64 / self.seconds
     }

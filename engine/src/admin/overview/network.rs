@@ -1,4 +1,4 @@
-//! Findings about interfaces, their receive queues and multicast groups.
+//! Findings about network interfaces, NIC queues and multicast groups.
 
 use super::findings::{Finding, problem, warning};
 use crate::metrics::{InterfaceReport, QueueReport, Report};
@@ -6,10 +6,10 @@ use crate::metrics::{InterfaceReport, QueueReport, Report};
 pub(super) fn findings(report: &Report) -> Vec<Finding> {
     let mut found: Vec<Finding> = report.interfaces.iter().filter_map(interface).collect();
     if let Some(first) = report.multicast_failures.first() {
-        let title = format!("Multicast groups are not joined: {}", report.multicast_failures.len());
+        let title = format!("Multicast groups that could not be joined: {}", report.multicast_failures.len());
         found.push(problem(title, format!("{first}."), "Fix the cause; the engine retries every second."));
     }
-    // Without `xdp.interface` there is one queue of the interface `any`.
+    // Without `xdp.interface`, the report has a single queue on the interface `any`.
     let fallbacks: Vec<&QueueReport> =
         report.queues.iter().filter(|queue| queue.mode == "socket" && queue.iface != "any").collect();
     for same in fallbacks.chunk_by(|one, other| one.reason == other.reason) {
@@ -18,8 +18,8 @@ pub(super) fn findings(report: &Report) -> Vec<Finding> {
         let noun = if same.len() == 1 { "queue" } else { "queues" };
         found.push(warning(
             format!("XDP is not in use on {iface}, {noun} {}", queues.join(", ")),
-            format!("The kernel's UDP socket is used instead, which is slower: {reason}."),
-            "Run `eventstream doctor`: it names what is missing.",
+            format!("The engine is using the slower kernel UDP socket instead: {reason}."),
+            "Run `eventstream doctor` to see what is missing.",
         ));
     }
     found
@@ -29,8 +29,15 @@ fn interface(InterfaceReport { name, state }: &InterfaceReport) -> Option<Findin
     let (what, remedy) = match state.as_str() {
         "no_carrier" => ("has no carrier", "Check the cable and the switch port."),
         "down" => ("is down", "Bring it up with `ip link set NAME up`."),
-        "missing" => ("does not exist", "It was renamed, moved or removed. The engine uses it again when it returns."),
+        "missing" => (
+            "does not exist",
+            "The interface was renamed, moved or removed. The engine resumes using it when it reappears.",
+        ),
         _ => return None,
     };
-    Some(problem(format!("Interface {name} {what}"), "The engine is configured to receive on it.".into(), remedy))
+    Some(problem(
+        format!("Interface {name} {what}"),
+        "The engine is configured to receive on this interface.".into(),
+        remedy,
+    ))
 }

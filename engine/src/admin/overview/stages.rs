@@ -1,45 +1,45 @@
-//! The way of an event, stage by stage, with what is lost at each.
+//! Computes the throughput and losses of each pipeline stage.
 
 use serde::Serialize;
 
 use super::Step;
 use crate::metrics::{ByReason, Report};
 
-/// One stage: how much passes it, and what does not.
+/// The throughput and losses of one pipeline stage.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Stage {
     pub name: &'static str,
-    /// What the rate counts.
+    /// The unit of the rate: `datagrams` or `events`.
     pub unit: &'static str,
     pub per_s: f64,
-    /// Those that have occurred, with their rates now.
+    /// Each kind of loss that has occurred at this stage, with its current rate.
     pub losses: Vec<Loss>,
 }
 
-/// Datagrams or events that ended here.
+/// Datagrams or events that left the pipeline at one stage for one reason.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Loss {
-    /// That of the ledger.
+    /// The reason, as it appears in the ledger.
     pub reason: String,
     pub per_s: f64,
     pub total: u64,
-    /// Kept as dead letters, or not lost at all.
+    /// Whether the events were stored as dead letters or were duplicates, and so are not really lost.
     pub is_kept: bool,
 }
 
 type Count = fn(&Report) -> u64;
 
-/// Outcomes that dispatchers give to events; workers give the others.
-const OF_DISPATCHERS: [&str; 4] = ["link_full", "shed_dropping", "shed_emergency", "shed_over_budget"];
+/// Outcomes that are assigned by dispatchers. All others are assigned by workers.
+const DISPATCHER_OUTCOMES: [&str; 4] = ["link_full", "shed_dropping", "shed_emergency", "shed_over_budget"];
 
-/// Datagrams of senders that may not send, or send too much.
+/// Loss reasons for datagrams whose sender is not allowed or is over its rate limit.
 pub(super) const SOURCE_REFUSED: &str = "source_refused";
 pub(super) const SOURCE_OVER_RATE: &str = "source_over_rate";
 
-/// Frames that their client may not publish.
+/// Loss reason for frames that the client is not authorized to publish.
 pub(super) const NOT_ALLOWED: &str = "not_allowed";
 
-/// Messages and connections that TCP inputs refuse.
+/// Loss reasons for messages and connections refused by TCP inputs.
 pub(super) const LINES_REFUSED: &str = "lines_refused";
 pub(super) const CONNECTIONS_REFUSED: &str = "connections_refused";
 
@@ -54,7 +54,7 @@ fn connections_refused(report: &Report) -> u64 {
 pub(super) fn between(step: &Step<'_>) -> Vec<Stage> {
     let dead_lettered = |report: &Report| report.ledger.events.dead_lettered.clone();
     let lost = |report: &Report| report.ledger.events.lost.clone();
-    let by_dispatchers = |reason: &str| OF_DISPATCHERS.contains(&reason);
+    let by_dispatchers = |reason: &str| DISPATCHER_OUTCOMES.contains(&reason);
     let mut stages = vec![
         Stage {
             name: "received",
@@ -66,7 +66,7 @@ pub(super) fn between(step: &Step<'_>) -> Vec<Stage> {
                     ("rx_dropped", |report| report.ledger.datagrams.kernel.rx_dropped),
                     ("rx_ring_full", |report| report.ledger.datagrams.kernel.rx_ring_full),
                     ("redirect_failed", |report| report.ledger.datagrams.kernel.redirect_failed),
-                    // What a pause refuses is no loss by load.
+                    // Datagrams refused while paused do not count as overload losses.
                     ("socket_dropped", |report| {
                         let datagrams = &report.ledger.datagrams;
                         datagrams.socket_dropped.saturating_sub(datagrams.socket_refused)

@@ -1,7 +1,7 @@
 use super::*;
 use crate::metrics::{ClusterMember, ClusterTrouble, IngestReport, QueueReport, RunnerReport, TrafficShare};
 
-/// A run of an engine, as its reports tell it.
+/// A simulated engine run that produces a series of reports.
 struct Run {
     watcher: Watcher,
     report: Report,
@@ -16,7 +16,7 @@ impl Run {
         Self { watcher: Watcher::default(), report, names: Vec::new() }
     }
 
-    /// Lets seconds pass, with what `change` makes of the report.
+    /// Advances time by `seconds`, applies `change` to the report, and returns the overview.
     fn after(&mut self, seconds: f64, change: impl FnOnce(&mut Report)) -> Overview {
         self.report.seconds += seconds;
         change(&mut self.report);
@@ -29,13 +29,13 @@ impl Run {
 }
 
 #[test]
-fn rates_are_those_since_the_last_look() {
+fn rates_cover_the_interval_since_the_last_report() {
     let mut run = Run::new();
     run.after(10.0, |report| report.ledger.events.accepted = 1_000_000);
     let overview = run.after(2.0, |report| report.ledger.events.accepted += 500);
     assert_eq!((overview.stages[1].name, overview.stages[1].per_s), ("accepted", 250.0));
     assert!(overview.findings.is_empty(), "{:?}", overview.findings);
-    // A new run of the engine counts from zero.
+    // Counters start from zero after a restart.
     let overview = run.after(-11.0, |report| {
         report.run_id = "two".into();
         report.ledger.events.accepted = 30;
@@ -44,7 +44,7 @@ fn rates_are_those_since_the_last_look() {
 }
 
 #[test]
-fn a_full_link_is_a_slow_handler_unless_the_disk_is_why() {
+fn a_full_queue_is_blamed_on_the_handler_unless_the_disk_failed() {
     let mut run = Run::new();
     run.after(1.0, |_| {});
     let overview = run.after(1.0, |report| {
@@ -52,7 +52,10 @@ fn a_full_link_is_a_slow_handler_unless_the_disk_is_why() {
         report.ledger.events.dead_lettered.insert("link_full", 4000);
     });
     assert_eq!(Run::titles(&overview), ["A handler is too slow"]);
-    assert_eq!(overview.findings[0].detail, "The queue to batch-0 is 98 % full. 4000 events/s become dead letters.");
+    assert_eq!(
+        overview.findings[0].detail,
+        "The queue to batch-0 is 98 % full. 4000 events/s are being dead-lettered."
+    );
     let overview = run.after(1.0, |report| {
         let (what, error) = ("event log default".into(), "No space left on device (os error 28)".into());
         report.disk_troubles.push(DiskTrouble { what, disk_full: true, error });
@@ -61,7 +64,7 @@ fn a_full_link_is_a_slow_handler_unless_the_disk_is_why() {
 }
 
 #[test]
-fn nodes_that_are_away_are_named() {
+fn unreachable_nodes_are_reported() {
     let member = |node, connected| ClusterMember { node, connected, address: "b:1".into(), ..ClusterMember::default() };
     let cluster = |leader: Option<u64>| ClusterReport {
         trouble: leader
@@ -73,7 +76,10 @@ fn nodes_that_are_away_are_named() {
         ..ClusterReport::default()
     };
     let mut run = Run::new();
-    assert_eq!(Run::titles(&run.after(1.0, |report| report.cluster = Some(cluster(Some(1))))), ["Node 2 is away"]);
+    assert_eq!(
+        Run::titles(&run.after(1.0, |report| report.cluster = Some(cluster(Some(1))))),
+        ["Node 2 is unreachable"]
+    );
     let overview = run.after(1.0, |report| report.cluster = Some(cluster(None)));
     assert_eq!(Run::titles(&overview), ["The cluster has no leader"]);
     assert!(overview.findings[0].detail.ends_with("because node 2 is down."));
@@ -85,7 +91,7 @@ fn nodes_that_are_away_are_named() {
 }
 
 #[test]
-fn one_of_several_queues_is_hot_when_it_gets_most() {
+fn a_queue_with_most_of_the_traffic_is_reported_as_hot() {
     let mut run = Run::new();
     let grow = |report: &mut Report, counts: [u64; 4]| {
         report.ingest.resize(4, IngestReport::default());
@@ -114,7 +120,7 @@ fn one_of_several_queues_is_hot_when_it_gets_most() {
 }
 
 #[test]
-fn a_sender_floods_when_others_hardly_count() {
+fn a_dominant_sender_is_reported_as_a_flood() {
     let mut run = Run::new();
     let share = |name: &str, events_per_s| TrafficShare { name: name.into(), events_per_s };
     let traffic = |senders: Vec<TrafficShare>| crate::metrics::Traffic {
@@ -125,13 +131,13 @@ fn a_sender_floods_when_others_hardly_count() {
     };
     let flood = traffic(vec![share("10.0.0.9", 90_000.0), share("10.0.0.1", 100.0), share("10.0.0.2", 100.0)]);
     let overview = run.after(1.0, |report| report.traffic = flood);
-    assert_eq!(Run::titles(&overview), ["One sender floods the engine: 10.0.0.9"]);
+    assert_eq!(Run::titles(&overview), ["One sender is flooding the engine: 10.0.0.9"]);
     let alone = traffic(vec![share("10.0.0.9", 90_000.0)]);
-    assert!(run.after(1.0, |report| report.traffic = alone).findings.is_empty(), "a single sender is the load");
+    assert!(run.after(1.0, |report| report.traffic = alone).findings.is_empty(), "a single sender is not a flood");
 }
 
 #[test]
-fn a_consumer_hangs_when_it_holds_events_and_does_none() {
+fn a_consumer_that_acknowledges_nothing_is_reported_as_stalled() {
     let mut run = Run::new();
     let position = Position { epoch: 1, offset: 7 };
     run.names = vec![Listed {
@@ -148,21 +154,25 @@ fn a_consumer_hangs_when_it_holds_events_and_does_none() {
         late_members: 0,
     }];
     assert!(run.after(1.0, |_| {}).findings.is_empty());
-    assert!(run.after(4.0, |_| {}).findings.is_empty(), "it may be slow");
-    assert_eq!(Run::titles(&run.after(2.0, |_| {})), ["A consumer hangs: group billing"]);
+    assert!(run.after(4.0, |_| {}).findings.is_empty(), "the consumer may just be slow");
+    assert_eq!(Run::titles(&run.after(2.0, |_| {})), ["A consumer is stalled: group billing"]);
     run.names[0].position.offset += 1;
-    assert!(run.after(1.0, |_| {}).findings.is_empty(), "it goes on");
+    assert!(run.after(1.0, |_| {}).findings.is_empty(), "the consumer made progress");
     run.names[0].late_members = 1;
-    assert_eq!(Run::titles(&run.after(1.0, |_| {})), ["A consumer hangs: group billing"]);
+    assert_eq!(Run::titles(&run.after(1.0, |_| {})), ["A consumer is stalled: group billing"]);
     (run.names[0].lag, run.names[0].in_flight) = (Some(0), 0);
-    assert_eq!(Run::titles(&run.after(1.0, |_| {})), ["A consumer hangs: group billing"], "all are dead letters");
+    assert_eq!(
+        Run::titles(&run.after(1.0, |_| {})),
+        ["A consumer is stalled: group billing"],
+        "all events were dead-lettered"
+    );
     run.names[0].lag = Some(300);
     (run.names[0].members, run.names[0].late_members) = (0, 0);
-    assert_eq!(Run::titles(&run.after(1.0, |_| {})), ["Nobody reads the group billing"]);
+    assert_eq!(Run::titles(&run.after(1.0, |_| {})), ["No consumer is connected: group billing"]);
 }
 
 #[test]
-fn what_a_pause_refuses_is_not_lost() {
+fn datagrams_refused_while_paused_are_not_losses() {
     let mut run = Run::new();
     run.after(1.0, |_| {});
     let paused = run.after(1.0, |report| {
@@ -174,28 +184,28 @@ fn what_a_pause_refuses_is_not_lost() {
         report.state = "running".into();
         report.ledger.datagrams.socket_dropped += 20;
     });
-    assert_eq!(Run::titles(&full), ["Datagrams are lost before the engine reads them"]);
+    assert_eq!(Run::titles(&full), ["Datagrams are being lost before the engine reads them"]);
 }
 
 #[test]
-fn refused_and_malformed_frames_are_told_apart() {
+fn refused_and_malformed_frames_are_reported_separately() {
     let mut run = Run::new();
     run.after(1.0, |_| {});
     let refused = run.after(1.0, |report| report.ledger.tcp_frames.refused = 7);
-    assert_eq!(Run::titles(&refused), ["Clients publish what they may not"]);
+    assert_eq!(Run::titles(&refused), ["Clients are publishing without permission"]);
     let malformed = run.after(1.0, |report| report.ledger.datagrams.malformed = [("topic_utf8", 3)].into());
-    assert_eq!(Run::titles(&malformed), ["Malformed data arrives"]);
+    assert_eq!(Run::titles(&malformed), ["Malformed data is arriving"]);
 }
 
 #[test]
-fn refused_sources_are_no_loss_by_load() {
+fn refused_sources_are_not_overload_losses() {
     let mut run = Run::new();
     run.after(1.0, |_| {});
     let refused = run.after(1.0, |report| {
         (report.ledger.datagrams.source_refused, report.ledger.datagrams.socket_source_refused) = (500, 20);
     });
-    assert_eq!(Run::titles(&refused), ["Datagrams come from networks that may not send"]);
+    assert_eq!(Run::titles(&refused), ["Datagrams are arriving from networks that are not allowed"]);
     assert!(refused.findings[0].detail.starts_with("520 datagrams/s"), "{:?}", refused.findings);
     let fast = run.after(1.0, |report| report.ledger.datagrams.source_over_rate = 7);
-    assert_eq!(Run::titles(&fast), ["Senders exceed udp.rate_per_source"]);
+    assert_eq!(Run::titles(&fast), ["Senders are exceeding udp.rate_per_source"]);
 }

@@ -1,7 +1,7 @@
-// Shows the engine's overview, asked for once a second. Texts of senders, such as topics, only ever become text nodes.
+// Polls the engine's overview once per second and renders it. Client-supplied text, such as topics, is never parsed as HTML.
 
-const STEP_MS = 1000;
-const PATIENCE_MS = 8000;
+const POLL_INTERVAL_MS = 1000;
+const TIMEOUT_MS = 8000;
 const HISTORY = 60;
 
 const $ = (id) => document.getElementById(id);
@@ -29,7 +29,7 @@ function duration(seconds) {
 const rate = (value) => ({ text: short(value), number: value });
 const percent = (value) => ({ text: `${value.toFixed(0)} %`, number: value, meter: value });
 
-// Each table: its columns, and its rows from an overview.
+// Each table has column names and a function that builds its rows from an overview.
 const TABLES = {
   'Queues and sockets': {
     columns: ['name', 'datagrams/s', 'events/s', 'lost/s', 'busy', 'mode'],
@@ -68,14 +68,14 @@ let latest;
 function showFindings(findings) {
   const shown = findings.map((finding) => element('article', { class: `finding ${finding.severity}` },
     element('h3', {}, finding.title), element('p', {}, finding.detail), element('p', { class: 'remedy' }, finding.remedy)));
-  if (shown.length === 0) shown.push(element('article', { class: 'finding' }, element('h3', {}, 'Nothing is wrong')));
-  // Readers of the screen are told of changes only.
+  if (shown.length === 0) shown.push(element('article', { class: 'finding' }, element('h3', {}, 'No problems found')));
+  // Do not re-render the all-clear message, so that screen readers do not announce it again.
   const text = shown.map((each) => each.querySelector('h3').textContent).join('\n');
   if ($('findings').dataset.text !== text || findings.length) $('findings').replaceChildren(...shown);
   $('findings').dataset.text = text;
 }
 
-// The rates of the last minute as a line.
+// Records a rate, and returns a sparkline of the last minute.
 function line(name, value) {
   const rates = (history[name] ??= []);
   rates.push(value);
@@ -100,7 +100,7 @@ function showStages(stages) {
     line(stage.name, stage.per_s),
     ...[...stage.losses].sort((one, other) => other.per_s - one.per_s || other.total - one.total).map((loss) => {
       const kinds = ['loss', loss.per_s > 0 && 'now', loss.is_kept && 'kept'].filter(Boolean).join(' ');
-      return element('div', { class: kinds }, `${loss.reason}: ${short(loss.per_s)}/s, ${short(loss.total)} in all`);
+      return element('div', { class: kinds }, `${loss.reason}: ${short(loss.per_s)}/s, ${short(loss.total)} total`);
     }))));
 }
 
@@ -111,7 +111,7 @@ function cell(value) {
   return made;
 }
 
-// Numbers fall, texts rise.
+// Sorts numbers in descending order and text in ascending order.
 function sorted(rows, column) {
   if (column === undefined) return rows;
   return [...rows].sort(({ [column]: one }, { [column]: other }) => (
@@ -150,30 +150,30 @@ function showTables(now) {
 function show(now) {
   latest = now;
   $('summary').textContent = `${now.state} for ${duration(now.seconds)} · ${(now.bits_per_s / 1e9).toFixed(2)} Gbit/s · ${short(now.in_flight)} in flight · `
-    + `${short(now.dead_letters_held)} dead letters · to the handler p50 ${(now.latency_p50_ns / 1e3).toFixed(0)} µs, p99 ${(now.latency_p99_ns / 1e3).toFixed(0)} µs`;
+    + `${short(now.dead_letters_held)} dead letters · latency p50 ${(now.latency_p50_ns / 1e3).toFixed(0)} µs, p99 ${(now.latency_p99_ns / 1e3).toFixed(0)} µs`;
   showFindings(now.findings);
   showStages(now.stages);
   showTables(now);
 }
 
-async function look() {
-  const answer = await fetch('overview', { signal: AbortSignal.timeout(PATIENCE_MS) });
-  if (!answer.ok) throw new Error(`the engine answers ${answer.status}`);
-  show(await answer.json());
+async function refresh() {
+  const response = await fetch('overview', { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  if (!response.ok) throw new Error(`HTTP status ${response.status}`);
+  show(await response.json());
 }
 
-async function follow() {
+async function poll() {
   for (;;) {
     try {
-      if (!document.hidden) await look();
+      if (!document.hidden) await refresh();
       document.body.classList.remove('stale');
     } catch (error) {
       document.body.classList.add('stale');
-      $('summary').textContent = `No connection to the engine: ${error.message}. What is below may be old.`;
+      $('summary').textContent = `No connection to the engine: ${error.message}. The data below may be out of date.`;
     }
-    await new Promise((resolve) => setTimeout(resolve, STEP_MS));
+    await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
   }
 }
 
 makeTables();
-follow();
+poll();

@@ -1,4 +1,4 @@
-//! Holds the tables of docs/metrics.md equal to the code.
+//! Keeps the tables in docs/metrics.md in sync with the code.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -31,9 +31,9 @@ fn reasons() -> String {
     text
 }
 
-/// The page with `table` in the place of the one that begins with the same line.
+/// Returns `page` with `table` replacing the table that has the same header line.
 fn with_table(page: &str, table: &str) -> String {
-    let head = table.lines().next().expect("a table has a head");
+    let head = table.lines().next().expect("the table has a header");
     let start = page.find(head).unwrap_or_else(|| panic!("no line `{head}`"));
     let end = page[start..].find("\n\n").map_or(page.len(), |length| start + length + 1);
     [&page[..start], table, &page[end..]].concat()
@@ -42,10 +42,10 @@ fn with_table(page: &str, table: &str) -> String {
 #[test]
 fn the_manual_has_every_metric() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md");
-    let page = fs::read_to_string(&path).expect("a page");
+    let page = fs::read_to_string(&path).expect("docs/metrics.md is readable");
     let right = with_table(&with_table(&page, &metrics()), &reasons());
     if page != right {
-        fs::write(&path, right).expect("a page that can be written");
-        panic!("docs/metrics.md was not as the code; its tables are written anew");
+        fs::write(&path, right).expect("docs/metrics.md is writable");
+        panic!("docs/metrics.md was out of date; its tables have been regenerated");
     }
 }

@@ -1,9 +1,9 @@
-//! The metrics at `/metrics`, in Prometheus' text format.
+//! Serves `/metrics` in the Prometheus text format.
 //!
 //! ```text
-//!   table      every metric: name, type, labels, meaning, and where its value comes from
-//!   readings   what the values are read from
-//!   manual     holds the tables of docs/metrics.md equal to the code
+//!   table      the name, type, labels, help text and source of every metric
+//!   readings   the data from which metric values are read
+//!   manual     keeps the tables in docs/metrics.md in sync with the code
 //! ```
 
 #[cfg(test)]
@@ -20,12 +20,13 @@ use table::{Metric, Source};
 
 use crate::metrics::Report;
 
-/// The report in Prometheus' text format: `/metrics` without what the report does not have, such as the lag of subscriptions.
+/// Formats the report in the Prometheus text format. Unlike `/metrics`, this omits values that are not in the report,
+/// such as subscription lag.
 pub fn prometheus(report: &Report) -> String {
     text(&Readings::of(report))
 }
 
-/// Every metric that has a value.
+/// Formats every metric that has a value.
 pub(super) fn text(readings: &Readings<'_>) -> String {
     let mut out = String::new();
     for metric in table::all() {
@@ -40,14 +41,14 @@ pub(super) fn text(readings: &Readings<'_>) -> String {
     out
 }
 
-/// Takes the values of one metric.
+/// Writes the samples of one metric.
 struct Samples<'a> {
     family: Family<'a>,
     metric: &'a Metric,
 }
 
 impl Samples<'_> {
-    /// Adds a value, with those of the metric's labels in their order.
+    /// Adds a sample. `labels` holds the label values, in the order in which the metric declares its labels.
     fn add(&mut self, labels: &[&str], value: impl Display) {
         debug_assert_eq!(labels.len(), self.metric.labels.len(), "{}", self.metric.name);
         self.family.sample(self.metric.labels.iter().copied().zip(labels.iter().copied()), value);
@@ -72,7 +73,7 @@ mod tests {
         {
             assert!(text.contains(&format!("\neventstream_{series}")), "{series}: {text}");
         }
-        assert!(!text.contains("queue_mode"), "a metric without values is left out: {text}");
+        assert!(!text.contains("queue_mode"), "a metric without samples must be omitted: {text}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! What the values of the metrics are read from: the report, and what only `/metrics` asks for because it may take long.
+//! The data behind the metrics: the report, plus values that are slow to read and are only collected for `/metrics`.
 
 use std::path::Path;
 
@@ -6,31 +6,31 @@ use crate::engine::Control;
 use crate::metrics::Report;
 use crate::subscribe::Listed;
 
-/// Room on the file system of `storage.directory`.
+/// Size and free space of the file system that holds `storage.directory`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskSpace {
     pub size_bytes: u64,
-    /// Without what is reserved for root.
+    /// Free space in bytes, excluding blocks reserved for root.
     pub free_bytes: u64,
 }
 
-/// What takes an answer from the disk, or from the thread that serves subscribers.
+/// Values that require disk access or a response from the subscriber thread.
 #[derive(Default)]
 pub struct SlowReadings {
     names: Vec<Listed>,
     disk: Option<DiskSpace>,
 }
 
-/// All that one scrape shows.
+/// All the data for one scrape.
 pub struct Readings<'a> {
     pub report: &'a Report,
-    /// Durable subscriptions and groups.
+    /// Durable subscriptions and consumer groups.
     pub names: Vec<Listed>,
     pub disk: Option<DiskSpace>,
 }
 
 impl SlowReadings {
-    /// Waits for both. What does not answer is left out.
+    /// Reads the subscription list and the disk space, blocking if necessary. Values that cannot be read are omitted.
     pub fn read(control: &Control) -> Self {
         let names = control.names().and_then(|names| names.list().ok());
         Self { names: names.unwrap_or_default(), disk: control.data_directory().and_then(disk_space) }

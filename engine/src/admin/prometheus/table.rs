@@ -1,7 +1,7 @@
-//! Every metric, once: the text for Prometheus and the manual are made from this table, and from the descriptions of the
-//! [counters](crate::metrics::Counter).
+//! Defines every metric. The Prometheus output and the manual are generated from this table and from the descriptions
+//! of the [counters](crate::metrics::Counter).
 //!
-//! Released names, labels and values stay as they are. New metrics count in seconds and bytes.
+//! Released names, labels and label values must not change. New metrics use seconds and bytes.
 
 use eventstream_steer::Verdict;
 
@@ -12,16 +12,16 @@ use crate::metrics::{
 };
 use crate::runtime::State;
 
-/// Prometheus' type of a metric.
+/// The Prometheus metric type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Counter,
     Gauge,
-    /// Quantiles since the start.
+    /// Quantiles since the engine started.
     Summary,
 }
 
-/// Where the values come from.
+/// The source of a metric's values.
 #[derive(Clone, Copy)]
 pub enum Source {
     /// The counter of the same name.
@@ -49,17 +49,17 @@ impl Kind {
 }
 
 impl Metric {
-    /// The name at `/metrics`. Only here counters get the suffix `_total`.
+    /// Returns the name used in `/metrics`, which has the suffix `_total` for counters.
     pub fn exported_name(&self) -> String {
         let is_counted = self.kind == Kind::Counter || matches!(self.source, Source::Plain);
         format!("eventstream_{}{}", self.name, if is_counted { "_total" } else { "" })
     }
 }
 
-/// All metrics in the order of `/metrics`.
+/// Returns all metrics, in the order in which `/metrics` lists them.
 pub fn all() -> impl Iterator<Item = Metric> {
     let plain = Counter::plain().map(|(counter, name, help)| {
-        // What is missing may still arrive.
+        // Missing events can still arrive later, so this value can decrease.
         let kind = if counter == Counter::GAP_MISSING { Kind::Gauge } else { Kind::Counter };
         let source = match counter {
             // No agent sees these packets. The control thread adds them to the ledger.
@@ -88,22 +88,25 @@ const fn summary(name: &'static str, help: &'static str, read: Read) -> Metric {
 }
 
 const METRICS: &[Metric] = &[
-    gauge("build_info", &["version"], "Always 1; the label has the engine's version.", |_, out| {
+    gauge("build_info", &["version"], "Always 1. The label contains the engine's version.", |_, out| {
         out.add(&[env!("CARGO_PKG_VERSION")], 1);
     }),
     gauge("uptime_seconds", &[], "Time since the engine started.", |all, out| {
         out.add(&[], format_args!("{:.3}", all.report.seconds));
     }),
-    gauge("state", &["state"], "1 for the state that the engine is in, 0 for the others.", |all, out| {
+    gauge("state", &["state"], "1 for the engine's current state, 0 for the other states.", |all, out| {
         for state in State::ALL {
             out.add(&[state.name()], u8::from(state.name() == all.report.state));
         }
     }),
-    counter("state_transitions", &[], "Changes of the state.", |all, out| out.add(&[], all.report.state_transitions)),
+    counter("state_transitions", &[], "Number of state transitions.", |all, out| {
+        out.add(&[], all.report.state_transitions)
+    }),
     gauge(
         "queue_mode",
         &["interface", "queue", "mode"],
-        "Always 1; the label has the mode that a receive queue got. Without an interface there is one queue of the interface `any`.",
+        "Always 1. The labels give the mode of each NIC queue. If no interface is configured, there is a single \
+         queue on the interface `any`.",
         |all, out| {
             for queue in &all.report.queues {
                 out.add(&[&queue.iface, &queue.queue.to_string(), &queue.mode], 1);
@@ -123,12 +126,12 @@ const METRICS: &[Metric] = &[
     gauge(
         "multicast_groups_unjoined",
         &[],
-        "Configured multicast groups that are not joined at present.",
+        "Configured multicast groups that are not currently joined.",
         |all, out| {
             out.add(&[], all.report.multicast_failures.len());
         },
     ),
-    counter("datagrams_program_runs", &[], "Packets that the XDP program saw.", |all, out| {
+    counter("datagrams_program_runs", &[], "Packets seen by the XDP program.", |all, out| {
         out.add(&[], all.report.ledger.datagrams.program_runs);
     }),
     counter("datagrams_steered", &[], "Packets that the XDP program steered into AF_XDP sockets.", |all, out| {
@@ -153,7 +156,7 @@ const METRICS: &[Metric] = &[
     counter(
         "datagrams_source_refused",
         &[],
-        "Packets that the XDP program dropped because their sender's network may not send to the port.",
+        "Packets that the XDP program dropped because the source network is not allowed on the port.",
         |all, out| {
             out.add(&[], all.report.ledger.datagrams.source_refused);
         },
@@ -161,12 +164,12 @@ const METRICS: &[Metric] = &[
     counter(
         "datagrams_source_over_rate",
         &[],
-        "Packets that the XDP program dropped because their sender sent more than `udp.rate_per_source`.",
+        "Packets that the XDP program dropped because the sender exceeded `udp.rate_per_source`.",
         |all, out| {
             out.add(&[], all.report.ledger.datagrams.source_over_rate);
         },
     ),
-    counter("datagrams_passed", &["reason"], "Packets that the XDP program left to the kernel.", |all, out| {
+    counter("datagrams_passed", &["reason"], "Packets that the XDP program passed to the kernel.", |all, out| {
         for verdict in Verdict::PASSED {
             let count = all.report.ledger.datagrams.passed_reasons.get(verdict.name());
             out.add(&[verdict.name()], count.copied().unwrap_or(0));
@@ -175,7 +178,7 @@ const METRICS: &[Metric] = &[
     counter(
         "datagrams_malformed",
         &["reason"],
-        "Datagrams refused because a frame in them was not valid.",
+        "Datagrams rejected because they contained an invalid frame.",
         |all, out| {
             malformed(&all.report.ledger.datagrams.malformed, out);
         },
@@ -183,7 +186,7 @@ const METRICS: &[Metric] = &[
     counter(
         "tcp_frames_malformed",
         &["reason"],
-        "TCP frames that were not valid; each ends its connection.",
+        "Invalid TCP frames. An invalid frame closes the connection.",
         |all, out| {
             malformed(&all.report.ledger.tcp_frames.malformed, out);
         },
@@ -193,7 +196,8 @@ const METRICS: &[Metric] = &[
         &["reason"],
         "Events that went to the dead letter queue instead of being processed.",
         |all, out| {
-            // What a group has not done counts as processed, and has `subscription_dead_lettered`.
+            // Events that a consumer group dead-letters count as processed, and appear in `subscription_dead_lettered`
+            // instead.
             let reasons = DeadLetterReason::ALL.iter().filter(|reason| **reason != DeadLetterReason::Consumer);
             by_reason(reasons.map(|reason| reason.name()), &all.report.ledger.events.dead_lettered, out);
         },
@@ -201,85 +205,91 @@ const METRICS: &[Metric] = &[
     counter(
         "events_lost",
         &["reason"],
-        "Accepted events that were neither processed nor kept as dead letters.",
+        "Accepted events that were neither processed nor stored as dead letters.",
         |all, out| {
             by_reason(LostReason::ALL.iter().map(|reason| reason.name()), &all.report.ledger.events.lost, out);
         },
     ),
     counter("input_events", &["input"], "Events accepted from an input.", |all, out| {
-        of_inputs(all, out, |input| input.events);
+        per_input(all, out, |input| input.events);
     }),
-    counter("input_lines_refused", &["input"], "Lines of an input that were too long or unfinished.", |all, out| {
-        of_inputs(all, out, |input| input.lines_refused);
-    }),
+    counter(
+        "input_lines_refused",
+        &["input"],
+        "Lines that an input rejected as too long or incomplete.",
+        |all, out| {
+            per_input(all, out, |input| input.lines_refused);
+        },
+    ),
     counter("input_received_bytes", &["input"], "Bytes read from the connections of a TCP input.", |all, out| {
-        of_streams(all, out, |stream| stream.received_bytes);
+        per_tcp_input(all, out, |stream| stream.received_bytes);
     }),
     counter(
         "input_refused_bytes",
         &["input"],
-        "Bytes of a TCP input's refused messages and connections.",
+        "Bytes in the messages and connections that a TCP input refused.",
         |all, out| {
-            of_streams(all, out, |stream| stream.refused_bytes);
+            per_tcp_input(all, out, |stream| stream.refused_bytes);
         },
     ),
     counter("input_connections_refused", &["input"], "Connections that a TCP input refused.", |all, out| {
-        of_streams(all, out, |stream| stream.connections_refused);
+        per_tcp_input(all, out, |stream| stream.connections_refused);
     }),
     counter(
         "input_connections_interrupted",
         &["input"],
-        "Connections to a TCP input that their sender did not close normally.",
+        "Connections to a TCP input that the sender did not close cleanly.",
         |all, out| {
-            of_streams(all, out, |stream| stream.connections_interrupted);
+            per_tcp_input(all, out, |stream| stream.connections_interrupted);
         },
     ),
     counter("input_datagrams", &["input"], "Datagrams received for an input.", |all, out| {
-        of_datagrams(all, out, |datagrams| datagrams.received);
+        per_udp_input(all, out, |datagrams| datagrams.received);
     }),
-    counter("input_datagrams_malformed", &["input"], "Datagrams of an input that were not valid.", |all, out| {
-        of_datagrams(all, out, |datagrams| datagrams.malformed);
+    counter("input_datagrams_malformed", &["input"], "Invalid datagrams received for an input.", |all, out| {
+        per_udp_input(all, out, |datagrams| datagrams.malformed);
     }),
-    counter("input_sequence_gaps", &["input"], "Runs of missing sequence numbers in an input's feed.", |all, out| {
-        of_sequences(all, out, |sequence| sequence.gaps);
+    counter("input_sequence_gaps", &["input"], "Gaps in the sequence numbers of an input's feed.", |all, out| {
+        per_feed(all, out, |sequence| sequence.gaps);
     }),
     counter(
         "input_sequence_missing",
         &["input"],
-        "Sequence numbers that no input of a feed has delivered.",
+        "Sequence numbers that were not received on any of the feed's inputs.",
         |all, out| {
-            of_sequences(all, out, |sequence| sequence.missing);
+            per_feed(all, out, |sequence| sequence.missing);
         },
     ),
     counter(
         "input_sequence_resets",
         &["input"],
-        "Times that the sequence of an input's feed started over.",
+        "Number of times that the sequence numbers of an input's feed were reset.",
         |all, out| {
-            of_sequences(all, out, |sequence| sequence.resets);
+            per_feed(all, out, |sequence| sequence.resets);
         },
     ),
     counter(
         "input_sequence_untracked",
         &["input"],
-        "Messages and gaps of a feed that could not be tracked.",
+        "Messages and gaps in a feed whose sequence numbers could not be tracked.",
         |all, out| {
-            of_sequences(all, out, |sequence| sequence.untracked);
+            per_feed(all, out, |sequence| sequence.untracked);
         },
     ),
-    gauge("events_in_flight", &[], "Events accepted and not ended yet.", |all, out| {
+    gauge("events_in_flight", &[], "Events that have been accepted but have not completed.", |all, out| {
         out.add(&[], all.report.ledger.events.in_flight);
     }),
-    gauge("acks_outstanding", &[], "Acknowledgements asked for and not sent yet.", |all, out| {
+    gauge("acks_outstanding", &[], "Acknowledgements that have been requested but not yet sent.", |all, out| {
         out.add(&[], all.report.ledger.acks.outstanding);
     }),
-    gauge("dead_letters_held", &[], "Dead letters in the dead letter queue.", |all, out| {
+    gauge("dead_letters_held", &[], "Number of events currently in the dead letter queue.", |all, out| {
         out.add(&[], all.report.ledger.dlq.held);
     }),
     gauge(
         "subscription_lag_events",
         &["kind", "name"],
-        "Records from the first that a durable subscription or group has not done to the end of its stream, whether they match or not.",
+        "Records between the first unacknowledged record of a durable subscription or consumer group and the end \
+         of its stream, including records that do not match its filter.",
         |all, out| {
             for name in &all.names {
                 name.lag.into_iter().for_each(|lag| out.add(&[name.kind.as_str(), &name.name], lag));
@@ -289,43 +299,43 @@ const METRICS: &[Metric] = &[
     gauge(
         "subscription_members",
         &["kind", "name"],
-        "Connections that a durable subscription or group has.",
+        "Number of clients connected to a durable subscription or consumer group.",
         |all, out| {
             all.names.iter().for_each(|name| out.add(&[name.kind.as_str(), &name.name], name.members));
         },
     ),
-    gauge("data_disk_free_bytes", &[], "Room left on the file system of `storage.directory`.", |all, out| {
+    gauge("data_disk_free_bytes", &[], "Free space on the file system that holds `storage.directory`.", |all, out| {
         all.disk.iter().for_each(|disk| out.add(&[], disk.free_bytes));
     }),
-    gauge("data_disk_size_bytes", &[], "Size of the file system of `storage.directory`.", |all, out| {
+    gauge("data_disk_size_bytes", &[], "Size of the file system that holds `storage.directory`.", |all, out| {
         all.disk.iter().for_each(|disk| out.add(&[], disk.size_bytes));
     }),
     gauge(
         "disk_troubles",
         &[],
-        "Parts of the engine, such as the event log, that cannot write to disk now.",
+        "Number of components, such as the event log, that currently cannot write to disk.",
         |all, out| {
             out.add(&[], all.report.disk_troubles.len());
         },
     ),
-    gauge("disk_full", &[], "1 if one of them has no room, otherwise 0.", |all, out| {
+    gauge("disk_full", &[], "1 if a component cannot write because the disk is full, otherwise 0.", |all, out| {
         out.add(&[], u8::from(all.report.disk_troubles.iter().any(|trouble| trouble.disk_full)));
     }),
     gauge(
         "links_stalled",
         &[],
-        "Links to workers that had events and finished none for `workers.stall_ms`.",
+        "Worker queues that hold events but have made no progress for `workers.stall_ms`.",
         |all, out| {
             out.add(&[], all.report.stalled_links);
         },
     ),
-    gauge("cluster_leader", &[], "Id of the node that leads the cluster; 0 if this one knows none.", |all, out| {
+    gauge("cluster_leader", &[], "Id of the cluster's leader, or 0 if this node has no known leader.", |all, out| {
         all.report.cluster.iter().for_each(|cluster| out.add(&[], cluster.leader.unwrap_or(0)));
     }),
     gauge(
         "cluster_unavailable",
         &["reason"],
-        "1 while this node cannot serve the replicated stream for this reason, otherwise 0.",
+        "1 if this node cannot serve the replicated stream for the given reason, otherwise 0.",
         |all, out| {
             for trouble in all.report.cluster.iter().map(|cluster| cluster.trouble.as_ref()) {
                 for reason in ["waiting", "failed", "stalled", "not_member", "no_leader", "corrupt"] {
@@ -337,7 +347,7 @@ const METRICS: &[Metric] = &[
     gauge(
         "cluster_certificate_expiry_timestamp_seconds",
         &[],
-        "When the certificate of `cluster.tls` expires, in seconds since the UNIX epoch.",
+        "Expiry time of the certificate in `cluster.tls`, in seconds since the UNIX epoch.",
         |all, out| {
             all.report
                 .cluster
@@ -346,30 +356,35 @@ const METRICS: &[Metric] = &[
                 .for_each(|at| out.add(&[], at))
         },
     ),
-    gauge("cluster_next_offset", &[], "Offset that the replicated stream's next event gets.", |all, out| {
+    gauge("cluster_next_offset", &[], "Offset of the next event in the replicated stream.", |all, out| {
         all.report.cluster.iter().for_each(|cluster| out.add(&[], cluster.next_offset));
     }),
-    gauge("cluster_member_connected", &["node"], "1 if this node reaches the member, otherwise 0.", |all, out| {
-        let members = all.report.cluster.iter().flat_map(|cluster| &cluster.members);
-        members.for_each(|member| out.add(&[&member.node.to_string()], u8::from(member.connected)));
-    }),
+    gauge(
+        "cluster_member_connected",
+        &["node"],
+        "1 if this node is connected to the member, otherwise 0.",
+        |all, out| {
+            let members = all.report.cluster.iter().flat_map(|cluster| &cluster.members);
+            members.for_each(|member| out.add(&[&member.node.to_string()], u8::from(member.connected)));
+        },
+    ),
     gauge(
         "cluster_member_lag_entries",
         &["node"],
-        "Entries of the log that the member has not confirmed. Only the leader knows.",
+        "Log entries that the member has not acknowledged. Reported only by the leader.",
         |all, out| {
             let members = all.report.cluster.iter().flat_map(|cluster| &cluster.members);
             let known = members.filter_map(|member| Some((member.node, member.lag?)));
             known.for_each(|(node, lag)| out.add(&[&node.to_string()], lag));
         },
     ),
-    gauge("queue_depth", &["link"], "Events on a link between two agents.", |all, out| {
+    gauge("queue_depth", &["link"], "Number of events in the queue between two agents.", |all, out| {
         all.report.depths.iter().for_each(|(link, depth)| out.add(&[link], *depth));
     }),
     gauge(
         "frames",
         &["pool", "where"],
-        "Slots of a frame pool that are free, with the kernel, or in flight.",
+        "Frame pool slots that are free, owned by the kernel, or in flight.",
         |all, out| {
             for pool in &all.report.frames.pools {
                 for (place, slots) in [("free", pool.free), ("kernel", pool.kernel), ("in_flight", pool.in_flight)] {
@@ -378,62 +393,87 @@ const METRICS: &[Metric] = &[
             }
         },
     ),
-    counter("dedup_ids_evicted_early", &[], "Ids forgotten before their deduplication window was over.", |all, out| {
-        all.report.dedup.iter().for_each(|dedup| out.add(&[], dedup.evicted_early));
-    }),
-    counter("dedup_events_unremembered", &[], "Events whose id could not be remembered.", |all, out| {
-        all.report.dedup.iter().for_each(|dedup| out.add(&[], dedup.unremembered));
-    }),
+    counter(
+        "dedup_ids_evicted_early",
+        &[],
+        "Event ids evicted before the end of their deduplication window.",
+        |all, out| {
+            all.report.dedup.iter().for_each(|dedup| out.add(&[], dedup.evicted_early));
+        },
+    ),
+    counter(
+        "dedup_events_unremembered",
+        &[],
+        "Events whose id could not be stored in the deduplication table.",
+        |all, out| {
+            all.report.dedup.iter().for_each(|dedup| out.add(&[], dedup.unremembered));
+        },
+    ),
     gauge(
         "dedup_effective_window_ns",
         &[],
-        "How far back ids were remembered when one was last forgotten.",
+        "Effective length of the deduplication window, measured when an id was last evicted.",
         |all, out| {
             all.report.dedup.iter().for_each(|dedup| out.add(&[], dedup.effective_window_ns));
         },
     ),
-    gauge("dedup_ids_occupied", &[], "Ids remembered now.", |all, out| {
+    gauge("dedup_ids_occupied", &[], "Number of ids currently in the deduplication table.", |all, out| {
         all.report.dedup.iter().for_each(|dedup| out.add(&[], dedup.occupied));
     }),
-    counter("runner_busy_ns", &["runner"], "Time that a data thread worked.", |all, out| {
+    counter("runner_busy_ns", &["runner"], "Time that a data thread has spent working.", |all, out| {
         all.report.runners.iter().for_each(|runner| out.add(&[&runner.name], runner.busy_ns));
     }),
     counter("runner_elapsed_ns", &["runner"], "Time since a data thread started.", |all, out| {
         all.report.runners.iter().for_each(|runner| out.add(&[&runner.name], runner.elapsed_ns));
     }),
-    gauge("busy_ns_per_event", &[], "Busy time of all data threads divided by the events accepted.", |all, out| {
-        out.add(&[], format_args!("{:.1}", all.report.busy_ns_per_event));
-    }),
-    summary("rx_to_consumed_ns", "From the XDP program to the ingest agent.", |all, out| {
+    gauge(
+        "busy_ns_per_event",
+        &[],
+        "Total busy time of the data threads, divided by the number of accepted events.",
+        |all, out| {
+            out.add(&[], format_args!("{:.1}", all.report.busy_ns_per_event));
+        },
+    ),
+    summary("rx_to_consumed_ns", "Latency from the XDP program to the ingest agent.", |all, out| {
         quantiles(all.report.latency_ns.rx_to_consumed, out);
     }),
     summary(
         "consumed_to_dispatched_ns",
-        "From the ingest agent to the dispatcher's hand-over to a worker.",
+        "Latency from the ingest agent until the dispatcher hands the event to a worker.",
         |all, out| {
             quantiles(all.report.latency_ns.consumed_to_dispatched, out);
         },
     ),
-    summary("consumed_to_handler_ns", "From the ingest agent to the worker's burst with the event.", |all, out| {
-        quantiles(all.report.latency_ns.consumed_to_handler, out);
-    }),
+    summary(
+        "consumed_to_handler_ns",
+        "Latency from the ingest agent until a worker starts the burst that contains the event.",
+        |all, out| {
+            quantiles(all.report.latency_ns.consumed_to_handler, out);
+        },
+    ),
     summary(
         "rx_to_handler_ns",
-        "From the place that `eventstream_rx_is` names to the worker's burst with the event.",
+        "Latency from the point given by `eventstream_rx_is` until a worker starts the burst that contains the \
+         event.",
         |all, out| {
             quantiles(Some(all.report.latency_ns.rx_to_handler), out);
         },
     ),
-    summary("send_to_handler_ns", "From the frame's sent time to the worker's burst with the event.", |all, out| {
-        quantiles(all.report.latency_ns.send_to_handler, out);
-    }),
-    summary("log_sync_ns", "Duration of a sync of the event log.", |all, out| {
+    summary(
+        "send_to_handler_ns",
+        "Latency from the frame's send timestamp until a worker starts the burst that contains the event.",
+        |all, out| {
+            quantiles(all.report.latency_ns.send_to_handler, out);
+        },
+    ),
+    summary("log_sync_ns", "Time taken to sync the event log to disk.", |all, out| {
         quantiles(all.report.latency_ns.log_sync, out);
     }),
     gauge(
         "rx_is",
         &["from"],
-        "Always 1; the label has where `eventstream_rx_to_handler_ns` begins: `xdp_program` or `consumed`.",
+        "Always 1. The label gives the starting point of `eventstream_rx_to_handler_ns`: `xdp_program` or \
+         `consumed`.",
         |all, out| {
             out.add(&[all.report.latency_ns.rx_is.as_str()], 1);
         },
@@ -448,23 +488,23 @@ fn malformed(counts: &ByReason, out: &mut Samples<'_>) {
     by_reason(MalformedReason::ALL.iter().map(|reason| reason.name()), counts, out);
 }
 
-fn of_inputs(all: &Readings<'_>, out: &mut Samples<'_>, value: fn(&InputFlow) -> u64) {
+fn per_input(all: &Readings<'_>, out: &mut Samples<'_>, value: fn(&InputFlow) -> u64) {
     all.report.ledger.inputs.iter().for_each(|input| out.add(&[&input.name], value(input)));
 }
 
-fn of_streams(all: &Readings<'_>, out: &mut Samples<'_>, value: fn(&InputStream) -> u64) {
+fn per_tcp_input(all: &Readings<'_>, out: &mut Samples<'_>, value: fn(&InputStream) -> u64) {
     for input in &all.report.ledger.inputs {
         input.stream.iter().for_each(|stream| out.add(&[&input.name], value(stream)));
     }
 }
 
-fn of_datagrams(all: &Readings<'_>, out: &mut Samples<'_>, value: fn(&InputDatagrams) -> u64) {
+fn per_udp_input(all: &Readings<'_>, out: &mut Samples<'_>, value: fn(&InputDatagrams) -> u64) {
     for input in &all.report.ledger.inputs {
         input.datagrams.iter().for_each(|datagrams| out.add(&[&input.name], value(datagrams)));
     }
 }
 
-fn of_sequences(all: &Readings<'_>, out: &mut Samples<'_>, value: fn(&InputSequence) -> u64) {
+fn per_feed(all: &Readings<'_>, out: &mut Samples<'_>, value: fn(&InputSequence) -> u64) {
     for input in &all.report.ledger.inputs {
         input.sequence.iter().for_each(|sequence| out.add(&[&input.name], value(sequence)));
     }
