@@ -1,4 +1,4 @@
-//! `eventstream cluster`: the nodes that replicate topics, through a running one of them.
+//! `eventstream cluster`: manages the cluster through one of its running nodes.
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -13,56 +13,60 @@ use super::verify::verify;
 use crate::admin::{ClusterRequest, Request};
 use crate::replication::{ClusterNodeReport, ClusterOverview};
 
-/// Interval between questions whether a new node has caught up.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Interval between checks on whether a new node has caught up.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Exit codes: 0, it is so, or done. 1, the cluster is not healthy, its logs differ, or it was not recovered. 2, the command failed.
+/// Exit codes: 0 on success; 1 if the cluster is unhealthy, its logs differ, or it was not recovered; 2 if the command
+/// failed.
 #[derive(Args)]
 pub struct ClusterOptions {
     #[command(subcommand)]
     command: ClusterCommand,
-    /// The engine's configuration file, needed if it sets control.socket, and to recover.
+    /// The engine's configuration file. Required if it sets control.socket, and for `recover`.
     #[arg(long, global = true)]
     config: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
 enum ClusterCommand {
-    /// Shows all nodes, and why no event can be logged if that is so. Works without a majority.
+    /// Shows the status of all nodes, and the cause if replication is unavailable. Works without a quorum.
     Status {
-        /// Print every field, as JSON.
+        /// Print all fields as JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Logs an entry without events, and tells how long that took.
+    /// Checks the cluster's health by committing an empty log entry, and prints how long that took.
     Health,
-    /// Reads the log on every node, and compares the copies. Nodes repair the corruption that it finds.
+    /// Reads the log on every node and compares the copies. Nodes repair any corruption that is found.
     Verify,
-    /// Adds a node, whose engine runs and waits for it. The node votes once it has the log.
+    /// Adds a node, which must already be running. The node becomes a voter once it has caught up.
     Add(NewNode),
-    /// Takes a node out for good. Its id is not used again.
+    /// Permanently removes a node. Its id cannot be reused.
     Remove {
-        /// Its id.
+        /// Id of the node to remove.
         node: u64,
-        /// Remove it even if too few of the remaining nodes respond to form a majority. The cluster stops until they are back.
+        /// Remove the node even if too few of the remaining nodes are reachable to form a majority. The cluster is
+        /// unavailable until they return.
         #[arg(long)]
         force: bool,
     },
-    /// Adds a node, and then takes another one out.
+    /// Adds a new node, then removes an old one.
     Replace {
-        /// Id of the node that goes, or is lost.
+        /// Id of the node to replace, which may already be lost.
         old: u64,
         #[command(flatten)]
         new: NewNode,
     },
-    /// Lets another node lead.
+    /// Transfers leadership to another node.
     TransferLeader {
-        /// Id of the new leader. Without it, the leader chooses the node that has most of the log.
+        /// Id of the new leader. By default, the most up-to-date node is chosen.
         node: Option<u64>,
     },
-    /// Makes a new cluster of this node alone, when the majority is lost for good. Its engine must not run.
+    /// Creates a new single-node cluster from this node after the majority is permanently lost. The engine must be
+    /// stopped.
     Recover {
-        /// Give up the events that only the lost nodes had. Without it, the command shows how much of the log this node has.
+        /// Accept the loss of events that were stored only on the lost nodes. Without this flag, the command only shows
+        /// how much of the log this node has.
         #[arg(long)]
         accept_loss: bool,
     },
@@ -70,24 +74,25 @@ enum ClusterCommand {
 
 #[derive(Args)]
 struct NewNode {
-    /// Its id, which no node had before.
+    /// Id of the new node. It must not have been used before.
     #[arg(id = "new_node", value_name = "NODE")]
     node: u64,
-    /// Host and port at which the others reach it, as in its cluster.nodes.
+    /// Host and port that other nodes use to reach the new node, as listed in its cluster.nodes.
     address: String,
 }
 
-/// Asks the engine.
+/// A function that sends a cluster request to the engine.
 type Ask<'a> = &'a dyn Fn(ClusterRequest) -> Result<Value, String>;
 
 impl ClusterOptions {
-    /// `ask` sends a request to the engine of a configuration. False: the cluster is not as it should be.
+    /// Runs the command, using `ask` to send requests to the engine. Returns false if the cluster is unhealthy, its
+    /// logs differ, or it was not recovered.
     pub fn run(&self, ask: impl Fn(&Request, Option<&Path>) -> Result<Value, String>) -> Result<bool, String> {
         let ask: Ask<'_> = &|request| ask(&Request::Cluster(request), self.config.as_deref());
         match &self.command {
             ClusterCommand::Status { json: true } => {
-                let answer = ask(ClusterRequest::Overview)?;
-                print(&format!("{answer:#}\n"))?;
+                let response = ask(ClusterRequest::Overview)?;
+                print(&format!("{response:#}\n"))?;
                 Ok(true)
             }
             ClusterCommand::Status { json: false } => {
@@ -100,7 +105,7 @@ impl ClusterOptions {
                     print(&format!("healthy: a majority has logged an entry in {ms:.1} ms\n"))?;
                     Ok(true)
                 }
-                // Only an engine that answers can tell why.
+                // Fetch the cause from the engine. If the engine is unreachable, the command fails instead.
                 Err(why) => {
                     let overview = overview(ask(ClusterRequest::Overview)?)?;
                     print(&format!("not healthy: {}\n", overview.trouble.unwrap_or(why)))?;
@@ -120,7 +125,7 @@ impl ClusterOptions {
             }
             ClusterCommand::TransferLeader { node } => {
                 let leader = ask(ClusterRequest::TransferLead { node: *node })?;
-                print(&format!("node {leader} leads\n"))?;
+                print(&format!("node {leader} is now the leader\n"))?;
                 Ok(true)
             }
             ClusterCommand::Recover { accept_loss } => {
@@ -134,11 +139,11 @@ impl ClusterOptions {
 fn add(new: &NewNode, ask: Ask<'_>) -> Result<(), String> {
     let node = new.node;
     ask(ClusterRequest::Add { node, address: new.address.clone() })?;
-    print(&format!("node {node} receives the log\n"))?;
+    print(&format!("node {node} is catching up\n"))?;
     while ask(ClusterRequest::Promote { node })? != Value::Bool(true) {
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
-    print(&format!("node {node} has the log, and votes\n"))
+    print(&format!("node {node} has caught up and is now a voter\n"))
 }
 
 fn remove(node: u64, force: bool, ask: Ask<'_>) -> Result<(), String> {
@@ -146,10 +151,11 @@ fn remove(node: u64, force: bool, ask: Ask<'_>) -> Result<(), String> {
         check_majority_without(node, &overview(ask(ClusterRequest::Overview)?)?)?;
     }
     ask(ClusterRequest::Remove { node })?;
-    print(&format!("node {node} is out: its engine can be ended\n"))
+    print(&format!("node {node} was removed and can now be stopped\n"))
 }
 
-/// Refuses to remove a voter if the others that respond are not a majority. No change, not even undoing this one, could be logged.
+/// Fails if removing a voter would leave the reachable nodes without a majority. The cluster could then commit nothing,
+/// not even a change that undoes the removal.
 fn check_majority_without(removed: u64, overview: &ClusterOverview) -> Result<(), String> {
     let voters = || overview.nodes.iter().filter(|node| node.member.votes);
     let remaining = voters().filter(|node| node.member.node != removed);
@@ -160,18 +166,19 @@ fn check_majority_without(removed: u64, overview: &ClusterOverview) -> Result<()
     }
     let down: Vec<String> = down.iter().map(|node| node.member.node.to_string()).collect();
     Err(format!(
-        "removing node {removed} would leave no majority: {needed} voting nodes are needed and {} would be up, because node {} does not respond. \
-         Start or remove that first, or run `eventstream cluster remove {removed} --force`",
+        "removing node {removed} would leave no majority: {needed} voting nodes are needed but only {} would be \
+         up, because node {} does not respond. Start or remove the unreachable node first, or run `eventstream \
+         cluster remove {removed} --force`",
         up.len(),
         down.join(", ")
     ))
 }
 
-fn overview(answer: Value) -> Result<ClusterOverview, String> {
-    serde_json::from_value(answer).map_err(|error| format!("cannot read the engine's answer: {error}"))
+fn overview(response: Value) -> Result<ClusterOverview, String> {
+    serde_json::from_value(response).map_err(|error| format!("cannot parse the engine's response: {error}"))
 }
 
-/// A reader that closes early, such as `head`, is no error.
+/// Writes to standard output. A broken pipe, as with `head`, is not an error.
 fn print(text: &str) -> Result<(), String> {
     match io::stdout().write_all(text.as_bytes()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(format!("standard output: {error}")),
@@ -191,24 +198,24 @@ fn table(overview: &ClusterOverview) -> String {
         "APPLIED",
         "OFFSET",
         "LAG",
-        "HEARD",
+        "SEEN",
         "WRITE P99",
-        "TROUBLE",
+        "PROBLEM",
     ];
     let mut rows = vec![head.map(str::to_owned)];
     rows.extend(overview.nodes.iter().map(|node| {
         let member = &node.member;
-        let of_answer = |number: u64| node.role.as_ref().map_or_else(String::new, |_| number.to_string());
+        let if_reachable = |number: u64| node.role.as_ref().map_or_else(String::new, |_| number.to_string());
         [
             member.node.to_string(),
             member.address.clone(),
-            node.role.clone().unwrap_or_else(|| "no answer".to_owned()),
+            node.role.clone().unwrap_or_else(|| "unreachable".to_owned()),
             if member.votes { "yes" } else { "no" }.to_owned(),
-            of_answer(node.term),
-            of_answer(node.last_entry),
-            of_answer(node.committed_entry),
-            of_answer(node.applied_entry),
-            of_answer(node.next_offset),
+            if_reachable(node.term),
+            if_reachable(node.last_entry),
+            if_reachable(node.committed_entry),
+            if_reachable(node.applied_entry),
+            if_reachable(node.next_offset),
             lag(node, overview),
             member.silent_ms.map_or_else(String::new, |ms| format!("{ms} ms ago")),
             node.role.as_ref().map_or_else(String::new, |_| format!("{:.1} ms", node.write_p99_us as f64 / 1e3)),
@@ -217,12 +224,15 @@ fn table(overview: &ClusterOverview) -> String {
     }));
     let trouble = overview.trouble.as_ref().map_or_else(String::new, |why| format!("{why}\n"));
     let voters = overview.nodes.iter().filter(|node| node.member.votes).count();
-    let warning =
-        if voters == 2 { "two nodes vote: replicated topics stop when either is lost. Add a third\n" } else { "" };
+    let warning = if voters == 2 {
+        "the cluster has only two voters, so replicated topics stop if either fails. Add a third node\n"
+    } else {
+        ""
+    };
     trouble + &columns(&rows) + warning
 }
 
-/// Entries that a node lacks of the longest log.
+/// Formats the number of entries by which a node lags behind the longest log.
 fn lag(node: &ClusterNodeReport, overview: &ClusterOverview) -> String {
     let longest = overview.nodes.iter().map(|node| node.last_entry).max().unwrap_or_default();
     node.role.as_ref().map_or_else(String::new, |_| (longest - node.last_entry).to_string())
@@ -243,7 +253,7 @@ mod tests {
         let warns = |voters: u64| {
             let mut nodes: Vec<_> = (1..=3).map(node).collect();
             nodes.iter_mut().for_each(|node| node.member.votes = node.member.node <= voters);
-            table(&ClusterOverview { nodes, ..ClusterOverview::default() }).contains("two nodes vote")
+            table(&ClusterOverview { nodes, ..ClusterOverview::default() }).contains("only two voters")
         };
         assert_eq!([1, 2, 3].map(warns), [false, true, false]);
     }

@@ -1,8 +1,8 @@
-//! Tables of text for a terminal.
+//! Formats text tables for a terminal.
 
 use crate::text::escape::escaped;
 
-/// Returns lines whose columns are as wide as their widest cell. Cells are escaped, because clients choose some of them.
+/// Formats rows as aligned columns. Cells are escaped, because some contain client-supplied text.
 pub fn columns<const N: usize>(rows: &[[String; N]]) -> String {
     let escape = |row: &[String; N]| row.each_ref().map(|cell| escaped(cell.as_bytes()).into_owned());
     let rows: Vec<[String; N]> = rows.iter().map(escape).collect();

@@ -1,7 +1,7 @@
-//! The commands whose types are part of the released library. The other commands are in `bin/eventstream`.
+//! Commands whose types are part of the released library API. The other commands are in `bin/eventstream`.
 //!
-//! A command that works on a data directory holds the directory's lock while it runs, and refuses one that is locked. It exits
-//! with 0 on success, 1 if data is corrupt or missing, and 2 if the command itself failed.
+//! A command that operates on a data directory holds the directory's lock while it runs, and fails if the directory is
+//! already locked. It exits with 0 on success, 1 if data is corrupt or missing, and 2 if the command itself failed.
 
 mod cluster;
 mod columns;
@@ -25,7 +25,7 @@ use crate::storage::directory::{DataDirectory, Owner};
 use crate::storage::topics::TopicFilter;
 use crate::text::topic::star_warning;
 
-/// The result of a command that could run.
+/// Whether a completed command found the data intact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Whole,
@@ -33,8 +33,8 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    const fn of(damaged: bool) -> Self {
-        if damaged { Self::Damaged } else { Self::Whole }
+    const fn of(corrupt: bool) -> Self {
+        if corrupt { Self::Damaged } else { Self::Whole }
     }
 }
 
@@ -46,7 +46,7 @@ fn is_of_cluster(directory: &DataDirectory) -> bool {
     directory.path().join(crate::replication::NAME).is_dir()
 }
 
-/// Parses a topic filter of the command line, and warns if it has a `*`.
+/// Parses a topic filter argument, and warns if it contains `*`.
 fn parse_filter(text: &str) -> Result<TopicFilter, String> {
     if let Some(warning) = star_warning(text) {
         eprintln!("eventstream: warning: {warning}");
@@ -54,7 +54,7 @@ fn parse_filter(text: &str) -> Result<TopicFilter, String> {
     TopicFilter::parse(text).map_err(|why| why.to_string())
 }
 
-/// A reader that closes early, such as `head`, is no error.
+/// Handles the result of writing to standard output. On a broken pipe, as with `head`, the process exits successfully.
 fn printed(result: std::io::Result<()>) -> Result<(), String> {
     match result {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => std::process::exit(0),

@@ -1,4 +1,4 @@
-//! `eventstream subscriptions`: durable subscriptions and groups of a running engine.
+//! `eventstream subscriptions`: manages the durable subscriptions and consumer groups of a running engine.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -12,23 +12,23 @@ use crate::subscribe::{Listed, NameKind};
 
 #[derive(Subcommand)]
 pub enum SubscriptionsCommand {
-    /// Lists durable subscriptions and groups with their position, lag and members.
+    /// Lists durable subscriptions and consumer groups with their position, lag and members.
     List {
-        /// Print every field, as JSON.
+        /// Print all fields as JSON.
         #[arg(long)]
         json: bool,
-        /// The running engine's configuration file, needed if it sets control.socket.
+        /// The running engine's configuration file. Required if it sets control.socket.
         #[arg(long)]
         config: Option<PathBuf>,
     },
-    /// Deletes a durable subscription or group that has no members, with its position.
+    /// Deletes a durable subscription or consumer group, including its position. It must have no connected members.
     Delete {
         /// Name of the subscription or group.
         name: String,
-        /// Which of the two, if a durable subscription and a group have the same name.
+        /// The kind to delete, if a durable subscription and a consumer group have the same name.
         #[arg(long)]
         kind: Option<Kind>,
-        /// The running engine's configuration file, needed if it sets control.socket.
+        /// The running engine's configuration file. Required if it sets control.socket.
         #[arg(long)]
         config: Option<PathBuf>,
     },
@@ -50,17 +50,17 @@ impl From<Kind> for NameKind {
 }
 
 impl SubscriptionsCommand {
-    /// `ask` sends a request to the engine of a configuration.
+    /// Runs the command, using `ask` to send requests to the engine.
     pub fn run(&self, ask: impl Fn(&Request, Option<&Path>) -> Result<Value, String>) -> Result<(), String> {
         match self {
             Self::List { json, config } => {
-                let answer = ask(&Request::Subscriptions, config.as_deref())?;
+                let response = ask(&Request::Subscriptions, config.as_deref())?;
                 if let Some(notice) = left_out(&ask(&Request::Status, config.as_deref())?["cluster"]) {
                     eprintln!("eventstream: {notice}");
                 }
-                let text = if *json { json_for_stdout(format!("{answer:#}\n")) } else { table(answer)? };
+                let text = if *json { json_for_stdout(format!("{response:#}\n")) } else { table(response)? };
                 match std::io::stdout().write_all(text.as_bytes()) {
-                    // A reader that closes early, such as `head`, is no error.
+                    // A broken pipe, as with `head`, is not an error.
                     Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
                         Err(format!("standard output: {error}"))
                     }
@@ -77,17 +77,19 @@ impl SubscriptionsCommand {
     }
 }
 
-/// Why the list of a node with this part `cluster` in its status is not complete.
+/// Returns a notice if this node's list is incomplete because it is not the leader. `cluster` is the cluster section of
+/// its status.
 fn left_out(cluster: &Value) -> Option<String> {
     cluster["role"].as_str().filter(|role| *role != "leader")?;
-    let leader =
-        cluster["leader"].as_u64().map_or_else(|| "there is none now".to_owned(), |id| format!("ask node {id}"));
-    Some(format!("only the cluster's leader lists the names of replicated topics; {leader}"))
+    let leader = cluster["leader"]
+        .as_u64()
+        .map_or_else(|| "there is currently no leader".to_owned(), |id| format!("run this command on node {id}"));
+    Some(format!("only the cluster's leader lists subscriptions to replicated topics; {leader}"))
 }
 
-fn table(answer: Value) -> Result<String, String> {
+fn table(response: Value) -> Result<String, String> {
     let all: Vec<Listed> =
-        serde_json::from_value(answer).map_err(|error| format!("cannot read the engine's answer: {error}"))?;
+        serde_json::from_value(response).map_err(|error| format!("cannot parse the engine's response: {error}"))?;
     let head = ["KIND", "NAME", "STREAM", "EPOCH", "OFFSET", "LAG", "MEMBERS", "IN FLIGHT", "FILTER"];
     let mut rows = vec![head.map(str::to_owned)];
     rows.extend(all.into_iter().map(|name| {

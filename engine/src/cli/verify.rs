@@ -1,4 +1,4 @@
-//! `eventstream cluster verify`: has every node read its log, step by step, and reports corruption and differences.
+//! `eventstream cluster verify`: makes every node read its log in steps, and reports corruption and differences.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,10 @@ use super::progress::Progress;
 use crate::admin::ClusterRequest;
 use crate::replication::{ClusterNodeReport, ClusterOverview, NodeRead, VerifyStep};
 
-/// The steps so far, by node.
+/// The results of the steps so far, by node.
 #[derive(Default)]
 struct Results {
-    /// The first and the last entry that were read intact.
+    /// The first and last entry that each node has read intact.
     read: BTreeMap<u64, (u64, u64)>,
     corrupt: BTreeMap<u64, Vec<String>>,
     failed: BTreeMap<u64, String>,
@@ -20,7 +20,8 @@ struct Results {
     difference: Option<String>,
 }
 
-/// Returns the report, and whether all copies are intact and equal. `overview` has the checksums that the nodes remember.
+/// Returns the report text, and whether all copies are intact and equal. `overview` contains the checksums that the
+/// nodes hold in memory.
 pub(super) fn verify(
     overview: &ClusterOverview,
     ask: &dyn Fn(ClusterRequest) -> Result<Value, String>,
@@ -74,7 +75,7 @@ impl Results {
 
     fn report(mut self, nodes: &[ClusterNodeReport]) -> (String, bool) {
         let (mut text, mut is_equal) = (String::new(), self.failed.is_empty() && self.corrupt.is_empty());
-        // Older versions let these differ between intact nodes, so only a match proves anything.
+        // In older versions, these checksums can differ between intact nodes, so only a match is conclusive.
         let reference = nodes.iter().find(|node| self.read.contains_key(&node.member.node)).or(nodes.first());
         let remembered = reference.and_then(|node| node.checksum);
         for node in nodes {
@@ -88,18 +89,19 @@ impl Results {
                 let read = self.read.get(&id).map(|(first, last)| format!("has read entries {first} to {last} intact"));
                 read.unwrap_or_else(|| "has no entries to read".to_owned())
             } else if remembered.is_some() && node.checksum == remembered {
-                "has a matching checksum in memory; its disk was not read, which needs an upgrade".to_owned()
+                "has a matching checksum in memory; upgrade the node to verify its disk".to_owned()
             } else {
                 is_equal = false;
-                "was not compared: upgrade it, and run the command again".to_owned()
+                "was not compared: upgrade the node and run the command again".to_owned()
             };
             text += &format!("node {id} {line}\n");
         }
         if !self.corrupt.is_empty() {
-            text += "a node repairs corruption from the other nodes: run the command again, and see its log if it remains\n";
+            text += "nodes repair corruption by copying from other nodes: run the command again, and check the node's log \
+             if the corruption remains\n";
         }
         if let Some(difference) = &self.difference {
-            // The larger group is not always right: it may have elected a leader that had lost entries.
+            // The majority is not necessarily right, because it may have elected a leader that had lost entries.
             text += difference;
             text += "the logs differ although no disk is corrupt: keep all data directories, and compare them with `eventstream log export`\n";
         } else if is_equal {
@@ -132,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_disks_decide_and_not_the_remembered_checksums() {
+    fn checksums_read_from_disk_override_those_in_memory() {
         assert!(report([1, 1, 2], [intact(5), intact(5), intact(5)]).1);
         let (text, is_equal) = report([1; 3], [intact(5), intact(6), intact(5)]);
         assert!(!is_equal && text.contains("on node 1, 3\n") && text.contains("differ"), "{text}");

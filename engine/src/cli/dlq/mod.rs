@@ -1,4 +1,4 @@
-//! `eventstream dlq`: dead letters of a running engine, or in a data directory.
+//! `eventstream dlq`: manages dead letters in a running engine or in a data directory.
 
 mod running;
 
@@ -29,53 +29,54 @@ pub enum DlqCommand {
         of: Of,
         #[command(flatten)]
         which: Which,
-        /// Print each letter as a JSON object, with its payload in base64.
+        /// Print each dead letter as a JSON object, with its payload in base64.
         #[arg(long)]
         json: bool,
-        /// Print each letter as `tail --json` prints events, with its payload as text where it is.
+        /// Print each dead letter in the format of `tail --json`, with the payload as text if it is valid UTF-8.
         #[arg(long)]
         text: bool,
-        /// List at most this many letters.
+        /// List at most this many dead letters.
         #[arg(long)]
         limit: Option<usize>,
     },
-    /// Shows one letter with its payload, as JSON.
+    /// Shows one dead letter as JSON, including its payload.
     Show {
-        /// Read this data directory, which no engine may be using. Without it, the running engine is asked.
+        /// Read this data directory instead of querying the running engine. The directory must not be in use.
         #[arg(long, conflicts_with = "config")]
         directory: Option<PathBuf>,
-        /// The running engine's configuration file, needed if it sets control.socket.
+        /// The running engine's configuration file. Required if it sets control.socket.
         #[arg(long)]
         config: Option<PathBuf>,
-        /// Print it as `tail --json` prints events, with its payload as text if it is. Otherwise the payload is in base64.
+        /// Use the format of `tail --json`, with the payload as text if it is valid UTF-8. By default, the payload is
+        /// in base64.
         #[arg(long)]
         text: bool,
-        /// Queue that has the letter.
+        /// The queue that contains the dead letter.
         queue: Queue,
-        /// The letter's offset, as `list` prints it.
+        /// The dead letter's offset, as printed by `list`.
         offset: u64,
     },
-    /// Deletes the letters that match, or with --all every letter.
+    /// Deletes the matching dead letters, or all of them with --all.
     Purge {
         #[command(flatten)]
         of: Of,
         #[command(flatten)]
         which: Which,
-        /// Delete every letter of the queue, or of both.
+        /// Delete all dead letters in the selected queue, or in both queues if none is selected.
         #[arg(long)]
         all: bool,
     },
-    /// Lets the running engine process letters again as new events, and waits for the result.
+    /// Resubmits dead letters to the running engine as new events, and waits for the result.
     Replay {
         #[command(flatten)]
         of: OfEngine,
         #[command(flatten)]
         which: Which,
-        /// Replay at most this many letters a second.
+        /// Replay at most this many dead letters per second.
         #[arg(long)]
         rate: Option<u64>,
     },
-    /// Counts letters by queue and reason.
+    /// Counts dead letters by queue and reason.
     Stats {
         #[command(flatten)]
         of: Of,
@@ -104,41 +105,42 @@ impl From<Queue> for LetterQueue {
 
 #[derive(clap::Args)]
 pub struct OfEngine {
-    /// The running engine's configuration file, needed if it sets control.socket.
+    /// The running engine's configuration file. Required if it sets control.socket.
     #[arg(long)]
     pub(super) config: Option<PathBuf>,
-    /// Only this queue: events that failed, or events that were shed.
+    /// Use only this queue: events that failed, or events that were shed under overload.
     #[arg(long)]
     pub(super) queue: Option<Queue>,
 }
 
 #[derive(clap::Args)]
 pub struct Of {
-    /// Read this data directory (storage.directory), which no engine may be using. Without it, the running engine is asked.
+    /// Read this data directory (storage.directory) instead of querying the running engine. The directory must not be
+    /// in use.
     #[arg(long, conflicts_with = "config")]
     directory: Option<PathBuf>,
-    /// The running engine's configuration file, needed if it sets control.socket.
+    /// The running engine's configuration file. Required if it sets control.socket.
     #[arg(long)]
     config: Option<PathBuf>,
-    /// Only this queue: events that failed, or events that were shed.
+    /// Use only this queue: events that failed, or events that were shed under overload.
     #[arg(long)]
     queue: Option<Queue>,
 }
 
-/// Selects letters; all given conditions must hold.
+/// Filters for dead letters. A dead letter must match all of the given conditions.
 #[derive(clap::Args)]
 pub struct Which {
-    /// Only letters with this reason, such as rejected, shed_dropping or consumer:GROUP.
+    /// Select dead letters with this reason, such as rejected, shed_dropping or consumer:GROUP.
     #[arg(long, value_parser = parse_reason)]
     pub(super) reason: Option<NamedReason>,
-    /// Only topics that match, such as orders/+/new or orders/#.
+    /// Select topics that match this filter, such as orders/+/new or orders/#.
     #[arg(long, value_parser = parse_filter)]
     pub(super) topic: Option<TopicFilter>,
-    /// Only events dead-lettered at this time or later: 1h (ago), 2026-11-24, 2026-11-24T10:30:00+01:00, or @ with seconds or
-    /// nanoseconds since 1970.
+    /// Select events dead-lettered at or after this time: 1h (ago), 2026-11-24, 2026-11-24T10:30:00+01:00, or @
+    /// followed by seconds or nanoseconds since 1970.
     #[arg(long, value_parser = time::parse)]
     pub(super) since: Option<u64>,
-    /// Only events dead-lettered before this time.
+    /// Select events dead-lettered before this time.
     #[arg(long, value_parser = time::parse)]
     pub(super) until: Option<u64>,
 }
@@ -161,10 +163,10 @@ impl Which {
 }
 
 impl DlqCommand {
-    /// `ask` sends a request to the engine of a configuration.
+    /// Runs the command, using `ask` to send requests to the engine.
     pub fn run(
         &self,
-        ask: impl Fn(&Request, Option<&Path>, running::Hear<'_>) -> Result<Value, String>,
+        ask: impl Fn(&Request, Option<&Path>, running::OnLetter<'_>) -> Result<Value, String>,
     ) -> Result<Verdict, String> {
         match self {
             Self::List { of, which, json, text, limit } => {
@@ -184,7 +186,9 @@ impl DlqCommand {
             }
             Self::Purge { of, which, all } => {
                 if which.is_everything() && !all {
-                    return Err("say which letters to purge: --reason, --topic, --since, --until, or --all".to_owned());
+                    return Err(
+                        "specify which dead letters to purge: --reason, --topic, --since, --until, or --all".to_owned()
+                    );
                 }
                 match of.engine() {
                     Some(engine) => running::purge(&engine, which, ask),
@@ -200,12 +204,12 @@ impl DlqCommand {
     }
 }
 
-/// How letters are printed.
+/// The output format for dead letters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
     Row,
     Json,
-    /// With the payload as text.
+    /// JSON with the payload as text.
     Text,
 }
 
@@ -218,7 +222,7 @@ impl Form {
         }
     }
 
-    /// A whole letter as a line.
+    /// Formats a complete dead letter as a line of JSON.
     pub fn line(self, letter: Value) -> Result<String, String> {
         let letter = if self == Self::Text { letter_as_text(letter)? } else { letter };
         Ok(json_for_stdout(letter.to_string()))
@@ -226,36 +230,36 @@ impl Form {
 }
 
 impl Of {
-    /// The engine to ask; `None` if the command reads a data directory.
+    /// Returns the engine to query, or `None` if the command reads a data directory.
     fn engine(&self) -> Option<OfEngine> {
         self.directory.is_none().then(|| OfEngine { config: self.config.clone(), queue: self.queue })
     }
 }
 
-/// Calls `visit` with each existing queue and its folder.
+/// Calls `visit` with each selected queue that exists, and its directory.
 fn each(of: &Of, command: &str, mut visit: impl FnMut(LetterQueue, &Path) -> Result<(), String>) -> Result<(), String> {
     let directory = of.directory.as_deref().ok_or_else(|| format!("{command} needs --directory"))?;
     let directory = locked(directory, command)?;
     let wanted = of.queue.map(LetterQueue::from);
     for queue in LetterQueue::ALL.into_iter().filter(|queue| wanted.is_none_or(|wanted| wanted == *queue)) {
-        let folder = directory.letters(queue);
-        if folder.is_dir() {
-            visit(queue, &folder)?;
+        let queue_dir = directory.letters(queue);
+        if queue_dir.is_dir() {
+            visit(queue, &queue_dir)?;
         }
     }
     Ok(())
 }
 
-fn held(queue: LetterQueue, folder: &Path) -> Result<HeldLetters, String> {
+fn held(queue: LetterQueue, queue_dir: &Path) -> Result<HeldLetters, String> {
     let (letters, findings) =
-        HeldLetters::of(disk::for_process()?, folder, queue).map_err(|error| error.to_string())?;
+        HeldLetters::of(disk::for_process()?, queue_dir, queue).map_err(|error| error.to_string())?;
     if findings.is_damage() {
-        eprintln!("eventstream: {}: some letters are damaged or missing and are left out", folder.display());
+        eprintln!("eventstream: {}: skipping dead letters that are corrupt or missing", queue_dir.display());
     }
     Ok(letters)
 }
 
-/// Calls `visit` with each letter that matches, until it returns false.
+/// Calls `visit` with each matching dead letter, until it returns false.
 fn matching(
     letters: &HeldLetters,
     filter: &LetterFilter,
@@ -274,8 +278,8 @@ fn list(of: &Of, which: &Which, form: Form, limit: usize) -> Result<Verdict, Str
     let mut out = BufWriter::new(std::io::stdout());
     let mut left = limit;
     let filter = which.filter();
-    each(of, "dlq list", |queue, folder| {
-        matching(&held(queue, folder)?, &filter, |letter| {
+    each(of, "dlq list", |queue, queue_dir| {
+        matching(&held(queue, queue_dir)?, &filter, |letter| {
             if left == 0 {
                 return Ok(false);
             }
@@ -299,8 +303,8 @@ fn print_json(queue: LetterQueue, letter: &RecordView<'_>, form: Form, out: &mut
 
 fn show(of: &Of, offset: u64, form: Form) -> Result<Verdict, String> {
     let mut found = false;
-    each(of, "dlq show", |queue, folder| {
-        let held = held(queue, folder)?;
+    each(of, "dlq show", |queue, queue_dir| {
+        let held = held(queue, queue_dir)?;
         let mut reader = held.reader_from(offset).map_err(|error| error.to_string())?;
         let letter = reader.read().map_err(|error| error.to_string())?.filter(|letter| letter.offset == offset);
         found = letter.is_some();
@@ -310,15 +314,15 @@ fn show(of: &Of, offset: u64, form: Form) -> Result<Verdict, String> {
 }
 
 pub(super) fn not_held(offset: u64) -> String {
-    format!("no letter with offset {offset} in that queue")
+    format!("no dead letter with offset {offset} in that queue")
 }
 
 fn purge(of: &Of, which: &Which) -> Result<Verdict, String> {
     let filter = which.filter();
     let mut purged = 0u64;
-    let progress = Progress::shown_unless(false, "letters purged");
-    each(of, "dlq purge", |queue, folder| {
-        let mut letters = open(queue, folder)?;
+    let progress = Progress::shown_unless(false, "dead letters purged");
+    each(of, "dlq purge", |queue, queue_dir| {
+        let mut letters = open(queue, queue_dir)?;
         let mut positions = Vec::new();
         matching(letters.letters(), &filter, |letter| {
             positions.push(Position { epoch: letter.epoch, offset: letter.offset });
@@ -330,8 +334,9 @@ fn purge(of: &Of, which: &Which) -> Result<Verdict, String> {
                 flush(&mut letters)?;
                 removed = letters.remove(position, false, unix_now());
             }
-            purged +=
-                u64::from(removed.map_err(|_| "no room to record a removal; purge fewer letters at once".to_owned())?);
+            purged += u64::from(
+                removed.map_err(|_| "no space to record the removal; purge fewer dead letters at a time".to_owned())?,
+            );
             progress.set(purged);
         }
         letters.close(kernel_now()).map_err(|error| error.to_string())
@@ -341,10 +346,11 @@ fn purge(of: &Of, which: &Which) -> Result<Verdict, String> {
     Ok(Verdict::Whole)
 }
 
-/// Room for the removal records that a purge writes. The largest letter would take many times a removal's bytes.
+/// Space for the removal records that a purge writes, in bytes. A removal record is much smaller than the largest dead
+/// letter.
 const PURGE_BYTES: u64 = 128 << 20;
 
-fn open(queue: LetterQueue, folder: &Path) -> Result<Letters, String> {
+fn open(queue: LetterQueue, queue_dir: &Path) -> Result<Letters, String> {
     let options = LetterOptions {
         fsync: Fsync::Always,
         bytes: PURGE_BYTES,
@@ -352,7 +358,7 @@ fn open(queue: LetterQueue, folder: &Path) -> Result<Letters, String> {
         frame_bytes: FRAME_BYTES_MAX.into(),
         after_crash: false,
     };
-    let opened = Letters::open(disk::for_process()?, folder, queue, &options);
+    let opened = Letters::open(disk::for_process()?, queue_dir, queue, &options);
     opened.map(|(letters, _)| letters).map_err(|error| error.to_string())
 }
 
@@ -361,7 +367,7 @@ fn flush(letters: &mut Letters) -> Result<(), String> {
     letters.write(now).and_then(|()| letters.sync(now)).map_err(|error| error.to_string())
 }
 
-/// Letters with one reason.
+/// Statistics for the dead letters with one reason.
 #[derive(Default, serde::Serialize)]
 struct Held {
     letters: u64,
@@ -373,9 +379,9 @@ struct Held {
 fn stats(of: &Of, which: &Which, json: bool) -> Result<Verdict, String> {
     let filter = which.filter();
     let mut all: BTreeMap<&str, BTreeMap<String, Held>> = BTreeMap::new();
-    each(of, "dlq stats", |queue, folder| {
+    each(of, "dlq stats", |queue, queue_dir| {
         let by_reason = all.entry(queue.as_str()).or_default();
-        matching(&held(queue, folder)?, &filter, |letter| {
+        matching(&held(queue, queue_dir)?, &filter, |letter| {
             let held = by_reason.entry(reason_of_letter(letter).into_owned()).or_default();
             if held.letters == 0 {
                 held.oldest_ns = letter.time_ns;

@@ -1,4 +1,4 @@
-//! `eventstream dlq` on a running engine, through its control socket.
+//! Runs `eventstream dlq` against a running engine, through its control socket.
 
 use std::io::{BufWriter, Write as _};
 use std::path::Path;
@@ -18,8 +18,8 @@ fn no_letters(_: Value) -> Result<(), String> {
     Ok(())
 }
 
-/// Interval between questions about a replay's progress.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Interval between polls of a replay's progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 fn which(of: &OfEngine, which: &Which) -> admin::Which {
     let queue = of.queue.map(|queue| LetterQueue::from(queue).as_str().to_owned());
@@ -33,15 +33,15 @@ fn which(of: &OfEngine, which: &Which) -> admin::Which {
     }
 }
 
-/// Receives the letters of an answer, one by one.
-pub(super) type Hear<'h> = &'h mut dyn FnMut(Value) -> Result<(), String>;
+/// A callback that receives each dead letter in a response.
+pub(super) type OnLetter<'h> = &'h mut dyn FnMut(Value) -> Result<(), String>;
 
 pub(super) fn list(
     of: &OfEngine,
     matching: &Which,
     form: Form,
     limit: Option<usize>,
-    ask: impl Fn(&Request, Option<&Path>, Hear<'_>) -> Result<Value, String>,
+    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
 ) -> Result<Verdict, String> {
     let mut out = BufWriter::new(std::io::stdout());
     let listing =
@@ -61,7 +61,7 @@ pub(super) fn show(
     config: Option<&Path>,
     (queue, offset): (LetterQueue, u64),
     form: Form,
-    ask: impl Fn(&Request, Option<&Path>, Hear<'_>) -> Result<Value, String>,
+    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
 ) -> Result<Verdict, String> {
     let request = Request::DlqShow { queue: queue.as_str().to_owned(), offset };
     let shown = ask(&request, config, &mut |letter| printed(writeln!(std::io::stdout(), "{}", form.line(letter)?)))?;
@@ -71,25 +71,25 @@ pub(super) fn show(
 pub(super) fn purge(
     of: &OfEngine,
     matching: &Which,
-    ask: impl Fn(&Request, Option<&Path>, Hear<'_>) -> Result<Value, String>,
+    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
 ) -> Result<Verdict, String> {
-    let progress = Progress::show(false, |_, seconds| format!("the engine purges letters since {seconds} s"));
+    let progress = Progress::show(false, |_, seconds| format!("purging dead letters ({seconds} s)"));
     let purged = ask(&Request::DlqPurge(which(of, matching)), of.config.as_deref(), &mut no_letters)?;
     drop(progress);
     println!("{purged} letters purged");
     Ok(Verdict::Whole)
 }
 
-/// Starts a replay, waits until all of its events have ended, and prints the outcomes.
+/// Starts a replay, waits for all of its events to complete, and prints the outcomes.
 pub(super) fn replay(
     of: &OfEngine,
     matching: &Which,
     per_s: Option<u64>,
-    ask: impl Fn(&Request, Option<&Path>, Hear<'_>) -> Result<Value, String>,
+    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
 ) -> Result<Verdict, String> {
     let config = of.config.as_deref();
     ask(&Request::DlqReplay(admin::Replay { which: which(of, matching), per_s }), config, &mut no_letters)?;
-    let progress = Progress::shown_unless(false, "letters replayed");
+    let progress = Progress::shown_unless(false, "dead letters replayed");
     let status = loop {
         let status = ask(&Request::DlqReplayStatus, config, &mut no_letters)?;
         let status: ReplayStatus = serde_json::from_value(status).map_err(|error| error.to_string())?;
@@ -97,7 +97,7 @@ pub(super) fn replay(
             break status;
         }
         progress.set(status.replayed);
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     };
     drop(progress);
     let ReplayStatus { replayed, processed, duplicate, dead_lettered, kept, returned, .. } = status;
@@ -112,15 +112,15 @@ pub(super) fn stats(
     of: &OfEngine,
     matching: &Which,
     json: bool,
-    ask: impl Fn(&Request, Option<&Path>, Hear<'_>) -> Result<Value, String>,
+    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
 ) -> Result<Verdict, String> {
-    let answer = ask(&Request::DlqStats(which(of, matching)), of.config.as_deref(), &mut no_letters)?;
+    let response = ask(&Request::DlqStats(which(of, matching)), of.config.as_deref(), &mut no_letters)?;
     let mut out = std::io::stdout().lock();
     if json {
-        printed(writeln!(out, "{answer:#}"))?;
+        printed(writeln!(out, "{response:#}"))?;
         return Ok(Verdict::Whole);
     }
-    for held in answer.as_array().into_iter().flatten() {
+    for held in response.as_array().into_iter().flatten() {
         let text = |key: &str| held[key].as_str().unwrap_or_default();
         let number = |key: &str| held[key].as_u64().unwrap_or_default();
         let (queue, reason, letters, bytes) =

@@ -1,4 +1,4 @@
-//! `eventstream log export`: records of a data directory on standard output.
+//! `eventstream log export`: writes the records in a data directory to standard output.
 
 use std::io::{BufWriter, IsTerminal as _, Write};
 use std::path::PathBuf;
@@ -19,9 +19,9 @@ use crate::text::escape::escaped;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Format {
-    /// A JSON object to a line, the payload in base64.
+    /// One JSON object per line, with the payload in base64.
     Json,
-    /// The frames as they were on the wire, one behind the other: what a TCP client would send.
+    /// Consecutive frames in wire format, as a TCP client would send them.
     Frames,
 }
 
@@ -33,26 +33,27 @@ pub struct Export {
     /// The stream to read. Default: the stream `default`.
     #[arg(long)]
     stream: Option<String>,
-    /// Read all streams, one after the other. Each JSON line then has the key `stream`, by which `import` restores it.
+    /// Read all streams in turn. Each JSON line gets a `stream` key, which `import` uses to restore the record to its
+    /// stream.
     #[arg(long, conflicts_with_all = ["stream", "from"])]
     all_streams: bool,
-    /// Form of the records.
+    /// Output format.
     #[arg(long, value_enum, default_value = "json")]
     format: Format,
-    /// Print lines as `tail --json` does, with payloads as text where they are.
+    /// Print lines in the format of `tail --json`, with payloads as text if they are valid UTF-8.
     #[arg(long)]
     text: bool,
-    /// Start with this offset.
+    /// Start at this offset.
     #[arg(long)]
     from: Option<u64>,
-    /// Epoch of the offset. Default: the current one.
+    /// Epoch of the --from offset. Default: the current epoch.
     #[arg(long, requires = "from")]
     epoch: Option<u32>,
-    /// Start with the first record of this time or later: 1h (ago), 2026-11-24, 2026-11-24T10:30:00+01:00, or @ with seconds
-    /// or nanoseconds since 1970.
+    /// Start at the first record at or after this time: 1h (ago), 2026-11-24, 2026-11-24T10:30:00+01:00, or @ followed
+    /// by seconds or nanoseconds since 1970.
     #[arg(long, value_parser = time::parse, conflicts_with = "from")]
     since: Option<u64>,
-    /// Only topics that match, such as orders/+/new or orders/#.
+    /// Export only topics that match this filter, such as orders/+/new or orders/#.
     #[arg(long, value_parser = parse_filter)]
     topic: Option<TopicFilter>,
     /// Stop after this many records.
@@ -63,11 +64,11 @@ pub struct Export {
 impl Export {
     pub(super) fn run(&self) -> Result<Verdict, String> {
         if self.text && self.format == Format::Frames {
-            return Err("--text is for lines; leave out --format frames".to_owned());
+            return Err("--text cannot be combined with --format frames".to_owned());
         }
         let directory = locked(&self.directory, "log export")?;
         let mut out = BufWriter::new(std::io::stdout().lock());
-        // Beside records on the same terminal it would be in the way.
+        // Hide the progress line if the records are going to the terminal too.
         let progress = Progress::shown_unless(std::io::stdout().is_terminal(), "records written");
         let (mut written, mut gaps) = (0, 0);
         for stream in self.streams(&directory)? {
@@ -77,7 +78,7 @@ impl Export {
         Ok(Verdict::of(gaps > 0))
     }
 
-    /// Returns the streams to export, and reports those that are left out unless the user has chosen.
+    /// Returns the streams to export. If the user did not select a stream, warns about the streams that are skipped.
     fn streams(&self, directory: &DataDirectory) -> Result<Vec<String>, String> {
         let mut streams = directory.streams().map_err(|error| error.to_string())?;
         streams.extend(replicated::stream_name(directory).filter(|name| !streams.contains(name)));
@@ -89,18 +90,19 @@ impl Export {
         streams.retain(|stream| stream != wanted);
         let others = streams.join(", ");
         if !exists {
-            let hint = if streams.is_empty() { String::new() } else { format!("; there are: {others}") };
+            let hint = if streams.is_empty() { String::new() } else { format!("; available streams: {others}") };
             return Err(format!("{}: there is no stream {wanted}{hint}", self.directory.display()));
         }
         if self.stream.is_none() && !streams.is_empty() {
             eprintln!(
-                "eventstream: exporting only the stream {wanted}, and leaving out: {others}. Use --all-streams or --stream NAME"
+                "eventstream: exporting only the stream {wanted}, and skipping: {others}. Use --all-streams or \
+                 --stream NAME"
             );
         }
         Ok(vec![wanted.to_owned()])
     }
 
-    /// Writes the records of one stream, and adds their number to `written`. Returns the number of gaps.
+    /// Writes the records of one stream and adds their count to `written`. Returns the number of gaps.
     fn write_stream(
         &self,
         directory: &DataDirectory,
@@ -126,7 +128,7 @@ impl Export {
                 None => break,
                 Some(Item::Gap(gap)) => {
                     gaps += 1;
-                    self.tell_gap(stream, gap, out)?;
+                    self.report_gap(stream, gap, out)?;
                 }
                 Some(Item::Record(record)) => {
                     *written += 1;
@@ -149,7 +151,7 @@ impl Export {
         line.map(json_for_stdout).map_err(|error| error.to_string())
     }
 
-    fn tell_gap(&self, stream: &str, Gap { from, until }: Gap, out: &mut impl Write) -> Result<(), String> {
+    fn report_gap(&self, stream: &str, Gap { from, until }: Gap, out: &mut impl Write) -> Result<(), String> {
         eprintln!("eventstream: stream {stream}: offsets {from} up to, not including, {until} cannot be read");
         match self.format {
             Format::Frames => Ok(()),
@@ -164,7 +166,7 @@ fn view(directory: &DataDirectory, stream: &str) -> Result<Arc<View>, String> {
         replicated.note_uncommitted()?;
         return Ok(replicated.view);
     }
-    let (disk, folder) = (disk::for_process()?, directory.stream(stream));
-    let survey = Survey::of(&*disk, &folder, stream, Trust::Indexes).map_err(|error| error.to_string())?;
-    Ok(Arc::new(survey.into_view(disk, folder, stream).0))
+    let (disk, dir) = (disk::for_process()?, directory.stream(stream));
+    let survey = Survey::of(&*disk, &dir, stream, Trust::Indexes).map_err(|error| error.to_string())?;
+    Ok(Arc::new(survey.into_view(disk, dir, stream).0))
 }

@@ -1,4 +1,4 @@
-//! `eventstream log import`: records from standard input or a file into a data directory.
+//! `eventstream log import`: imports records from standard input or a file into a data directory.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::io::{BufReader, Read, Write};
@@ -22,39 +22,40 @@ use crate::text::{self, Encoding, Lines};
 
 #[derive(clap::Args)]
 pub struct Import {
-    /// The data directory; created if missing.
+    /// The data directory. It is created if it does not exist.
     #[arg(long)]
     directory: PathBuf,
-    /// The stream to append all records to. Default: the one in each line's key `stream`, or else `default`.
+    /// The stream to append all records to. Default: each line's `stream` key, or `default` if it has none.
     #[arg(long)]
     stream: Option<String>,
-    /// Form of the records.
+    /// Input format.
     #[arg(long, value_enum, default_value = "json")]
     format: Format,
-    /// Read lines as `tail --json` and `export --text` print them, with payloads as text. Otherwise payloads are in base64.
+    /// Read lines in the format of `tail --json` and `export --text`, with payloads as text. By default, payloads are
+    /// in base64.
     #[arg(long)]
     text: bool,
-    /// Encoding of the lines, such as windows-1252, if it is neither UTF-8 nor marked as UTF-16.
+    /// Encoding of the input, such as windows-1252. Not needed for UTF-8, or for UTF-16 with a byte order mark.
     #[arg(long, value_name = "NAME")]
     encoding: Option<Encoding>,
-    /// Class of the events, with --format frames. Default: the class that each event's priority leads to.
+    /// Class to assign to events with --format frames. By default, the class is derived from each event's priority.
     #[arg(long, value_parser = parse_class)]
     class: Option<Class>,
     /// Sync each record before reading the next, and print its offset.
     #[arg(long)]
     sync_each: bool,
-    /// File to read; `-` or nothing means standard input.
+    /// File to read. If omitted or `-`, standard input is read.
     file: Option<PathBuf>,
 }
 
-/// Records are synced when this much of them is in memory.
+/// Amount of buffered data that triggers a sync, in bytes.
 const BATCH_BYTES: usize = 4 << 20;
 const READ_BYTES: usize = 1 << 20;
 
 impl Import {
     pub(super) fn run(&self) -> Result<Verdict, String> {
         if self.format == Format::Frames && (self.text || self.encoding.is_some()) {
-            return Err("--text and --encoding are for lines; leave out --format frames".to_owned());
+            return Err("--text and --encoding cannot be combined with --format frames".to_owned());
         }
         let owner = Owner::this("eventstream log import", "");
         let directory = DataDirectory::lock_or_make(&self.directory, owner).map_err(|error| error.to_string())?;
@@ -76,14 +77,15 @@ impl Import {
 
     fn read_lines(&self, input: Box<dyn Read>, sinks: &mut Sinks<'_>) -> Result<(), String> {
         let mut lines = Lines::new(BufReader::new(input), self.encoding).map_err(|error| error.to_string())?;
-        let (mut next, mut is_told) = (1, false);
+        let (mut next, mut has_warned) = (1, false);
         while let Some(line) = lines.next_line().map_err(|error| format!("line {next}: {error}"))? {
             next = line.number + 1;
             let at = |error: String| format!("line {}: {error}", line.number);
             let Some(record) = self.parse(&line).map_err(at)? else { continue };
-            if !is_told && record.looks_like_text() {
-                is_told = true;
-                let note = "a payload is read as base64, and gives no text; --text reads payloads as text";
+            if !has_warned && record.looks_like_text() {
+                has_warned = true;
+                let note =
+                    "the payload was decoded as base64 and the result is not text; use --text to read payloads as text";
                 eprintln!("eventstream: {}", at(note.to_owned()));
             }
             let frame = record.frame().map_err(at)?;
@@ -93,16 +95,16 @@ impl Import {
         Ok(())
     }
 
-    /// The record of a line; `None` for an empty line, or a gap that `export` wrote for records that it could not read.
+    /// Parses a line into a record. Returns `None` for a blank line, or for a gap notice written by `export`.
     fn parse(&self, line: &text::Line<'_>) -> Result<Option<Line>, String> {
         if line.is_blank() {
             return Ok(None);
         }
         line.check_text()?;
         let hint = |error: String| match line.is_old_mac() {
-            true => format!("{error}; its lines end with CR alone: use LF or CR LF"),
+            true => format!("{error}; the input has CR line endings: use LF or CR LF"),
             false if error.contains("unknown field") && !self.text => {
-                format!("{error}; lines of `tail --json` need --text")
+                format!("{error}; use --text for the output of `tail --json`")
             }
             false => error,
         };
@@ -124,7 +126,7 @@ struct Sinks<'i> {
 }
 
 impl Sinks<'_> {
-    /// Returns the sink for a record whose line has this key `stream`.
+    /// Returns the sink for a record, given the `stream` key of its line.
     fn of(&mut self, stream: Option<&str>) -> Result<&mut Sink, String> {
         let stream = self.import.stream.as_deref().or(stream).unwrap_or(DEFAULT_STREAM);
         Ok(match self.open.entry(stream.to_owned()) {
@@ -139,7 +141,8 @@ impl Sinks<'_> {
         self.of(stream)?.take(record, has_time)
     }
 
-    /// Closes all streams and prints their counts. Records before an error are kept, and counted in the output.
+    /// Closes all streams and prints their record counts. Records read before an error are kept and included in the
+    /// counts.
     fn close(mut self, mut result: Result<(), String>) -> Result<(), String> {
         if self.open.is_empty() {
             result = result.and(self.of(None).map(drop));
@@ -152,7 +155,7 @@ impl Sinks<'_> {
             stored += count + *skipped;
             let skipped = match skipped {
                 0 => String::new(),
-                skipped => format!("; {skipped} are there from an import that ended early"),
+                skipped => format!("; {skipped} were already stored by an interrupted import"),
             };
             let place = if stream == DEFAULT_STREAM || self.import.stream.is_some() {
                 String::new()
@@ -164,26 +167,26 @@ impl Sinks<'_> {
         for Sink { log, attempts, .. } in self.open.into_values() {
             if result.is_ok() {
                 attempts.finished()?;
-            } else if let Err(unnoted) = attempts.ended(log.durable_offset()) {
-                eprintln!("eventstream: cannot note how far the import came: {unnoted}");
+            } else if let Err(save_error) = attempts.ended(log.durable_offset()) {
+                eprintln!("eventstream: cannot save the import's progress: {save_error}");
             }
         }
         result.map_err(|error| match stored {
             0 => error,
-            stored => format!("{error}; {stored} records are stored, and left out when you repeat the command"),
+            stored => format!("{error}; {stored} records were stored, and will be skipped if you repeat the command"),
         })
     }
 }
 
-/// One stream that is open for appending.
+/// A stream that is open for appending.
 struct Sink {
     log: EventLog,
     sync_each: bool,
     /// Offset of the first record of this import.
     first: u64,
     attempts: Unfinished,
-    /// What an earlier import has stored of the same input.
-    there: Stored,
+    /// Records that an earlier, interrupted import already stored.
+    already_stored: Stored,
     skipped: u64,
 }
 
@@ -195,36 +198,37 @@ impl Sink {
         }
         Self::check_not_replicated(directory, stream)?;
         let options = LogOptions { fsync: Fsync::Always, ..LogOptions::new(stream) };
-        let folder = directory.stream(stream);
-        let before = Unfinished::of(&folder)?;
-        let (log, recovery) =
-            EventLog::open(disk::for_process()?, &folder, options).map_err(|error| error.to_string())?;
+        let dir = directory.stream(stream);
+        let before = Unfinished::of(&dir)?;
+        let (log, recovery) = EventLog::open(disk::for_process()?, &dir, options).map_err(|error| error.to_string())?;
         if recovery.findings.is_damage() {
-            eprintln!("eventstream: the stream is damaged; `eventstream log verify` shows where");
+            eprintln!("eventstream: the stream is corrupt; run `eventstream log verify` for details");
         }
         let first = log.next_offset();
-        let (attempts, there) = before.begin(Position { epoch: log.epoch(), offset: first })?;
-        Ok(Self { log, sync_each, first, attempts, there, skipped: 0 })
+        let (attempts, already_stored) = before.begin(Position { epoch: log.epoch(), offset: first })?;
+        Ok(Self { log, sync_each, first, attempts, already_stored, skipped: 0 })
     }
 
-    /// Records in a folder of the replicated stream's name would be on one node, and no subscriber would get them. The directory does not
-    /// say what the configuration calls that stream, so other new names get a notice.
+    /// Rejects imports into the replicated stream, because the records would exist on only one node and never reach
+    /// subscribers. The data directory does not record that stream's configured name, so only the default name is
+    /// rejected, and other new streams get a warning.
     fn check_not_replicated(directory: &DataDirectory, stream: &str) -> Result<(), String> {
         if !crate::cli::is_of_cluster(directory) || directory.stream(stream).is_dir() {
             return Ok(());
         }
         if *stream == *Cluster::default().stream {
             return Err(format!(
-                "{}: only the cluster appends to stream {stream}; publish the events to a running node with `eventstream send`",
+                "{}: stream {stream} is replicated and cannot be imported into; publish the events to a running \
+                 node with `eventstream send`",
                 directory.path().display()
             ));
         }
-        eprintln!("eventstream: stream {stream} is made on this node alone, and is not replicated");
+        eprintln!("eventstream: stream {stream} is created on this node only, and is not replicated");
         Ok(())
     }
 
     fn take(&mut self, record: &Record<'_>, has_time: bool) -> Result<(), String> {
-        if self.there.take(record, has_time) {
+        if self.already_stored.take(record, has_time) {
             self.skipped += 1;
             return Ok(());
         }
@@ -235,7 +239,7 @@ impl Sink {
             }
             taken => taken,
         };
-        let offset = offset.map_err(|_| "a record does not fit into a segment".to_owned())?;
+        let offset = offset.map_err(|_| "the record is too large for a segment".to_owned())?;
         if self.sync_each {
             self.flush()?;
             printed(writeln!(std::io::stdout(), "durable {offset}"))?;
@@ -293,5 +297,5 @@ fn read_frames(mut input: Box<dyn Read>, class: Option<Class>, sinks: &mut Sinks
 
 fn parse_class(name: &str) -> Result<Class, String> {
     let class = Class::ALL.into_iter().find(|class| class.as_str() == name);
-    class.ok_or_else(|| "realtime, transactional or batch".to_owned())
+    class.ok_or_else(|| "expected realtime, transactional or batch".to_owned())
 }

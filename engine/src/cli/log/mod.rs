@@ -1,4 +1,4 @@
-//! `eventstream log`: the event log of a data directory.
+//! `eventstream log`: inspects, exports and imports the event log in a data directory.
 
 mod export;
 mod import;
@@ -23,35 +23,36 @@ use crate::storage::log::{Findings, Survey, Trust};
 
 #[derive(Subcommand)]
 pub enum LogCommand {
-    /// Shows each stream's records, offsets and times, and any damage found. Exit code 1 if there is damage.
+    /// Shows each stream's record count, offsets and times, and any corruption found. Exits with code 1 if there is
+    /// corruption.
     Info {
         #[command(flatten)]
         of: Of,
-        /// Print all of it as JSON.
+        /// Print the result as JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Reads and verifies every record, without changes. Exit code 1 if something is damaged or missing.
+    /// Reads and verifies every record, without modifying anything. Exits with code 1 if data is corrupt or missing.
     Verify {
         #[command(flatten)]
         of: Of,
-        /// Print all of it as JSON.
+        /// Print the result as JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Writes records to standard output. Exit code 1 if some could not be read.
+    /// Writes records to standard output. Exits with code 1 if any could not be read.
     Export(Export),
-    /// Appends records that `export` has written to a stream.
+    /// Appends records in the format of `export` to a stream.
     Import(Import),
 }
 
 /// Selects the streams that a command reads.
 #[derive(clap::Args)]
 pub struct Of {
-    /// The data directory (storage.directory), which no engine may be using.
+    /// The data directory (storage.directory). It must not be in use by an engine.
     #[arg(long)]
     directory: PathBuf,
-    /// Only this stream.
+    /// Read only this stream.
     #[arg(long)]
     stream: Option<String>,
 }
@@ -59,15 +60,15 @@ pub struct Of {
 impl LogCommand {
     pub fn run(&self) -> Result<Verdict, String> {
         match self {
-            Self::Info { of, json } => look(of, Trust::Indexes, *json, "log info"),
-            Self::Verify { of, json } => look(of, Trust::Nothing, *json, "log verify"),
+            Self::Info { of, json } => summarize(of, Trust::Indexes, *json, "log info"),
+            Self::Verify { of, json } => summarize(of, Trust::Nothing, *json, "log verify"),
             Self::Export(export) => export.run(),
             Self::Import(import) => import.run(),
         }
     }
 }
 
-/// What a command shows of one stream, or of one queue of dead letters.
+/// A summary of one stream or dead letter queue.
 #[derive(serde::Serialize)]
 struct Summary {
     name: String,
@@ -79,16 +80,16 @@ struct Summary {
     next_offset: u64,
     first_time_ns: u64,
     last_time_ns: u64,
-    /// Whether the last run closed the stream; otherwise the next start recovers it.
+    /// Whether the stream was closed cleanly. If not, the engine recovers it at the next start.
     closed: bool,
     #[serde(flatten)]
     findings: Findings,
 }
 
 impl Summary {
-    fn of(name: String, folder: &Path, trust: Trust) -> Result<Self, String> {
+    fn of(name: String, dir: &Path, trust: Trust) -> Result<Self, String> {
         let disk = disk::for_process()?;
-        let survey = Survey::of(&*disk, folder, &name, trust).map_err(|error| error.to_string())?;
+        let survey = Survey::of(&*disk, dir, &name, trust).map_err(|error| error.to_string())?;
         let (closed, epoch, next_offset) = (survey.ended_cleanly(), survey.epoch(), survey.next_offset());
         let indexes = || survey.segments.iter().map(|found| &found.index);
         let with_records = || indexes().filter(|index| index.records > 0);
@@ -114,16 +115,16 @@ impl Summary {
         writeln!(out, "  offsets {first_offset} up to, not including, {next_offset}; epoch {epoch}")?;
         writeln!(out, "  times {} to {}", time::shown(self.first_time_ns), time::shown(self.last_time_ns))?;
         if !self.closed {
-            writeln!(out, "  not closed in order; the engine recovers it at its next start")?;
+            writeln!(out, "  not closed cleanly; the engine will recover it at the next start")?;
         }
         let Findings { cut, quarantined, missing, headers, discarded, superseded } = &self.findings;
         for cut in cut {
             let (bytes, segment, position) = (cut.bytes, &cut.segment, cut.position);
-            writeln!(out, "  torn tail: {bytes} bytes from {position} of {segment}, offset {} on", cut.offset)?;
+            writeln!(out, "  torn tail: {bytes} bytes at {position} of {segment}, starting at offset {}", cut.offset)?;
         }
-        for damaged in quarantined {
-            let range = damaged.range;
-            let (bytes, position, segment) = (range.bytes, range.position, &damaged.segment);
+        for corrupt in quarantined {
+            let range = corrupt.range;
+            let (bytes, position, segment) = (range.bytes, range.position, &corrupt.segment);
             writeln!(out, "  DAMAGE: {bytes} bytes at {position} of {segment}: {}", offsets(range.from, range.until))?;
         }
         for missing in missing {
@@ -133,7 +134,7 @@ impl Summary {
             writeln!(out, "  DAMAGE: the header of {file}; the engine uses the file's name instead")?;
         }
         for file in discarded.iter().chain(superseded) {
-            writeln!(out, "  left over and unused: {file}")?;
+            writeln!(out, "  unused leftover file: {file}")?;
         }
         Ok(())
     }
@@ -141,27 +142,27 @@ impl Summary {
 
 fn offsets(from: u64, until: u64) -> String {
     match until.saturating_sub(from) {
-        0 => "no record".to_owned(),
+        0 => "no records".to_owned(),
         1 => format!("offset {from}"),
         count => format!("offsets {from} to {} ({count} records)", until - 1),
     }
 }
 
-fn look(of: &Of, trust: Trust, json: bool, command: &str) -> Result<Verdict, String> {
+fn summarize(of: &Of, trust: Trust, json: bool, command: &str) -> Result<Verdict, String> {
     let directory = locked(&of.directory, command)?;
     let replicated = replicated::stream_name(&directory).filter(|name| of.stream.as_ref().is_none_or(|of| of == name));
     let mut summaries = Vec::new();
     let progress = Progress::show(false, |_, seconds| format!("{} MB read in {seconds} s", bytes_read() / 1_000_000));
     if replicated.is_none() || of.stream.is_none() {
-        for (name, folder) in folders(&directory, of.stream.as_deref())? {
-            summaries.push(Summary::of(name, &folder, trust)?);
+        for (name, dir) in directories(&directory, of.stream.as_deref())? {
+            summaries.push(Summary::of(name, &dir, trust)?);
         }
     }
     if let Some(name) = replicated {
         summaries.push(Replicated::open(&directory, &name)?.summary(trust)?);
     }
     drop(progress);
-    let damaged = summaries.iter().any(|summary| summary.findings.is_damage());
+    let corrupt = summaries.iter().any(|summary| summary.findings.is_damage());
     let mut out = std::io::stdout().lock();
     printed(if json {
         writeln!(out, "{}", serde_json::to_string_pretty(&summaries).map_err(|error| error.to_string())?)
@@ -170,26 +171,30 @@ fn look(of: &Of, trust: Trust, json: bool, command: &str) -> Result<Verdict, Str
     } else {
         summaries.iter().try_for_each(|summary| summary.print(&mut out))
     })?;
-    Ok(Verdict::of(damaged))
+    Ok(Verdict::of(corrupt))
 }
 
-/// By this process so far, as the kernel counts.
+/// Returns the number of bytes that this process has read, according to the kernel.
 fn bytes_read() -> u64 {
     let counts = std::fs::read_to_string("/proc/self/io").unwrap_or_default();
     counts.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok()).unwrap_or_default()
 }
 
-/// All streams and queues of dead letters, or the one that was named.
-fn folders(directory: &DataDirectory, wanted: Option<&str>) -> Result<Vec<(String, PathBuf)>, String> {
+/// Returns the name and directory of the requested stream, or of all streams and dead letter queues.
+fn directories(directory: &DataDirectory, wanted: Option<&str>) -> Result<Vec<(String, PathBuf)>, String> {
     let streams = directory.streams().map_err(|error| error.to_string())?;
     if let Some(name) = wanted {
         return if streams.iter().any(|stream| stream == name) {
             Ok(vec![(name.to_owned(), directory.stream(name))])
         } else {
-            Err(format!("{}: there is no stream {name}; there are: {}", directory.path().display(), streams.join(", ")))
+            Err(format!(
+                "{}: there is no stream {name}; available streams: {}",
+                directory.path().display(),
+                streams.join(", ")
+            ))
         };
     }
     let letters = LetterQueue::ALL.map(|queue| (format!("dlq/{}", queue.as_str()), directory.letters(queue)));
     let streams = streams.into_iter().map(|name| (name.clone(), directory.stream(&name)));
-    Ok(streams.chain(letters.into_iter().filter(|(_, folder)| folder.is_dir())).collect())
+    Ok(streams.chain(letters.into_iter().filter(|(_, dir)| dir.is_dir())).collect())
 }

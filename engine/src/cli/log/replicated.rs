@@ -1,4 +1,4 @@
-//! The replicated stream in the data directory of a node that does not run, for `log info`, `verify` and `export`.
+//! Reads the replicated stream from a stopped node's data directory, for `log info`, `verify` and `export`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,13 +15,15 @@ use crate::storage::disk;
 use crate::storage::log::{Damaged, Findings, Item, Missing, Quarantined, ReplicatedView, Start, Trust, View};
 
 pub(super) struct Replicated {
-    folder: PathBuf,
+    dir: PathBuf,
     archive: Archive,
     pub view: Arc<View>,
 }
 
-/// Returns the name by which the commands know the replicated stream, if the directory has one. It does not record `cluster.stream`, so
-/// this is the default, or the folder's name if a stream of the host has that.
+/// Returns the name that the commands use for the replicated stream, if the data directory has one.
+///
+/// The data directory does not record `cluster.stream`, so this is the default name. If a local stream already has that
+/// name, the name of the cluster's subdirectory is used instead.
 pub(super) fn stream_name(directory: &DataDirectory) -> Option<String> {
     let name = Cluster::default().stream;
     let name = if directory.stream(&name).is_dir() { NAME } else { &name };
@@ -30,14 +32,15 @@ pub(super) fn stream_name(directory: &DataDirectory) -> Option<String> {
 
 impl Replicated {
     pub fn open(directory: &DataDirectory, name: &str) -> Result<Self, String> {
-        let folder = directory.path().join(NAME);
-        let surveyed = FileDisk::new(&folder).map_err(Into::into).and_then(|disk| Archive::survey(&disk));
-        let archive = surveyed.map_err(|error| format!("{}: {error}", folder.display()))?;
-        let view = ReplicatedView::of_extents(disk::for_process()?, folder.clone(), name, &archive.extents());
-        Ok(Self { folder, archive, view })
+        let dir = directory.path().join(NAME);
+        let surveyed = FileDisk::new(&dir).map_err(Into::into).and_then(|disk| Archive::survey(&disk));
+        let archive = surveyed.map_err(|error| format!("{}: {error}", dir.display()))?;
+        let view = ReplicatedView::of_extents(disk::for_process()?, dir.clone(), name, &archive.extents());
+        Ok(Self { dir, archive, view })
     }
 
-    /// Warns if the last events may never have been committed. A node learns of a commit only after it has written the entry.
+    /// Warns if the last events might not have been committed. A node only learns that an entry is committed after
+    /// writing it.
     pub fn note_uncommitted(&self) -> Result<(), String> {
         let (mut known, last) = (self.view.earliest().offset, self.archive.committed);
         self.check(last, last, &mut known)?;
@@ -51,20 +54,20 @@ impl Replicated {
 
     /// Reads a range of entries, and sets `next_offset` to the offset after the last intact one.
     fn check(&self, first: u64, last: u64, next_offset: &mut u64) -> Result<Findings, String> {
-        let checked = FileDisk::new(&self.folder).and_then(|disk| {
+        let checked = FileDisk::new(&self.dir).and_then(|disk| {
             self.archive.check(&disk, first..=last, |head, _| {
                 *next_offset = head.tip.next_offset;
                 true
             })
         });
         let mut findings = Findings::default();
-        for found in checked.map_err(|error| format!("{}: {error}", self.folder.display()))? {
+        for found in checked.map_err(|error| format!("{}: {error}", self.dir.display()))? {
             let (segment, position) = (found.file.to_string(), found.bytes.start);
             if found.entries.is_empty() {
                 findings.headers.push(segment);
                 continue;
             }
-            let length = std::fs::metadata(self.folder.join(&segment)).map_or(0, |file| file.len());
+            let length = std::fs::metadata(self.dir.join(&segment)).map_or(0, |file| file.len());
             let bytes = if found.bytes.end == u64::MAX { length } else { found.bytes.end }.saturating_sub(position);
             let range = Quarantined { position, bytes, from: found.offsets.start, until: found.offsets.end };
             findings.quarantined.push(Damaged { segment, range });
@@ -93,7 +96,7 @@ impl Replicated {
             next_offset,
             first_time_ns: time_at(first_offset).unwrap_or_default(),
             last_time_ns: time_at(next_offset.saturating_sub(1)).unwrap_or_default(),
-            // It is opened in the same way after any stop.
+            // The replicated log is opened the same way after a crash as after a clean shutdown.
             closed: true,
             findings: self.check(first, u64::MAX, &mut 0)?,
         })

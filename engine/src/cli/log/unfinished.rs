@@ -1,7 +1,7 @@
-//! Imports that end early: what they have stored is not imported once more when the command is repeated.
+//! Makes interrupted imports resumable: repeating the command skips the records that were already stored.
 //!
-//! A file beside the stream's folder says where each attempt began. The next one compares its input with the records there, by their content:
-//! it does not matter whether a line was corrected, left out or moved.
+//! A file next to the stream's directory records where each attempt started. The next attempt compares its input with
+//! those records by content, so lines may be corrected, removed or reordered in between.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -16,23 +16,23 @@ use crate::storage::disk::{self, keep_owner};
 use crate::storage::format::{Record, RecordView, Reference};
 use crate::storage::log::{Item, Position, Start, Survey, Trust};
 
-/// One attempt's place in the stream.
+/// The range of the stream that one attempt wrote.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Attempt {
     first: Position,
-    /// Behind its last record; not known of one that was killed.
+    /// The offset after the attempt's last record, or `None` if the process was killed.
     end: Option<u64>,
 }
 
-/// Attempts to import one input into a stream, the last of which may be under way.
+/// The attempts to import one input into a stream. The last attempt may still be in progress.
 pub(super) struct Unfinished {
     path: PathBuf,
     attempts: Vec<Attempt>,
     stored: Stored,
 }
 
-/// How many records there are of each content that was stored, and not met in the input yet. Each is there with its time and without, since a
-/// line may leave that to the import.
+/// Counts, by content hash, the stored records that have not yet been seen in the input. Each record is hashed both
+/// with and without its timestamp, because a line may omit the timestamp.
 #[derive(Default)]
 pub(super) struct Stored {
     hasher: RandomState,
@@ -40,22 +40,22 @@ pub(super) struct Stored {
 }
 
 impl Unfinished {
-    /// Of the stream in this folder, before it is opened to append.
-    pub fn of(folder: &Path) -> Result<Self, String> {
-        let path = folder.with_extension("import");
+    /// Loads the earlier attempts for the stream in `dir`. Call this before opening the stream for appending.
+    pub fn of(dir: &Path) -> Result<Self, String> {
+        let path = dir.with_extension("import");
         let attempts: Vec<Attempt> = match fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(format!("{}: {error}", path.display())),
             Ok(text) => serde_json::from_slice(&text).map_err(|error| format!("{}: {error}", path.display()))?,
         };
         let mut stored = Stored::default();
-        if !attempts.is_empty() && folder.is_dir() {
-            stored.read(folder, &attempts)?;
+        if !attempts.is_empty() && dir.is_dir() {
+            stored.read(dir, &attempts)?;
         }
         Ok(Self { path, attempts, stored })
     }
 
-    /// Notes that another attempt begins here.
+    /// Records that a new attempt starts at `first`.
     pub fn begin(mut self, first: Position) -> Result<(Self, Stored), String> {
         self.attempts.push(Attempt { first, end: None });
         self.write()?;
@@ -63,7 +63,7 @@ impl Unfinished {
         Ok((self, stored))
     }
 
-    /// Notes where the attempt ended that could not go on.
+    /// Records the offset at which the current attempt failed.
     pub fn ended(mut self, end: u64) -> Result<(), String> {
         self.attempts.last_mut().into_iter().for_each(|attempt| attempt.end = Some(end));
         self.write()
@@ -71,7 +71,7 @@ impl Unfinished {
 
     fn write(&self) -> Result<(), String> {
         let text = serde_json::to_vec(&self.attempts).map_err(|error| error.to_string())?;
-        // In place of the old one only when it is whole: on a full disk the old one stays.
+        // Write a new file and rename it, so that the old file survives if the disk is full.
         let new = self.path.with_extension("import.new");
         let written = File::create(&new).and_then(|mut file| file.write_all(&text).and_then(|()| file.sync_all()));
         keep_owner(&new);
@@ -79,22 +79,23 @@ impl Unfinished {
         replaced.map_err(|error| format!("{}: {error}", self.path.display()))
     }
 
-    /// Forgets the attempts: the same input would be new.
+    /// Deletes the record of the attempts, so that importing the same input again appends it again.
     pub fn finished(self) -> Result<(), String> {
         fs::remove_file(&self.path).map_err(|error| format!("{}: {error}", self.path.display()))
     }
 }
 
 impl Stored {
-    /// Takes in the records of the attempts. Of one that was killed those are all of its epoch: a later one has begun since.
-    fn read(&mut self, folder: &Path, attempts: &[Attempt]) -> Result<(), String> {
+    /// Loads the records that `attempts` stored. A killed attempt is assumed to extend to the end of its epoch, because
+    /// the next open starts a new epoch.
+    fn read(&mut self, dir: &Path, attempts: &[Attempt]) -> Result<(), String> {
         let disk = disk::for_process()?;
-        let stream = folder.file_name().unwrap_or_default().to_string_lossy();
-        let survey = Survey::of(&*disk, folder, &stream, Trust::Indexes).map_err(|error| error.to_string())?;
-        let (view, _) = survey.into_view(disk, folder.to_owned(), &stream);
+        let stream = dir.file_name().unwrap_or_default().to_string_lossy();
+        let survey = Survey::of(&*disk, dir, &stream, Trust::Indexes).map_err(|error| error.to_string())?;
+        let (view, _) = survey.into_view(disk, dir.to_owned(), &stream);
         let (view, first) =
             (Arc::new(view), attempts.first().map_or(Start::Earliest, |attempt| Start::At(attempt.first)));
-        // A recovery may have cut the place where the first attempt began.
+        // Recovery may have truncated the log before the position where the first attempt started.
         let reader = view.clone().reader(first, None).or_else(|_| view.reader(Start::Earliest, None));
         let mut reader = reader.map_err(|_| "the stream cannot be read".to_owned())?;
         while let Some(item) = reader.read().map_err(|error| error.to_string())? {
@@ -114,7 +115,8 @@ impl Stored {
         Ok(())
     }
 
-    /// Whether the record is there; each that is there counts once. `has_time`: the input gave its time, so it has to be the same.
+    /// Returns whether `record` is already stored. Each stored record matches only once. If `has_time` is true, the
+    /// input specified a timestamp, which must also match.
     pub fn take(&mut self, record: &Record<'_>, has_time: bool) -> bool {
         if self.counts.is_empty() || !self.remove(record, has_time) {
             return false;

@@ -1,7 +1,7 @@
-//! Changes a file of users as its operator would: what others have written there stays as it is, comments and line ends included.
+//! Edits the users file in place, preserving all other content, including comments and line endings.
 //!
-//! - **Invariant**: the file has the old users or the new ones, whenever the power fails. A text that would not read as intended is not
-//!   written.
+//! - **Invariant**: after a power failure, the file contains either the old users or the new ones. An edit is only
+//!   written if it parses back to the intended users.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write as _};
@@ -15,42 +15,43 @@ use crate::storage::TopicFilter;
 use crate::storage::disk::keep_owner;
 use crate::text;
 
-const HEAD: &str = "# Users of the engine: `eventstream user` edits this file, and so may you. What is not listed is not allowed.\nusers:\n";
-/// Only for the engine and its operator.
+const HEAD: &str =
+    "# The engine's users. Edit this file with `eventstream user` or by hand. Anything not listed is denied.\nusers:\n";
+/// File mode for a new users file, which only its owner may access.
 const MODE: u32 = 0o600;
 
-/// The file as it was read, locked against other edits until this is dropped.
+/// The contents of the users file. Other edits are locked out until this is dropped.
 pub(super) struct UsersFile {
     path: PathBuf,
     text: String,
     pub users: Vec<User>,
     is_new: bool,
-    folder: File,
+    dir: File,
 }
 
-/// For messages: which file could not be handled.
-fn told(path: &Path) -> impl Fn(std::io::Error) -> String {
+/// Returns a function that formats an I/O error with `path`.
+fn with_path(path: &Path) -> impl Fn(std::io::Error) -> String {
     move |error| format!("{}: {error}", path.display())
 }
 
 impl UsersFile {
-    /// `may_be_new`: a file that is not there is one without users.
+    /// Locks and reads the file. If `may_be_new` is true, a missing file is treated as having no users.
     pub fn open(path: &Path, may_be_new: bool) -> Result<Self, String> {
-        // The file itself is replaced, not a link to it.
+        // Resolve symbolic links, so that the target is replaced rather than the link.
         let path = match fs::canonicalize(path) {
             Err(error) if error.kind() == ErrorKind::NotFound && may_be_new => path.to_owned(),
-            found => found.map_err(told(path))?,
+            found => found.map_err(with_path(path))?,
         };
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let folder = File::open(parent).map_err(told(parent))?;
-        flock(&folder, FlockOperation::LockExclusive).map_err(|error| told(parent)(error.into()))?;
+        let dir = File::open(parent).map_err(with_path(parent))?;
+        flock(&dir, FlockOperation::LockExclusive).map_err(|error| with_path(parent)(error.into()))?;
         let (bytes, is_new) = match fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound && may_be_new => (Vec::new(), true),
-            read => (read.map_err(told(&path))?, false),
+            read => (read.map_err(with_path(&path))?, false),
         };
         let text = match String::from_utf8(bytes) {
             Ok(text) => text,
-            // Other encodings are read as well; what is written is UTF-8.
+            // Other encodings are accepted, but the file is always written as UTF-8.
             Err(other) => {
                 let decoded = text::decode(other.as_bytes()).map_err(|error| format!("{}: {error}", path.display()))?;
                 decoded.into_owned()
@@ -63,21 +64,21 @@ impl UsersFile {
         } else {
             parse_users(&text, &path.display().to_string()).map_err(|errors| errors.to_string())?
         };
-        Ok(Self { path, text, users, is_new, folder })
+        Ok(Self { path, text, users, is_new, dir })
     }
 
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whether this has made the file.
+    /// Returns whether the file did not exist when it was opened.
     pub fn is_new(&self) -> bool {
         self.is_new
     }
 
     pub fn add(&mut self, user: User) -> Result<(), String> {
         if self.users.iter().any(|other| other.name == user.name) {
-            return Err(format!("{}: there is a user `{}` already; remove it first", self.path.display(), user.name));
+            return Err(format!("{}: user `{}` already exists; remove it first", self.path.display(), user.name));
         }
         let text = with_entry(&self.text, &self.users, &user);
         let by_hand = format!("add this entry by hand:\n{}", entry(&user, "", "\n"));
@@ -93,22 +94,23 @@ impl UsersFile {
         let line = self.users[index].line;
         let mut users = self.users.clone();
         users.remove(index);
-        self.replace(text, users, &format!("remove the entry in line {line} by hand"))
+        self.replace(text, users, &format!("remove the entry on line {line} by hand"))
     }
 
-    /// Writes the text if it reads as these users.
+    /// Writes `text` if it parses to exactly `users`.
     fn replace(&mut self, text: String, users: Vec<User>, by_hand: &str) -> Result<(), String> {
         let without_lines =
             |users: Vec<User>| users.into_iter().map(|user| User { line: 0, ..user }).collect::<Vec<_>>();
         match parse_users(&text, "") {
             Ok(read) if without_lines(read.clone()) == without_lines(users) => {
-                self.write(&text).map_err(told(&self.path))?;
+                self.write(&text).map_err(with_path(&self.path))?;
                 (self.text, self.users) = (text, read);
                 Ok(())
             }
-            _ => {
-                Err(format!("{}: this command cannot edit the list as it is laid out; {by_hand}", self.path.display()))
-            }
+            _ => Err(format!(
+                "{}: cannot edit the list automatically because of its formatting; {by_hand}",
+                self.path.display()
+            )),
         }
     }
 
@@ -116,7 +118,7 @@ impl UsersFile {
         let mut name = self.path.file_name().unwrap_or_default().to_owned();
         name.push(".new");
         let new = self.path.with_file_name(name);
-        // Of a command that was killed: the lock is held here.
+        // The lock is held, so any existing temporary file was left by a command that was killed.
         if let Err(error) = fs::remove_file(&new)
             && error.kind() != ErrorKind::NotFound
         {
@@ -137,7 +139,7 @@ impl UsersFile {
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
             fs::rename(&new, &self.path)?;
-            self.folder.sync_all()
+            self.dir.sync_all()
         })();
         if written.is_err() {
             let _ = fs::remove_file(&new);
@@ -146,13 +148,13 @@ impl UsersFile {
     }
 }
 
-/// A text for YAML, in quotes.
+/// Formats `text` as a quoted YAML string.
 fn quoted(text: &str) -> String {
-    // JSON's quotes are among those of YAML, and take every character.
+    // A JSON string is valid YAML, and can represent any character.
     serde_json::Value::from(text).to_string()
 }
 
-/// A user as an item of the list.
+/// Formats a user as a YAML list item.
 fn entry(user: &User, indentation: &str, line_end: &str) -> String {
     let User {
         name,
@@ -192,7 +194,7 @@ fn entry(user: &User, indentation: &str, line_end: &str) -> String {
     lines.iter().map(|line| format!("{indentation}{line}{line_end}")).collect()
 }
 
-/// What stands before the dash of an item; none if the item has no dash in its first line.
+/// Returns the indentation before a list item's dash, or `None` if the line does not start with a dash.
 fn indentation(line: &str) -> Option<&str> {
     let (before, _) = line.split_once('-')?;
     before.chars().all(|one| one == ' ').then_some(before)
@@ -214,7 +216,7 @@ fn without_entry(text: &str, users: &[User], index: usize) -> String {
     let start = users[index].line.saturating_sub(1) as usize;
     let next = users.get(index + 1).map_or(lines.len(), |next| next.line.saturating_sub(1) as usize);
     let own = indentation(lines.get(start).copied().unwrap_or_default()).map_or(0, str::len);
-    // What stands further right belongs to the entry; a comment in line with the dash belongs to the next one.
+    // Lines indented past the dash belong to this entry. A comment aligned with the dash belongs to the next entry.
     let is_inside = |line: &&str| !line.trim().is_empty() && line.len() - line.trim_start_matches(' ').len() > own;
     let between = lines.get(start + 1..next).unwrap_or_default();
     let end = start + 1 + between.iter().rposition(is_inside).map_or(0, |last| last + 1);
@@ -222,7 +224,7 @@ fn without_entry(text: &str, users: &[User], index: usize) -> String {
     if users.len() == 1 { with_list_as(&kept, " []") } else { kept }
 }
 
-/// Writes another value behind `users:` in the text of a list without items.
+/// Replaces the value after `users:` in a file whose list is empty.
 fn with_list_as(text: &str, value: &str) -> String {
     let change = |line: &str| {
         let (before, rest) = line.split_once("users:")?;
@@ -252,7 +254,7 @@ mod tests {
             .collect()
     }
 
-    /// Adds `new`, removes it, and removes `a`.
+    /// Returns the text after adding `new`, after removing `new` again, and after removing `a`.
     fn edited(text: &str) -> [String; 3] {
         let users = parse_users(text, "").unwrap();
         let more = with_entry(text, &users, &user("new"));
@@ -264,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn an_edit_leaves_the_rest_as_it_was() {
+    fn an_edit_preserves_the_rest_of_the_file() {
         for text in [
             "users:\n- name: a\n  certificate: a\n  # its own comment\n\n# about b\n- {name: b, certificate: b}\n",
             "\u{feff}# head\r\nusers:\r\n  - certificate: a\r\n    name: a\r\n  # about b\r\n  - name: b\r\n    certificate: b\r\n",
@@ -281,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_may_become_empty_and_full_again() {
+    fn an_empty_list_can_be_filled_and_emptied() {
         for text in ["users: []\n", "users: []", "\u{feff}users: [] # nobody yet\r\n"] {
             let [more, less, _] = edited(text);
             assert_eq!((names(&more), names(&less)), (vec!["new".to_owned()], Vec::new()));

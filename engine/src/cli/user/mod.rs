@@ -1,4 +1,4 @@
-//! `eventstream user`: edits and explains the file of users.
+//! `eventstream user`: edits and inspects the users file.
 
 mod edit;
 
@@ -15,37 +15,37 @@ use edit::UsersFile;
 
 #[derive(Subcommand)]
 pub enum UserCommand {
-    /// Adds a user and prints its token, which is shown only this once.
+    /// Adds a user and prints its token. The token is not shown again.
     ///
-    /// What is not given is not allowed. An engine that was started with access.users_file knows the user after
-    /// `eventstream reload`. Any other engine needs a restart.
+    /// The user only gets the permissions that you specify. If the engine was started with access.users_file, run
+    /// `eventstream reload` to apply the change. Otherwise, set that key and restart the engine.
     Add(Box<NewUser>),
-    /// Lists users and what they may do.
+    /// Lists users and their permissions.
     List {
-        /// Print every field, as JSON.
+        /// Print all fields as JSON.
         #[arg(long)]
         json: bool,
         #[command(flatten)]
         file: FileOptions,
     },
-    /// Removes a user. A running engine closes its connections after `eventstream reload`.
+    /// Removes a user. A running engine closes the user's connections on `eventstream reload`.
     Remove {
         /// Name of the user.
         name: String,
         #[command(flatten)]
         file: FileOptions,
     },
-    /// Checks the file, and answers what a user may do.
+    /// Validates the users file, and checks a user's permissions.
     ///
-    /// Exit codes: 0, the file is valid, and all that was asked is allowed. 1, something of it is not. 2, the file is invalid, or has no such
-    /// user.
+    /// Exit codes: 0 if the file is valid and all the given actions are allowed, 1 if an action is denied, 2 if the
+    /// file is invalid or the user does not exist.
     Check {
-        /// Name of a user.
+        /// Name of the user to check.
         name: Option<String>,
-        /// Ask whether the user may publish to this topic. May be given several times.
+        /// Check whether the user may publish to this topic. May be given several times.
         #[arg(long, value_name = "TOPIC", requires = "name")]
         publish: Vec<String>,
-        /// Ask whether the user may subscribe to this filter. May be given several times.
+        /// Check whether the user may subscribe to this filter. May be given several times.
         #[arg(long, value_name = "FILTER", requires = "name", value_parser = parse_filter)]
         subscribe: Vec<TopicFilter>,
         #[command(flatten)]
@@ -53,48 +53,51 @@ pub enum UserCommand {
     },
 }
 
-/// Where the users are.
+/// The location of the users file.
 #[derive(Args)]
 #[group(required = true, multiple = false)]
 pub struct FileOptions {
-    /// The engine's configuration file, which names the file of users.
+    /// The engine's configuration file. The users file is taken from access.users_file.
     #[arg(long, value_name = "PATH")]
     config: Option<PathBuf>,
-    /// The file of users itself.
+    /// Path of the users file.
     #[arg(long, value_name = "PATH")]
     file: Option<PathBuf>,
 }
 
 #[derive(Args)]
 pub struct NewUser {
-    /// Name of the user, for logs and messages.
+    /// Name of the user, as shown in logs and messages.
     #[arg(value_parser = parse_name)]
     name: String,
-    /// Topics that it may publish to, such as press/7/#. May be given several times.
+    /// Topics that the user may publish to, such as press/7/#. May be given several times.
     #[arg(long, value_name = "FILTER", value_parser = parse_filter)]
     publish: Vec<TopicFilter>,
-    /// Topics that it may subscribe to. May be given several times.
+    /// Topics that the user may subscribe to. May be given several times.
     #[arg(long, value_name = "FILTER", value_parser = parse_filter)]
     subscribe: Vec<TopicFilter>,
-    /// Reserve this name of a durable subscription or group for the users who list it, such as billing or billing-*. May be given several times.
+    /// Reserve a durable subscription or consumer group name, such as billing or billing-*. Only users that list the
+    /// name can use it. May be given several times.
     #[arg(long, value_name = "NAME", value_parser = |name: &str| check_durable_name(name).map(|()| name.to_owned()))]
     durable_name: Vec<String>,
-    /// Durable subscriptions and groups that it may create. Default: no more than remain free.
+    /// Maximum number of durable subscriptions and consumer groups that the user may create. Default: no more than the
+    /// number that remain free.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=65_536))]
     max_durable_names: Option<u32>,
-    /// The highest priority of its events: batch, low, medium, high or critical. Higher ones are lowered to it.
+    /// Maximum priority of the user's events: batch, low, medium, high or critical. Higher priorities are lowered to
+    /// this value.
     #[arg(long, value_name = "PRIORITY", default_value = "critical", value_parser = parse_word::<Priority>)]
     max_priority: Priority,
-    /// Events a second that it may publish.
+    /// Rate limit for publishing, in events per second.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     events_per_s: Option<u64>,
-    /// Bytes a second that it may publish.
+    /// Rate limit for publishing, in bytes per second.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
     bytes_per_s: Option<u64>,
-    /// What it may do over HTTP: health, metrics, report or control. May be given several times.
+    /// Permission on the HTTP admin port: health, metrics, report or control. May be given several times.
     #[arg(long, value_name = "ACTION", value_parser = parse_word::<AdminRight>)]
     admin: Vec<AdminRight>,
-    /// Know the user by this name in its TLS certificate, instead of by a token.
+    /// Authenticate the user by this name in its TLS client certificate, instead of by a token.
     #[arg(long, value_name = "NAME")]
     certificate: Option<String>,
     #[command(flatten)]
@@ -106,18 +109,21 @@ fn parse_name(name: &str) -> Result<String, String> {
 }
 
 fn parse_word<W: Word>(text: &str) -> Result<W, String> {
-    W::from_word(text).ok_or_else(|| format!("one of {}", W::allowed()))
+    W::from_word(text).ok_or_else(|| format!("expected one of {}", W::allowed()))
 }
 
 impl FileOptions {
     fn path(&self) -> Result<PathBuf, String> {
         match (&self.file, &self.config) {
             (Some(path), _) => Ok(path.clone()),
-            (None, None) => Err("name the file of users with --file, or the configuration with --config".to_owned()),
+            (None, None) => {
+                Err("specify the users file with --file, or the configuration file with --config".to_owned())
+            }
             (None, Some(path)) => {
                 let (config, _) =
                     Config::load_keys(path, &[("access", "users_file")]).map_err(|errors| errors.to_string())?;
-                let missing = || format!("{}: access.users_file is not set: the engine has no users", path.display());
+                let missing =
+                    || format!("{}: access.users_file is not set, so the engine has no users", path.display());
                 config.access.users_file.ok_or_else(missing)
             }
         }
@@ -129,7 +135,7 @@ impl FileOptions {
 }
 
 impl UserCommand {
-    /// Returns whether all that was asked is allowed.
+    /// Runs the command. Returns false if `check` finds that an action is denied.
     pub fn run(&self) -> Result<bool, String> {
         match self {
             Self::Add(new) => new.add().map(|()| true),
@@ -142,7 +148,7 @@ impl UserCommand {
             Self::Remove { name, file } => {
                 let mut users = file.open(false)?;
                 users.remove(name)?;
-                eprintln!("eventstream: removed `{name}`; `eventstream reload` closes its connections");
+                eprintln!("eventstream: removed `{name}`; run `eventstream reload` to close its connections");
                 Ok(true)
             }
             Self::Check { name, publish, subscribe, file } => {
@@ -183,23 +189,24 @@ impl NewUser {
         let mut file = self.file.open(true)?;
         file.add(user.with_admin(&self.admin))?;
         if let Some(token) = token {
-            let told = writeln!(std::io::stdout(), "{}", token.as_str());
-            told.map_err(|error| format!("the token could not be shown ({error}): remove the user and add it again"))?;
+            let printed = writeln!(std::io::stdout(), "{}", token.as_str());
+            printed.map_err(|error| format!("cannot print the token ({error}): remove the user and add it again"))?;
         }
         let path = file.path().display();
         if file.is_new() {
-            eprintln!("eventstream: made {path}; the engine's own user has to be able to read it");
+            eprintln!("eventstream: created {path}; make sure that the engine's user can read it");
         }
         eprintln!(
-            "eventstream: added `{}` to {path}; `eventstream reload` applies it if the engine was started with access.users_file. \
-             Otherwise set that key and restart the engine, which accepts clients without a token until then",
+            "eventstream: added `{}` to {path}. If the engine was started with access.users_file, run \
+             `eventstream reload` to apply the change. Otherwise set that key and restart the engine; until then, \
+             it accepts clients without a token",
             self.name
         );
         Ok(())
     }
 }
 
-/// Standard output. A reader that closes early, such as `head`, is no error.
+/// Writes to standard output. A broken pipe, as with `head`, is not an error.
 fn print(text: &str) -> Result<(), String> {
     match std::io::stdout().write_all(text.as_bytes()) {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(format!("standard output: {error}")),
@@ -220,7 +227,7 @@ fn described(user: &User) -> String {
         publishes += &format!("; priority up to {}", max_priority.as_str());
     }
     for (rate, unit) in [(events_per_s, "events"), (bytes_per_s, "bytes")] {
-        publishes += &rate.map(|rate| format!("; up to {rate} {unit} a second")).unwrap_or_default();
+        publishes += &rate.map(|rate| format!("; up to {rate} {unit} per second")).unwrap_or_default();
     }
     let mut subscribes = filters(subscribe);
     if !user.durable_names.is_empty() {
@@ -234,7 +241,7 @@ fn described(user: &User) -> String {
     )
 }
 
-/// Answers each question on a line; without any, says what the user may do.
+/// Prints whether each action is allowed, one per line. If no actions are given, prints the user's permissions.
 fn check(user: &User, publish: &[String], subscribe: &[TopicFilter]) -> Result<bool, String> {
     if publish.is_empty() && subscribe.is_empty() {
         print(&described(user))?;
