@@ -1,6 +1,8 @@
-//! An engine inside a program: publishes orders, checks them in a handler, bills them from a durable subscription, and drains.
+//! Embeds the engine in an application: publishes orders, validates them in a handler, bills them from a durable
+//! subscription, and shuts down.
 //!
-//! `cargo run --example shop [DIRECTORY]`. Run again with the same directory, it goes on behind what was billed.
+//! Run it with `cargo run --example shop [DIRECTORY]`. A second run with the same directory resumes after the last
+//! billed order.
 
 use std::error::Error;
 use std::time::Duration;
@@ -12,13 +14,13 @@ use eventstream::publish::Message;
 use eventstream::subscribe::{Item, SubscribeError, Subscription};
 use eventstream::worker::{EventView, Handler, Outcome};
 
-/// Checks orders before they are logged.
+/// Validates orders before they are logged.
 struct Check;
 
 impl Handler for Check {
     fn handle(&mut self, event: &EventView<'_>, _end_of_batch: bool) -> Outcome {
         match event.payload() {
-            [] => Outcome::Reject("an order for nothing"),
+            [] => Outcome::Reject("the order is empty"),
             _ => Outcome::Done,
         }
     }
@@ -39,7 +41,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("published: {:?} {}", answer.status, answer.reason.unwrap_or_default());
     }
 
-    // The engine keeps the position: what is done is not delivered again, also not to the next run.
+    // The engine stores the position, so acknowledged events are not redelivered, even after a restart.
     let mut billing = control.events(Subscription::to("orders/#").durable("billing").from_earliest())?;
     loop {
         match billing.next_within(Duration::from_secs(1)) {
@@ -47,7 +49,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                 println!("billed: {}", String::from_utf8_lossy(&order.payload));
                 billing.done(&order)?;
             }
-            Ok(missing) => println!("not there any more: {missing:?}"),
+            Ok(missing) => println!("no longer available: {missing:?}"),
             Err(SubscribeError::Timeout) => break,
             Err(error) => return Err(error.into()),
         }

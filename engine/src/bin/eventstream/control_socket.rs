@@ -8,10 +8,10 @@ use eventstream::config::Config;
 
 use crate::options::load_for_control;
 
-/// Where the control socket may be. The last resort of a user without a session is looked for, or made, only when no place
-/// before it would do.
+/// Returns the candidate paths of the control socket. The fallback directory for users without a login session is
+/// looked up or created only if no earlier path works.
 pub fn socket_paths(config: &Config, private: fn(&Path) -> std::io::Result<PathBuf>) -> impl Iterator<Item = PathBuf> {
-    // Under `process.user` that is the folder of the user that has started the engine.
+    // With `process.user`, this directory belongs to the user who started the engine, so it is not used.
     let session = std::env::var_os("XDG_RUNTIME_DIR").filter(|_| config.process.user.is_none()).map(PathBuf::from);
     let private = session.is_none().then(|| std::iter::once_with(move || private(&std::env::temp_dir()).ok()));
     config.control.socket_paths(session.into_iter().chain(private.into_iter().flatten().flatten()))
@@ -28,8 +28,8 @@ pub fn ask_for_letters(
 ) -> Result<serde_json::Value, String> {
     let config = load_for_control(config)?;
     let own: Vec<PathBuf> = socket_paths(&config, admin::existing_private_folder).collect();
-    let may_be_of_a_service = config.control.socket.is_none() && rustix::process::geteuid().is_root();
-    if may_be_of_a_service && !own.iter().any(is_served) {
+    let may_be_a_service = config.control.socket.is_none() && rustix::process::geteuid().is_root();
+    if may_be_a_service && !own.iter().any(is_served) {
         let others: Vec<PathBuf> = admin::sockets_of_users().into_iter().filter(is_served).collect();
         match &others[..] {
             [] => {}
@@ -38,7 +38,8 @@ pub fn ask_for_letters(
                 let paths: Vec<String> = several.iter().map(|path| path.display().to_string()).collect();
                 let paths = paths.join(", ");
                 return Err(format!(
-                    "several users run an engine ({paths}): name the configuration of one with --config"
+                    "several users are running an engine ({paths}): select one by passing its configuration file \
+                     with --config"
                 ));
             }
         }

@@ -1,4 +1,4 @@
-//! The manual's examples: commands that this program understands, and configurations that the engine takes.
+//! Tests that the example commands and configurations in the manual are valid.
 
 use std::fs;
 use std::path::Path;
@@ -8,10 +8,12 @@ use eventstream::config::{Config, parse_users};
 
 use crate::Cli;
 
-/// Every code block in this language, with the name of its page.
+/// Returns the page name and text of every code block in the given language.
 fn blocks(language: &str) -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let pages = fs::read_dir(root.join("docs")).expect("a manual").map(|entry| entry.expect("a page").path());
+    let pages = fs::read_dir(root.join("docs"))
+        .expect("the docs directory is readable")
+        .map(|entry| entry.expect("the directory entry is readable").path());
     let pages = pages.filter(|path| path.is_file()).chain([root.join("README.md")]);
     let fence = format!("```{language}\n");
     let mut found = Vec::new();
@@ -43,15 +45,15 @@ fn documented_commands_exist() {
 
 #[test]
 fn every_command_and_option_is_described() {
-    fn look(command: &clap::Command, path: &str) {
+    fn check(command: &clap::Command, path: &str) {
         let path = format!("{path} {}", command.get_name());
         assert!(command.get_about().is_some(), "{path} has no description");
         for argument in command.get_arguments() {
             assert!(argument.get_help().is_some(), "{path}: {argument} has no description");
         }
-        command.get_subcommands().for_each(|command| look(command, &path));
+        command.get_subcommands().for_each(|command| check(command, &path));
     }
-    look(&Cli::command(), "");
+    check(&Cli::command(), "");
 }
 
 #[test]

@@ -35,10 +35,10 @@ use state::StateAction;
 use tail::TailOptions;
 use top::TopOptions;
 
-/// Exit code of a command that failed.
+/// Exit code when a command fails.
 const FAILED: u8 = 2;
 
-/// Event streaming engine for UDP floods and ordinary TCP clients.
+/// Event streaming engine for high-rate UDP traffic and ordinary TCP clients.
 #[derive(Parser)]
 #[command(version, about)]
 struct Cli {
@@ -48,7 +48,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Runs the engine until SIGTERM or SIGINT, then drains it and prints the ledger.
+    /// Runs the engine. On SIGTERM or SIGINT, shuts down gracefully and prints the ledger.
     Run(RunOptions),
     /// Publishes events.
     Send(SendOptions),
@@ -56,76 +56,77 @@ enum Command {
     Tail(TailOptions),
     /// Prints a completion script for a shell.
     Completions {
-        /// Your shell.
+        /// The shell to generate the script for.
         shell: clap_complete::Shell,
     },
-    /// Writes the man pages of all commands into a folder, for packages.
+    /// Writes man pages for all commands to a directory, for packaging.
     #[command(hide = true)]
     ManPages {
-        /// An existing folder.
+        /// The output directory, which must exist.
         folder: PathBuf,
     },
-    /// Shows the machine's CPUs, memory and interface, and the layout of threads that a configuration gets on it.
+    /// Shows this machine's CPUs, memory and network interface, and the thread layout that a configuration would use.
     Topology {
         #[command(flatten)]
         layout: LayoutOptions,
-        /// Print both as JSON.
+        /// Print the machine and the layout as JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Checks this host for what costs events or speed, and names the command that mends it. Changes nothing.
+    /// Checks this host for settings that cause event loss or reduce performance, and suggests fixes. Makes no changes.
     ///
-    /// Exit codes: 0, nothing is wrong. 1, there are problems. 2, the configuration is invalid.
+    /// Exit codes: 0 if there are no problems, 1 if problems were found, 2 if the configuration is invalid.
     Doctor(DoctorOptions),
     /// Shows the state, ledger and latencies of a running engine. Prints JSON unless standard output is a terminal.
     Status {
-        /// Print the whole report as JSON on one line.
+        /// Print the full report as JSON on one line.
         #[arg(long)]
         json: bool,
-        /// The running engine's configuration file, needed if it sets control.socket.
+        /// The running engine's configuration file. Required if it sets control.socket.
         #[arg(long)]
         config: Option<PathBuf>,
     },
-    /// Shows a running engine live: what is wrong, rates and losses at each stage, queues, threads, topics, senders and consumers.
+    /// Shows a live view of a running engine: problems, rates and losses per stage, queues, threads, topics, senders
+    /// and consumers.
     Top(TopOptions),
     /// Shows or sets the state of a running engine.
     State {
         #[command(subcommand)]
         action: StateAction,
-        /// The running engine's configuration file, needed if it sets control.socket.
+        /// The running engine's configuration file. Required if it sets control.socket.
         #[arg(long, global = true)]
         config: Option<PathBuf>,
     },
-    /// Makes a running engine reload its configuration file, and waits for the result.
+    /// Reloads a running engine's configuration file, and waits for the result.
     ///
-    /// Exit codes: 0, the changes are applied, except for those that are listed as needing a restart. 1, with --strict, there are such
-    /// changes. 2, the engine refused the file and keeps its configuration.
+    /// Exit codes: 0 if the changes were applied, except for any listed as needing a restart; 1 if --strict is set and
+    /// a change needs a restart; 2 if the engine rejected the file and kept its current configuration.
     Reload {
-        /// The running engine's configuration file, needed if it sets control.socket.
+        /// The running engine's configuration file. Required if it sets control.socket.
         #[arg(long)]
         config: Option<PathBuf>,
         /// Exit with code 1 if a change needs a restart.
         #[arg(long)]
         strict: bool,
     },
-    /// Reads, checks, exports or imports the event log in a data directory that no engine is using.
+    /// Reads, verifies, exports or imports the event log in a data directory that is not in use by an engine.
     Log {
         #[command(subcommand)]
         command: LogCommand,
     },
-    /// Lists or deletes the durable subscriptions and groups of a running engine.
+    /// Lists or deletes the durable subscriptions and consumer groups of a running engine.
     Subscriptions {
         #[command(subcommand)]
         command: SubscriptionsCommand,
     },
-    /// Shows, checks or changes the nodes that replicate topics.
+    /// Shows the cluster's status, checks its health, or changes its members.
     Cluster(ClusterOptions),
-    /// Adds, lists, removes or checks the users of an engine whose clients need an identity.
+    /// Adds, lists, removes or checks users, for an engine that requires authentication.
     User {
         #[command(subcommand)]
         command: UserCommand,
     },
-    /// Lists, replays or purges the dead letters of a running engine, or in a data directory that no engine is using.
+    /// Lists, replays or purges dead letters, in a running engine or in a data directory that is not in use.
     Dlq {
         #[command(subcommand)]
         command: DlqCommand,
@@ -143,20 +144,20 @@ fn main() -> ExitCode {
         }
         Command::ManPages { folder } => clap_mangen::generate_to(Cli::command(), &folder)
             .map(|()| ExitCode::SUCCESS)
-            .map_err(|error| format!("cannot write man pages into {}: {error}", folder.display())),
+            .map_err(|error| format!("cannot write man pages to {}: {error}", folder.display())),
         Command::Topology { layout, json } => topology::run(&layout, json),
         Command::Doctor(options) => doctor::run(&options),
         Command::Status { json, config } => status::run(json, config.as_deref()),
         Command::Top(options) => top::run(&options),
         Command::State { action, config } => state::run(&action, config.as_deref()),
-        Command::Reload { config, strict } => ask(&Request::Reload, config.as_deref()).and_then(|answer| {
-            let answer = answer.as_str().unwrap_or_default();
-            print(answer)?;
-            Ok(ExitCode::from(u8::from(strict && ReloadRequest::needs_restart(answer))))
+        Command::Reload { config, strict } => ask(&Request::Reload, config.as_deref()).and_then(|response| {
+            let response = response.as_str().unwrap_or_default();
+            print(response)?;
+            Ok(ExitCode::from(u8::from(strict && ReloadRequest::needs_restart(response))))
         }),
         Command::Log { command } => command.run().map(code),
         Command::Subscriptions { command } => command.run(ask).map(|()| ExitCode::SUCCESS),
-        Command::Cluster(options) => options.run(ask).map(|is_well| ExitCode::from(u8::from(!is_well))),
+        Command::Cluster(options) => options.run(ask).map(|is_healthy| ExitCode::from(u8::from(!is_healthy))),
         Command::User { command } => command.run().map(|is_allowed| ExitCode::from(u8::from(!is_allowed))),
         Command::Dlq { command } => command.run(ask_for_letters).map(code),
     };
@@ -173,7 +174,7 @@ fn code(verdict: Verdict) -> ExitCode {
     }
 }
 
-/// Prints an answer. A reader that closes the pipe early is no error.
+/// Prints a line to standard output. A broken pipe is not an error.
 fn print(text: impl std::fmt::Display) -> Result<(), String> {
     match writeln!(std::io::stdout(), "{text}") {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {

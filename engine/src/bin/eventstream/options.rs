@@ -1,4 +1,4 @@
-//! Loads the configuration, and applies the command line's overrides.
+//! Loads the configuration and applies command-line overrides.
 
 use std::path::{Path, PathBuf};
 use std::sync::Once;
@@ -6,19 +6,19 @@ use std::sync::Once;
 use eventstream::config::{Config, LayoutMode};
 use eventstream::topology::{Machine, Nic, Plan};
 
-/// Options that decide the layout of threads.
+/// Options that determine the thread layout.
 #[derive(Clone, clap::Args)]
 pub struct LayoutOptions {
-    /// YAML file. Without it the engine uses its defaults, which configs/default.yaml documents.
+    /// Configuration file, in YAML. If omitted, the defaults documented in configs/default.yaml are used.
     #[arg(long)]
     pub config: Option<PathBuf>,
-    /// Interface to serve by AF_XDP, instead of the configured one.
+    /// Network interface to receive on with AF_XDP. Overrides xdp.interface.
     #[arg(long)]
     pub iface: Option<String>,
-    /// CPUs of the data threads, such as 1 or 2,3, instead of the configured ones.
+    /// CPUs for the data threads, such as 1 or 2,3. Overrides layout.cpus.
     #[arg(long, value_delimiter = ',')]
     pub cpus: Option<Vec<u32>>,
-    /// Id of this host among cluster.nodes, instead of the configured one, so that all nodes can share one file.
+    /// This host's id in cluster.nodes. Overrides cluster.node, so that all nodes can share one configuration file.
     #[arg(long, value_name = "ID")]
     pub node: Option<u64>,
 }
@@ -27,9 +27,10 @@ fn load(path: Option<&Path>) -> Result<Config, String> {
     path.map_or_else(|| Ok(Config::default()), |path| Config::load(path).map_err(|errors| errors.to_string()))
 }
 
-/// Loads the keys that locate the control socket. Errors in other keys are only a warning: the running engine does not have them.
+/// Loads only the keys needed to locate the control socket. Errors in other keys cause just a warning, because they do
+/// not affect the running engine.
 pub fn load_for_control(path: Option<&Path>) -> Result<Config, String> {
-    // A command may send many requests, and `top` owns the screen after its first.
+    // Warn only once: a command may send many requests, and `top` takes over the screen after the first.
     static FIRST: Once = Once::new();
     let Some(path) = path else { return Ok(Config::default()) };
     let keys = [("control", "socket"), ("process", "user")];
@@ -42,7 +43,7 @@ pub fn load_for_control(path: Option<&Path>) -> Result<Config, String> {
     Ok(config)
 }
 
-/// The configuration, with the overrides of the command line.
+/// Loads the configuration and applies the command-line overrides.
 pub fn configured(options: &LayoutOptions) -> Result<Config, String> {
     let mut config = load(options.config.as_deref())?;
     if let Some(interface) = &options.iface {
@@ -59,7 +60,8 @@ pub fn configured(options: &LayoutOptions) -> Result<Config, String> {
     if let Some(cpus) = &options.cpus {
         if config.layout.mode == LayoutMode::Explicit {
             return Err(
-                "--cpus cannot be combined with layout.mode explicit, which names the CPU of each thread".into()
+                "--cpus cannot be combined with layout.mode explicit, which already assigns a CPU to each thread"
+                    .into(),
             );
         }
         config.layout.cpus = cpus.clone();
@@ -72,7 +74,7 @@ pub fn machine_of(config: &Config) -> Machine {
     Machine::discover().with_disk_of(config.storage.directory.as_deref())
 }
 
-/// The layout that a configuration gets on a machine, with notes on assumptions.
+/// Plans the thread layout for a configuration on `machine`. Any assumptions are added to the plan's notes.
 pub fn planned(config: &Config, machine: &Machine) -> Result<Plan, String> {
     let (nic, assumed) = Nic::wanted(config).map_err(|error| error.to_string())?;
     let mut plan = Plan::derive(config, machine, &nic).map_err(|error| error.to_string())?;

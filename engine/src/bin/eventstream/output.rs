@@ -1,11 +1,11 @@
-//! What `eventstream run` prints and logs, written by a thread of its own for each stream: a terminal, a pipe or a disk that takes
-//! nothing keeps no other thread waiting, and ends none.
+//! Non-blocking output for `eventstream run`. Each stream has its own writer thread, so a stalled or failing terminal,
+//! pipe or disk cannot block or crash other threads.
 //!
-//! - **Thread**: any thread hands text in, data threads too; one writer a stream waits for what is behind it. **In**: whole lines.
-//!   **Out**: the same lines in the same order.
-//! - **Overload**: text that finds no room is dropped. Lines that are missing are counted, and the stream says how many as soon as it
-//!   takes something again.
-//! - **Invariant**: handing in never waits for the stream, never fails and never panics.
+//! - **Thread**: any thread, including a data thread, may queue text. Only the stream's writer thread blocks. **In**:
+//!   complete lines. **Out**: the same lines, in order.
+//! - **Overload**: when the queue is full, text is dropped. The number of dropped lines is reported once the stream
+//!   accepts output again.
+//! - **Invariant**: queuing text never waits for the stream, never fails and never panics.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -19,14 +19,14 @@ use eventstream::topology;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 
-/// Text that may wait for a stream: some thousand lines of the log.
+/// Maximum amount of text queued for a stream, in bytes. This holds a few thousand log lines.
 const WAITING_BYTES_MAX: usize = 1 << 20;
 
-/// The way to a stream. Clones share it.
+/// A handle for writing to a stream. Clones share the same queue.
 #[derive(Clone)]
-pub struct Output(Arc<Shared>);
+pub struct Output(Arc<OutputQueue>);
 
-struct Shared {
+struct OutputQueue {
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -36,31 +36,31 @@ struct State {
     waiting: VecDeque<Entry>,
     waiting_bytes: usize,
     is_writing: bool,
-    /// Why the last text could not be written; none once one could.
+    /// The error from the last write, or `None` if it succeeded.
     failure: Option<String>,
 }
 
 enum Entry {
     Text(Vec<u8>),
-    /// In the place of lines that found no room.
+    /// A placeholder for this many lines that were dropped because the queue was full.
     Dropped(u64),
-    /// The writer keeps off the data threads' CPUs from now on.
+    /// Restricts the writer thread to these CPUs, away from the data threads.
     Confine(Vec<u32>),
 }
 
 impl Output {
-    /// Starts the writer of a stream.
+    /// Starts a writer thread for `stream`.
     pub fn to(name: &str, stream: impl AsFd + Send + 'static) -> io::Result<Self> {
         Self::noting(name, stream, |notice| format!("{notice}\n"))
     }
 
-    /// The same. `note` makes a line of what the writer itself has to say.
+    /// Like [`Self::to`], but uses `note` to format the writer's own notices about dropped lines.
     pub fn noting(
         name: &str,
         stream: impl AsFd + Send + 'static,
         note: impl Fn(&str) -> String + Send + 'static,
     ) -> io::Result<Self> {
-        let shared = Arc::new(Shared { state: Mutex::default(), changed: Condvar::new() });
+        let shared = Arc::new(OutputQueue { state: Mutex::default(), changed: Condvar::new() });
         let writer = Writer { shared: shared.clone(), stream, note: Box::new(note), missing: 0, is_torn: false };
         std::thread::Builder::new().name(name.into()).spawn(move || {
             threads::begin(ThreadWork::Data);
@@ -69,7 +69,7 @@ impl Output {
         Ok(Self(shared))
     }
 
-    /// Hands in whole lines.
+    /// Queues one or more complete lines.
     pub fn print(&self, text: impl Into<Vec<u8>>) {
         let text = text.into();
         let mut state = self.0.lock();
@@ -85,38 +85,40 @@ impl Output {
         self.0.changed.notify_all();
     }
 
-    /// Prints what nobody needs later: only if all before it is written. Otherwise says why it is not.
+    /// Queues time-sensitive text, but only if all earlier text has been written. Returns an error if the stream is
+    /// backed up or its last write failed.
     pub fn print_now_or_never(&self, text: String) -> Result<(), String> {
         let state = self.0.lock();
         if state.is_behind() {
-            return Err("nobody reads it".into());
+            return Err("the output is not being read".into());
         }
         let failure = state.failure.clone();
         drop(state);
-        // A stream that has failed is tried all the same: a disk may have room again.
+        // Try the write even if the last one failed, because disk space may have been freed.
         self.print(text);
         failure.map_or(Ok(()), Err)
     }
 
-    /// Waits until everything handed in is written, at most for `patience`. Otherwise says why it is not.
-    pub fn flush(&self, patience: Duration) -> Result<(), String> {
-        let waited = self.0.changed.wait_timeout_while(self.0.lock(), patience, |state| state.is_behind());
+    /// Waits up to `timeout` for all queued text to be written. Returns an error on timeout or if the last write
+    /// failed.
+    pub fn flush(&self, timeout: Duration) -> Result<(), String> {
+        let waited = self.0.changed.wait_timeout_while(self.0.lock(), timeout, |state| state.is_behind());
         let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         match &state.failure {
-            _ if state.is_behind() => Err("nobody reads it".into()),
+            _ if state.is_behind() => Err("the output is not being read".into()),
             Some(failure) => Err(failure.clone()),
             None => Ok(()),
         }
     }
 
-    /// Keeps the writer off the data threads' CPUs.
+    /// Restricts the writer thread to `cpus`, to keep it off the data threads' CPUs.
     pub fn confine(&self, cpus: &[u32]) {
         self.0.lock().waiting.push_back(Entry::Confine(cpus.to_vec()));
         self.0.changed.notify_all();
     }
 }
 
-/// For a `tracing` subscriber, which writes each message as a whole.
+/// Lets a `tracing` subscriber use this output. The subscriber writes each message in a single call.
 impl Write for Output {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
         off_data_path(|| self.print(text));
@@ -128,9 +130,9 @@ impl Write for Output {
     }
 }
 
-impl Shared {
+impl OutputQueue {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Nothing under the lock can be left half done.
+        // Poisoning is harmless, because no update under this lock can be left incomplete.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -142,13 +144,13 @@ impl State {
 }
 
 struct Writer<S> {
-    shared: Arc<Shared>,
+    shared: Arc<OutputQueue>,
     stream: S,
-    /// Makes a line of a notice.
+    /// Formats a notice as a line.
     note: Box<dyn Fn(&str) -> String + Send>,
-    /// Lines since the last one that was written.
+    /// Number of lines dropped since the last successful write.
     missing: u64,
-    /// The last thing written has no end.
+    /// Whether the last write stopped partway through a line.
     is_torn: bool,
 }
 
@@ -160,9 +162,9 @@ impl<S: AsFd> Writer<S> {
                 Entry::Text(text) => self.line(&text),
                 Entry::Dropped(lines) => {
                     self.missing += lines;
-                    self.own_up()
+                    self.report_dropped_lines()
                 }
-                // A hint: the writer seldom runs.
+                // Ignore failures: the writer rarely runs, so its affinity is only an optimization.
                 Entry::Confine(cpus) => {
                     let _ = topology::confine(&cpus);
                     continue;
@@ -172,7 +174,8 @@ impl<S: AsFd> Writer<S> {
         }
     }
 
-    /// Waits for something to do. The process ends with this thread in here, or in the stream.
+    /// Blocks until an entry is available. This thread is never joined; the process exits while it waits here or in a
+    /// write.
     fn next(&self) -> Entry {
         let mut state = self.shared.lock();
         state.is_writing = false;
@@ -190,19 +193,19 @@ impl<S: AsFd> Writer<S> {
     }
 
     fn line(&mut self, text: &[u8]) -> io::Result<()> {
-        let written = self.own_up().and_then(|()| self.write(text));
+        let written = self.report_dropped_lines().and_then(|()| self.write(text));
         if written.is_err() {
             self.missing += line_count(text);
         }
         written
     }
 
-    /// Says how many lines are missing here, if any are.
-    fn own_up(&mut self) -> io::Result<()> {
+    /// Writes a notice with the number of dropped lines, if there were any.
+    fn report_dropped_lines(&mut self) -> io::Result<()> {
         if self.missing > 0 {
             let end = if self.is_torn { "\n" } else { "" };
             let notice =
-                format!("eventstream: {} lines are missing here because nothing read them in time", self.missing);
+                format!("eventstream: {} lines are missing here because the output was not read in time", self.missing);
             let notice = format!("{end}{}", (self.note)(&notice));
             self.write(notice.as_bytes())?;
             self.missing = 0;
@@ -218,8 +221,8 @@ impl<S: AsFd> Writer<S> {
                     self.is_torn = !text.is_empty();
                 }
                 Err(Errno::INTR) => {}
-                // Another program has made it non-blocking: descriptors of one terminal share that.
-                Err(Errno::AGAIN) => wait_for_room(self.stream.as_fd()),
+                // Another process set `O_NONBLOCK`, which is shared by the descriptors of a terminal.
+                Err(Errno::AGAIN) => wait_until_writable(self.stream.as_fd()),
                 Err(error) => return Err(error.into()),
             }
         }
@@ -227,8 +230,8 @@ impl<S: AsFd> Writer<S> {
     }
 }
 
-fn wait_for_room(stream: BorrowedFd<'_>) {
-    // A failure shows in the next write.
+fn wait_until_writable(stream: BorrowedFd<'_>) {
+    // Any error is reported by the next write.
     let _ = poll(&mut [PollFd::from_borrowed_fd(stream, PollFlags::OUT)], None);
 }
 
@@ -244,15 +247,15 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(30);
 
-    /// All that comes until the last line.
+    /// Reads lines until the output ends with `last`.
     fn read_until(mut reader: PipeReader, last: &str) -> Vec<String> {
         let mut bytes = Vec::new();
         while !bytes.ends_with(last.as_bytes()) {
             let mut more = [0; 4096];
             let count = reader.read(&mut more).unwrap();
-            assert!(count > 0, "the writer never ends");
+            assert!(count > 0, "the writer must not close the pipe");
             bytes.extend(&more[..count]);
         }
         String::from_utf8(bytes).unwrap().lines().map(str::to_owned).collect()
@@ -263,25 +266,28 @@ mod tests {
         let (reader, writer) = pipe().unwrap();
         let output = Output::to("output-test", writer).unwrap();
         let line = |number: usize| format!("{number:>1023}\n");
-        // More than the pipe and the queue hold.
+        // Print more than the pipe and the queue can hold.
         let printed = 2 * WAITING_BYTES_MAX / 1024;
         (0..printed).for_each(|number| output.print(line(number)));
         assert!(output.print_now_or_never("never\n".into()).is_err());
         assert!(output.flush(Duration::from_millis(1)).is_err());
         let lines = std::thread::scope(|scope| {
             let reading = scope.spawn(|| read_until(reader, "last\n"));
-            output.flush(PATIENCE).unwrap();
+            output.flush(TIMEOUT).unwrap();
             output.print("last\n");
             reading.join().unwrap()
         });
         let [written @ .., notice, last] = &lines[..] else { panic!("{lines:?}") };
         assert!(written.len() >= WAITING_BYTES_MAX / 1024);
-        assert!(written.iter().enumerate().all(|(number, text)| *text == line(number).trim_end()), "in their order");
+        assert!(
+            written.iter().enumerate().all(|(number, text)| *text == line(number).trim_end()),
+            "lines must stay in order"
+        );
         assert!(notice.contains(&format!(" {} lines are missing here", printed - written.len())), "{notice}");
         assert_eq!(last, "last");
     }
 
-    /// A file on a disk that is full until it is not.
+    /// A file whose writes fail with "disk full" until `is_free` is set.
     struct Disk {
         full: File,
         free: PipeWriter,
@@ -295,19 +301,19 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_costs_the_lines_that_it_does_not_take() {
+    fn lines_lost_to_a_full_disk_are_counted() {
         let (reader, free) = pipe().unwrap();
         let is_free = Arc::<AtomicBool>::default();
         let full = File::options().write(true).open("/dev/full").unwrap();
         let output = Output::to("output-test", Disk { full, free, is_free: is_free.clone() }).unwrap();
         output.print("one\ntwo\n");
-        let refused = output.flush(PATIENCE).unwrap_err();
+        let refused = output.flush(TIMEOUT).unwrap_err();
         assert!(refused.contains("No space left"), "{refused}");
-        assert_eq!(output.print_now_or_never("three\n".into()), Err(refused), "it is tried all the same");
-        assert!(output.flush(PATIENCE).is_err());
+        assert_eq!(output.print_now_or_never("three\n".into()), Err(refused), "the write is still attempted");
+        assert!(output.flush(TIMEOUT).is_err());
         is_free.store(true, Ordering::SeqCst);
         output.print("four\n");
-        output.flush(PATIENCE).unwrap();
+        output.flush(TIMEOUT).unwrap();
         output.print_now_or_never("five\n".into()).unwrap();
         let lines = read_until(reader, "five\n");
         assert!(lines[0].contains(" 3 lines are missing here"), "{lines:?}");

@@ -11,11 +11,11 @@ use crate::print;
 
 #[derive(Subcommand)]
 pub enum StateAction {
-    /// Prints the state.
+    /// Prints the engine's current state.
     Get,
-    /// Sets the state.
+    /// Changes the engine's state.
     Set {
-        /// running, paused, dropping or emergency.
+        /// The new state: running, paused, dropping or emergency.
         state: String,
     },
 }

@@ -15,7 +15,8 @@ pub fn run(json: bool, config: Option<&Path>) -> Result<ExitCode, String> {
     if json {
         print(json_for_stdout(report.to_string()))?;
     } else if std::io::stdout().is_terminal() {
-        let report: Report = serde_json::from_value(report).map_err(|error| format!("the engine's report: {error}"))?;
+        let report: Report =
+            serde_json::from_value(report).map_err(|error| format!("cannot parse the engine's report: {error}"))?;
         print(status_page(&report))?;
     } else {
         print(format_args!("{report:#}"))?;

@@ -1,7 +1,7 @@
-//! `eventstream tail`: prints events, one a line.
+//! `eventstream tail`: prints events, one per line.
 //!
-//! Each subscription has a thread that hands over what is at hand, all at once. The thread that prints writes when its buffer is full or
-//! nothing more is at hand, and only then says that the events are done.
+//! Each subscription has a thread that forwards all available deliveries as a batch. The printing thread flushes when
+//! its buffer is full or no more deliveries are available, and acknowledges events only after flushing them.
 
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 use std::process::ExitCode;
@@ -18,18 +18,19 @@ use serde_json::json;
 
 use crate::client::endpoint::TokenOptions;
 use crate::client::tls::TlsOptions;
-use crate::client::waiting::{Waiting, parse_seconds};
-use crate::client::{ADDRESS, failed, has_gone};
+use crate::client::waiting::{WaitMonitor, parse_seconds};
+use crate::client::{ADDRESS, failed, is_broken_pipe};
 
 /// Subscribes to topics and prints their events. Reconnects when the engine restarts.
 ///
-/// Exit codes: 0, interrupted or --count reached; 1, --timeout came first; 2, it could not subscribe, also within --timeout.
+/// Exit codes: 0 if interrupted or --count was reached, 1 if --timeout expired first, 2 if the subscription failed or
+/// was not established within --timeout.
 #[derive(Args)]
 pub struct TailOptions {
-    /// Topics to subscribe to; + stands for one level, and # at the end for the rest.
+    /// Topic filters to subscribe to. + matches one level, and a trailing # matches all remaining levels.
     #[arg(required = true)]
     filters: Vec<String>,
-    /// The engine's TCP port. Of a cluster, those of all nodes, with commas.
+    /// The engine's TCP address. For a cluster, list the addresses of all nodes, separated by commas.
     #[arg(long, value_name = "HOST:PORT", default_value = ADDRESS)]
     address: String,
     /// Where to start: live, earliest, latest, EPOCH:OFFSET, STREAM:EPOCH:OFFSET, or a time such as 1h (ago), 2026-11-24,
@@ -39,23 +40,24 @@ pub struct TailOptions {
     /// Print only events of this class: realtime, transactional or batch. May be given several times.
     #[arg(long = "class", value_parser = parse_class)]
     classes: Vec<Class>,
-    /// Let the engine keep the position under this name, so that the next tail with it continues after the last printed event.
+    /// Use a durable subscription with this name. The engine stores its position, so the next run resumes after the
+    /// last printed event.
     #[arg(long, value_name = "NAME", conflicts_with = "group")]
     durable: Option<String>,
-    /// As --durable, for several members: each event goes to one of them.
+    /// Join this consumer group. Like --durable, but each event is delivered to only one of the group's members.
     #[arg(long, value_name = "NAME")]
     group: Option<String>,
-    /// Print only events in this stream of the event log. A new durable name or group reads one stream: this, the one to which the filter's
-    /// topics go, or `default`.
+    /// Print only events from this stream of the event log. A new durable subscription or consumer group reads a single
+    /// stream: the one given here, or else the one that stores the filter's topics, or else `default`.
     #[arg(long, value_name = "NAME")]
     stream: Option<String>,
-    /// Close the connection that has the durable name, if there is one.
+    /// Disconnect any client that is currently using the durable subscription.
     #[arg(long, requires = "durable")]
     take_over: bool,
     /// Stop after N events.
     #[arg(long, short = 'n', value_name = "N")]
     count: Option<u64>,
-    /// Stop after this time, connecting included.
+    /// Stop after this time, including the time to connect.
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     timeout: Option<Duration>,
     /// Print only payloads, each followed by a line break. Control characters are escaped only on a terminal.
@@ -72,7 +74,7 @@ pub struct TailOptions {
 
 fn parse_class(text: &str) -> Result<Class, String> {
     let class = Class::ALL.into_iter().find(|class| class.as_str() == text);
-    class.ok_or_else(|| "realtime, transactional or batch".to_owned())
+    class.ok_or_else(|| "expected realtime, transactional or batch".to_owned())
 }
 
 fn parse_start(text: &str) -> Result<Start, String> {
@@ -82,18 +84,18 @@ fn parse_start(text: &str) -> Result<Start, String> {
         "latest" => return Ok(Start::Latest),
         _ => {}
     }
-    // A small number is more likely an offset than a time in 1970, from which the whole log would be printed.
+    // A small number is probably meant as an offset. As a time, it would print the whole log.
     if text.parse::<u64>().is_ok_and(|number| number < 1_000_000_000) {
-        return Err(format!("write EPOCH:{text} for an offset, or @{text} for seconds since 1970"));
+        return Err(format!("use EPOCH:{text} for an offset, or @{text} for seconds since 1970"));
     }
-    // Without this check, a time that lacks its UTC offset would pass for STREAM:EPOCH:OFFSET.
+    // Without this check, a time with no UTC offset would be parsed as STREAM:EPOCH:OFFSET.
     let has_date = text.get(..10).is_some_and(|date| date.contains('-') && parse_time(date).is_ok())
         && text[10..].starts_with(['T', 't', ' ']);
     match parse_position(text).filter(|_| !has_date) {
         Some(position) => Ok(Start::At(position)),
-        None => parse_time(text)
-            .map(Start::Time)
-            .map_err(|error| format!("{error}. Or write live, earliest, latest, EPOCH:OFFSET or STREAM:EPOCH:OFFSET")),
+        None => parse_time(text).map(Start::Time).map_err(|error| {
+            format!("{error}. You can also use live, earliest, latest, EPOCH:OFFSET or STREAM:EPOCH:OFFSET")
+        }),
     }
 }
 
@@ -103,19 +105,21 @@ fn parse_position(text: &str) -> Option<Position> {
     Some(Position { stream: stream.to_owned(), epoch: epoch.parse().ok()?, offset: offset.parse().ok()? })
 }
 
-/// How often the connections are looked at while no event comes.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Interval between connection checks while no events are arriving.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const OUTPUT_BYTES: usize = 64 << 10;
-/// Events of a durable name that may be on their way or not printed yet. With the engine's default, 1024, both ends wait for each other half
-/// of the time. A group keeps the default, as its members share the events.
+/// Maximum number of unacknowledged events for a durable subscription. With the engine's default of 1024, each side
+/// spends half its time waiting for the other. Consumer groups keep the default, because their members share the
+/// events.
 const IN_FLIGHT_MAX: u32 = 4096;
 
-/// Deliveries, with the index of the subscription that they came from.
+/// A batch of deliveries, with the index of their subscription.
 type Received = (usize, Vec<Result<Delivery, Error>>);
 
-/// Waits for a delivery, and takes those behind it that have come already. Nothing at the end of the subscription.
-fn at_hand(subscriber: &mut Subscriber) -> Vec<Result<Delivery, Error>> {
+/// Waits for a delivery, and returns it with any others that have already arrived. Returns an empty batch once the
+/// subscription has closed.
+fn next_batch(subscriber: &mut Subscriber) -> Vec<Result<Delivery, Error>> {
     let mut deliveries: Vec<_> = subscriber.next().into_iter().collect();
     while let Some(Ok(_)) = deliveries.last()
         && let Some(next) = subscriber.next_within(Duration::ZERO).transpose()
@@ -134,24 +138,25 @@ impl TailOptions {
         let mut handles = Vec::new();
         let deadline = self.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let engine = self.token.endpoint(&self.address, &self.tls);
-        let waiting = Waiting::watched(&self.address, "accept the subscription", self.timeout, self.tls.tls());
+        let waiting = WaitMonitor::watched(&self.address, "accept the subscription", self.timeout, self.tls.tls());
         for (index, filter) in self.filters.iter().enumerate() {
             let subscribed = waiting.during(|| Subscriber::connect(&engine, self.subscription(filter), None));
             let mut subscriber = subscribed.map_err(|error| failed(&self.address, &error))?;
             warn_of_streams(filter, &subscriber);
             handles.push(subscriber.handle());
             let send = send.clone();
-            // The thread ends when the receiver is gone.
+            // The thread exits when the receiver is dropped.
             thread::spawn(move || {
-                let batches = std::iter::from_fn(|| Some(at_hand(&mut subscriber)).filter(|batch| !batch.is_empty()));
+                let batches =
+                    std::iter::from_fn(|| Some(next_batch(&mut subscriber)).filter(|batch| !batch.is_empty()));
                 let _ = batches.map(|batch| (index, batch)).all(|batch| send.send(batch).is_ok());
             });
         }
         drop(send);
         waiting.release_deadline();
         let ended = match self.print(&received, &handles, (deadline, &waiting)) {
-            Err(Ended::ByReader) => Ok(ExitCode::SUCCESS),
-            Err(Ended::By(error)) => Err(error),
+            Err(StopReason::BrokenPipe) => Ok(ExitCode::SUCCESS),
+            Err(StopReason::Error(error)) => Err(error),
             Ok(code) => Ok(code),
         };
         handles.iter().for_each(Handle::close);
@@ -178,8 +183,8 @@ impl TailOptions {
         &self,
         received: &mpsc::Receiver<Received>,
         handles: &[Handle],
-        (deadline, waiting): (Option<Instant>, &Waiting),
-    ) -> Result<ExitCode, Ended> {
+        (deadline, waiting): (Option<Instant>, &WaitMonitor),
+    ) -> Result<ExitCode, StopReason> {
         let mut out = BufWriter::with_capacity(OUTPUT_BYTES, io::stdout().lock());
         let mut left = self.count.unwrap_or(u64::MAX);
         while left > 0 {
@@ -192,11 +197,11 @@ impl TailOptions {
                 Err(_) => {
                     out.flush()?;
                     let until_deadline = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-                    match received.recv_timeout(until_deadline.map_or(LOOK_EVERY, |left| left.min(LOOK_EVERY))) {
+                    match received.recv_timeout(until_deadline.map_or(POLL_INTERVAL, |left| left.min(POLL_INTERVAL))) {
                         Ok(next) => next,
                         Err(mpsc::RecvTimeoutError::Disconnected) => return Ok(ExitCode::SUCCESS),
                         Err(mpsc::RecvTimeoutError::Timeout) => {
-                            // A quiet engine is as good as a busy one; one that is gone is not.
+                            // An idle engine is normal, so only report waiting if a subscription is disconnected.
                             waiting.set(handles.iter().any(|handle| !handle.is_subscribed()));
                             continue;
                         }
@@ -210,15 +215,15 @@ impl TailOptions {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Prints deliveries up to the `most`-th event. Returns the number of events.
+    /// Prints a batch of deliveries, stopping after `most` events. Returns the number of events printed.
     fn print_batch(
         &self,
         out: &mut impl Write,
         handle: &Handle,
         batch: Vec<Result<Delivery, Error>>,
         most: u64,
-    ) -> Result<u64, Ended> {
-        let failed = |error: Error| Ended::By(failed(&self.address, &error));
+    ) -> Result<u64, StopReason> {
+        let failed = |error: Error| StopReason::Error(failed(&self.address, &error));
         let (mut printed, mut ended) = (Vec::new(), Ok(()));
         for delivery in batch {
             match delivery {
@@ -234,7 +239,7 @@ impl TailOptions {
             }
         }
         if self.durable.is_some() || self.group.is_some() {
-            // Printed first, then done: after a crash these lines may be printed twice, but none is lost.
+            // Flush before acknowledging. After a crash, events may be printed twice, but none are lost.
             out.flush()?;
             handle.done(&printed.iter().collect::<Vec<_>>()).map_err(failed)?;
         }
@@ -261,33 +266,35 @@ impl TailOptions {
         if self.json {
             return writeln!(out, "{}", notice_json(notice));
         }
-        // On a terminal it belongs behind the events that came before it.
+        // Flush first, so that a terminal shows the notice after the preceding events.
         out.flush()?;
-        eprintln!("eventstream: {}", in_words(notice));
+        eprintln!("eventstream: {}", describe_notice(notice));
         Ok(())
     }
 }
 
-/// Why no more is printed.
-enum Ended {
-    /// Standard output has no reader any more, such as `head`: that is no error.
-    ByReader,
-    By(String),
+/// The reason why printing stopped.
+enum StopReason {
+    /// The reader of standard output, such as `head`, has exited. This is not an error.
+    BrokenPipe,
+    Error(String),
 }
 
-impl From<io::Error> for Ended {
+impl From<io::Error> for StopReason {
     fn from(error: io::Error) -> Self {
-        if has_gone(&error) { Self::ByReader } else { Self::By(format!("standard output: {error}")) }
+        if is_broken_pipe(&error) { Self::BrokenPipe } else { Self::Error(format!("standard output: {error}")) }
     }
 }
 
-/// A durable subscription or group reads one stream, and the filter may have topics in others.
+/// Warns if the filter matches topics in other streams, because a durable subscription or consumer group only reads one
+/// stream.
 fn warn_of_streams(filter: &str, subscriber: &Subscriber) {
     let left_out = subscriber.left_out();
     if let Some(stream) = subscriber.stream().filter(|_| !left_out.is_empty()) {
         let others = left_out.join(", ");
         eprintln!(
-            "eventstream: {filter} is read from stream {stream} only; its topics may also go to {others}: read those under another name, with --stream"
+            "eventstream: {filter} is read from stream {stream} only, but matching topics may also be stored in \
+             {others}; to read those, use --stream with a different subscription name"
         );
     }
 }
@@ -321,16 +328,16 @@ fn notice_json(notice: &Delivery) -> serde_json::Value {
     }
 }
 
-fn in_words(notice: &Delivery) -> String {
+fn describe_notice(notice: &Delivery) -> String {
     match notice {
         Delivery::Gap(gap) => {
             format!(
-                "{} events of stream {} from offset {} on are no longer in the log",
+                "{} events in stream {}, starting at offset {}, are no longer in the log",
                 gap.count, gap.stream, gap.start
             )
         }
         Delivery::Dropped(count) => format!("the engine dropped {count} events because they were not read in time"),
-        Delivery::Reconnected { .. } => "reconnected; events published meanwhile may be missing".to_owned(),
+        Delivery::Reconnected { .. } => "reconnected; events published while disconnected may be missing".to_owned(),
         Delivery::Event(event) => event.topic.clone(),
     }
 }
@@ -340,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn starts_are_words_places_or_times() {
+    fn start_accepts_keywords_positions_and_times() {
         let at = |stream: &str, epoch, offset| Start::At(Position { stream: stream.into(), epoch, offset });
         for (text, start) in [
             ("live", Start::Live),

@@ -1,4 +1,4 @@
-//! `eventstream topology`: prints the machine, and the thread layout that a configuration gets on it.
+//! `eventstream topology`: prints the machine's topology and the thread layout for a configuration.
 
 use std::process::ExitCode;
 

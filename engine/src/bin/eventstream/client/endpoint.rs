@@ -1,4 +1,4 @@
-//! Options by which commands reach an engine over TCP, with a token.
+//! Command-line options for authenticating to an engine over TCP with a token.
 
 use std::path::PathBuf;
 
@@ -7,13 +7,13 @@ use eventstream_client::Endpoint;
 
 use super::tls::TlsOptions;
 
-/// Keeps a token out of the list of processes, and out of the shell's history.
+/// Environment variable for the token, which keeps it out of the process list and the shell history.
 const TOKEN_VARIABLE: &str = "EVENTSTREAM_TOKEN";
 
 #[derive(Args)]
 pub struct TokenOptions {
-    /// Token of this client, for an engine that asks for one. Other users of this host can see it: use --token-file or the environment
-    /// variable EVENTSTREAM_TOKEN where that matters.
+    /// Token to authenticate with, if the engine requires one. Other users on this host can see command-line arguments,
+    /// so prefer --token-file or the EVENTSTREAM_TOKEN environment variable.
     #[arg(long, value_name = "TOKEN", help_heading = "Identity")]
     token: Option<String>,
     /// Read the token from this file.
@@ -22,7 +22,7 @@ pub struct TokenOptions {
 }
 
 impl TokenOptions {
-    /// An engine's address, with what the command shows there.
+    /// Returns the endpoint for `address`, with the token and TLS settings applied.
     pub fn endpoint(&self, address: &str, tls: &TlsOptions) -> Endpoint {
         let endpoint = tls.tls().into_iter().fold(Endpoint::new(address), Endpoint::tls);
         if let Some(path) = &self.token_file {

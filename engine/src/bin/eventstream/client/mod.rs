@@ -1,4 +1,4 @@
-//! Shared by `send` and `tail`, which connect to an engine as TCP clients.
+//! Code shared by `send` and `tail`, which connect to an engine as TCP clients.
 
 pub mod endpoint;
 pub mod tls;
@@ -7,15 +7,16 @@ pub mod waiting;
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
 
-/// The default port on this machine.
+/// The default engine address.
 pub const ADDRESS: &str = "127.0.0.1:8081";
 
-/// An error with the address that it concerns.
+/// Formats an error, prefixed with the engine's address.
 pub fn failed(address: &str, error: &dyn Display) -> String {
     format!("{address}: {error}")
 }
 
-/// True when the reader of standard output has gone, such as `head`: the command ends without an error.
-pub fn has_gone(error: &io::Error) -> bool {
+/// Returns whether the process reading standard output, such as `head`, has exited. The command then exits
+/// successfully.
+pub fn is_broken_pipe(error: &io::Error) -> bool {
     error.kind() == ErrorKind::BrokenPipe
 }

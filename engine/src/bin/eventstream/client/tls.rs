@@ -1,32 +1,32 @@
-//! Options of commands that connect to an engine with TLS.
+//! Command-line options for connecting to an engine with TLS.
 
 use std::path::PathBuf;
 
 use clap::Args;
 use eventstream_client::Tls;
 
-/// Any of them turns TLS on.
+/// TLS options. Setting any of them enables TLS.
 #[derive(Args)]
 pub struct TlsOptions {
-    /// Connect with TLS. The other TLS options imply it.
+    /// Connect with TLS. Implied by the other TLS options.
     #[arg(long, help_heading = "TLS")]
     tls: bool,
-    /// Trust the authorities in this PEM file, instead of those of the system.
+    /// Trust the CA certificates in this PEM file instead of the system's.
     #[arg(long, value_name = "PATH", help_heading = "TLS")]
     tls_ca: Option<PathBuf>,
-    /// Certificate of this client, for an engine that asks for one: a PEM file.
+    /// Client certificate in PEM format, if the engine requires one.
     #[arg(long, value_name = "PATH", requires = "tls_key", help_heading = "TLS")]
     tls_cert: Option<PathBuf>,
-    /// Private key of that certificate.
+    /// Private key for the client certificate.
     #[arg(long, value_name = "PATH", requires = "tls_cert", help_heading = "TLS")]
     tls_key: Option<PathBuf>,
-    /// Name or address in the engine's certificate, if it is not that of --address.
+    /// Host name or address to expect in the engine's certificate, if it differs from --address.
     #[arg(long, value_name = "NAME", help_heading = "TLS")]
     tls_server_name: Option<String>,
 }
 
 impl TlsOptions {
-    /// `None`: connect without TLS.
+    /// Returns the TLS settings, or `None` if TLS is not enabled.
     pub fn tls(&self) -> Option<Tls> {
         let Self { tls, tls_ca, tls_cert, tls_key, tls_server_name } = self;
         let is_wanted = *tls || tls_ca.is_some() || tls_cert.is_some() || tls_server_name.is_some();

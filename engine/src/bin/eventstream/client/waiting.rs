@@ -1,6 +1,6 @@
-//! Says what a command waits for when the engine lets it wait, and ends it when its time is over.
+//! Reports why a command is waiting for the engine, and exits the process when the timeout expires.
 //!
-//! The commands wait in calls that nothing interrupts, so a thread beside them looks after the time.
+//! The commands block in calls that cannot be interrupted, so a separate thread tracks the time.
 
 use std::fmt;
 use std::io::{Read as _, Write as _};
@@ -14,48 +14,49 @@ use eventstream_client::Tls;
 
 use crate::FAILED;
 
-/// How long nothing is said: an engine answers in much less.
-const SILENT: Duration = Duration::from_millis(900);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Interval of questions about the engine while the command goes on waiting.
-const ASK_EVERY: Duration = Duration::from_secs(5);
-/// How long an engine may take to answer a greeting, and a host to connect.
-const PATIENCE: Duration = Duration::from_millis(700);
+/// Delay before the first progress message. A healthy engine responds much sooner.
+const FIRST_MESSAGE_DELAY: Duration = Duration::from_millis(900);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between probes of the engine while the command is still waiting.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout for a probe's connection attempt, and for the response to its hello.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Parses seconds such as `0.5`, or a duration such as `2m`.
 pub fn parse_seconds(text: &str) -> Result<Duration, String> {
     let seconds = text.parse::<f64>().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     let duration = seconds.or_else(|| eventstream::text::units::duration(text).ok());
-    duration.ok_or_else(|| "a number of seconds, such as 5 or 0.5, or a duration, such as 500ms or 2m".to_owned())
+    duration
+        .ok_or_else(|| "expected a number of seconds, such as 5 or 0.5, or a duration, such as 500ms or 2m".to_owned())
 }
 
-pub struct Waiting(Arc<Shared>);
+pub struct WaitMonitor(Arc<MonitorState>);
 
-struct Shared {
+struct MonitorState {
     address: String,
     what: &'static str,
     timeout: Option<Duration>,
     tls: Option<Tls>,
-    /// Odd while the command waits for the engine.
+    /// Incremented at the start and end of each wait, so the value is odd while the command is waiting.
     steps: AtomicU64,
     has_deadline: AtomicBool,
 }
 
-/// Why the engine lets a command wait.
+/// The reason why a command is waiting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Reason {
     NoEngine(String),
-    /// It accepts connections, and reads nothing.
+    /// The engine accepts connections but does not read from them.
     Paused,
     Busy,
 }
 
-impl Waiting {
-    /// For the engine at this address. The process ends when `timeout` is over.
-    /// `what` the engine is to do.
+impl WaitMonitor {
+    /// Starts a thread that monitors waits for the engine at `address`, and exits the process after `timeout`. `what`
+    /// describes the expected action, for use in messages.
     pub fn watched(address: &str, what: &'static str, timeout: Option<Duration>, tls: Option<Tls>) -> Self {
         let (steps, has_deadline) = (AtomicU64::new(0), AtomicBool::new(timeout.is_some()));
-        let shared = Arc::new(Shared { address: address.to_owned(), what, timeout, tls, steps, has_deadline });
+        let shared = Arc::new(MonitorState { address: address.to_owned(), what, timeout, tls, steps, has_deadline });
         let watched = shared.clone();
         std::thread::spawn(move || watched.watch());
         Self(shared)
@@ -72,65 +73,67 @@ impl Waiting {
         result
     }
 
-    /// The same for a wait that the caller looks at now and then.
+    /// Marks the command as waiting or not. For callers that poll instead of blocking in `during`.
     pub fn set(&self, is_waiting: bool) {
         if is_waiting != (self.0.steps.load(Ordering::Relaxed) % 2 == 1) {
             self.0.steps.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// From here on the caller looks after the time itself.
+    /// Disables the timeout. The caller must enforce it from now on.
     pub fn release_deadline(&self) {
         self.0.has_deadline.store(false, Ordering::Relaxed);
     }
 }
 
-impl Shared {
+impl MonitorState {
     fn watch(&self) {
         let started = Instant::now();
         let deadline = self.timeout.and_then(|timeout| started.checked_add(timeout));
-        let (mut step, mut since, mut told) = (0, started, None);
+        let (mut step, mut since, mut reported) = (0, started, None);
         loop {
             let until_deadline = deadline.filter(|_| self.has_deadline.load(Ordering::Relaxed));
-            let left = until_deadline.map_or(LOOK_EVERY, |deadline| deadline.saturating_duration_since(Instant::now()));
+            let left =
+                until_deadline.map_or(POLL_INTERVAL, |deadline| deadline.saturating_duration_since(Instant::now()));
             if left.is_zero() {
-                let reason = told.unwrap_or_else(|| self.ask());
+                let reason = reported.unwrap_or_else(|| self.probe());
                 let seconds = self.timeout.unwrap_or_default().as_secs_f64();
-                eprintln!("eventstream: not done after {seconds} s: {}", self.say(&reason));
+                eprintln!("eventstream: timed out after {seconds} s: {}", self.describe(&reason));
                 std::process::exit(FAILED.into());
             }
-            std::thread::sleep(left.min(LOOK_EVERY));
+            std::thread::sleep(left.min(POLL_INTERVAL));
             let now = self.steps.load(Ordering::Relaxed);
             if now != step || now.is_multiple_of(2) {
                 (step, since) = (now, Instant::now());
-            } else if since.elapsed() >= if told.is_none() { SILENT } else { ASK_EVERY } {
+            } else if since.elapsed() >= if reported.is_none() { FIRST_MESSAGE_DELAY } else { PROBE_INTERVAL } {
                 since = Instant::now();
-                let reason = self.ask();
-                if told.as_ref() != Some(&reason) && self.steps.load(Ordering::Relaxed) == step {
-                    eprintln!("eventstream: waiting: {}", self.say(&reason));
-                    told = Some(reason);
+                let reason = self.probe();
+                if reported.as_ref() != Some(&reason) && self.steps.load(Ordering::Relaxed) == step {
+                    eprintln!("eventstream: waiting: {}", self.describe(&reason));
+                    reported = Some(reason);
                 }
             }
         }
     }
 
-    fn say(&self, reason: &Reason) -> impl fmt::Display {
+    fn describe(&self, reason: &Reason) -> impl fmt::Display {
         let Self { address, what, .. } = self;
         match reason {
-            Reason::NoEngine(why) => format!("no engine answers at {address}: {why}"),
+            Reason::NoEngine(why) => format!("cannot reach an engine at {address}: {why}"),
             Reason::Paused => format!(
-                "the engine at {address} is paused, or about to start: it accepts connections and reads nothing. `eventstream state get` \
-                 on that host says which"
+                "the engine at {address} is paused or still starting: it accepts connections but does not read \
+                 from them. Run `eventstream state get` on that host to check"
             ),
             Reason::Busy => format!(
-                "{address} has yet to {what}: it may be busy, or have a full disk. `eventstream status` on that host says more"
+                "{address} has yet to {what}: the engine may be busy, or its disk may be full. Run `eventstream \
+                 status` on that host for details"
             ),
         }
     }
 
-    /// What the first engine says that answers.
-    fn ask(&self) -> Reason {
-        let mut reasons = self.address.split(',').map(|address| self.ask_at(address.trim())).peekable();
+    /// Probes each address in turn, and returns the result for the first reachable engine.
+    fn probe(&self) -> Reason {
+        let mut reasons = self.address.split(',').map(|address| self.probe_address(address.trim())).peekable();
         let mut last = Reason::Busy;
         while let Some(reason) = reasons.next_if(|reason| matches!(reason, Reason::NoEngine(_))) {
             last = reason;
@@ -138,19 +141,19 @@ impl Shared {
         reasons.next().unwrap_or(last)
     }
 
-    /// Greets an engine on a connection of its own.
-    fn ask_at(&self, address: &str) -> Reason {
+    /// Probes an engine by sending a hello on a separate connection.
+    fn probe_address(&self, address: &str) -> Reason {
         if let Some(tls) = &self.tls {
-            return match tls.greet(address, PATIENCE) {
+            return match tls.greet(address, PROBE_TIMEOUT) {
                 Ok(true) => Reason::Busy,
                 Ok(false) => Reason::Paused,
                 Err(error) => Reason::NoEngine(error.to_string()),
             };
         }
         let greeted = address.to_socket_addrs().and_then(|addresses| {
-            let mut last = Err(std::io::Error::other("the name has no address"));
+            let mut last = Err(std::io::Error::other("the host name does not resolve to an address"));
             for address in addresses {
-                last = TcpStream::connect_timeout(&address, PATIENCE);
+                last = TcpStream::connect_timeout(&address, PROBE_TIMEOUT);
                 if last.is_ok() {
                     break;
                 }
@@ -168,7 +171,7 @@ impl Shared {
             b"$esc/hello",
             br#"{"version":1,"client":"eventstream"}"#,
         );
-        let answered = stream.set_read_timeout(Some(PATIENCE)).and_then(|()| stream.write_all(&hello));
+        let answered = stream.set_read_timeout(Some(PROBE_TIMEOUT)).and_then(|()| stream.write_all(&hello));
         match answered.and_then(|()| stream.read(&mut [0; 64])) {
             Ok(_) => Reason::Busy,
             Err(_) => Reason::Paused,
@@ -184,16 +187,17 @@ mod tests {
 
     fn reason(address: &str) -> Reason {
         let (steps, has_deadline) = (AtomicU64::new(0), AtomicBool::new(false));
-        Shared { address: address.to_owned(), what: "answer", timeout: None, tls: None, steps, has_deadline }.ask()
+        MonitorState { address: address.to_owned(), what: "answer", timeout: None, tls: None, steps, has_deadline }
+            .probe()
     }
 
     #[test]
-    fn an_engine_that_is_not_there_and_one_that_does_not_read_are_told_apart() {
+    fn an_unreachable_engine_is_distinguished_from_a_paused_one() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        assert_eq!(reason(&address), Reason::Paused, "the kernel accepts for it");
+        assert_eq!(reason(&address), Reason::Paused, "the kernel accepts the connection");
         let answers = std::thread::spawn(move || {
-            // The first connection is the one from above.
+            // The first connection is left over from the probe above.
             for _ in 0..2 {
                 let (mut stream, _) = listener.accept().unwrap();
                 let _ = stream.read(&mut [0; 64]).and_then(|_| stream.write(b"x"));
@@ -205,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_seconds() {
+    fn timeouts_are_seconds_or_durations() {
         assert_eq!(parse_seconds("0.5"), Ok(Duration::from_millis(500)));
         assert_eq!(parse_seconds("2m"), Ok(Duration::from_secs(120)));
         for wrong in ["", "-1", "1,5", "inf", "nan", "1e300", "5x"] {

@@ -1,4 +1,4 @@
-//! Reads the memory and CPU limits of a control group, in cgroup v1 and v2, and checks the CPU limit.
+//! Reads a cgroup's memory and CPU limits, for both cgroup v1 and v2, and checks the CPU limit.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,16 +8,16 @@ use eventstream::topology::Plan;
 
 use super::check::Check;
 
-/// The tightest limits of a control group and its ancestors.
+/// The lowest limits that apply to a cgroup, including those of its ancestors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
     pub memory_bytes: Option<u64>,
-    /// CPU time, where 100 is one CPU.
+    /// CPU quota, as a percentage of one CPU.
     pub cpu_percent: Option<u64>,
 }
 
 impl Limits {
-    /// Reads the limits of the control group at `path`, or of this process's.
+    /// Reads the limits of the cgroup at `path`, or of this process's cgroup if `path` is `None`.
     pub fn of(path: Option<&str>) -> Self {
         let read = |file| fs::read_to_string(file).unwrap_or_default();
         Self::read(&read("/proc/self/mountinfo"), &read("/proc/self/cgroup"), path)
@@ -56,7 +56,8 @@ impl Limits {
     }
 }
 
-/// Returns the root and mount point of a mountinfo line (proc(5)), if it mounts the hierarchy of `controllers`. These are empty for v2.
+/// Returns the root and mount point from a mountinfo line (see proc(5)) if it mounts the hierarchy for `controllers`.
+/// `controllers` is empty for v2.
 fn mount_of<'a>(line: &'a str, controllers: &str) -> Option<(&'a str, PathBuf)> {
     let (mount, file_system) = line.split_once(" - ")?;
     let is_wanted = match file_system.split(' ').collect::<Vec<_>>()[..] {
@@ -70,25 +71,26 @@ fn mount_of<'a>(line: &'a str, controllers: &str) -> Option<(&'a str, PathBuf)> 
     is_wanted.then_some((fields.next()?, fields.next()?.into()))
 }
 
-/// Checks a CPU quota. Once that is used up, the kernel stops all threads for the rest of its period, which is 100 ms by default.
+/// Checks the CPU quota. When the quota is exhausted, the kernel suspends all threads for the rest of the period, which
+/// is 100 ms by default.
 pub fn cpu(plan: &Plan, percent: u64) -> Check {
     const NAME: &str = "cpu limit";
     let threads = plan.runners.len() as u64;
     let spinning = plan.runners.iter().filter(|runner| runner.idle != IdleStrategy::Backoff).count() as u64;
     let found =
         format!("the cgroup's CPU quota is {percent}% of one CPU; data threads: {threads}, spinning: {spinning}");
-    // One more CPU for the event log, subscribers and the control plane.
+    // Allow one extra CPU for the event log, subscribers and the control plane.
     let wanted = threads + 1;
     let fix = format!(
-        "raise the quota to {wanted} CPUs (CPUQuota={wanted}00% in a unit, limits.cpu in Kubernetes), or remove it"
+        "raise the quota to {wanted} CPUs (CPUQuota={wanted}00% in a systemd unit, limits.cpu in Kubernetes), or \
+         remove it"
     );
     if percent >= wanted * 100 {
         Check::ok(NAME, found)
     } else if percent <= spinning * 100 || percent < 100 {
-        Check::problem(NAME, found, "the kernel throttles the data threads, and datagrams are lost meanwhile")
-            .mended_by(fix)
+        Check::problem(NAME, found, "the kernel throttles the data threads, which causes packet loss").with_fix(fix)
     } else {
-        Check::advice(NAME, found, "under full load the kernel throttles the engine").mended_by(fix)
+        Check::advice(NAME, found, "the kernel throttles the engine under full load").with_fix(fix)
     }
 }
 
@@ -96,7 +98,8 @@ pub fn cpu(plan: &Plan, percent: u64) -> Check {
 mod tests {
     use super::*;
 
-    /// File names and contents are those of the kernel's admin-guide/cgroup-v2.rst, cgroup-v1/memory.rst and scheduler/sched-bwc.rst.
+    /// The file names and contents follow the kernel's admin-guide/cgroup-v2.rst, cgroup-v1/memory.rst and
+    /// scheduler/sched-bwc.rst.
     #[test]
     fn the_tightest_limit_of_all_ancestors_counts() {
         let scratch = tempfile::tempdir().unwrap();

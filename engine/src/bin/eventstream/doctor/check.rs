@@ -1,4 +1,4 @@
-//! What a check has found.
+//! The result of a `doctor` check.
 
 use std::fmt;
 
@@ -8,9 +8,9 @@ use serde::Serialize;
 #[serde(rename_all = "lowercase")]
 pub enum Level {
     Ok,
-    /// The engine works, and could work better.
+    /// The engine works, but the setup could be improved.
     Advice,
-    /// The engine does not start, loses events, or does not do what the configuration asks for.
+    /// The engine will fail to start, lose events, or not behave as configured.
     Problem,
 }
 
@@ -19,10 +19,10 @@ pub struct Check {
     pub check: &'static str,
     pub level: Level,
     pub found: String,
-    /// What that costs.
+    /// The impact of the problem.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub costs: Option<String>,
-    /// A command or a setting.
+    /// A command or setting that fixes the problem.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fix: Option<String>,
 }
@@ -40,7 +40,7 @@ impl Check {
         Self { level: Level::Problem, ..Self::advice(check, found, costs) }
     }
 
-    pub fn mended_by(self, fix: impl Into<String>) -> Self {
+    pub fn with_fix(self, fix: impl Into<String>) -> Self {
         Self { fix: Some(fix.into()), ..self }
     }
 }

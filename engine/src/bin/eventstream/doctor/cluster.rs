@@ -1,4 +1,4 @@
-//! Whether the running engine can serve the replicated stream.
+//! Checks whether the running engine can serve the replicated stream.
 
 use eventstream::admin::{self, Request};
 use eventstream::config::Config;
@@ -9,7 +9,7 @@ use crate::control_socket::socket_paths;
 
 const CHECK: &str = "cluster";
 
-/// Returns nothing unless this is a cluster node whose engine is running.
+/// Returns `None` unless this host is a cluster node with a running engine.
 pub fn check(config: &Config) -> Option<Check> {
     if !config.cluster.is_on() {
         return None;
@@ -21,16 +21,16 @@ pub fn check(config: &Config) -> Option<Check> {
     let missing = cluster.members.iter().find(|member| !member.connected);
     Some(match (cluster.trouble, missing) {
         (Some(trouble), _) => {
-            Check::problem(CHECK, trouble.message, "events of replicated topics wait, or become dead letters")
-                .mended_by(fix)
+            Check::problem(CHECK, trouble.message, "events on replicated topics are delayed or dead-lettered")
+                .with_fix(fix)
         }
         (None, Some(member)) => {
-            let cause = member.trouble.as_deref().unwrap_or("there is no connection");
+            let cause = member.trouble.as_deref().unwrap_or("not connected");
             let found = format!("node {} at {}: {cause}", member.node, member.address);
-            Check::advice(CHECK, found, "the cluster survives one failure less").mended_by(fix)
+            Check::advice(CHECK, found, "the cluster can tolerate one fewer node failure").with_fix(fix)
         }
         (None, None) => {
-            Check::ok(CHECK, format!("node {} is a {} and reaches all members", cluster.node, cluster.role))
+            Check::ok(CHECK, format!("node {} is a {} and is connected to all members", cluster.node, cluster.role))
         }
     })
 }

@@ -1,4 +1,4 @@
-//! The disk of the data directory: how long a sync takes, and whether what is to be kept has room.
+//! Checks the data directory's disk for sync latency, and for enough space for the configured retention.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write as _};
@@ -13,24 +13,26 @@ use rustix::fs::{Mode, OFlags};
 
 use super::check::Check;
 
-/// Number of syncs to measure, and the time after which no further one begins.
+/// Maximum number of syncs to measure. The measurement also stops after `LONGEST`.
 const SYNCS: usize = 50;
 const LONGEST: Duration = Duration::from_secs(2);
-/// As much as a burst of small events.
+/// Data written before each sync, about the size of a burst of small events.
 const WRITTEN: [u8; 4096] = [0; 4096];
-/// Above this a disk syncs fewer than a hundred times a second: one without a cache that survives a power failure.
+/// Sync latency above which a disk is reported as slow. Fewer than 100 syncs per second suggests that the disk has no
+/// power-safe write cache.
 const SLOW: Duration = Duration::from_millis(10);
 
 pub fn checks(config: &Config) -> Vec<Check> {
     let Some(directory) = &config.storage.directory else {
         let fix = "set storage.directory";
         return vec![
-            Check::advice("disk", "no storage.directory is configured", "no event survives a restart").mended_by(fix),
+            Check::advice("disk", "no storage.directory is configured", "events are not kept across restarts")
+                .with_fix(fix),
         ];
     };
-    // The engine makes the directory itself.
-    let Some(place) = directory.ancestors().find(|place| place.is_dir()) else { return Vec::new() };
-    let mut checks = vec![match sync_times(place) {
+    // The engine creates the directory, so test the nearest ancestor that exists.
+    let Some(existing) = directory.ancestors().find(|existing| existing.is_dir()) else { return Vec::new() };
+    let mut checks = vec![match sync_times(existing) {
         Ok(times) => syncs(&times),
         Err(error) => {
             let fix = match error.kind() {
@@ -38,21 +40,27 @@ pub fn checks(config: &Config) -> Vec<Check> {
                     "free up disk space, or lower retention".to_owned()
                 }
                 _ => format!(
-                    "give the engine's user the right to write there, for example with chown, or choose another directory than {}",
+                    "give the engine's user write permission, for example with chown, or use a directory other \
+                     than {}",
                     directory.display()
                 ),
             };
-            Check::problem("disk", format!("cannot write in {}: {error}", place.display()), "no event is kept")
-                .mended_by(fix)
+            Check::problem(
+                "disk",
+                format!("cannot write to {}: {error}", existing.display()),
+                "events cannot be stored",
+            )
+            .with_fix(fix)
         }
     }];
     checks.extend(DiskSpace::of(config).map(|disk| space(config, disk)).unwrap_or_default());
     checks
 }
 
-/// Writes to a file without a name, which is gone once it is closed.
-fn sync_times(place: &Path) -> std::io::Result<Vec<Duration>> {
-    let mut file = File::from(rustix::fs::open(place, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::RUSR)?);
+/// Measures sync latency with an unnamed temporary file, which is deleted when it is closed.
+fn sync_times(existing: &Path) -> std::io::Result<Vec<Duration>> {
+    let mut file =
+        File::from(rustix::fs::open(existing, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::RUSR)?);
     let (started, mut times) = (Instant::now(), Vec::new());
     while times.len() < SYNCS && started.elapsed() < LONGEST {
         file.write_all(&WRITTEN)?;
@@ -67,12 +75,13 @@ fn sync_times(place: &Path) -> std::io::Result<Vec<Duration>> {
 fn syncs(times: &[Duration]) -> Check {
     let (median, longest) = (times[times.len() / 2], times[times.len() - 1]);
     let milliseconds = |time: Duration| time.as_secs_f64() * 1e3;
-    let found = format!("a sync takes {:.2} ms, at most {:.2} ms", milliseconds(median), milliseconds(longest));
+    let found =
+        format!("a sync takes {:.2} ms (median), at most {:.2} ms", milliseconds(median), milliseconds(longest));
     if median < SLOW {
         return Check::ok("disk", found);
     }
     Check::advice("disk", found, "each `durable` acknowledgement takes at least that long")
-        .mended_by("put storage.directory on a disk whose cache survives a power failure")
+        .with_fix("put storage.directory on a disk with a power-safe write cache")
 }
 
 fn size(bytes: u64) -> String {
@@ -83,11 +92,11 @@ fn size(bytes: u64) -> String {
     }
 }
 
-/// Checks the configured limits against the disk, and then `storage.min_free_bytes` against the limits that fit.
+/// Checks that the configured limits fit on the disk, then checks `storage.min_free_bytes` against limits that do fit.
 fn space(config: &Config, disk: DiskSpace) -> Vec<Check> {
     let needed_bytes = needed_bytes(config);
     let found = format!(
-        "events, dead letters and reserves need up to {}, and the disk has {} for them",
+        "events, dead letters and reserves need up to {}, and the disk has {} available",
         size(needed_bytes),
         size(disk.available_bytes)
     );
@@ -95,14 +104,14 @@ fn space(config: &Config, disk: DiskSpace) -> Vec<Check> {
         return [Check::ok("disk space", found)].into_iter().chain(free_space(config, disk)).collect();
     }
     let problem =
-        Check::problem("disk space", found, "the disk fills up before old events are deleted, and new ones wait");
+        Check::problem("disk space", found, "the disk fills up before old events are deleted, which blocks new events");
     let Some(fitted) = fitted(config, disk.available_bytes) else {
-        return vec![problem.mended_by("free up disk space, or use a larger disk")];
+        return vec![problem.with_fix("free up disk space, or use a larger disk")];
     };
     let keys = changed_keys(config, &fitted);
-    let together = if keys.len() > 1 { ", all set together" } else { "" };
-    let problem = problem.mended_by(format!("{}{together}, or a larger disk", keys.join(", ")));
-    // Prefers a `min_free_bytes` that also works without those changes.
+    let together = if keys.len() > 1 { " (apply all of these)" } else { "" };
+    let problem = problem.with_fix(format!("{}{together}, or use a larger disk", keys.join(", ")));
+    // Prefer a `min_free_bytes` that also works without the suggested changes.
     let basis = if suggested_min_free_bytes(config, disk).is_some() { config } else { &fitted };
     [problem].into_iter().chain(free_space(basis, disk)).collect()
 }
@@ -138,15 +147,17 @@ fn free_space(config: &Config, disk: DiskSpace) -> Option<Check> {
     let kept = format!("retention keeps {} free", size(min_free_bytes));
     if min_free_bytes > max_min_free_bytes(config, disk) {
         let found = format!("storage.min_free_bytes leaves no space for events: {kept}");
-        return Some(Check::problem(NAME, found, "events are deleted at once").mended_by(fix(suggested.unwrap_or(0))));
+        return Some(
+            Check::problem(NAME, found, "events are deleted immediately").with_fix(fix(suggested.unwrap_or(0))),
+        );
     }
     let found = match min_free_bytes {
-        0 => "retention does not follow the disk's free space".to_owned(),
+        0 => "retention does not take free disk space into account".to_owned(),
         bytes if bytes < headroom_bytes => format!("{kept}, but the log can grow by {} at once", size(headroom_bytes)),
         _ => return Some(Check::ok(NAME, kept)),
     };
-    let costs = "if other files fill the disk, new events wait instead of replacing the oldest ones";
-    Some(Check::advice(NAME, found, costs).mended_by(fix(suggested?)))
+    let costs = "if other files fill the disk, new events are blocked instead of replacing the oldest ones";
+    Some(Check::advice(NAME, found, costs).with_fix(fix(suggested?)))
 }
 
 #[cfg(test)]

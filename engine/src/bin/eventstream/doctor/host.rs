@@ -1,4 +1,4 @@
-//! Kernel, rights, ports, limits, memory and clock.
+//! Checks the host's kernel, capabilities, ports, resource limits, memory and clock.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -16,9 +16,9 @@ use super::cgroup::{self, Limits};
 use super::check::Check;
 use super::service::Service;
 
-/// The oldest kernel that the steering program is tested on.
+/// The oldest kernel version on which the XDP program is tested.
 const KERNEL_MIN: (u32, u32) = (5, 10);
-/// Below this port number a process needs a right.
+/// Binding a port below this number requires `CAP_NET_BIND_SERVICE`.
 const LOW_PORTS: u16 = 1024;
 /// The capabilities that the package's `xdp.conf` adds to the service.
 const XDP_DROP_IN: [&str; 3] = ["CAP_BPF", "CAP_PERFMON", "CAP_NET_RAW"];
@@ -37,16 +37,16 @@ pub fn checks(config: &Config, plan: &Result<Plan, String>, service: Option<&Ser
     checks
 }
 
-/// Checks the capabilities of this process, which must have become the engine's user by now.
+/// Checks this process's capabilities. The process must already have switched to the engine's user.
 pub fn capabilities(config: &Config, service: Option<&Service>) -> Vec<Check> {
-    [rights(config, service)].into_iter().chain(receive_buffer(config)).collect()
+    [required_capabilities(config, service)].into_iter().chain(receive_buffer(config)).collect()
 }
 
 fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
-/// The number in a file that holds only one.
+/// Reads a file that contains a single number.
 fn number(path: &str) -> Option<u64> {
     read(path).trim().parse().ok()
 }
@@ -58,24 +58,23 @@ fn kernel(config: &Config) -> Check {
     let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     let found = format!("Linux {release}");
     if config.xdp.interface.is_none() {
-        let without =
-            format!("{found}; no xdp.interface is configured, so the kernel's UDP socket takes all datagrams");
-        return Check::advice("kernel", without, "each datagram passes the kernel's network stack")
-            .mended_by("set xdp.interface, or --iface, to the interface that the datagrams come in on");
+        let without = format!("{found}; no xdp.interface is configured, so all datagrams use the kernel's UDP socket");
+        return Check::advice("kernel", without, "every datagram goes through the kernel's network stack")
+            .with_fix("set xdp.interface or --iface to the interface that receives the datagrams");
     }
     if version < KERNEL_MIN {
-        let costs = "the kernel's slower UDP socket takes all datagrams";
-        return Check::problem("kernel", found, costs).mended_by("upgrade to Linux 5.10 or later");
+        let costs = "all datagrams use the slower kernel UDP socket";
+        return Check::problem("kernel", found, costs).with_fix("upgrade to Linux 5.10 or later");
     }
     if number("/proc/sys/net/core/bpf_jit_enable") == Some(0) {
-        let found = format!("{found} interprets BPF programs");
-        return Check::problem("kernel", found, "XDP takes several times as long for each packet")
-            .mended_by("sysctl -w net.core.bpf_jit_enable=1");
+        let found = format!("{found} has the BPF JIT compiler disabled");
+        return Check::problem("kernel", found, "XDP takes several times longer per packet")
+            .with_fix("sysctl -w net.core.bpf_jit_enable=1");
     }
     Check::ok("kernel", found)
 }
 
-/// All configured ports, with their kind and key.
+/// Returns the protocol, address and configuration key of every configured port.
 fn all_ports(config: &Config) -> Vec<(PortKind, SocketAddr, String)> {
     let listen = &config.listen;
     let udp = SocketAddr::from((listen.udp_address, listen.udp_port));
@@ -93,19 +92,19 @@ fn all_ports(config: &Config) -> Vec<(PortKind, SocketAddr, String)> {
         };
         ports.push((kind, (input.address.unwrap_or(address), input.port()).into(), format!("input {}", input.name)));
     }
-    // Port 0 is any free one.
+    // Port 0 means any free port.
     ports.retain(|(_, address, _)| address.port() != 0);
     ports
 }
 
-fn rights(config: &Config, service: Option<&Service>) -> Check {
+fn required_capabilities(config: &Config, service: Option<&Service>) -> Check {
     let low_port = all_ports(config).iter().any(|(_, address, _)| address.port() < LOW_PORTS);
     let xdp = config.xdp.interface.is_some();
     let mut missing = missing_rights(xdp, low_port);
-    // What only the receive buffer needs has a check of its own.
-    missing.retain(|right| xdp || *right != "CAP_NET_ADMIN");
+    // Without XDP, only the receive buffer needs `CAP_NET_ADMIN`, and that has its own check.
+    missing.retain(|capability| xdp || *capability != "CAP_NET_ADMIN");
     if service.map_or_else(|| getrlimit(Resource::Memlock).current.is_none(), Service::has_unlimited_locked_memory) {
-        missing.retain(|right| *right != "CAP_IPC_LOCK");
+        missing.retain(|capability| *capability != "CAP_IPC_LOCK");
     }
     let who = if service.is_some() { "the service" } else { "this user" };
     if missing.is_empty() {
@@ -115,11 +114,11 @@ fn rights(config: &Config, service: Option<&Service>) -> Check {
     let names = missing.join(",").to_lowercase();
     let costs = match (xdp, missing.contains(&"CAP_NET_BIND_SERVICE")) {
         (_, true) => "the engine cannot bind ports below 1024",
-        _ => "the kernel's slower UDP socket takes all datagrams",
+        _ => "all datagrams use the slower kernel UDP socket",
     };
     let fix = match service {
         None => format!("setcap {names}+ep {program} # or run the engine as root"),
-        Some(_) if missing.iter().all(|right| XDP_DROP_IN.contains(right)) => {
+        Some(_) if missing.iter().all(|capability| XDP_DROP_IN.contains(capability)) => {
             let directory = "/etc/systemd/system/eventstream.service.d";
             format!(
                 "mkdir -p {directory} && ln -sf /usr/share/eventstream/xdp.conf {directory}/ && systemctl daemon-reload"
@@ -132,40 +131,43 @@ fn rights(config: &Config, service: Option<&Service>) -> Check {
             )
         }
     };
-    Check::problem("rights", format!("{who} lacks {}", missing.join(", ")), costs).mended_by(fix)
+    Check::problem("rights", format!("{who} lacks {}", missing.join(", ")), costs).with_fix(fix)
 }
 
-/// Without the right to exceed it, the kernel's limit holds.
+/// Checks the receive buffer size against `net.core.rmem_max`, which applies unless the process has `CAP_NET_ADMIN`.
 fn receive_buffer(config: &Config) -> Option<Check> {
     let (wanted, limit) = (u64::from(config.udp.receive_buffer_bytes), number("/proc/sys/net/core/rmem_max")?);
     if limit >= wanted || missing_rights(false, false).is_empty() {
         return None;
     }
-    let found = format!("the kernel cuts udp.receive_buffer_bytes from {wanted} to {limit} (net.core.rmem_max)");
+    let found = format!("the kernel limits udp.receive_buffer_bytes from {wanted} to {limit} (net.core.rmem_max)");
     let fix = format!("sysctl -w net.core.rmem_max={wanted} # or give the engine CAP_NET_ADMIN");
-    Some(Check::problem("receive buffer", found, "the UDP socket loses datagrams in shorter bursts").mended_by(fix))
+    Some(
+        Check::problem("receive buffer", found, "the UDP socket overflows sooner during bursts, and drops datagrams")
+            .with_fix(fix),
+    )
 }
 
 fn ports(config: &Config) -> Vec<Check> {
     let ports = all_ports(config);
     let held = ports.iter().filter_map(|(kind, address, key)| Some((address, key, holder_of(*kind, *address)?)));
-    // An engine that runs is what the configuration is for.
+    // Ignore ports held by a running engine, which is presumably using this configuration.
     let foreign = held.filter(|(_, _, holder)| !holder.starts_with("eventstream "));
     let mut checks: Vec<Check> = foreign
         .map(|(address, key, holder)| {
-            let found = format!("{key}: {address} is taken: {holder}");
-            Check::problem("ports", found, "the engine does not start, or runs without this port")
-                .mended_by("end that process, or choose another port")
+            let found = format!("{key}: {address} is in use: {holder}");
+            Check::problem("ports", found, "the engine fails to start, or runs without this port")
+                .with_fix("stop that process, or choose another port")
         })
         .collect();
     if checks.is_empty() {
         let numbers: Vec<String> = ports.iter().map(|(_, address, _)| address.port().to_string()).collect();
-        checks.push(Check::ok("ports", format!("no other program has {}", numbers.join(", "))));
+        checks.push(Check::ok("ports", format!("no other process is using {}", numbers.join(", "))));
     }
     checks
 }
 
-/// Checks what else a start needs from this host: addresses, multicast interfaces, certificates and users.
+/// Checks the remaining startup requirements: addresses, multicast interfaces, certificates and users.
 fn startup_errors(config: &Config) -> Vec<Check> {
     let is_foreign = |address: &SocketAddr| {
         let bound = UdpSocket::bind((address.ip(), 0));
@@ -177,7 +179,7 @@ fn startup_errors(config: &Config) -> Vec<Check> {
     let groups = check_multicast(config).into_iter().take(1).map(|error| ("multicast", error));
     let files = check_files(config).err().map(|error| ("files", error));
     let problem =
-        |(check, found)| Check::problem(check, found, "the engine does not start").mended_by("correct that setting");
+        |(check, found)| Check::problem(check, found, "the engine fails to start").with_fix("correct that setting");
     addresses.chain(groups).chain(files).map(problem).collect()
 }
 
@@ -187,9 +189,9 @@ fn open_files(config: &Config, limit: u64) -> Check {
     if !config.tcp.enabled || clients >= wanted {
         return Check::ok("open files", found);
     }
-    let costs = format!("{clients} TCP clients can connect at a time, not {wanted} as tcp.max_connections allows");
-    Check::advice("open files", found, costs).mended_by(format!(
-        "ulimit -n {0} # as root; in the unit of a service: LimitNOFILE={0}",
+    let costs = format!("only {clients} TCP clients can connect at a time, although tcp.max_connections is {wanted}");
+    Check::advice("open files", found, costs).with_fix(format!(
+        "ulimit -n {0} # as root; or set LimitNOFILE={0} in the systemd unit",
         wanted + limit - clients
     ))
 }
@@ -201,12 +203,12 @@ fn memory(needed: u64, meminfo: &str, limit: Option<u64>) -> Option<Check> {
     let mut found =
         format!("the engine needs up to {} MiB, {} MiB are available", mebibytes(needed), mebibytes(available));
     let mut fix =
-        "eventstream run --check-config # shows what takes it; lower xdp.frames, udp.slots or tcp.slots".to_owned();
+        "eventstream run --check-config # shows memory use; lower xdp.frames, udp.slots or tcp.slots".to_owned();
     if let Some(limit) = limit {
         found += &format!(", and the cgroup's limit is {} MiB", mebibytes(limit));
         if limit < needed {
             fix += &format!(
-                ", or raise the limit (MemoryMax={}M in a unit, limits.memory in Kubernetes)",
+                ", or raise the limit (MemoryMax={}M in a systemd unit, limits.memory in Kubernetes)",
                 mebibytes(needed)
             );
         }
@@ -214,26 +216,27 @@ fn memory(needed: u64, meminfo: &str, limit: Option<u64>) -> Option<Check> {
     Some(if needed <= available.min(limit.unwrap_or(u64::MAX)) {
         Check::ok("memory", found)
     } else {
-        Check::problem("memory", found, "under load the kernel may kill the engine").mended_by(fix)
+        Check::problem("memory", found, "the kernel may kill the engine under load").with_fix(fix)
     })
 }
 
 fn clocks() -> Vec<Check> {
     let source = read("/sys/devices/system/clocksource/clocksource0/current_clocksource");
     let counter = if Clock::calibrated().source() == "tsc" {
-        Check::ok("clock", "the engine reads the processor's time-stamp counter")
+        Check::ok("clock", "the engine uses the CPU's time-stamp counter")
     } else {
-        let found = format!("the processor has no steady time-stamp counter; the kernel's clock is {}", source.trim());
-        Check::advice("clock", found, "each reading of the clock takes longer, some of them for each batch of events")
-            .mended_by("on a virtual machine, give it an invariant TSC (QEMU: -cpu host,+invtsc)")
+        let found =
+            format!("the CPU has no invariant time-stamp counter; the kernel's clock source is {}", source.trim());
+        Check::advice("clock", found, "reading the clock is slower, and the engine reads it for every batch of events")
+            .with_fix("on a virtual machine, enable an invariant TSC (QEMU: -cpu host,+invtsc)")
     };
     let wall = clock::is_wall_clock_synchronized().map(|is_synchronized| {
         if is_synchronized {
             Check::ok("time service", "the wall clock is synchronized")
         } else {
-            let costs = "events carry wrong times";
-            Check::advice("time service", "nothing keeps the wall clock right", costs)
-                .mended_by("timedatectl set-ntp true")
+            let costs = "event timestamps may be wrong";
+            Check::advice("time service", "the wall clock is not synchronized", costs)
+                .with_fix("timedatectl set-ntp true")
         }
     });
     [Some(counter), wall].into_iter().flatten().collect()
@@ -245,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn too_little_memory_and_too_few_files_are_found() {
+    fn low_memory_and_a_low_file_limit_are_reported() {
         let level =
             |needed| memory(needed, "MemTotal: 9 kB\nMemAvailable:    2048 kB\n", None).map(|check| check.level);
         assert_eq!([level(2 << 20), level((2 << 20) + 1)], [Some(Level::Ok), Some(Level::Problem)]);

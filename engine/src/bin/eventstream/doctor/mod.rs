@@ -1,15 +1,16 @@
-//! `eventstream doctor`: what on this host costs events or speed, and the command that mends it. Changes nothing.
+//! `eventstream doctor`: finds host settings that cause event loss or reduce performance, and prints commands that fix
+//! them. It does not modify the host.
 //!
 //! ```text
-//! configuration ─┬► host    kernel, rights, ports, limits, memory, clock
+//! configuration ─┬► host    kernel, capabilities, ports, limits, memory, clock
 //!                ├► nic     queues, RSS, rings, offloads, MTU, interrupts
-//!                ├► disk    sync time, space
+//!                ├► disk    sync latency, space
 //!                ├► process the user and files of the systemd service, or of this shell
-//!                ├► cluster what the running node reports
-//!                └► layout  what the plan refuses or notes
+//!                ├► cluster the status of the running node
+//!                └► layout  errors and notes from planning the thread layout
 //! ```
 //!
-//! The facts are those that the engine itself starts with. Each check turns some of them into one [`Check`].
+//! The checks use the same information as the engine does at startup. Each produces a [`Check`].
 
 mod cgroup;
 mod check;
@@ -30,7 +31,7 @@ use crate::print;
 use check::{Check, Level};
 use service::Service;
 
-/// Exit code when something is wrong.
+/// Exit code when at least one check reports a problem.
 const PROBLEMS: u8 = 1;
 
 #[derive(clap::Args)]
@@ -54,7 +55,7 @@ pub fn run(options: &DoctorOptions) -> Result<ExitCode, String> {
     let (service, chosen) = process::choose(config_file);
     let service = service.as_ref();
     if let Some(cpus) = service.map(Service::cpus).filter(|cpus| !cpus.is_empty()) {
-        // The layout follows this thread's affinity. If none of these CPUs exists, the layout stays that of the whole host.
+        // The layout is derived from this thread's CPU affinity. If none of these CPUs exist, it uses the whole host.
         let _ = confine(&cpus);
     }
     let machine = machine_of(&config);
@@ -65,7 +66,7 @@ pub fn run(options: &DoctorOptions) -> Result<ExitCode, String> {
     checks.extend(disk::checks(&config));
     checks.extend(cluster::check(&config));
     checks.extend(layout(&config, &plan));
-    // Last, because the checks above see more as root.
+    // Switch user last, because the checks above can see more as root.
     checks.extend(process::assume(&config, config_file, service));
     checks.extend(host::capabilities(&config, service));
     let problems = checks.iter().filter(|check| check.level == Level::Problem).count();
@@ -80,37 +81,37 @@ pub fn run(options: &DoctorOptions) -> Result<ExitCode, String> {
     Ok(if problems == 0 { ExitCode::SUCCESS } else { ExitCode::from(PROBLEMS) })
 }
 
-/// What the engine would refuse or warn of when it starts.
+/// Reports the errors and warnings that the engine would print at startup.
 fn layout(config: &Config, plan: &Result<Plan, String>) -> Vec<Check> {
-    let in_vain = config.warnings().into_iter().map(|warning| {
+    let warnings = config.warnings().into_iter().map(|warning| {
         let (costs, remedy) = match warning.contains("has no effect") {
-            true => ("what the setting was to bring", "remove the key, or set storage.directory"),
-            false => ("see the warning", "change the configuration as the warning says"),
+            true => ("the setting is ignored", "remove the key, or set storage.directory"),
+            false => ("see the warning", "change the configuration as described in the warning"),
         };
-        Check::advice("configuration", warning, costs).mended_by(remedy)
+        Check::advice("configuration", warning, costs).with_fix(remedy)
     });
-    let mut checks: Vec<Check> = in_vain.collect();
+    let mut checks: Vec<Check> = warnings.collect();
     match plan {
         Err(reason) => {
-            let refused = Check::problem("layout", reason.clone(), "the engine does not start");
-            checks.push(refused.mended_by("eventstream topology # shows the machine; change the key that is named"));
+            let refused = Check::problem("layout", reason.clone(), "the engine fails to start");
+            checks.push(refused.with_fix("eventstream topology # shows the hardware; change the key named above"));
         }
         Ok(plan) => {
             let noted = |note: &String| {
-                let costs = "speed or latency of the threads that are named";
+                let costs = "lower throughput or higher latency for these threads";
                 Check::advice("layout", note.clone(), costs)
-                    .mended_by("eventstream topology # shows the CPUs; the section layout chooses among them")
+                    .with_fix("eventstream topology # shows the CPUs; assign them in the layout section")
             };
             checks.extend(plan.notes.iter().map(noted));
         }
     }
     if checks.is_empty() {
-        checks.push(Check::ok("layout", "the engine has nothing against the configuration"));
+        checks.push(Check::ok("layout", "the configuration has no errors or warnings"));
     }
     checks
 }
 
-/// The CPUs that data threads may have.
+/// Returns the number of CPUs available to data threads.
 fn usable_cpus(machine: &Machine) -> u32 {
     u32::try_from(machine.usable().len()).unwrap_or(u32::MAX)
 }

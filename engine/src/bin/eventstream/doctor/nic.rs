@@ -1,4 +1,4 @@
-//! The interface that XDP serves: link, MTU, queues, and how its device is set to receive.
+//! Checks the XDP interface: link state, MTU, queues and receive settings.
 
 use eventstream::config::Config;
 use eventstream::nic::{Hook, Interface, Interrupt, Queues, Settings, program_in_the_way};
@@ -7,10 +7,10 @@ use eventstream::topology::Machine;
 use super::check::Check;
 use super::usable_cpus;
 
-/// What the kernel keeps of each UMEM frame for itself, and an Ethernet header.
+/// Headroom that the kernel reserves in each UMEM frame, in bytes. `HEADER_BYTES` is the size of an Ethernet header.
 const HEADROOM_BYTES: u32 = 256;
 const HEADER_BYTES: u32 = 14;
-/// A ring with fewer descriptors is full after less than a millisecond at a million packets a second.
+/// Minimum recommended ring size. A smaller ring fills in under a millisecond at one million packets per second.
 const RING_MIN: u32 = 1024;
 
 pub fn checks(config: &Config, machine: &Machine) -> Vec<Check> {
@@ -19,9 +19,9 @@ pub fn checks(config: &Config, machine: &Machine) -> Vec<Check> {
         Ok(interface) => interface,
         Err(error) => {
             let names = Interface::names().unwrap_or_default().join(", ");
-            let found = format!("interface {name} cannot be queried: {error}; this host has {names}");
-            let fix = "set xdp.interface, or --iface, to one of them";
-            return vec![Check::problem("nic", found, "the engine does not start").mended_by(fix)];
+            let found = format!("cannot query interface {name}: {error}; available interfaces: {names}");
+            let fix = "set xdp.interface or --iface to one of the available interfaces";
+            return vec![Check::problem("nic", found, "the engine fails to start").with_fix(fix)];
         }
     };
     let settings = interface.settings().unwrap_or_default();
@@ -41,7 +41,8 @@ pub fn checks(config: &Config, machine: &Machine) -> Vec<Check> {
     let mut checks: Vec<Check> = found.into_iter().flatten().collect();
     if checks.is_empty() {
         let (driver, count) = (&interface.driver, interface.queue_count);
-        checks.push(Check::ok("nic", format!("{name} ({driver}) is well set, with {count} receive queues")));
+        checks
+            .push(Check::ok("nic", format!("{name} ({driver}) is configured correctly, with {count} receive queues")));
     }
     checks
 }
@@ -49,8 +50,8 @@ pub fn checks(config: &Config, machine: &Machine) -> Vec<Check> {
 fn link(interface: &Interface) -> Option<Check> {
     let name = &interface.name;
     (!interface.is_up).then(|| {
-        Check::problem("nic link", format!("{name} is down"), "no packet comes in")
-            .mended_by(format!("ip link set dev {name} up"))
+        Check::problem("nic link", format!("{name} is down"), "no packets are received")
+            .with_fix(format!("ip link set dev {name} up"))
     })
 }
 
@@ -61,41 +62,43 @@ fn program(interface: &Interface) -> Option<Check> {
         Hook::Generic => "xdpgeneric",
         Hook::Hardware => "xdpoffload",
     };
-    let costs = "the kernel's slower UDP socket takes all datagrams";
-    Some(
-        Check::problem("nic program", found, costs).mended_by(format!("ip link set dev {} {hook} off", interface.name)),
-    )
+    let costs = "all datagrams use the slower kernel UDP socket";
+    Some(Check::problem("nic program", found, costs).with_fix(format!("ip link set dev {} {hook} off", interface.name)))
 }
 
 fn members(interface: &Interface) -> Option<Check> {
     let (name, driver) = (&interface.name, &interface.driver);
     interface.receives_through_others().then(|| {
-        let found = format!("{name} ({driver}) receives on the queues of other devices");
+        let found = format!("{name} ({driver}) receives packets through the queues of other devices");
         Check::advice("nic", found, "the engine uses generic XDP, which is slower")
-            .mended_by("set xdp.interface to the device behind it, if all datagrams come in there")
+            .with_fix("set xdp.interface to the underlying device, if all datagrams arrive on that device")
     })
 }
 
 fn mtu(interface: &Interface, frame_bytes: u32) -> Option<Check> {
-    let (name, mtu, room) = (&interface.name, interface.mtu, frame_bytes - HEADROOM_BYTES);
-    (mtu + HEADER_BYTES > room).then(|| {
-        let found = format!("{name} has an MTU of {mtu}, but a UMEM frame holds packets of {room} bytes");
-        Check::advice("nic mtu", found, "longer packets take the kernel's slower UDP socket")
-            .mended_by(format!("ip link set dev {name} mtu 1500 # or set xdp.frame_bytes: 4096"))
+    let (name, mtu, capacity) = (&interface.name, interface.mtu, frame_bytes - HEADROOM_BYTES);
+    (mtu + HEADER_BYTES > capacity).then(|| {
+        let found =
+            format!("{name} has an MTU of {mtu}, but a UMEM frame only holds packets of up to {capacity} bytes");
+        Check::advice("nic mtu", found, "larger packets use the slower kernel UDP socket")
+            .with_fix(format!("ip link set dev {name} mtu 1500 # or set xdp.frame_bytes: 4096"))
     })
 }
 
 fn queues(name: &str, queues: Queues, cpus: u32) -> Option<Check> {
     let Queues { in_use, max, are_combined } = queues;
-    // One CPU is for the kernel, the control plane and the disk.
+    // Leave one CPU for the kernel, the control plane and disk I/O.
     let wanted = max.min(cpus.saturating_sub(1)).max(1);
     let kind = if are_combined { "combined" } else { "rx" };
     let fix = format!("ethtool -L {name} {kind} {wanted}");
-    let found = format!("{name} has {in_use} receive queues, for {cpus} CPUs");
+    let found = format!("{name} has {in_use} receive queues for {cpus} CPUs");
     if in_use > cpus {
-        Some(Check::advice("nic queues", found, "data threads share CPUs, and each queue takes memory").mended_by(fix))
+        Some(
+            Check::advice("nic queues", found, "data threads share CPUs, and each extra queue uses memory")
+                .with_fix(fix),
+        )
     } else if in_use > 0 && in_use < wanted {
-        Some(Check::advice("nic queues", found, "the other CPUs take in no packets").mended_by(fix))
+        Some(Check::advice("nic queues", found, "the remaining CPUs receive no packets").with_fix(fix))
     } else {
         None
     }
@@ -104,38 +107,42 @@ fn queues(name: &str, queues: Queues, cpus: u32) -> Option<Check> {
 fn flow_hash(name: &str, settings: &Settings) -> Option<Check> {
     let has_several = settings.queues.is_some_and(|queues| queues.in_use > 1);
     (has_several && settings.hashes_udp_ports == Some(false)).then(|| {
-        let found = format!("{name} chooses the queue of a UDP datagram by its addresses alone");
-        Check::advice("nic rss", found, "all datagrams of one sender fill one queue, and the others stay empty")
-            .mended_by(format!("ethtool -N {name} rx-flow-hash udp4 sdfn"))
+        let found = format!("{name} assigns UDP datagrams to queues by IP address only, ignoring ports");
+        Check::advice("nic rss", found, "all datagrams from one sender go to a single queue while the others are idle")
+            .with_fix(format!("ethtool -N {name} rx-flow-hash udp4 sdfn"))
     })
 }
 
 fn ring(name: &str, settings: &Settings) -> Option<Check> {
     let (now, max) = settings.ring?;
     (now < RING_MIN.min(max)).then(|| {
-        let found = format!("the receive rings of {name} have {now} descriptors, of at most {max}");
-        let costs = format!("at a million packets a second they are full after {now} µs, and the NIC drops packets");
-        Check::advice("nic ring", found, costs).mended_by(format!("ethtool -G {name} rx {}", max.min(2 * RING_MIN)))
+        let found = format!("the receive rings of {name} have {now} descriptors (the maximum is {max})");
+        let costs = format!("at one million packets per second, a ring fills in {now} µs and the NIC drops packets");
+        Check::advice("nic ring", found, costs).with_fix(format!("ethtool -G {name} rx {}", max.min(2 * RING_MIN)))
     })
 }
 
 fn vlan_tags(name: &str, settings: &Settings) -> Option<Check> {
     (settings.removes_vlan_tags == Some(true)).then(|| {
-        let found = format!("{name} removes VLAN tags before XDP sees a packet");
-        let costs = "if VLANs of other hosts come in on it, the engine takes their datagrams, too";
-        Check::advice("nic offloads", found, costs).mended_by(format!("ethtool -K {name} rxvlan off"))
+        let found = format!("{name} strips VLAN tags before XDP sees the packets");
+        let costs = "if the interface carries VLANs for other hosts, the engine also receives their datagrams";
+        Check::advice("nic offloads", found, costs).with_fix(format!("ethtool -K {name} rxvlan off"))
     })
 }
 
 fn merging(name: &str, settings: &Settings) -> Option<Check> {
     (settings.merges_packets == Some(true)).then(|| {
         let found = format!("{name} merges TCP packets (LRO)");
-        Check::advice("nic offloads", found, "many drivers then refuse native XDP, and generic XDP is slower")
-            .mended_by(format!("ethtool -K {name} lro off"))
+        Check::advice(
+            "nic offloads",
+            found,
+            "many drivers do not support native XDP with LRO, and generic XDP is slower",
+        )
+        .with_fix(format!("ethtool -K {name} lro off"))
     })
 }
 
-/// Receive interrupts that all come to one CPU, or to CPUs of another NUMA node than the device's.
+/// Reports receive interrupts that all go to one CPU, or that go to a different NUMA node than the NIC's.
 fn interrupts(interrupts: &[Interrupt], node: Option<u32>, machine: &Machine) -> Option<Check> {
     let placed: Vec<(u32, u32)> = interrupts
         .iter()
@@ -147,18 +154,19 @@ fn interrupts(interrupts: &[Interrupt], node: Option<u32>, machine: &Machine) ->
     let near: Vec<u32> = machine.usable().into_iter().filter(|cpu| is_near(*cpu)).collect();
     let (_, first) = *placed.first()?;
     let (found, costs) = if let Some((number, cpu)) = placed.iter().find(|(_, cpu)| !is_near(*cpu)) {
-        let found = format!("interrupt {number} comes to CPU {cpu}, on another NUMA node than the NIC");
-        (found, "each packet crosses between the nodes")
+        let found =
+            format!("interrupt {number} is handled by CPU {cpu}, which is on a different NUMA node than the NIC");
+        (found, "every packet crosses between NUMA nodes")
     } else if placed.len() > 1 && near.len() > 1 && placed.iter().all(|(_, cpu)| *cpu == first) {
-        let found = format!("the interrupts of all {} receive queues come to CPU {first}", placed.len());
-        (found, "one CPU does the kernel's work for all of them")
+        let found = format!("the interrupts of all {} receive queues are handled by CPU {first}", placed.len());
+        (found, "one CPU does the kernel's work for all queues")
     } else {
         return None;
     };
     let spread = placed.iter().zip(near.iter().cycle());
     let commands = spread.map(|((number, _), cpu)| format!("echo {cpu} > /proc/irq/{number}/smp_affinity_list"));
     let check = Check::advice("nic interrupts", found, costs);
-    Some(check.mended_by(commands.collect::<Vec<_>>().join("; ")))
+    Some(check.with_fix(commands.collect::<Vec<_>>().join("; ")))
 }
 
 #[cfg(test)]
@@ -180,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn interrupts_on_one_cpu_or_far_away_are_spread_near_the_nic() {
+    fn concentrated_or_remote_interrupts_are_spread_over_the_nics_node() {
         let fix = |cpus: [u32; 2], node| {
             interrupts(&[interrupt(0, cpus[0]), interrupt(1, cpus[1])], node, &machine()).and_then(|check| check.fix)
         };
@@ -189,11 +197,11 @@ mod tests {
         assert_eq!(fix([2, 0], Some(1)).as_deref(), Some(near));
         assert_eq!(fix([2, 3], Some(1)), None);
         assert_eq!(fix([0, 3], None), None, "the NIC's node is unknown");
-        assert!(interrupts(&[], Some(1), &machine()).is_none(), "a device without hardware");
+        assert!(interrupts(&[], Some(1), &machine()).is_none(), "a virtual device has no interrupts");
     }
 
     #[test]
-    fn settings_that_cost_packets_are_found_with_the_command() {
+    fn settings_that_lose_packets_are_reported_with_a_fix() {
         let fix = |check: Option<Check>| check.and_then(|check| check.fix).unwrap_or_default();
         let counted = |in_use, cpus| fix(queues("eth0", Queues { in_use, max: 8, are_combined: true }, cpus));
         assert_eq!([counted(1, 4), counted(8, 4)], ["ethtool -L eth0 combined 3"; 2]);
@@ -208,6 +216,9 @@ mod tests {
         assert_eq!(fix(ring("eth0", &settings)), "ethtool -G eth0 rx 2048");
         assert_eq!(fix(flow_hash("eth0", &settings)), "ethtool -N eth0 rx-flow-hash udp4 sdfn");
         assert_eq!(fix(merging("eth0", &settings)), "ethtool -K eth0 lro off");
-        assert!(ring("eth0", &Settings { ring: Some((256, 256)), ..settings }).is_none(), "it cannot have more");
+        assert!(
+            ring("eth0", &Settings { ring: Some((256, 256)), ..settings }).is_none(),
+            "the ring is already at its maximum size"
+        );
     }
 }

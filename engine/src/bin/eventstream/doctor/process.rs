@@ -1,4 +1,5 @@
-//! Decides which process the checks are about, and takes on its user and capabilities, so that the kernel itself judges its access.
+//! Selects the process to check (the systemd service or this shell), and assumes its user and capabilities so that the
+//! kernel evaluates its access.
 
 use std::ffi::CString;
 use std::os::unix::fs::MetadataExt as _;
@@ -10,12 +11,13 @@ use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabiliti
 
 use super::check::Check;
 use super::service::{Service, UNIT};
-use crate::sandbox::{Rights, files, user};
+use crate::sandbox::{Privileges, files, user};
 
 const NAME: &str = "process";
-const NO_START: &str = "the engine does not start";
+const NO_START: &str = "the engine fails to start";
 
-/// Returns the service if it runs this configuration file, and a check that says which process is meant.
+/// Returns the systemd service if it uses this configuration file, along with a check that states which process is
+/// being checked.
 pub fn choose(config_file: Option<&Path>) -> (Option<Service>, Check) {
     let own = "checking the engine as if it were started from this shell";
     let Some(service) = Service::installed() else { return (None, Check::ok(NAME, own)) };
@@ -27,19 +29,19 @@ pub fn choose(config_file: Option<&Path>) -> (Option<Service>, Check) {
     if !rustix::process::geteuid().is_root() {
         let costs = "the service's user, capabilities and limits are not checked";
         let advice = Check::advice(NAME, format!("{own}, because only root can check {UNIT}"), costs);
-        return (None, advice.mended_by(format!("sudo eventstream doctor --config {}", file.display())));
+        return (None, advice.with_fix(format!("sudo eventstream doctor --config {}", file.display())));
     }
-    let check = Check::ok(NAME, format!("checking the engine as {UNIT} starts it, as user {}", service.user()));
+    let check = Check::ok(NAME, format!("checking the engine as started by {UNIT}, as user {}", service.user()));
     (Some(service), check)
 }
 
-/// Becomes the engine's user for the rest of this process, and returns the problems with that user and its files.
+/// Permanently switches this process to the engine's user, and returns any problems with that user or its file access.
 pub fn assume(config: &Config, config_file: Option<&Path>, service: Option<&Service>) -> Vec<Check> {
     let mut checks = Vec::new();
     let mut config = config.clone();
     if let Some(service) = service {
         checks.extend(read_only_paths(&config, service));
-        // systemd creates these directories at the start, and gives them to the user.
+        // systemd creates these directories at startup and makes the service's user their owner.
         let is_prepared = |path: &Path| {
             let directory = service.managed_directory(path);
             directory.is_some_and(|directory| !directory.metadata().is_ok_and(|metadata| metadata.uid() != 0))
@@ -47,21 +49,21 @@ pub fn assume(config: &Config, config_file: Option<&Path>, service: Option<&Serv
         config.storage.directory.take_if(|path| is_prepared(path));
         config.control.socket.take_if(|path| is_prepared(path));
         if let Err(error) = become_service(service) {
-            let found = format!("cannot act as the user of {UNIT}: {error}");
-            checks.push(Check::problem("user", found, NO_START).mended_by("correct User= and Group= of the unit"));
+            let found = format!("cannot switch to the user of {UNIT}: {error}");
+            checks.push(Check::problem("user", found, NO_START).with_fix("correct User= and Group= in the unit"));
             return checks;
         }
     }
     if config.process.user.is_some() {
-        // The engine's own first step.
-        let refused = Rights::take(&config, config_file, None).err();
+        // Drop privileges in the same way as the engine does at startup.
+        let refused = Privileges::take(&config, config_file, None).err();
         let fix = "correct process.user or that path, and start the engine as root or as that user";
-        checks.extend(refused.map(|reason| Check::problem("user", reason, NO_START).mended_by(fix)));
+        checks.extend(refused.map(|reason| Check::problem("user", reason, NO_START).with_fix(fix)));
     } else if !capabilities(None).is_ok_and(|own| own.effective.contains(CapabilitySet::DAC_OVERRIDE)) {
-        let denied = files::beyond_rights(files::of_run(&config, config_file, None));
+        let denied = files::needing_capabilities(files::of_run(&config, config_file, None));
         checks.extend(denied.first().map(|first| {
             Check::problem("files", format!("the engine's user cannot {first}"), NO_START)
-                .mended_by("change the owner or the permissions of that path")
+                .with_fix("change the owner or the permissions of that path")
         }));
     }
     checks
@@ -77,16 +79,16 @@ fn read_only_paths(config: &Config, service: &Service) -> Vec<Check> {
         let found = format!("{path} ({key}) is read-only for {UNIT}");
         Some(
             Check::problem("files", found, costs)
-                .mended_by(format!("systemctl edit eventstream # add ReadWritePaths={path} under [Service]")),
+                .with_fix(format!("systemctl edit eventstream # add ReadWritePaths={path} under [Service]")),
         )
     };
     paths.into_iter().filter_map(check).collect()
 }
 
-/// Changes this process's user, groups and capabilities as systemd does for the service.
+/// Sets this process's user, groups and capabilities to those that systemd gives the service.
 fn become_service(service: &Service) -> Result<(), Box<dyn std::error::Error>> {
     let name = service.user();
-    // A dynamic user exists only while the service runs. Like it, `nobody` owns no files.
+    // A dynamic user only exists while the service is running. Use `nobody`, which also owns no files.
     let is_dynamic = service.value("DynamicUser").is_some_and(|value| ["yes", "true", "on", "1"].contains(&value));
     let user = if is_dynamic { user::named("nobody") } else { user::named(name) };
     let User { name, uid, gid, .. } = user.map_err(|_| format!("this host has no user `{name}`"))?;

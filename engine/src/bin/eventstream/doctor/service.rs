@@ -1,7 +1,7 @@
-//! Reads the systemd unit of the engine: its user, capabilities and limits.
+//! Reads the user, capabilities and limits from the engine's systemd unit.
 //!
-//! Reads the files instead of querying systemd, so that it also works in a chroot or while an image is built. The rules are those of
-//! systemd.unit(5), systemd.exec(5) and systemd.resource-control(5).
+//! This module reads the unit files instead of querying systemd, so it also works in a chroot or during an image build.
+//! It follows systemd.unit(5), systemd.exec(5) and systemd.resource-control(5).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,13 +12,13 @@ use rustix::thread::CapabilitySet;
 use super::cgroup::Limits;
 
 pub const UNIT: &str = "eventstream.service";
-/// In order of precedence. `systemctl set-property` writes to the first two.
+/// The unit search path, in order of precedence. `systemctl set-property` writes to the first two directories.
 const UNIT_PATH: &str = "/etc/systemd/system.control:/run/systemd/system.control:/etc/systemd/system:/run/systemd/system:\
                          /usr/local/lib/systemd/system:/usr/lib/systemd/system:/lib/systemd/system";
-/// systemd's default hard limit of open files.
+/// systemd's default hard limit on open files.
 const OPEN_FILES: u64 = 524_288;
 
-/// The assignments of the unit's `[Service]` section and its drop-ins, in order.
+/// The assignments in the `[Service]` section of the unit and its drop-ins, in order.
 pub struct Service(Vec<(String, String)>);
 
 impl Service {
@@ -27,7 +27,7 @@ impl Service {
         let path = std::env::var("SYSTEMD_UNIT_PATH").unwrap_or_else(|_| UNIT_PATH.to_owned());
         let directories: Vec<PathBuf> = std::env::split_paths(&path).collect();
         let unit = directories.iter().find_map(|directory| fs::read_to_string(directory.join(UNIT)).ok())?;
-        // Drop-ins apply in the order of their names. One in an earlier directory hides those of the same name.
+        // Drop-ins are applied in name order. A drop-in in an earlier directory overrides others with the same name.
         let entries = directories.iter().rev().flat_map(|directory| fs::read_dir(directory.join(format!("{UNIT}.d"))));
         let drop_ins: BTreeMap<_, _> =
             entries.flatten().flatten().map(|entry| (entry.file_name(), entry.path())).collect();
@@ -55,19 +55,19 @@ impl Service {
         self.0.iter().filter(|(other, _)| other == key).map(|(_, value)| value.as_str()).collect()
     }
 
-    /// Returns the last value of a key, unless that resets it.
+    /// Returns the last value assigned to `key`, or `None` if the key is unset or was reset by an empty assignment.
     pub fn value(&self, key: &str) -> Option<&str> {
         self.values(key).pop().filter(|value| !value.is_empty())
     }
 
-    /// Returns the words of all values of a key since it was last reset.
+    /// Returns the whitespace-separated words assigned to `key` since it was last reset.
     pub fn words(&self, key: &str) -> Vec<&str> {
         let values = self.values(key);
         let current = values.rsplit(|value| value.is_empty()).next().unwrap_or_default();
         current.iter().flat_map(|value| value.split_whitespace()).map(|word| word.trim_matches(['"', '\''])).collect()
     }
 
-    /// Returns the configuration file that the unit starts the engine with.
+    /// Returns the configuration file that the unit passes to the engine.
     pub fn config(&self) -> Option<&Path> {
         let words = self.words("ExecStart");
         let separate = words.windows(2).find(|pair| pair[0] == "--config").map(|pair| pair[1]);
@@ -102,7 +102,7 @@ impl Service {
         set
     }
 
-    /// Returns the hard limit of open files, to which the engine raises its soft limit.
+    /// Returns the hard limit on open files. The engine raises its soft limit to this value.
     pub fn open_files(&self) -> u64 {
         let hard = self.value("LimitNOFILE").and_then(|limits| limits.rsplit(':').next());
         hard.map_or(OPEN_FILES, |hard| hard.parse().unwrap_or(u64::MAX))
@@ -112,7 +112,7 @@ impl Service {
         self.value("LimitMEMLOCK").is_some_and(|limits| limits.starts_with("infinity"))
     }
 
-    /// Returns the tighter of the unit's own limits and those of its slice.
+    /// Returns the lower of the unit's own limits and its slice's limits.
     pub fn limits(&self) -> Limits {
         let memory = self.value("MemoryMax").or_else(|| self.value("MemoryLimit"));
         let own = Limits {
@@ -126,7 +126,7 @@ impl Service {
         own.tightest(Limits::of(Some(&format!("{}/{slice}", parents.concat()))))
     }
 
-    /// Returns the CPUs that the unit restricts the engine to. Empty if it does not.
+    /// Returns the CPUs to which the unit restricts the engine, or an empty list if there is no restriction.
     pub fn cpus(&self) -> Vec<u32> {
         let list = |key| -> Vec<u32> {
             let ranges = self.words(key).into_iter().flat_map(|word| word.split(','));
@@ -142,7 +142,7 @@ impl Service {
         }
     }
 
-    /// Returns the directory that contains `path`, among those that systemd creates for the service's user.
+    /// Returns the systemd-managed state, runtime or cache directory that contains `path`, if any.
     pub fn managed_directory(&self, path: &Path) -> Option<PathBuf> {
         let kinds = [("StateDirectory", "/var/lib"), ("RuntimeDirectory", "/run"), ("CacheDirectory", "/var/cache")];
         let mut directories = kinds
@@ -151,7 +151,7 @@ impl Service {
         directories.find(|directory| path.starts_with(directory))
     }
 
-    /// Returns whether the unit's view of the file system makes `path` read-only.
+    /// Returns whether the unit's sandboxing makes `path` read-only.
     pub fn is_read_only(&self, path: &Path) -> bool {
         let mut writable = self.words("ReadWritePaths").into_iter().map(|word| word.trim_start_matches(['-', '+']));
         self.value("ProtectSystem") == Some("strict")
@@ -164,7 +164,7 @@ fn percent(text: &str) -> Option<f64> {
     text.strip_suffix('%')?.parse().ok()
 }
 
-/// Parses a size such as `512M`, or a percentage of the host's memory. `infinity` gives `None`.
+/// Parses a size such as `512M`, or a percentage of the host's memory. Returns `None` for `infinity`.
 fn bytes(text: &str) -> Option<u64> {
     if let Some(percent) = percent(text) {
         let host = rustix::system::sysinfo();

@@ -1,4 +1,4 @@
-//! Makes a line of each message: for people or for programs, and marked for the journal of systemd.
+//! Formats log messages as text or JSON lines, with a priority prefix when writing to the systemd journal.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,22 +15,22 @@ use tracing_subscriber::registry::LookupSpan;
 
 use super::repeats::Repeats;
 
-/// How lines are written. Clones share it.
+/// The log line formatter. Clones share the same state.
 #[derive(Clone)]
-pub struct Lines(Arc<Shared>);
+pub struct Lines(Arc<FormatterState>);
 
-struct Shared {
+struct FormatterState {
     text: Format<Full>,
     json: Format<Json>,
     is_json: AtomicBool,
-    /// Lines begin with their priority: see sd-daemon(3).
+    /// Whether lines start with a priority prefix; see sd-daemon(3).
     has_priorities: bool,
     repeats: Mutex<Repeats>,
 }
 
 impl Lines {
     pub fn new(has_colours: bool, has_priorities: bool) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(FormatterState {
             text: format().with_ansi(has_colours),
             json: format().json().flatten_event(true).with_current_span(false).with_span_list(false),
             is_json: AtomicBool::new(false),
@@ -43,7 +43,8 @@ impl Lines {
         self.0.is_json.store(is_json, Ordering::Relaxed);
     }
 
-    /// A line for what comes by another way than the log: a panic, or lines that are missing. In text it stays as it is.
+    /// Formats a message that bypasses `tracing`, such as a panic or a notice about dropped lines. In text format, only
+    /// the priority prefix is added.
     pub fn plain(&self, level: Level, text: &str) -> String {
         if !self.0.is_json.load(Ordering::Relaxed) {
             let marked = |line: &str| format!("{}{line}\n", self.priority(level));
@@ -56,10 +57,10 @@ impl Lines {
         format!("{}{object}\n", self.priority(level))
     }
 
-    /// Lines that were held back, and whose time has come. `is_end`: all of them.
-    pub fn held_back(&self, is_end: bool) -> String {
+    /// Returns the suppressed duplicate lines that are now due, or all of them if `is_shutdown` is true.
+    pub fn held_back(&self, is_shutdown: bool) -> String {
         let mut repeats = self.0.repeats.lock().unwrap_or_else(PoisonError::into_inner);
-        let lines = if is_end { repeats.rest() } else { repeats.due(Instant::now()) };
+        let lines = if is_shutdown { repeats.rest() } else { repeats.due(Instant::now()) };
         lines.into_iter().map(|(line, others)| with_others(line, others)).collect()
     }
 
@@ -74,13 +75,13 @@ impl Lines {
     }
 }
 
-/// Adds the number of others that were held back as one more field.
+/// Appends the number of suppressed duplicates as a `held_back` field.
 fn with_others(mut line: String, others: u64) -> String {
     if others == 0 {
         return line;
     }
     line.truncate(line.trim_end().len());
-    // Behind the priority, if it has one; a line of text begins with its time.
+    // After the optional priority prefix, a JSON line starts with `{` and a text line starts with its timestamp.
     if line.trim_start_matches(['<', '>', '3', '4', '6', '7']).starts_with('{') {
         line.pop();
         return format!("{line},\"held_back\":{others}}}\n");
@@ -96,7 +97,7 @@ where
     fn format_event(&self, context: &FmtContext<'_, S, N>, mut to: Writer<'_>, event: &Event<'_>) -> fmt::Result {
         off_data_path(|| {
             let metadata = event.metadata();
-            // The place in the source: others may say the same of something else.
+            // Include the call site in the key, because unrelated messages may have the same text.
             let mut text = format!("{:?}", metadata.callsite());
             context.format_fields(Writer::new(&mut text), event)?;
             let mut line = self.priority(*metadata.level()).to_owned();

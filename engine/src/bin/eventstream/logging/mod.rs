@@ -1,6 +1,6 @@
-//! The log of `eventstream run`: messages of the engine and of the program around it, on standard error.
+//! Logging for `eventstream run`. Messages from the engine and the binary are written to standard error.
 //!
-//! - **Threads**: any may have something to say. It makes its own line, and hands it to the [output](crate::output)'s thread.
+//! - **Threads**: any thread may log. It formats the line itself and queues it for the [output](crate::output) thread.
 
 mod lines;
 mod repeats;
@@ -17,7 +17,7 @@ use tracing_subscriber::EnvFilter;
 use crate::output::Output;
 use lines::Lines;
 
-/// The log, once it is started.
+/// A handle to the initialized logger.
 #[derive(Clone)]
 pub struct Messages {
     pub output: Output,
@@ -26,9 +26,10 @@ pub struct Messages {
 }
 
 impl Messages {
-    /// Starts the log for the whole process. `RUST_LOG`, where it is set, has precedence over the levels until these change.
+    /// Initializes logging for the process. If `RUST_LOG` is set, it overrides the configured levels until they are
+    /// changed.
     pub fn start(log: &Log) -> io::Result<Self> {
-        // Colours are for a terminal; in a file they would stand between the words.
+        // Only use colors on a terminal. In a file, the escape codes would clutter the text.
         let has_colours = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
         let lines = Lines::new(has_colours, is_journal());
         lines.set_json(log.format == LogFormat::Json);
@@ -42,14 +43,14 @@ impl Messages {
             .with_filter_reloading();
         let levels = subscriber.reload_handle();
         subscriber.init();
-        // It fails only once there is no subscriber any more.
+        // Reloading only fails if the subscriber has been dropped.
         let levels = Arc::new(move |filter| drop(levels.reload(filter)));
         let messages = Self { output, lines, levels };
         messages.clone().hook_panics();
         Ok(messages)
     }
 
-    /// Puts another configuration into force.
+    /// Applies a new log configuration.
     pub fn change(&self, log: &Log) {
         self.lines.set_json(log.format == LogFormat::Json);
         (self.levels)(filter(log));
@@ -58,7 +59,7 @@ impl Messages {
     fn hook_panics(self) {
         std::panic::set_hook(Box::new(move |panic| {
             let thread = std::thread::current();
-            let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or("without a name"));
+            let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
             let backtrace = Backtrace::capture();
             if backtrace.status() == BacktraceStatus::Captured {
                 text += &format!("{backtrace}\n");
@@ -67,38 +68,39 @@ impl Messages {
         }));
     }
 
-    /// Prints what is no message of the log, but has to be among them.
+    /// Writes text to the log at error level, bypassing `tracing`.
     pub fn error(&self, text: &str) {
         self.output.print(self.lines.plain(Level::ERROR, text));
     }
 
-    /// Prints what was held back as a repetition, once its time has come. Call it every second.
+    /// Prints suppressed duplicates that are now due. Call this once per second.
     pub fn print_held_back(&self) {
         self.print(false);
     }
 
-    /// The same for all that is still held back at the end.
+    /// Prints all remaining suppressed duplicates. Call this at shutdown.
     pub fn print_rest(&self) {
         self.print(true);
     }
 
-    fn print(&self, is_end: bool) {
-        let lines = self.lines.held_back(is_end);
+    fn print(&self, is_shutdown: bool) {
+        let lines = self.lines.held_back(is_shutdown);
         if !lines.is_empty() {
             self.output.print(lines);
         }
     }
 }
 
-/// Prints the error that a command exits with while no log is running. In the journal it gets error priority.
+/// Prints a fatal error when the logger is not running. In the systemd journal, the message has error priority.
 pub fn print_error(message: &str, format: LogFormat) {
     let lines = Lines::new(false, is_journal());
     lines.set_json(format == LogFormat::Json);
-    // If standard error is closed, only the exit code tells.
+    // If standard error is closed, the exit code still reports the failure.
     let _ = io::stderr().write_all(lines.plain(Level::ERROR, &format!("eventstream: {message}")).as_bytes());
 }
 
-/// The levels of the engine's own modules begin with its name. The cluster's is also a package.
+/// Builds the level filter. Module names get the prefix `eventstream::`. Names that start with `cluster` also match the
+/// `eventstream_cluster` crate.
 fn filter(log: &Log) -> EnvFilter {
     let modules = log.modules.iter().map(|module| format!(",eventstream::{}={}", module.module, module.level));
     let packages = log.modules.iter().filter(|module| module.module.starts_with("cluster"));
@@ -106,7 +108,8 @@ fn filter(log: &Log) -> EnvFilter {
     EnvFilter::new(std::iter::once(log.level.to_string()).chain(modules).chain(packages).collect::<String>())
 }
 
-/// Whether standard error is the journal of systemd, which reads priorities: it names device and inode of its socket.
+/// Returns whether standard error is connected to the systemd journal. `JOURNAL_STREAM` holds the device and inode
+/// numbers of the journal's socket.
 fn is_journal() -> bool {
     let named = std::env::var("JOURNAL_STREAM").ok();
     let own = std::fs::metadata("/proc/self/fd/2").ok().map(|own| format!("{}:{}", own.st_dev(), own.st_ino()));

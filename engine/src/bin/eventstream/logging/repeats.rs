@@ -1,22 +1,22 @@
-//! Keeps a message that comes again and again from filling the log.
+//! Rate-limits repeated log messages.
 //!
-//! A message is written at most once a minute. What came meanwhile is held back: the last of them is written when the minute is over, so that
-//! the log ends with how things are, with the number of the others.
+//! An identical message is written at most once a minute, and duplicates are suppressed. When the minute is over, the
+//! latest duplicate is written with a count of the others, so that the log ends with the current state.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::{Duration, Instant};
 
 const INTERVAL: Duration = Duration::from_secs(60);
-/// Different messages that are remembered. Beyond that, further ones are written each time.
+/// Maximum number of distinct messages to track. Additional messages are not rate-limited.
 const REMEMBERED_MAX: usize = 4096;
 
-/// Messages of the last minute, by the hash of their text.
+/// The messages logged in the last minute, keyed by the hash of their text.
 #[derive(Default)]
 pub struct Repeats {
     hasher: RandomState,
     recent: HashMap<u64, Recent>,
-    /// Numbers what is held back, for its order.
+    /// Next sequence number, used to keep suppressed lines in order.
     sequence: u64,
 }
 
@@ -28,12 +28,13 @@ struct Recent {
 struct Held {
     line: String,
     sequence: u64,
-    /// Earlier ones with the same text.
+    /// Number of earlier suppressed lines with the same text.
     others: u64,
 }
 
 impl Repeats {
-    /// Whether a line may be written now. Otherwise it is held back. Its text is what it says, without the time.
+    /// Returns whether `line` may be written now, and holds it back if not. `text` identifies the message, without its
+    /// timestamp.
     pub fn admits(&mut self, text: &str, line: &str, now: Instant) -> bool {
         let key = self.hasher.hash_one(text);
         if let Some(recent) = self.recent.get_mut(&key) {
@@ -48,7 +49,8 @@ impl Repeats {
         true
     }
 
-    /// The lines to write now, in their order, each with the number of others that are left out. Call it every second.
+    /// Returns the held lines that are now due, in order, each with its number of omitted duplicates. Call this once
+    /// per second.
     pub fn due(&mut self, now: Instant) -> Vec<(String, u64)> {
         let mut due = Vec::new();
         self.recent.retain(|_, recent| {
@@ -64,7 +66,7 @@ impl Repeats {
         in_order(due)
     }
 
-    /// All that is held back, at the end.
+    /// Returns all held lines. Used at shutdown.
     pub fn rest(&mut self) -> Vec<(String, u64)> {
         in_order(self.recent.drain().filter_map(|(_, recent)| recent.held).collect())
     }
@@ -80,12 +82,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_written_once_a_minute_and_the_last_one_says_how_things_are() {
+    fn a_repeated_message_is_written_once_a_minute_and_the_latest_is_kept() {
         let (mut repeats, start) = (Repeats::default(), Instant::now());
         let after = |seconds| start + Duration::from_secs(seconds);
-        let mut says = |text: &str, seconds: u64| repeats.admits(text, &format!("{seconds} {text}"), after(seconds));
-        assert!(says("fails", 0) && says("works", 1));
-        assert!(!says("fails", 2) && !says("works", 3) && !says("fails", 4));
+        let mut admit = |text: &str, seconds: u64| repeats.admits(text, &format!("{seconds} {text}"), after(seconds));
+        assert!(admit("fails", 0) && admit("works", 1));
+        assert!(!admit("fails", 2) && !admit("works", 3) && !admit("fails", 4));
         assert_eq!(repeats.due(after(59)), []);
         assert_eq!(repeats.due(after(61)), [("3 works".to_owned(), 0), ("4 fails".to_owned(), 1)]);
         assert!(!repeats.admits("fails", "62 fails", after(62)), "it was written a second ago");
@@ -93,11 +95,11 @@ mod tests {
         assert_eq!(repeats.rest(), [("62 fails".to_owned(), 0)]);
         assert!(repeats.admits("fails", "", after(121)));
         assert_eq!(repeats.due(after(200)), []);
-        assert!(repeats.recent.is_empty(), "a message that comes no more is forgotten");
+        assert!(repeats.recent.is_empty(), "a message that stops repeating is removed");
     }
 
     #[test]
-    fn different_messages_without_end_take_no_memory_without_end() {
+    fn the_number_of_tracked_messages_is_bounded() {
         let (mut repeats, now) = (Repeats::default(), Instant::now());
         assert!((0..2 * REMEMBERED_MAX).all(|number| repeats.admits(&number.to_string(), "", now)));
         assert_eq!(repeats.recent.len(), REMEMBERED_MAX);

@@ -8,10 +8,11 @@ use eventstream::config::Config;
 use eventstream::engine::Control;
 use eventstream::metrics::MemoryReport;
 
-use crate::sandbox::Rights;
+use crate::sandbox::Privileges;
 
-/// Returns the thread layout, memory and capabilities. Unless `is_verbose`, only the notes on what costs speed.
-pub fn layout(control: &Control, rights: &Rights, is_verbose: bool) -> String {
+/// Formats the thread layout, memory placement and capabilities. If `is_verbose` is false, returns only the performance
+/// notes.
+pub fn layout(control: &Control, privileges: &Privileges, is_verbose: bool) -> String {
     if !is_verbose {
         return control.plan().notes.iter().map(|note| format!("note: {note}\n")).collect();
     }
@@ -20,11 +21,11 @@ pub fn layout(control: &Control, rights: &Rights, is_verbose: bool) -> String {
     for thread in control.napi_threads() {
         let _ = writeln!(text, "{} cpu {}", thread.name, thread.cpu);
     }
-    let _ = writeln!(text, "{}\n{rights}", memory_line(control.memory()));
+    let _ = writeln!(text, "{}\n{privileges}", memory_line(control.memory()));
     text
 }
 
-/// Returns the mode of each queue, the address of each input, and the `READY` line with the engine's addresses.
+/// Formats the mode of each queue, the address of each input, and the `READY` line with the engine's addresses.
 pub fn announcement(
     control: &Control,
     config: &Config,
@@ -60,7 +61,8 @@ pub fn announcement(
     text
 }
 
-/// The NUMA nodes of the frame pools in one line: pages by node, and how many pools are not on their node.
+/// Summarizes the NUMA placement of the frame pools: the pages on each node, and the number of pools with pages on the
+/// wrong node.
 fn memory_line(memory: &[MemoryReport]) -> String {
     let mut pages: BTreeMap<u32, u64> = BTreeMap::new();
     memory.iter().flat_map(|pool| &pool.pages).for_each(|(node, count)| *pages.entry(*node).or_default() += count);
@@ -69,7 +71,10 @@ fn memory_line(memory: &[MemoryReport]) -> String {
     let elsewhere = |pool: &&MemoryReport| pool.node.is_some_and(|node| pool.pages.keys().any(|page| *page != node));
     let bound = memory.iter().filter(|pool| pool.policy == "bound").count();
     let (count, elsewhere) = (memory.len(), memory.iter().filter(elsewhere).count());
-    format!("frame pool memory: {pages}; {bound} of {count} pools bound to their node, {elsewhere} not on it")
+    format!(
+        "frame pool memory: {pages}; {bound} of {count} pools bound to their node, {elsewhere} with pages on another \
+     node"
+    )
 }
 
 fn bracketed(address: std::net::IpAddr) -> String {

@@ -1,4 +1,4 @@
-//! `eventstream run`: the engine as a process.
+//! `eventstream run`: runs the engine as a standalone process.
 
 mod announcement;
 mod reloads;
@@ -21,49 +21,49 @@ use crate::control_socket::socket_paths;
 use crate::logging::{Messages, print_error};
 use crate::options::{LayoutOptions, configured, machine_of, planned};
 use crate::output::Output;
-use crate::sandbox::Rights;
+use crate::sandbox::Privileges;
 use crate::{FAILED, print};
 use announcement::{announcement, layout};
 use supervisor::Supervisor;
 
 /// Exit code of `eventstream run` when the ledger does not balance.
 const UNBALANCED: u8 = 1;
-/// Exit code of `eventstream run` when events were lost because event log writes failed until the engine ended.
-const LOST_AT_THE_END: u8 = 3;
-/// `EX_TEMPFAIL` of sysexits.h.
+/// Exit code of `eventstream run` when events were lost because event log writes were still failing at shutdown.
+const LOST_AT_SHUTDOWN: u8 = 3;
+/// `EX_TEMPFAIL` from sysexits.h.
 const TEMPORARY_FAILURE: u8 = 75;
 
-/// How long the engine waits at its end for a reader of the ledger: long enough for a pager, but not for ever if a script has forgotten
-/// its pipe.
-const LEDGER_PATIENCE: Duration = Duration::from_secs(2);
-/// How long the engine waits for the log to be written, so that later output appears after it.
-const LOG_PATIENCE: Duration = Duration::from_millis(200);
+/// How long to wait at shutdown for the ledger to be read from standard output. This allows for a pager, without
+/// hanging on a pipe that is never read.
+const LEDGER_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for queued log lines to be written, so that later output appears after them.
+const LOG_FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[derive(clap::Args)]
 pub struct RunOptions {
     #[command(flatten)]
     layout: LayoutOptions,
-    /// Drain and end after this many seconds.
+    /// Shut down gracefully after this many seconds.
     #[arg(long)]
     seconds: Option<u64>,
     /// Write the final report to this file, as JSON.
     #[arg(long)]
     report: Option<PathBuf>,
-    /// Print no status line.
+    /// Do not print the status line.
     #[arg(long)]
     quiet: bool,
     /// Also print the tables of threads, links and frame pools at startup, and the latencies at exit.
     #[arg(long, short)]
     verbose: bool,
-    /// Check the configuration, print the layout of threads that it gets on this machine, and end.
+    /// Validate the configuration, print the thread layout that it would use on this machine, and exit.
     #[arg(long)]
     check_config: bool,
-    /// With --check-config: print every value as the engine reads it, defaults included, as JSON.
+    /// With --check-config, print the effective configuration as JSON, including defaults.
     #[arg(long, requires = "check_config")]
     json: bool,
 }
 
-/// Prints the layout that a configuration gets, or with `json` every value as it was read.
+/// Validates the configuration and prints its thread layout. With `json`, prints the effective configuration instead.
 fn check_config(config: &Config, json: bool) -> Result<ExitCode, String> {
     let plan = planned(config, &machine_of(config))?;
     for warning in config.warnings() {
@@ -78,42 +78,45 @@ fn check_config(config: &Config, json: bool) -> Result<ExitCode, String> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs the engine. From here on only the output threads write to the terminal, so that no other thread waits for it.
+/// Runs the engine. Once it starts, only the output threads write to the terminal, so no other thread can block on it.
 pub fn run(options: &RunOptions) -> Result<ExitCode, String> {
     let config = configured(&options.layout)?;
     if options.check_config {
         return check_config(&config, options.json);
     }
-    let rights = Rights::take(&config, options.layout.config.as_deref(), options.report.as_deref())
-        .and_then(|rights| options.report.as_deref().map_or(Ok(()), report_file::check).map(|()| rights));
-    let Ok(rights) = rights.inspect_err(|message| print_error(message, config.log.format)) else {
+    let privileges = Privileges::take(&config, options.layout.config.as_deref(), options.report.as_deref())
+        .and_then(|privileges| options.report.as_deref().map_or(Ok(()), report_file::check).map(|()| privileges));
+    let Ok(privileges) = privileges.inspect_err(|message| print_error(message, config.log.format)) else {
         return Ok(ExitCode::from(FAILED));
     };
     let raised = descriptors::raise_limit();
-    let log = Messages::start(&config.log).map_err(|error| format!("cannot start the log's thread: {error}"))?;
+    let log = Messages::start(&config.log).map_err(|error| format!("cannot start the logging thread: {error}"))?;
     if let Err(error) = raised {
-        tracing::warn!(%error, "cannot raise the limit of open files; the engine serves fewer TCP clients");
+        tracing::warn!(%error, "cannot raise the open file limit; fewer TCP clients will be able to connect");
     }
-    let result = run_engine(options, config.clone(), &log, &rights);
+    let result = run_engine(options, config.clone(), &log, &privileges);
     log.print_rest();
     let code = result.unwrap_or_else(|message| {
         log.error(&format!("eventstream: {message}"));
         failure_code(&config)
     });
-    let _ = log.output.flush(LEDGER_PATIENCE);
+    let _ = log.output.flush(LEDGER_FLUSH_TIMEOUT);
     Ok(ExitCode::from(code))
 }
 
-/// Returns the exit code of a failed start. A supervisor can ask for a separate code where a retry may help, which is whenever
-/// `--check-config` accepts the configuration: a port or the data directory may be in use only for now.
+/// Returns the exit code for a failed start.
+///
+/// A supervisor can set `EVENTSTREAM_EXIT_TEMPFAIL` to get a distinct code for failures that are worth retrying. A
+/// failure counts as temporary if `--check-config` accepts the configuration, since a port or the data directory may
+/// only be in use briefly.
 fn failure_code(config: &Config) -> u8 {
     let is_valid = || planned(config, &machine_of(config)).is_ok() && eventstream::engine::check_files(config).is_ok();
     let is_requested = std::env::var_os("EVENTSTREAM_EXIT_TEMPFAIL").is_some_and(|value| value == "1");
     if is_requested && is_valid() { TEMPORARY_FAILURE } else { FAILED }
 }
 
-/// Runs the engine to its end and prints the ledger. Returns the code that the process ends with.
-fn run_engine(options: &RunOptions, config: Config, log: &Messages, rights: &Rights) -> Result<u8, String> {
+/// Runs the engine until it shuts down, then prints the ledger. Returns the process's exit code.
+fn run_engine(options: &RunOptions, config: Config, log: &Messages, privileges: &Privileges) -> Result<u8, String> {
     let screen =
         Output::to("stdout", std::io::stdout()).map_err(|error| format!("cannot start the output thread: {error}"))?;
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -121,17 +124,17 @@ fn run_engine(options: &RunOptions, config: Config, log: &Messages, rights: &Rig
         .on_thread_start(|| threads::begin(ThreadWork::Files))
         .build()
         .map_err(|error| format!("cannot start the control plane's runtime: {error}"))?;
-    let report = runtime.block_on(serve(options, config, log, &screen, rights));
-    // A scrape that still waits for a disk does not hold up the end.
+    let report = runtime.block_on(serve(options, config, log, &screen, privileges));
+    // Do not let a scrape that is blocked on the disk delay the exit.
     runtime.shutdown_background();
     let report = report?;
     let saved = report_file::save(&report, options.report.as_deref());
-    let _ = log.output.flush(LOG_PATIENCE);
+    let _ = log.output.flush(LOG_FLUSH_TIMEOUT);
     screen.print(ledger_table(&report));
     if options.verbose {
         screen.print(time_table(&report));
     }
-    if let Err(reason) = screen.flush(LEDGER_PATIENCE)
+    if let Err(reason) = screen.flush(LEDGER_FLUSH_TIMEOUT)
         && options.report.is_none()
     {
         tracing::warn!(%reason, "cannot print the ledger; use --report to write it to a file");
@@ -139,26 +142,27 @@ fn run_engine(options: &RunOptions, config: Config, log: &Messages, rights: &Rig
     saved?;
     Ok(match &report.ledger {
         ledger if !ledger.balanced => UNBALANCED,
-        ledger if ledger.events.lost.contains_key(LostReason::LogDisk.name()) => LOST_AT_THE_END,
+        ledger if ledger.events.lost.contains_key(LostReason::LogDisk.name()) => LOST_AT_SHUTDOWN,
         _ => 0,
     })
 }
 
-/// Starts the engine, serves operators until a signal or `--seconds` ends it, and drains.
+/// Starts the engine and its admin interfaces, waits for a signal or for `--seconds` to elapse, and then drains the
+/// engine.
 async fn serve(
     options: &RunOptions,
     config: Config,
     log: &Messages,
     screen: &Output,
-    rights: &Rights,
+    privileges: &Privileges,
 ) -> Result<Report, String> {
-    let mut signals = Signals::install().map_err(|error| format!("cannot handle signals: {error}"))?;
+    let mut signals = Signals::install().map_err(|error| format!("cannot install signal handlers: {error}"))?;
     let admin_address = config.admin.enabled.then(|| (config.admin.address, config.admin.port).into());
     let engine = Engine::builder().config(config.clone()).hold_clients().start().map_err(|error| error.to_string())?;
     let control = engine.control();
     let changing = log.clone();
     control.on_log_change(move |changed| changing.change(changed));
-    // For this thread and those of the runtime; the control thread does the same.
+    // This applies to this thread and the runtime's threads. The control thread sets its own affinity.
     let cpus = &control.plan().control_cpus;
     if let Err(error) = topology::confine(cpus) {
         tracing::warn!(%error, "cannot keep the control plane off the data threads' CPUs; latency may suffer");
@@ -174,7 +178,8 @@ async fn serve(
             socket_task = Some(tokio::spawn(socket.serve_waiting(control.clone(), reload.clone())));
         }
         Err(error) => {
-            tracing::warn!(%error, "cannot open a control socket; `eventstream status`, `state`, `reload` and others cannot reach this engine")
+            tracing::warn!(%error, "cannot open a control socket; commands such as `eventstream status`, `state` and `reload` cannot \
+             reach this engine")
         }
     }
     let mut admin = None;
@@ -182,25 +187,26 @@ async fn serve(
         match admin::serve_http(address, control.clone()).await {
             Ok(bound) => admin = Some(bound),
             Err(error) => {
-                tracing::warn!(%error, "cannot serve the admin interface; metrics and health are unavailable")
+                tracing::warn!(%error, "cannot serve the admin interface; metrics and health checks are unavailable")
             }
         }
     }
     threads::begin(ThreadWork::Files);
-    if let Some(refused) = rights.refused() {
-        tracing::warn!(%refused, "the kernel refuses to take rights from the process; it keeps those");
+    if let Some(refused) = privileges.refused() {
+        tracing::warn!(%refused, "the kernel did not allow the process to drop some privileges; it keeps them");
     }
-    // Only now: after a restart all clients connect at once, and operators must get through.
+    // Admit clients last. They all reconnect at once after a restart, and must not crowd out the admin interfaces.
     control.admit_clients();
-    let _ = log.output.flush(LOG_PATIENCE);
+    let _ = log.output.flush(LOG_FLUSH_TIMEOUT);
     screen.print(
-        layout(&control, rights, options.verbose) + &announcement(&control, &config, control_path.as_deref(), admin),
+        layout(&control, privileges, options.verbose)
+            + &announcement(&control, &config, control_path.as_deref(), admin),
     );
     let mut status = Status { screen, line: StatusLine::default(), is_missing: false };
     let mut tick = tokio::time::interval(Duration::from_secs(1));
     tick.tick().await;
-    let mut supervisor = Supervisor::of_environment();
-    // The first tick comes at once.
+    let mut supervisor = Supervisor::from_env();
+    // The first tick fires immediately.
     let mut supervisor_tick =
         tokio::time::interval(supervisor.as_ref().map_or(supervisor::INTERVAL, Supervisor::interval));
     let end = tokio::time::sleep(options.seconds.map_or(Duration::MAX, Duration::from_secs));
@@ -209,7 +215,7 @@ async fn serve(
         tokio::select! {
             signal = signals.next() => match signal {
                 Signal::End => break,
-                // A request that is already queued reads the file as it is now.
+                // If a request is already queued, it will read the current file, so this one can be dropped.
                 Signal::Reload => drop(reload.try_send(ReloadRequest::by_signal())),
             },
             _ = tick.tick() => {
@@ -218,25 +224,25 @@ async fn serve(
                     status.print(&control);
                 }
             },
-            _ = supervisor_tick.tick() => if let Some(supervisor) = &mut supervisor { supervisor.tell(&control) },
+            _ = supervisor_tick.tick() => if let Some(supervisor) = &mut supervisor { supervisor.notify_status(&control) },
             () = &mut end => break,
         }
     }
     reloads.abort();
-    // The socket file goes with the task.
+    // Dropping the task removes the socket file.
     if let Some(task) = socket_task {
         task.abort();
         let _ = task.await;
     }
-    // On another thread: meanwhile HTTP says that the engine drains.
+    // Drain on another thread, so that the HTTP interface can report the draining state.
     let mut draining = tokio::task::spawn_blocking(|| engine.drain());
     if let Some(supervisor) = &mut supervisor {
-        supervisor.tell_end(config.drain.timeout);
+        supervisor.notify_stopping(config.drain.timeout);
     }
     let drained = loop {
         tokio::select! {
             drained = &mut draining => break drained,
-            _ = supervisor_tick.tick() => if let Some(supervisor) = &mut supervisor { supervisor.tell_draining() },
+            _ = supervisor_tick.tick() => if let Some(supervisor) = &mut supervisor { supervisor.notify_draining() },
         }
     };
     match drained {
@@ -248,11 +254,11 @@ async fn serve(
     }
 }
 
-/// Prints one status line a second.
+/// Prints a status line once per second.
 struct Status<'a> {
     screen: &'a Output,
     line: StatusLine,
-    /// The last line was not written, and that was logged.
+    /// Whether the last line could not be written. Used to log the failure only once.
     is_missing: bool,
 }
 
@@ -262,7 +268,7 @@ impl Status<'_> {
         if let Err(reason) = &printed
             && !self.is_missing
         {
-            tracing::warn!(%reason, "cannot print the status line; the engine runs on without it");
+            tracing::warn!(%reason, "cannot print the status line; continuing without it");
         }
         self.is_missing = printed.is_err();
     }

@@ -1,4 +1,4 @@
-//! The file for the final report, checked at the start because a run can take weeks.
+//! Writes the final report to a file. The path is checked at startup, because a run can last for weeks.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -7,17 +7,17 @@ use std::path::Path;
 use eventstream::metrics::Report;
 use rustix::fs::{Access, access};
 
-/// Checks that the report can be written, and changes nothing.
+/// Checks that the report file is writable, without modifying it.
 pub fn check(path: &Path) -> Result<(), String> {
     let tried = match path.metadata() {
-        // Create it and remove it again.
+        // Create the file as a test, then remove it.
         Err(error) if error.kind() == ErrorKind::NotFound => {
             File::create_new(path).and_then(|_| std::fs::remove_file(path))
         }
         Err(error) => Err(error),
         Ok(found) if found.is_dir() => Err(io::Error::from(ErrorKind::IsADirectory)),
         Ok(found) if found.is_file() => OpenOptions::new().write(true).open(path).map(drop),
-        // Opening a pipe would wait for its reader.
+        // Opening a FIFO would block until it has a reader.
         Ok(_) => access(path, Access::WRITE_OK).map_err(io::Error::from),
     };
     tried.map_err(|error| format!("cannot write --report {}: {error}", path.display()))

@@ -1,7 +1,8 @@
-//! Tells a supervisor such as systemd how the engine is, over the socket that `NOTIFY_SOCKET` names: see sd_notify(3).
+//! Reports the engine's status to a supervisor such as systemd, through the socket in `NOTIFY_SOCKET`. See
+//! sd_notify(3).
 //!
-//! - **Thread**: the control plane's. A supervisor that does not read misses messages; nothing waits for it.
-//! - **Invariant**: the watchdog is fed only if every data thread has turned since it was last fed.
+//! - **Thread**: the control plane. Sending never blocks, so messages are dropped if the supervisor does not read them.
+//! - **Invariant**: the watchdog is fed only if every data thread has made progress since it was last fed.
 
 use std::env;
 use std::io;
@@ -13,32 +14,38 @@ use eventstream::admin::StatusLine;
 use eventstream::engine::Control;
 use sd_notify::NotifyState::{self, Custom, Ready, Status, Stopping, Watchdog};
 
-/// How often it is told how the engine is. More often if its watchdog wants that.
+/// Interval between status notifications. A shorter interval is used if the watchdog requires it.
 pub const INTERVAL: Duration = Duration::from_secs(1);
-/// What the end of an engine takes beyond `drain.timeout_ms`, at most: the event log's last sync, and printing the ledger.
+/// Maximum time that shutdown takes beyond `drain.timeout_ms`, for the final log sync and for printing the ledger.
 const AFTER_DRAIN: Duration = Duration::from_secs(40);
 
 pub struct Supervisor {
     socket: UnixDatagram,
-    /// The longest time between two feeds, if the supervisor watches.
+    /// The watchdog timeout, if the supervisor has enabled the watchdog.
     watchdog: Option<Duration>,
     line: StatusLine,
     threads: Threads,
-    /// The last message did not arrive, and that was logged.
-    is_deaf: bool,
+    /// Whether the last send failed. Used to log the failure only once.
+    has_send_failed: bool,
 }
 
 impl Supervisor {
-    /// `None` without `NOTIFY_SOCKET`. A socket that cannot be reached is logged, and costs only the messages.
-    pub fn of_environment() -> Option<Self> {
+    /// Connects to the socket in `NOTIFY_SOCKET`. Returns `None` if the variable is not set. If the socket is
+    /// unreachable, logs a warning and returns `None`.
+    pub fn from_env() -> Option<Self> {
         let address = env::var("NOTIFY_SOCKET").ok()?;
         let watchdog = env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok()).map(Duration::from_micros);
         match connect(&address) {
-            Ok(socket) => {
-                Some(Self { socket, watchdog, line: StatusLine::default(), threads: Threads::new(), is_deaf: false })
-            }
+            Ok(socket) => Some(Self {
+                socket,
+                watchdog,
+                line: StatusLine::default(),
+                threads: Threads::new(),
+                has_send_failed: false,
+            }),
             Err(error) => {
-                tracing::warn!(%address, %error, "cannot reach the socket in NOTIFY_SOCKET; the supervisor does not learn that the engine is ready");
+                tracing::warn!(%address, %error, "cannot reach the socket in NOTIFY_SOCKET; the supervisor will not be notified that the engine is \
+                 ready");
                 None
             }
         }
@@ -48,48 +55,49 @@ impl Supervisor {
         self.watchdog.map_or(INTERVAL, |watchdog| (watchdog / 2).clamp(Duration::from_millis(1), INTERVAL))
     }
 
-    /// Says that the engine is ready, and how it is. It says so each time, so that a lost message costs nothing.
-    pub fn tell(&mut self, control: &Control) {
+    /// Sends the engine's status. Every message repeats `READY=1`, so a lost message does no harm.
+    pub fn notify_status(&mut self, control: &Control) {
         let line = self.line.next(&control.report());
         let mut status = line.split_whitespace().collect::<Vec<_>>().join(" ");
-        let standing = self.threads.standing(&control.data_thread_rounds());
-        if !standing.is_empty() {
-            status += &format!("; standing still: {}", standing.join(", "));
+        let stalled = self.threads.stalled(&control.data_thread_rounds());
+        if !stalled.is_empty() {
+            status += &format!("; stalled threads: {}", stalled.join(", "));
         }
         if let Some(watchdog) = self.watchdog
-            && self.threads.stand_since(watchdog / 2)
+            && self.threads.stalled_for(watchdog / 2)
         {
-            tracing::error!(threads = ?standing, "data threads stand still; the supervisor restarts the engine unless they turn again");
+            tracing::error!(threads = ?stalled, "data threads are stalled; the supervisor will restart the engine unless they resume");
         }
-        self.send([Ready, Status(&status)].into_iter().chain(standing.is_empty().then_some(Watchdog)));
+        self.send([Ready, Status(&status)].into_iter().chain(stalled.is_empty().then_some(Watchdog)));
     }
 
-    /// Says that the engine ends, and how long that may take.
-    pub fn tell_end(&mut self, drain_timeout: Duration) {
-        // The crate's own variant for this holds only 71 minutes.
+    /// Notifies the supervisor that the engine is shutting down, and extends its timeout to cover the drain.
+    pub fn notify_stopping(&mut self, drain_timeout: Duration) {
+        // The crate's variant for this message is limited to 71 minutes.
         let extend = format!("EXTEND_TIMEOUT_USEC={}", (drain_timeout + AFTER_DRAIN).as_micros());
         self.send([Stopping, Status("draining"), Custom(&extend), Watchdog]);
     }
 
-    /// Feeds the watchdog while the engine drains, which has a time limit of its own.
-    pub fn tell_draining(&mut self) {
+    /// Feeds the watchdog during the drain, which has its own timeout.
+    pub fn notify_draining(&mut self) {
         self.send([Watchdog]);
     }
 
-    /// Not `sd_notify::notify`, which blocks while the supervisor does not read, and cannot reach abstract sockets.
+    /// Sends a notification. `sd_notify::notify` is unsuitable, because it can block and does not support abstract
+    /// sockets.
     fn send<'a>(&mut self, states: impl IntoIterator<Item = NotifyState<'a>>) {
         let lines: Vec<String> = states.into_iter().map(|state| state.to_string()).collect();
         let sent = self.socket.send(lines.join("\n").as_bytes());
         if let Err(error) = &sent
-            && !self.is_deaf
+            && !self.has_send_failed
         {
-            tracing::warn!(%error, "cannot tell the supervisor how the engine is; it may restart the engine");
+            tracing::warn!(%error, "cannot send the status to the supervisor; it may restart the engine");
         }
-        self.is_deaf = sent.is_err();
+        self.has_send_failed = sent.is_err();
     }
 }
 
-/// The address is a path, or a name without one behind an `@`.
+/// Connects to a socket path, or to an abstract socket if the address starts with `@`.
 fn connect(address: &str) -> io::Result<UnixDatagram> {
     let socket = UnixDatagram::unbound()?;
     match address.strip_prefix('@') {
@@ -100,11 +108,11 @@ fn connect(address: &str) -> io::Result<UnixDatagram> {
     Ok(socket)
 }
 
-/// How far the data threads were when the watchdog was last fed.
+/// The data threads' loop counts at the time the watchdog was last fed.
 struct Threads {
     rounds: Vec<u64>,
     fed_at: Instant,
-    /// That they stand still was logged.
+    /// Whether the current stall has been logged.
     is_logged: bool,
 }
 
@@ -113,19 +121,20 @@ impl Threads {
         Self { rounds: Vec::new(), fed_at: Instant::now(), is_logged: false }
     }
 
-    /// Names the threads that have not turned since the watchdog was last fed. If there are none, it is fed now.
-    fn standing<'a>(&mut self, threads: &[(&'a str, u64)]) -> Vec<&'a str> {
-        let stands = |(index, (_, rounds)): &(usize, &(&str, u64))| self.rounds.get(*index) == Some(rounds);
-        let standing: Vec<&str> = threads.iter().enumerate().filter(stands).map(|(_, (name, _))| *name).collect();
-        if standing.is_empty() {
+    /// Returns the threads that have made no progress since the watchdog was last fed. If there are none, records that
+    /// it is being fed now.
+    fn stalled<'a>(&mut self, threads: &[(&'a str, u64)]) -> Vec<&'a str> {
+        let is_stalled = |(index, (_, rounds)): &(usize, &(&str, u64))| self.rounds.get(*index) == Some(rounds);
+        let stalled: Vec<&str> = threads.iter().enumerate().filter(is_stalled).map(|(_, (name, _))| *name).collect();
+        if stalled.is_empty() {
             let rounds = threads.iter().map(|(_, rounds)| *rounds).collect();
             *self = Self { rounds, fed_at: Instant::now(), is_logged: false };
         }
-        standing
+        stalled
     }
 
-    /// Whether the watchdog has not been fed for this time; true once, until it is fed again.
-    fn stand_since(&mut self, time: Duration) -> bool {
+    /// Returns whether the watchdog has gone unfed for at least `time`. Returns true only once per stall.
+    fn stalled_for(&mut self, time: Duration) -> bool {
         self.fed_at.elapsed() >= time && !std::mem::replace(&mut self.is_logged, true)
     }
 }
@@ -135,24 +144,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_watchdog_is_fed_once_all_threads_have_turned() {
+    fn the_watchdog_is_fed_once_all_threads_make_progress() {
         let mut threads = Threads::new();
-        let mut standing = |data, work| threads.standing(&[("data", data), ("work", work)]).join(" ");
-        assert_eq!(standing(1, 1), "", "nothing is known of them yet");
-        assert_eq!(standing(1, 1), "data work");
-        assert_eq!(standing(2, 1), "work");
-        assert_eq!(standing(2, 2), "", "each has turned, if not at the same time");
-        assert_eq!(standing(3, 2), "work");
+        let mut stalled = |data, work| threads.stalled(&[("data", data), ("work", work)]).join(" ");
+        assert_eq!(stalled(1, 1), "", "there is no earlier sample");
+        assert_eq!(stalled(1, 1), "data work");
+        assert_eq!(stalled(2, 1), "work");
+        assert_eq!(stalled(2, 2), "", "both threads made progress, at different times");
+        assert_eq!(stalled(3, 2), "work");
     }
 
     #[test]
-    fn standing_threads_are_logged_once_until_they_turn_again() {
+    fn a_stall_is_logged_once() {
         let mut threads = Threads::new();
-        let mut look = |rounds| {
-            threads.standing(&[("data", rounds)]);
-            threads.stand_since(Duration::ZERO)
+        let mut poll = |rounds| {
+            threads.stalled(&[("data", rounds)]);
+            threads.stalled_for(Duration::ZERO)
         };
-        assert_eq!([look(1), look(1), look(1)], [true, false, false]);
-        assert_eq!([look(2), look(2)], [true, false]);
+        assert_eq!([poll(1), poll(1), poll(1)], [true, false, false]);
+        assert_eq!([poll(2), poll(2)], [true, false]);
     }
 }

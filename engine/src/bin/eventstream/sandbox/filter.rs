@@ -1,19 +1,21 @@
-//! The system calls that threads give up once they are ready, by seccomp.
+//! The seccomp filter that each thread installs once it has started.
 //!
-//! This is a list of what is refused, not of what is allowed: the C library and the kernel gain calls with each release, and an engine that
-//! one of them stops would cost more than the filter is worth. On the list is what code that a stranger has brought in wants next: other programs,
-//! other processes' memory, mounts, modules, namespaces, and ways around the filter. The answer is EPERM, as without the right to the call.
+//! The filter is a deny list, not an allow list. New releases of the C library and the kernel use new system calls, and
+//! an engine broken by one of them would outweigh the filter's benefit. The list covers what an attacker needs after
+//! gaining code execution: running programs, accessing other processes' memory, mounts, modules, namespaces, and ways
+//! to bypass the filter. Denied calls fail with EPERM, as if the process lacked the privilege.
 //!
-//! The control thread keeps what it needs to serve an interface again: see [`FOR_CONTROL`].
+//! The control thread keeps the calls that it needs to reattach to an interface; see [`FOR_CONTROL`].
 
 use eventstream::runtime::threads::ThreadWork;
 use seccompiler::{BpfProgram, sock_filter};
 
-/// What the control thread keeps: it attaches the XDP program, and starts the shell that gives back NAPI threads.
+/// System calls that remain allowed on the control thread, which attaches the XDP program and starts the shell that
+/// restores the NAPI threads' settings.
 const FOR_CONTROL: &[i64] = &[libc::SYS_bpf, libc::SYS_execve, libc::SYS_execveat];
 
 const REFUSED: &[i64] = &[
-    // Other programs, and other processes.
+    // Running programs and accessing other processes.
     libc::SYS_execve,
     libc::SYS_execveat,
     libc::SYS_ptrace,
@@ -22,7 +24,7 @@ const REFUSED: &[i64] = &[
     libc::SYS_process_madvise,
     libc::SYS_pidfd_getfd,
     libc::SYS_kcmp,
-    // Code in the kernel, and large parts of it that are rarely attacked from elsewhere.
+    // Loading code into the kernel, and large kernel subsystems that are otherwise hard for an attacker to reach.
     libc::SYS_bpf,
     libc::SYS_perf_event_open,
     libc::SYS_userfaultfd,
@@ -34,11 +36,11 @@ const REFUSED: &[i64] = &[
     libc::SYS_add_key,
     libc::SYS_request_key,
     libc::SYS_keyctl,
-    // Its own list of calls, which no filter sees.
+    // io_uring operations bypass seccomp.
     libc::SYS_io_uring_setup,
     libc::SYS_io_uring_enter,
     libc::SYS_io_uring_register,
-    // Another view of the file system, and files past the rights of their folders.
+    // Changing the view of the file system, and opening files without directory permission checks.
     libc::SYS_mount,
     libc::SYS_umount2,
     libc::SYS_pivot_root,
@@ -55,7 +57,7 @@ const REFUSED: &[i64] = &[
     libc::SYS_mknodat,
     libc::SYS_unshare,
     libc::SYS_setns,
-    // The host.
+    // Changing host-wide state.
     libc::SYS_reboot,
     libc::SYS_swapon,
     libc::SYS_swapoff,
@@ -72,12 +74,13 @@ const REFUSED: &[i64] = &[
 ];
 
 #[cfg(target_arch = "x86_64")]
-const REFUSED_HERE: &[i64] =
+const REFUSED_ON_THIS_ARCH: &[i64] =
     &[libc::SYS_iopl, libc::SYS_ioperm, libc::SYS_modify_ldt, libc::SYS_mknod, libc::SYS_uselib];
 #[cfg(not(target_arch = "x86_64"))]
-const REFUSED_HERE: &[i64] = &[];
+const REFUSED_ON_THIS_ARCH: &[i64] = &[];
 
-/// As linux/audit.h names this machine; calls of other kinds, such as those of 32-bit programs, have other numbers.
+/// This architecture's identifier in linux/audit.h. Other ABIs, such as 32-bit ones, number their system calls
+/// differently.
 #[cfg(target_arch = "x86_64")]
 const ARCHITECTURE: Option<u32> = Some(0xc000_003e);
 #[cfg(target_arch = "aarch64")]
@@ -85,10 +88,11 @@ const ARCHITECTURE: Option<u32> = Some(0xc000_00b7);
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
 const ARCHITECTURE: Option<u32> = None;
 
-/// From here on x86-64 has the same calls once more, for programs with 32-bit pointers. No other machine has such numbers.
-const SECOND_CALLS: u32 = 0x4000_0000;
+/// First system call number of the x32 ABI, which duplicates the x86-64 calls for 32-bit pointers. No other
+/// architecture uses numbers this high.
+const X32_SYSCALL_BIT: u32 = 0x4000_0000;
 
-/// New namespaces, in the flags of clone(2): in one of its own user namespace a process has every right.
+/// The clone(2) flags that create namespaces. A process has all capabilities in a user namespace that it creates.
 const NAMESPACES: u32 = (libc::CLONE_NEWNS
     | libc::CLONE_NEWCGROUP
     | libc::CLONE_NEWUTS
@@ -97,7 +101,8 @@ const NAMESPACES: u32 = (libc::CLONE_NEWNS
     | libc::CLONE_NEWPID
     | libc::CLONE_NEWNET) as u32;
 
-// Offsets in `struct seccomp_data` (linux/seccomp.h). Both machines above are little-endian: an argument's low half comes first.
+// Offsets in `struct seccomp_data` (linux/seccomp.h). Both supported architectures are little-endian, so an argument's
+// low 32 bits come first.
 const NUMBER: u32 = 0;
 const MACHINE: u32 = 4;
 const FIRST_ARGUMENT: u32 = 16;
@@ -108,12 +113,12 @@ const IF_AT_LEAST: u32 = libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K;
 const IF_ANY_BIT: u32 = libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K;
 const RETURN: u32 = libc::BPF_RET | libc::BPF_K;
 
-/// The filter for a thread. An error says why there is none.
+/// Builds the filter for a thread that does `work`. Fails on unsupported architectures.
 pub fn of(work: ThreadWork) -> Result<BpfProgram, &'static str> {
-    let machine = ARCHITECTURE.ok_or("it is not known on this kind of machine")?;
+    let machine = ARCHITECTURE.ok_or("no filter is available for this CPU architecture")?;
     let is_kept = |call: &i64| work == ThreadWork::Control && FOR_CONTROL.contains(call);
     let refused: Vec<u32> =
-        REFUSED.iter().chain(REFUSED_HERE).filter(|call| !is_kept(call)).map(|call| *call as u32).collect();
+        REFUSED.iter().chain(REFUSED_ON_THIS_ARCH).filter(|call| !is_kept(call)).map(|call| *call as u32).collect();
     let refuse = |error: i32| step(RETURN, libc::SECCOMP_RET_ERRNO | error as u32, 0, 0);
     let allow = step(RETURN, libc::SECCOMP_RET_ALLOW, 0, 0);
     let mut program = vec![
@@ -121,9 +126,10 @@ pub fn of(work: ThreadWork) -> Result<BpfProgram, &'static str> {
         step(IF_EQUAL, machine, 1, 0),
         refuse(libc::EPERM),
         step(LOAD, NUMBER, 0, 0),
-        step(IF_AT_LEAST, SECOND_CALLS, 0, 1),
+        step(IF_AT_LEAST, X32_SYSCALL_BIT, 0, 1),
         refuse(libc::EPERM),
-        // Its flags are behind a pointer, where no filter sees them. The C library then uses clone.
+        // clone3 passes its flags by pointer, so seccomp cannot inspect them. ENOSYS makes the C library fall back to
+        // clone.
         step(IF_EQUAL, libc::SYS_clone3 as u32, 0, 1),
         refuse(libc::ENOSYS),
         step(IF_EQUAL, libc::SYS_clone as u32, 0, 4),
@@ -132,14 +138,16 @@ pub fn of(work: ThreadWork) -> Result<BpfProgram, &'static str> {
         refuse(libc::EPERM),
         allow.clone(),
     ];
-    // Each jumps to the last step but for the one that allows, which stands between them and the refusal.
+    // On a match, each comparison skips the remaining comparisons and the `allow` instruction, and lands on the final
+    // denial.
     let count = refused.len();
     program.extend(refused.into_iter().enumerate().map(|(index, call)| step(IF_EQUAL, call, (count - index) as u8, 0)));
     program.extend([allow, refuse(libc::EPERM)]);
     Ok(program)
 }
 
-/// A condition skips as many steps as `then` or `otherwise` says.
+/// Builds a BPF instruction. A conditional jump skips `then` instructions if it matches, and `otherwise` instructions
+/// if not.
 fn step(code: u32, value: u32, then: u8, otherwise: u8) -> sock_filter {
     sock_filter { code: code as u16, jt: then, jf: otherwise, k: value }
 }
@@ -151,17 +159,18 @@ mod tests {
 
     use super::*;
 
-    /// Runs this on a thread with the filter of such work; `None` where the kernel has no filters.
+    /// Calls `run` on a thread with the filter for `work`. Returns `None` if the kernel does not support seccomp
+    /// filters.
     fn filtered<T: Send + 'static>(work: ThreadWork, run: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let run = move || seccompiler::apply_filter(&of(work).unwrap()).ok().map(|()| run());
         std::thread::spawn(run).join().unwrap()
     }
 
     #[test]
-    fn only_the_control_thread_starts_programs_and_all_start_threads() {
+    fn only_the_control_thread_can_exec_but_all_can_spawn_threads() {
         let start = || {
             let program = Command::new("true").status().map_err(|error| error.kind());
-            // A thread is made by clone, too.
+            // Threads are also created with clone.
             (program.map(|status| status.success()), std::thread::spawn(|| 7).join().unwrap())
         };
         for work in [ThreadWork::Data, ThreadWork::Files] {
@@ -174,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn no_thread_gets_another_root_or_namespace() {
+    fn no_thread_can_chroot_or_create_namespaces() {
         for work in [ThreadWork::Data, ThreadWork::Files, ThreadWork::Control] {
             let refused = filtered(work, || rustix::process::chroot("/"));
             assert!(refused.is_none_or(|found| found == Err(rustix::io::Errno::PERM)), "{work:?}");

@@ -1,4 +1,4 @@
-//! Changes the user of the process, before it has other threads or opens files.
+//! Switches the process to another user. This must happen before it starts threads or opens files.
 
 use std::ffi::CString;
 
@@ -6,7 +6,8 @@ use nix::unistd::{Uid, User, getgrouplist, setgroups, setresgid, setresuid};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities, set_keep_capabilities};
 
-/// Runs on as this user, with those of the capabilities that set-up takes. The reason on failure is for the operator.
+/// Switches to the user `name`, keeping only the capabilities in `for_set_up`. The error message is intended for the
+/// operator.
 pub fn change_to(name: &str, for_set_up: CapabilitySet) -> Result<(), String> {
     let user = named(name)?;
     if rustix::process::geteuid().as_raw() == user.uid.as_raw() {
@@ -14,12 +15,13 @@ pub fn change_to(name: &str, for_set_up: CapabilitySet) -> Result<(), String> {
     }
     let failed = |what: &str, error: &dyn std::fmt::Display| {
         format!(
-            "process.user: cannot change to the user `{name}`: {what}: {error}. Only root can, or start the engine as that user"
+            "process.user: cannot switch to the user `{name}`: {what}: {error}. Start the engine as root or as \
+             that user"
         )
     };
-    let c_name = CString::new(user.name.as_str()).map_err(|error| failed("its name", &error))?;
-    let groups = getgrouplist(&c_name, user.gid).map_err(|error| failed("its groups", &error))?;
-    // Without this the change of user takes all capabilities.
+    let c_name = CString::new(user.name.as_str()).map_err(|error| failed("invalid name", &error))?;
+    let groups = getgrouplist(&c_name, user.gid).map_err(|error| failed("group lookup", &error))?;
+    // Otherwise, changing the user would clear all capabilities.
     set_keep_capabilities(true).map_err(|error| failed("capabilities", &error))?;
     setgroups(&groups).map_err(|error| failed("setgroups", &error))?;
     setresgid(user.gid, user.gid, user.gid).map_err(|error| failed("setresgid", &error))?;
@@ -27,13 +29,14 @@ pub fn change_to(name: &str, for_set_up: CapabilitySet) -> Result<(), String> {
     let kept = capabilities(None).map_err(|error| failed("capabilities", &error))?.permitted & for_set_up;
     let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() };
     set_capabilities(None, sets).map_err(|error| failed("capabilities", &error))?;
-    // The kernel keeps the memory of a process that has changed its user from debuggers and core files, and its folder in /proc from itself.
-    // It was root's that could read another's secrets; the engine has read none yet.
+    // After a user change, the kernel marks the process as not dumpable, which blocks debuggers, core dumps and the
+    // process's own access to its /proc directory. That protects secrets read as root, but the engine has not read any
+    // yet.
     let _ = set_dumpable_behavior(DumpableBehavior::Dumpable);
     Ok(())
 }
 
-/// By name or by number.
+/// Looks up a user by name or numeric id.
 pub fn named(name: &str) -> Result<User, String> {
     let found = match name.parse() {
         Ok(number) => User::from_uid(Uid::from_raw(number)),

@@ -1,4 +1,4 @@
-//! Events from standard input or a file.
+//! Reads events from standard input or a file.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -12,7 +12,7 @@ use super::sending::Sending;
 use super::{Event, SendOptions};
 
 impl SendOptions {
-    /// Reads events to the end, or to the first line that cannot be sent.
+    /// Reads and sends events until the end of the input, or until a line cannot be sent.
     pub(super) fn read(&self, topic: Option<&str>, sending: &mut Sending<'_>) -> Result<(), String> {
         let source = self.source();
         let fail = |error: io::Error| format!("{source}: {error}");
@@ -20,7 +20,7 @@ impl SendOptions {
             Some(path) => Box::new(BufReader::new(File::open(path).map_err(fail)?)),
             None => Box::new(io::stdin().lock()),
         };
-        let missing = || "name a topic, or use --json with a topic in each line".to_owned();
+        let missing = || "specify a topic, or use --json with a topic in each line".to_owned();
         if self.json {
             return self.read_json(Lines::new(input, self.encoding).map_err(fail)?, sending);
         }
@@ -35,7 +35,7 @@ impl SendOptions {
 
     fn read_json(&self, mut lines: Lines<'_>, sending: &mut Sending<'_>) -> Result<(), String> {
         let mut next = 1;
-        while let Some(line) = lines.next_line().map_err(|error| sending.place(next, &error.to_string()))? {
+        while let Some(line) = lines.next_line().map_err(|error| sending.at_line(next, &error.to_string()))? {
             next = line.number + 1;
             match self.parse(&line) {
                 Ok(Some(event)) => sending.send(&event, Some(line.number))?,
@@ -46,7 +46,7 @@ impl SendOptions {
         Ok(())
     }
 
-    /// The event of a line; `None` for an empty line, or a notice of `tail --json`.
+    /// Parses a JSON line into an event. Returns `None` for a blank line or a notice from `tail --json`.
     fn parse(&self, line: &Line<'_>) -> Result<Option<Event<'static>>, String> {
         line.check_length()?;
         if line.is_blank() {
@@ -54,7 +54,7 @@ impl SendOptions {
         }
         line.check_text()?;
         let hint = |error| {
-            if line.is_old_mac() { format!("{error}; its lines end with CR alone: use LF or CR LF") } else { error }
+            if line.is_old_mac() { format!("{error}; the input has CR line endings: use LF or CR LF") } else { error }
         };
         let Some(mut event) = EventLine::parse(line.bytes).map_err(hint)? else { return Ok(None) };
         let payload = event.take_payload()?;
@@ -68,22 +68,23 @@ impl SendOptions {
     }
 
     fn read_lines(&self, topic: &str, mut lines: Lines<'_>, sending: &mut Sending<'_>) -> Result<(), String> {
-        let (mut next, mut blank, mut has_sent, mut is_told) = (1, Vec::new(), false, false);
-        while let Some(line) = lines.next_line().map_err(|error| sending.place(next, &error.to_string()))? {
+        let (mut next, mut blank, mut has_sent, mut has_warned) = (1, Vec::new(), false, false);
+        while let Some(line) = lines.next_line().map_err(|error| sending.at_line(next, &error.to_string()))? {
             next = line.number + 1;
             if line.is_blank() {
-                // It counts only if another one follows.
+                // A blank line is only sent if a non-blank line follows it.
                 blank.push((line.number, line.bytes.to_vec()));
                 continue;
             }
-            if !is_told && std::str::from_utf8(line.bytes).is_err() {
-                is_told = true;
-                let note = "not UTF-8: such lines are sent byte by byte; --encoding converts them from a code page";
-                eprintln!("eventstream: {}", sending.place(line.number, note));
+            if !has_warned && std::str::from_utf8(line.bytes).is_err() {
+                has_warned = true;
+                let note =
+                    "not UTF-8: such lines are sent unchanged; use --encoding to convert them from another encoding";
+                eprintln!("eventstream: {}", sending.at_line(line.number, note));
             }
             if line.is_old_mac() {
-                let note = "carriage returns, and no line feed: all of it is sent as one event";
-                eprintln!("eventstream: {}", sending.place(line.number, note));
+                let note = "the input has carriage returns but no line feed, so it is sent as a single event";
+                eprintln!("eventstream: {}", sending.at_line(line.number, note));
             }
             for (number, bytes) in blank.drain(..) {
                 sending.send(&self.event(topic, &bytes), Some(number))?;
@@ -94,7 +95,7 @@ impl SendOptions {
                 Err(why) => sending.refused(Some(line.number), &why)?,
             }
         }
-        // Nothing but blank lines is no oversight.
+        // If the input has only blank lines, assume that they are intentional and send them.
         for (number, bytes) in blank.drain(..).filter(|_| !has_sent) {
             sending.send(&self.event(topic, &bytes), Some(number))?;
         }
@@ -113,7 +114,7 @@ fn priority(name: &str) -> Result<Priority, String> {
     known.ok_or_else(|| format!("priority `{name}` is not one of batch, low, medium, high, critical"))
 }
 
-/// The priority that leads to a class, for events whose line says no more.
+/// Returns a priority that maps to the given class, for lines that specify a class but no priority.
 fn priority_of_class(name: &str) -> Result<Priority, String> {
     match Class::ALL.into_iter().find(|class| class.as_str() == name) {
         Some(Class::Realtime) => Ok(Priority::High),

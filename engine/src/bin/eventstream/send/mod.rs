@@ -1,4 +1,4 @@
-//! `eventstream send`: events from the command line, standard input or a file.
+//! `eventstream send`: publishes events from the command line, standard input or a file.
 
 mod input;
 mod sending;
@@ -15,46 +15,48 @@ use eventstream_client::Priority;
 use crate::client::ADDRESS;
 use crate::client::endpoint::TokenOptions;
 use crate::client::tls::TlsOptions;
-use crate::client::waiting::{Waiting, parse_seconds};
+use crate::client::waiting::{WaitMonitor, parse_seconds};
 use sending::Sending;
 
 /// Publishes events and waits for their acknowledgements.
 ///
-/// Exit codes: 0, the engine has processed or stored every event; 1, an event was dead-lettered or lost; 2, events could not be sent.
+/// Exit codes: 0 if every event was processed or stored, 1 if an event was dead-lettered or lost, 2 if events could not
+/// be sent.
 #[derive(Args)]
 pub struct SendOptions {
-    /// Topic of all events. Leave it out with --json.
+    /// Topic to publish to. Omit it when using --json.
     topic: Option<String>,
-    /// Payload of one event. Without it, the payload is read from standard input or --file.
+    /// Payload of a single event. If omitted, the payload is read from standard input or --file.
     payload: Option<String>,
-    /// The engine's TCP port, or with --udp its UDP port. Default: 127.0.0.1:8081, and with --udp 127.0.0.1:8082, or 8081 if nothing
-    /// listens there. Of a cluster, the TCP ports of all nodes, with commas.
+    /// The engine's TCP address, or its UDP address with --udp. For a cluster, list the TCP addresses of all nodes,
+    /// separated by commas. Default: 127.0.0.1:8081; with --udp, 127.0.0.1:8082, falling back to port 8081.
     #[arg(long, value_name = "HOST:PORT")]
     address: Option<String>,
-    /// Priority of the events. It decides their class, unless the engine has an entry for their topic.
+    /// Priority of the events. This determines their class, unless the engine's configuration assigns one to the topic.
     #[arg(long, value_enum, default_value_t = Level::Medium)]
     priority: Level,
     /// Read events from this file instead of standard input.
     #[arg(long, value_name = "PATH", conflicts_with = "payload")]
     file: Option<PathBuf>,
-    /// Send each line as an event. Empty lines at the end are left out.
+    /// Send each line as an event. Trailing blank lines are ignored.
     #[arg(long, conflicts_with = "payload", group = "by_line")]
     lines: bool,
-    /// Send an event for each line, a JSON object with topic, payload or payload_base64, and optionally priority and id (32 hex digits).
-    /// Takes what `tail --json` prints. Prints each acknowledgement as JSON.
+    /// Read one JSON object per line, with topic, payload or payload_base64, and optionally priority and id (32 hex
+    /// digits). Accepts the output of `tail --json`. Prints each acknowledgement as JSON.
     #[arg(long, conflicts_with_all = ["topic", "payload"], group = "by_line")]
     json: bool,
-    /// Leave out lines that cannot be sent, and say which. Without it the first one ends the command, when all before it are
-    /// acknowledged.
+    /// Report and skip lines that cannot be sent. By default, the command stops at the first such line, after the
+    /// earlier events are acknowledged.
     #[arg(long, requires = "by_line")]
     skip_bad: bool,
-    /// Encoding of the lines, such as windows-1252, if it is neither UTF-8 nor marked as UTF-16.
+    /// Encoding of the input, such as windows-1252. Not needed for UTF-8, or for UTF-16 with a byte order mark.
     #[arg(long, value_name = "NAME", requires = "by_line")]
     encoding: Option<Encoding>,
     /// Send over UDP, without acknowledgements.
     #[arg(long, conflicts_with_all = ["tls", "tls_ca", "tls_cert", "tls_server_name", "token", "token_file"])]
     udp: bool,
-    /// Give up after this time, connecting included, with exit code 2. Default: 30 seconds without a connection.
+    /// Exit with code 2 after this time, including the time to connect. By default, the command gives up after 30
+    /// seconds without a connection.
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     timeout: Option<Duration>,
     #[command(flatten)]
@@ -95,12 +97,12 @@ impl SendOptions {
     pub fn run(&self) -> Result<ExitCode, String> {
         let address = self.address.as_deref().unwrap_or(ADDRESS);
         let mut sending =
-            Sending::new(self, Waiting::watched(address, "acknowledge events", self.timeout, self.tls.tls()))?;
+            Sending::new(self, WaitMonitor::watched(address, "acknowledge events", self.timeout, self.tls.tls()))?;
         let read = match (&self.topic, &self.payload) {
             (Some(topic), Some(payload)) => sending.send(&self.event(topic, payload.as_bytes()), None),
             (topic, _) => self.read(topic.as_deref(), &mut sending),
         };
-        // What was read before a line that is refused is sent all the same, and its acknowledgements are waited for.
+        // Even if reading failed, events from earlier lines have been sent, so wait for their acknowledgements.
         sending.end(read)
     }
 
@@ -108,7 +110,7 @@ impl SendOptions {
         Event { topic: topic.into(), payload: payload.into(), priority: self.priority.into(), id: None }
     }
 
-    /// Where events come from, as messages call it.
+    /// Returns the name of the input, for use in messages.
     fn source(&self) -> String {
         self.file.as_ref().map_or_else(|| "standard input".to_owned(), |path| path.display().to_string())
     }

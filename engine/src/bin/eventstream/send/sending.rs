@@ -1,4 +1,4 @@
-//! Events on their way: published, acknowledged, or refused, each with the line that it came from.
+//! Publishes events and tracks their acknowledgements and errors by input line.
 
 use std::collections::VecDeque;
 use std::io::{self, Write as _};
@@ -10,15 +10,16 @@ use serde::Serialize;
 
 use super::{Event, SendOptions};
 use crate::client::failed;
-use crate::client::waiting::Waiting;
+use crate::client::waiting::WaitMonitor;
 
-/// Where the engine listens for UDP by default, and where earlier versions of this command sent to.
+/// The engine's default UDP address, followed by the default that earlier versions of this command used.
 const UDP_ADDRESSES: [&str; 2] = ["127.0.0.1:8082", "127.0.0.1:8081"];
 
-/// Events that may be unacknowledged: as many as an engine with an event log takes of one connection by default. An ack takes some 10 ms there.
+/// Maximum number of unacknowledged events. This matches the default per-connection limit of an engine with an event
+/// log, where an ack takes about 10 ms.
 const OUTSTANDING_MAX: usize = 32_768;
 
-/// The client that events are published with.
+/// The client used to publish events.
 enum Transport {
     Tcp { publisher: Publisher, receipts: VecDeque<(Option<u64>, Receipt)> },
     Udp(UdpPublisher),
@@ -27,19 +28,19 @@ enum Transport {
 pub(super) struct Sending<'o> {
     options: &'o SendOptions,
     transport: Transport,
-    waiting: Waiting,
+    waiting: WaitMonitor,
     sent: u64,
-    /// Events that were dead-lettered or lost.
+    /// Number of events that were dead-lettered or lost.
     failed: u64,
-    /// Lines that were left out.
+    /// Number of input lines that were skipped.
     skipped: u64,
-    /// The client has failed events for lack of a connection.
+    /// Whether the client has failed events because it could not connect.
     has_given_up: bool,
 }
 
-/// One acknowledgement as a line of output with --json.
+/// An acknowledgement, as printed with --json.
 #[derive(Serialize)]
-struct Answer<'a> {
+struct AckLine<'a> {
     id: String,
     status: String,
     reason: Option<&'a str>,
@@ -47,7 +48,7 @@ struct Answer<'a> {
 }
 
 impl<'o> Sending<'o> {
-    pub fn new(options: &'o SendOptions, waiting: Waiting) -> Result<Self, String> {
+    pub fn new(options: &'o SendOptions, waiting: WaitMonitor) -> Result<Self, String> {
         let address = waiting.address();
         let transport = if options.udp {
             let publisher = match &options.address {
@@ -64,12 +65,13 @@ impl<'o> Sending<'o> {
         Ok(Self { options, transport, waiting, sent: 0, failed: 0, skipped: 0, has_given_up: false })
     }
 
-    /// A message about a line of the input.
-    pub fn place(&self, line: u64, message: &str) -> String {
+    /// Prefixes `message` with the input's name and the line number.
+    pub fn at_line(&self, line: u64, message: &str) -> String {
         format!("{}:{line}: {message}", self.options.source())
     }
 
-    /// Publishes an event, and takes in what has become of earlier ones. An error: nothing more is to be sent.
+    /// Publishes an event and handles any acknowledgements that have arrived. After an error, the caller must stop
+    /// sending.
     pub fn send(&mut self, event: &Event<'_>, line: Option<u64>) -> Result<(), String> {
         let message = Message::new(&event.topic, &event.payload).priority(event.priority);
         let message = event.id.map_or(message, |id| message.id(id));
@@ -83,17 +85,17 @@ impl<'o> Sending<'o> {
             Ok(()) => self.sent += 1,
             Err(error) => self.not_sent(line, &error)?,
         }
-        // Acknowledgements are printed as they come, so that receipts do not pile up.
+        // Handle acknowledgements as they arrive, so that receipts do not accumulate.
         while let Transport::Tcp { receipts, .. } = &mut self.transport
             && let Some(outcome) = receipts.front().and_then(|(_, first)| first.wait_for(Duration::ZERO))
             && let Some((line, _)) = receipts.pop_front()
         {
-            self.ended(line, outcome)?;
+            self.completed(line, outcome)?;
         }
         Ok(())
     }
 
-    fn ended(&mut self, line: Option<u64>, outcome: Result<Acknowledgement, Error>) -> Result<(), String> {
+    fn completed(&mut self, line: Option<u64>, outcome: Result<Acknowledgement, Error>) -> Result<(), String> {
         match outcome {
             Ok(ack) => {
                 self.failed += u64::from(!ack.is_ok());
@@ -109,15 +111,15 @@ impl<'o> Sending<'o> {
 
     fn not_sent(&mut self, line: Option<u64>, error: &Error) -> Result<(), String> {
         match error {
-            // What is wrong is this event.
+            // These errors only affect this event.
             Error::Usage(_) | Error::PublishRefused { .. } => self.refused(line, &error.to_string()),
             _ => Err(failed(self.waiting.address(), error)),
         }
     }
 
-    /// Leaves out what cannot be sent, or says that it ends the command.
+    /// Handles an event that cannot be sent. Skips it with --skip-bad, and otherwise returns an error.
     pub fn refused(&mut self, line: Option<u64>, why: &str) -> Result<(), String> {
-        let message = line.map_or_else(|| failed(self.waiting.address(), &why), |line| self.place(line, why));
+        let message = line.map_or_else(|| failed(self.waiting.address(), &why), |line| self.at_line(line, why));
         if !self.options.skip_bad {
             return Err(message);
         }
@@ -126,7 +128,7 @@ impl<'o> Sending<'o> {
         Ok(())
     }
 
-    /// Waits for the remaining acknowledgements. `read`: whether reading ended with an error.
+    /// Waits for the remaining acknowledgements and returns the exit code. `read` is the result of reading the input.
     pub fn end(mut self, read: Result<(), String>) -> Result<ExitCode, String> {
         let mut errors: Vec<String> = read.err().into_iter().collect();
         if let Transport::Udp(publisher) = &self.transport {
@@ -135,14 +137,15 @@ impl<'o> Sending<'o> {
         while let Transport::Tcp { receipts, .. } = &mut self.transport
             && let Some((line, receipt)) = receipts.pop_front()
         {
-            // An event that was published after the client gave up would begin the whole wait for a connection again.
+            // Do not wait for events published after the client gave up, because they would restart the connection
+            // timeout.
             if self.has_given_up && receipt.wait_for(Duration::ZERO).is_none() {
                 self.sent -= 1;
                 continue;
             }
             let outcome = self.waiting.during(|| receipt.wait());
-            // A connection that is given up fails all events with the same words.
-            let error = self.ended(line, outcome).err();
+            // A failed connection gives every event the same error, so report it only once.
+            let error = self.completed(line, outcome).err();
             errors.extend(error.filter(|error| errors.last() != Some(error)));
         }
         let Self { sent, failed, skipped, options, .. } = self;
@@ -150,7 +153,7 @@ impl<'o> Sending<'o> {
             eprintln!("eventstream: {failed} of {sent} events were dead-lettered or lost");
         }
         if skipped > 0 || (!errors.is_empty() && (options.lines || options.json)) {
-            let left_out = if skipped > 0 { format!("; lines left out: {skipped}") } else { String::new() };
+            let left_out = if skipped > 0 { format!("; lines skipped: {skipped}") } else { String::new() };
             eprintln!("eventstream: events sent: {sent}{left_out}");
         }
         match errors.is_empty() {
@@ -160,7 +163,7 @@ impl<'o> Sending<'o> {
     }
 }
 
-/// Prints an acknowledgement: with --json each one, otherwise only failures.
+/// Prints an acknowledgement. Without --json, only failures are printed.
 fn report(json: bool, ack: &Acknowledgement) -> Result<(), String> {
     if !json && ack.is_ok() {
         return Ok(());
@@ -169,7 +172,7 @@ fn report(json: bool, ack: &Acknowledgement) -> Result<(), String> {
     let status = snake(&format!("{:?}", ack.status));
     let reason = ack.reason.as_deref();
     if json {
-        let line = serde_json::to_string(&Answer { id, status, reason, duplicate: ack.is_duplicate });
+        let line = serde_json::to_string(&AckLine { id, status, reason, duplicate: ack.is_duplicate });
         writeln!(io::stdout(), "{}", line.unwrap_or_default()).map_err(|error| error.to_string())?;
     } else {
         eprintln!("eventstream: event {id}: {status}{}", reason.map_or(String::new(), |reason| format!(", {reason}")));
@@ -177,7 +180,7 @@ fn report(json: bool, ack: &Acknowledgement) -> Result<(), String> {
     Ok(())
 }
 
-/// `DeadLettered` as `dead_lettered`.
+/// Converts a name to snake case, for example `DeadLettered` to `dead_lettered`.
 fn snake(name: &str) -> String {
     let mut out = String::new();
     for character in name.chars() {

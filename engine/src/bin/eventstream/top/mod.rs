@@ -1,8 +1,8 @@
-//! `eventstream top`: a running engine, live in a terminal.
+//! `eventstream top`: a live terminal view of a running engine.
 //!
 //! ```text
-//!   control socket ─► Watcher ─► Overview ─► panels   tables, sorted as the user wants
-//!                                       └──► screen   what is wrong, the way of events, the tables
+//!   control socket ─► Watcher ─► Overview ─► panels   sortable tables
+//!                                       └──► screen   findings, pipeline stages and the tables
 //! ```
 
 mod panels;
@@ -21,18 +21,18 @@ use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers
 
 use panels::PanelKind;
 
-/// Between two looks.
+/// Refresh interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(clap::Args)]
 pub struct TopOptions {
-    /// The running engine's configuration file, needed if it sets control.socket.
+    /// The running engine's configuration file. Required if it sets control.socket.
     #[arg(long)]
     config: Option<PathBuf>,
-    /// Print the screen once, after a second, and end: for scripts, and without a terminal.
+    /// Sample for one second, print the screen as text, and exit. Does not require a terminal.
     #[arg(long)]
     once: bool,
-    /// Size of that screen.
+    /// Screen size for --once.
     #[arg(long, value_name = "COLUMNSxROWS", default_value = "120x40", value_parser = size, requires = "once")]
     size: (u16, u16),
 }
@@ -40,21 +40,21 @@ pub struct TopOptions {
 fn size(text: &str) -> Result<(u16, u16), String> {
     let sides = text.split_once('x').and_then(|(columns, rows)| Some((columns.parse().ok()?, rows.parse().ok()?)));
     let fits = |(columns, rows): &(u16, u16)| (20..=500).contains(columns) && (5..=500).contains(rows);
-    sides.filter(fits).ok_or_else(|| "give columns and rows, each from 20x5 to 500x500, such as 120x40".to_owned())
+    sides.filter(fits).ok_or_else(|| "expected COLUMNSxROWS between 20x5 and 500x500, such as 120x40".to_owned())
 }
 
-/// What the user has chosen to see.
+/// The user's current selection, sort order and scroll position.
 #[derive(Default)]
 struct View {
     selected: PanelKind,
-    /// Column by which each panel is sorted, in the order of [`PanelKind::ALL`]; `None` is its own order.
+    /// The sort column of each panel, in the order of [`PanelKind::ALL`]. `None` selects the default order.
     sorted_by: [Option<usize>; PanelKind::ALL.len()],
-    /// First row of the selected panel.
+    /// Index of the first visible row in the selected panel.
     scroll: usize,
 }
 
 impl View {
-    /// False when the user wants to end.
+    /// Handles a key press. Returns false if the user quit.
     fn follow(&mut self, key: KeyCode) -> bool {
         let at = self.selected as usize;
         match key {
@@ -83,8 +83,8 @@ pub fn run(options: &TopOptions) -> Result<ExitCode, String> {
     let mut look = || -> Result<Overview, String> {
         let config = options.config.as_deref();
         let report: Report = serde_json::from_value(crate::control_socket::ask(&Request::Status, config)?)
-            .map_err(|error| format!("the engine's report: {error}"))?;
-        // An engine without TCP has none.
+            .map_err(|error| format!("cannot parse the engine's report: {error}"))?;
+        // An engine with TCP disabled has no subscriptions.
         let names = crate::control_socket::ask(&Request::Subscriptions, config)
             .ok()
             .and_then(|names| serde_json::from_value(names).ok());
@@ -96,7 +96,7 @@ pub fn run(options: &TopOptions) -> Result<ExitCode, String> {
         return crate::print(text_of(&look()?, options.size)).map(|()| ExitCode::SUCCESS);
     }
     if !stdout().is_terminal() {
-        return Err("standard output is no terminal; --once prints the screen as text".to_owned());
+        return Err("standard output is not a terminal; use --once to print the screen as text".to_owned());
     }
     let mut terminal = ratatui::try_init().map_err(|error| format!("cannot use this terminal: {error}"))?;
     let result = show(&mut terminal, first, look);
@@ -129,7 +129,7 @@ fn show(
     }
 }
 
-/// The screen without its colours.
+/// Renders the screen as plain text, without colors.
 fn text_of(overview: &Overview, (columns, rows): (u16, u16)) -> String {
     let Ok(mut terminal) = Terminal::new(TestBackend::new(columns, rows));
     let Ok(_) = terminal.draw(|frame| screen::draw(frame, overview, &mut View::default()));

@@ -1,10 +1,10 @@
-//! The tables of the screen: what stands in them, and how they are sorted.
+//! The contents and sort order of the tables in `top`.
 
 use eventstream::admin::{Overview, short};
 use eventstream::metrics::TrafficShare;
 use eventstream::text::escape::escaped;
 
-/// The tables, in the order of the Tab key.
+/// The tables, in tab order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PanelKind {
     #[default]
@@ -16,7 +16,7 @@ pub enum PanelKind {
     Consumers,
 }
 
-/// A cell: its text, and for numbers what it is sorted by.
+/// A table cell. Numeric cells also hold the value to sort by.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Cell {
     pub text: String,
@@ -29,7 +29,7 @@ impl From<&str> for Cell {
     }
 }
 
-/// A share or level, which the eye compares by its length.
+/// Formats a percentage, followed by a bar of proportional length.
 fn percent(number: f64) -> Cell {
     let bar = "▏▎▍▌▋▊▉█";
     let eighths = (number / 100.0 * 40.0).round() as usize;
@@ -71,7 +71,8 @@ impl PanelKind {
         }
     }
 
-    /// The rows in the overview's own order, or by a column: numbers fall, texts rise.
+    /// Returns the table's rows, optionally sorted by a column. Numbers sort in descending order and text in ascending
+    /// order.
     pub fn rows(self, overview: &Overview, sorted_by: Option<usize>) -> Vec<Vec<Cell>> {
         let mut rows = self.unsorted(overview);
         if let Some(column) = sorted_by {
@@ -144,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_fall_and_texts_rise() {
+    fn numbers_sort_descending_and_text_ascending() {
         let share = |name: &str, events_per_s| TrafficShare { name: name.to_owned(), events_per_s };
         let mut overview = Overview::default();
         overview.traffic.topics = vec![share("b", 9.0), share("a", 10.0), share("c", 1.0)];

@@ -1,4 +1,4 @@
-//! Draws the screen: a headline, what is wrong, the way of events, and the tables.
+//! Draws the screen: the headline, findings, pipeline stages and tables.
 
 use eventstream::admin::{Finding, Overview, Severity, Stage, short};
 use eventstream::text::escape::escaped;
@@ -11,15 +11,15 @@ use ratatui::widgets::{Block, Paragraph, Row, Table, Wrap};
 use super::View;
 use super::panels::{Cell, PanelKind};
 
-/// Findings shown in full; of others only the number.
+/// Maximum number of findings to show. Any others are only counted.
 const FINDINGS: usize = 3;
-/// The narrowest screen on which tables stand beside each other.
+/// Minimum screen width, in columns, for showing tables side by side.
 const WIDE: u16 = 100;
 
 pub fn draw(frame: &mut Frame<'_>, overview: &Overview, view: &mut View) {
     let findings = findings(&overview.findings);
     let width = frame.area().width.max(1);
-    // Texts are wrapped: a line takes as many rows as it is wide.
+    // Long lines wrap, so compute the number of rows that each line needs.
     let height = findings.lines.iter().map(|line| (line.width() as u16).div_ceil(width).max(1)).sum();
     let stages = stages(&overview.stages);
     let parts = [
@@ -29,10 +29,10 @@ pub fn draw(frame: &mut Frame<'_>, overview: &Overview, view: &mut View) {
         Constraint::Min(0),
         Constraint::Length(1),
     ];
-    let [head, wrong, way, tables, keys] = Layout::vertical(parts).areas(frame.area());
+    let [head, findings_area, stages_area, tables, keys] = Layout::vertical(parts).areas(frame.area());
     frame.render_widget(headline(overview), head);
-    frame.render_widget(Paragraph::new(findings).wrap(Wrap { trim: false }), wrong);
-    let columns = Layout::horizontal(vec![Constraint::Fill(1); stages.len()]).split(way);
+    frame.render_widget(Paragraph::new(findings).wrap(Wrap { trim: false }), findings_area);
+    let columns = Layout::horizontal(vec![Constraint::Fill(1); stages.len()]).split(stages_area);
     for (text, area) in stages.into_iter().zip(columns.iter()) {
         frame.render_widget(text, *area);
     }
@@ -50,7 +50,7 @@ fn headline(overview: &Overview) -> Line<'static> {
     Line::from(vec![
         Span::from(format!("{} ", overview.state)).bold(),
         Span::from(format!(
-            "for {time}   {:.2} Gbit/s   in flight {}   dead letters {}   to the handler p50 {:.0} µs, p99 {:.0} µs",
+            "for {time}   {:.2} Gbit/s   in flight {}   dead letters {}   latency p50 {:.0} µs, p99 {:.0} µs",
             overview.bits_per_s / 1e9,
             overview.in_flight,
             overview.dead_letters_held,
@@ -61,7 +61,7 @@ fn headline(overview: &Overview) -> Line<'static> {
 }
 
 fn findings(findings: &[Finding]) -> Text<'static> {
-    // Findings may contain names that clients have chosen.
+    // Findings can contain client-supplied names, so escape them.
     let safe = |text: &str| escaped(text.as_bytes()).into_owned();
     let mut lines = Vec::new();
     for finding in findings.iter().take(FINDINGS) {
@@ -76,18 +76,18 @@ fn findings(findings: &[Finding]) -> Text<'static> {
         }
     }
     if findings.is_empty() {
-        lines.push(Line::from("✓ Nothing is wrong.").bold().green());
+        lines.push(Line::from("✓ No problems found.").bold().green());
     } else if findings.len() > FINDINGS {
         lines.push(Line::from(format!("  and {} more", findings.len() - FINDINGS)).dim());
     }
     Text::from(lines)
 }
 
-/// A stage in four lines: name, rate, and its two largest losses.
+/// Formats each stage as up to four lines: its name, its rate, and its two largest losses.
 fn stages(stages: &[Stage]) -> Vec<Text<'static>> {
     let last = stages.len().saturating_sub(1);
-    let text = |(place, stage): (usize, &Stage)| {
-        let arrow = if place == last { "" } else { " ─►" };
+    let text = |(index, stage): (usize, &Stage)| {
+        let arrow = if index == last { "" } else { " ─►" };
         let mut lines = vec![
             Line::from(format!("{}{arrow}", stage.name)).bold(),
             Line::from(format!("{} {}/s", short(stage.per_s), stage.unit)),
@@ -104,7 +104,7 @@ fn stages(stages: &[Stage]) -> Vec<Text<'static>> {
     stages.iter().enumerate().map(text).collect()
 }
 
-/// All tables in two columns, or where there is no room for that the selected one.
+/// Draws all tables in two columns, or only the selected table if the screen is too small.
 fn draw_tables(frame: &mut Frame<'_>, overview: &Overview, view: &mut View, area: Rect) {
     let rows_each = area.height / 3;
     if area.width < WIDE || rows_each < 5 {
@@ -123,9 +123,9 @@ fn draw_table(frame: &mut Frame<'_>, overview: &Overview, view: &mut View, kind:
     let sorted_by = view.sorted_by[kind as usize];
     let rows = kind.rows(overview, sorted_by);
     let is_selected = kind == view.selected;
-    let room = usize::from(area.height.saturating_sub(2));
+    let visible_rows = usize::from(area.height.saturating_sub(2));
     if is_selected {
-        view.scroll = view.scroll.min(rows.len().saturating_sub(room));
+        view.scroll = view.scroll.min(rows.len().saturating_sub(visible_rows));
     }
     let first = if is_selected { view.scroll } else { 0 };
     let head = kind.columns().iter().enumerate().map(|(column, name)| {
@@ -135,7 +135,7 @@ fn draw_table(frame: &mut Frame<'_>, overview: &Overview, view: &mut View, kind:
     let width = |column: usize| {
         let cells = rows.iter().map(|row| row[column].text.chars().count());
         let widest = cells.chain([kind.columns()[column].len()]).max().unwrap_or(0);
-        // The first one is a name, and gets what the others leave.
+        // The first column holds the name, and takes the remaining width.
         if column == 0 { Constraint::Min(widest.min(16) as u16) } else { Constraint::Max(widest as u16) }
     };
     let widths: Vec<Constraint> = (0..kind.columns().len()).map(width).collect();
