@@ -97,8 +97,8 @@ impl Results {
             text += &format!("node {id} {line}\n");
         }
         if !self.corrupt.is_empty() {
-            text += "nodes repair corruption by copying from other nodes: run the command again, and check the node's log \
-             if the corruption remains\n";
+            text += "nodes repair corruption by copying from other nodes: run the command again, and check the \
+             node's log if the corruption remains\n";
         }
         if let Some(difference) = &self.difference {
             // The majority is not necessarily right, because it may have elected a leader that had lost entries.

@@ -55,8 +55,8 @@ fn unavailable(trouble: &ClusterTrouble) -> Finding {
 
 fn unreachable_node(member: &ClusterMember) -> Finding {
     let trouble = member.trouble.as_deref().unwrap_or("not connected");
-    let remedy = "Start the node. If it has moved, correct its address in cluster.nodes and restart. If its disk was lost, run \
-     `eventstream cluster replace`.";
+    let remedy = "Start the node. If it has moved, correct its address in cluster.nodes and restart. If its \
+     disk was lost, run `eventstream cluster replace`.";
     warning(
         format!("Node {} is unreachable", member.node),
         format!("Node {} at {}: {trouble}.", member.node, member.address),

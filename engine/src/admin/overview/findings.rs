@@ -146,8 +146,8 @@ fn hot_queue(ingest: &[Ingest]) -> Option<Finding> {
         hot.busy_percent,
         queues.len() - 1
     );
-    let remedy = "There are too few flows to spread evenly. Hash on ports too (`ethtool -N IFACE rx-flow-hash udp4 sdfn`), or \
-     send from several source ports.";
+    let remedy = "There are too few flows to spread evenly. Hash on ports too \
+     (`ethtool -N IFACE rx-flow-hash udp4 sdfn`), or send from several source ports.";
     Some(if hot.dropped_per_s > 0.0 { problem(title, detail, remedy) } else { warning(title, detail, remedy) })
 }
 
@@ -189,8 +189,8 @@ fn network_losses(overview: &Overview) -> Option<Finding> {
         worst.reason,
         busiest.unwrap_or_default()
     );
-    let remedy = "Traffic is arriving faster than the engine can read it. Add CPUs and NIC queues, or increase the buffer \
-     sizes.";
+    let remedy = "Traffic is arriving faster than the engine can read it. Add CPUs and NIC queues, or increase \
+     the buffer sizes.";
     Some(problem("Datagrams are being lost before the engine reads them".into(), detail, remedy))
 }
 

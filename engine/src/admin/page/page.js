@@ -1,4 +1,5 @@
-// Polls the engine's overview once per second and renders it. Client-supplied text, such as topics, is never parsed as HTML.
+// Polls the engine's overview once per second and renders it.
+// Client-supplied text, such as topics, is never parsed as HTML.
 
 const POLL_INTERVAL_MS = 1000;
 const TIMEOUT_MS = 8000;
