@@ -2,7 +2,7 @@
 
 fn main() {
     let is_enabled = |feature: &str| std::env::var_os(format!("CARGO_FEATURE_{feature}")).is_some();
-    // The two tools exclude each other, so `--all-features` builds with the real atomics.
+    // Loom and shuttle are mutually exclusive, so `--all-features` builds with the real atomics.
     if is_enabled("LOOM") != is_enabled("SHUTTLE") {
         for (feature, cfg) in [("LOOM", "loom_model"), ("SHUTTLE", "shuttle_model"), ("MUTATION", "mutate_orderings")] {
             if is_enabled(feature) {

@@ -1,7 +1,7 @@
-//! Faults a sanitizer must report, or its silence about the stress tests would prove nothing.
+//! Deliberate bugs that a sanitizer must detect. They prove that a clean run of the stress tests is meaningful.
 //!
-//! `race`: a value is handed over by a flag that orders nothing, as a queue would whose publication is `Relaxed`.
-//! `use_after_free`: heap memory is read after it was freed.
+//! `race` passes a value between threads using a flag with no ordering, like a queue that publishes with `Relaxed`.
+//! `use_after_free` reads heap memory after freeing it.
 
 use std::cell::UnsafeCell;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,20 +11,20 @@ struct Handover {
     ready: AtomicBool,
 }
 
-// SAFETY: none, and that is the point: `ready` does not order the accesses to `value`.
+// SAFETY: deliberately unsound. `ready` does not synchronize the accesses to `value`.
 unsafe impl Sync for Handover {}
 
 fn race() {
     static SHARED: Handover = Handover { value: UnsafeCell::new(0), ready: AtomicBool::new(false) };
     let writer = std::thread::spawn(|| {
-        // SAFETY: wrong on purpose, see `Handover`.
+        // SAFETY: deliberately unsound; see `Handover`.
         unsafe { *SHARED.value.get() = 1 };
         SHARED.ready.store(true, Ordering::Relaxed);
     });
     while !SHARED.ready.load(Ordering::Relaxed) {
         std::thread::yield_now();
     }
-    // SAFETY: wrong on purpose, see `Handover`.
+    // SAFETY: deliberately unsound; see `Handover`.
     println!("read {}", unsafe { *SHARED.value.get() });
     writer.join().expect("no panic");
 }
@@ -33,7 +33,7 @@ fn use_after_free() {
     let frame = Box::new([7u8; 64]);
     let place: *const [u8; 64] = &*frame;
     drop(std::hint::black_box(frame));
-    // SAFETY: wrong on purpose, it is gone.
+    // SAFETY: deliberately unsound. The memory has been freed.
     println!("read {}", unsafe { (*std::hint::black_box(place))[3] });
 }
 

@@ -1,36 +1,38 @@
-//! Time for the data path: nanoseconds of CLOCK_MONOTONIC, read from the time-stamp counter.
+//! The data path's clock: CLOCK_MONOTONIC nanoseconds, derived from the time-stamp counter (TSC).
 //!
-//! A `clock_gettime` costs some 20 ns through the vDSO and far more where the vDSO cannot serve it; reading
-//! the counter costs about 8 ns and never enters the kernel. The counter is calibrated at start and
-//! anchored to CLOCK_MONOTONIC, so values compare with the kernel's `bpf_ktime_get_ns`; a [`Pacer`] keeps it there. Where the processor does
-//! not promise an invariant counter (CPUID 8000_0007h EDX bit 8), the clock says so and asks the kernel.
+//! `clock_gettime` takes about 20 ns through the vDSO, and much longer without it. Reading the TSC takes about 8 ns and
+//! never enters the kernel. The TSC is calibrated at startup and anchored to CLOCK_MONOTONIC, so timestamps are
+//! comparable with `bpf_ktime_get_ns`. A [`Pacer`] corrects later drift. If the CPU does not have an invariant TSC
+//! (CPUID 8000_0007h EDX bit 8), the clock falls back to `clock_gettime` and reports that as its source.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Nanoseconds of CLOCK_MONOTONIC.
+/// A CLOCK_MONOTONIC timestamp, in nanoseconds.
 pub type Nanos = u64;
 
-/// How long the counter is compared with the kernel's clock at start. 20 ms with a reading error under 100 ns
-/// bounds the rate error to about 5 ppm, below what the quartz itself promises.
+/// Duration of the TSC calibration at startup. With a read error under 100 ns, 20 ms limits the rate error to about 5
+/// ppm, which is within the crystal's own tolerance.
 const CALIBRATION: Duration = Duration::from_millis(20);
 
-/// Half of it is how wrong a comparison of clocks can be. A system call is well below, an interrupt above.
+/// Maximum duration of a valid clock comparison, whose error is at most half of this value. A system call takes much
+/// less time, and an interrupt takes more.
 const COMPARISON_MAX_NS: Nanos = 2_000;
-/// With a slow kernel clock (hpet, acpi_pm, an emulated one), a comparison may take this many times as long as the fastest one.
+/// With a slow kernel clock source (hpet, acpi_pm or emulated), a valid comparison may take up to this multiple of the
+/// fastest comparison.
 const COMPARISON_SLACK: Nanos = 4;
-/// Readings of which the fastest counts.
+/// Number of clock readings to take. The fastest reading is used.
 const TRIES: usize = 5;
 
-/// A counter that is off by more than one part in this many is reported.
-const OFF_PACE: Nanos = 500;
+/// TSC drift is reported when it exceeds one part in this many.
+const DRIFT_REPORT_RATIO: Nanos = 500;
 
-/// A clock that can be cloned to every agent. Tests step a [`Clock::manual`] one by hand.
+/// A clock that can be cloned for each agent. Tests use [`Clock::manual`] to control time.
 #[derive(Clone, Debug)]
 pub struct Clock {
     source: Source,
-    /// A comparison with another clock that took longer was interrupted.
+    /// A clock comparison that takes longer than this is assumed to have been interrupted.
     comparison_max_ns: Nanos,
 }
 
@@ -42,8 +44,8 @@ enum Source {
 }
 
 impl Clock {
-    /// Calibrates the time-stamp counter; takes 20 ms. Falls back to the kernel's clock where the counter
-    /// is not invariant.
+    /// Calibrates the time-stamp counter, which takes 20 ms. Falls back to the kernel clock if the counter is not
+    /// invariant.
     pub fn calibrated() -> Self {
         Self::calibrated_by(kernel_now)
     }
@@ -51,11 +53,11 @@ impl Clock {
     fn calibrated_by(kernel: fn() -> Nanos) -> Self {
         let source = if counter_is_invariant() { calibrate(kernel) } else { Source::Kernel };
         let clock = Self { source, comparison_max_ns: COMPARISON_MAX_NS };
-        let (_, fastest) = clock.compare_at_best(kernel);
+        let (_, fastest) = clock.best_comparison(kernel);
         Self { comparison_max_ns: COMPARISON_MAX_NS.max(COMPARISON_SLACK * fastest), ..clock }
     }
 
-    /// A clock that moves only when the test stores to `time`.
+    /// Creates a clock for tests that returns the value stored in `time`.
     pub fn manual(time: Arc<AtomicU64>) -> Self {
         Self { source: Source::Manual(time), comparison_max_ns: COMPARISON_MAX_NS }
     }
@@ -64,10 +66,10 @@ impl Clock {
     pub fn now(&self) -> Nanos {
         match &self.source {
             Source::Counter { anchor_ticks, anchor_ns, ns_per_tick_q32, correction } => {
-                // Another core's counter may be a few ticks behind the anchor: saturate instead of wrapping.
+                // Another core's counter may be a few ticks behind the anchor, so saturate instead of wrapping.
                 let ticks = read_counter().saturating_sub(*anchor_ticks);
                 let ns = anchor_ns + ((u128::from(ticks) * u128::from(*ns_per_tick_q32)) >> 32) as u64;
-                // Relaxed: one number, of which the last or the one before is as good.
+                // Relaxed: the correction is a standalone value, and a slightly stale one is harmless.
                 ns.wrapping_add_signed(correction.load(Ordering::Relaxed))
             }
             Source::Kernel => kernel_now(),
@@ -75,22 +77,24 @@ impl Clock {
         }
     }
 
-    /// What to add to this clock for CLOCK_MONOTONIC as the kernel tells it: the counter's calibration is good to some ppm,
-    /// and what is compared with the kernel's own times must not drift away from them. `None` when the thread was
-    /// interrupted between the readings: what was known before is better. Two readings of the counter and a call.
+    /// Returns the offset from this clock to the kernel's CLOCK_MONOTONIC. Calibration is only accurate to a few ppm,
+    /// so apply this offset before comparing with kernel timestamps.
+    ///
+    /// Returns `None` if the thread was interrupted during the measurement, in which case the caller should keep its
+    /// previous offset. Costs two counter reads and one `clock_gettime` call.
     pub fn to_kernel(&self) -> Option<i64> {
         self.to(kernel_now)
     }
 
-    /// What to add to this clock for nanoseconds since the UNIX epoch; as [`to_kernel`](Self::to_kernel).
+    /// Returns the offset from this clock to UNIX time, in nanoseconds. See [`to_kernel`](Self::to_kernel).
     #[inline]
     pub fn to_unix(&self) -> Option<i64> {
         self.to(unix_now)
     }
 
-    /// The same where nothing is known from before: the best of several comparisons, however long it took.
+    /// Returns an initial offset to UNIX time. Uses the fastest of several comparisons, even if all were interrupted.
     pub fn to_unix_at_first(&self) -> i64 {
-        self.compare_at_best(unix_now).0
+        self.best_comparison(unix_now).0
     }
 
     fn to(&self, other: impl Fn() -> u64) -> Option<i64> {
@@ -98,10 +102,10 @@ impl Clock {
         (took <= self.comparison_max_ns).then_some(difference)
     }
 
-    /// The difference to another clock, and how long it took to find.
+    /// Returns the offset to another clock, and how long the measurement took.
     fn compare(&self, other: &impl Fn() -> u64) -> (i64, Nanos) {
         if let Source::Manual(_) = self.source {
-            return (0, 0); // tests know one time
+            return (0, 0); // a manual clock stands in for every clock
         }
         let before = self.now();
         let there = other();
@@ -109,7 +113,7 @@ impl Clock {
         (there.wrapping_sub(before + took / 2) as i64, took)
     }
 
-    fn compare_at_best(&self, other: impl Fn() -> u64) -> (i64, Nanos) {
+    fn best_comparison(&self, other: impl Fn() -> u64) -> (i64, Nanos) {
         let mut best = self.compare(&other);
         for _ in 1..TRIES {
             let next = self.compare(&other);
@@ -118,7 +122,7 @@ impl Clock {
         best
     }
 
-    /// What the clock reads, for the report.
+    /// Returns the name of the clock source, for the report.
     pub fn source(&self) -> &'static str {
         match self.source {
             Source::Counter { .. } => "tsc",
@@ -128,13 +132,13 @@ impl Clock {
     }
 }
 
-/// CLOCK_MONOTONIC as the kernel tells it.
+/// Reads CLOCK_MONOTONIC from the kernel.
 pub fn kernel_now() -> Nanos {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// Nanoseconds since the UNIX epoch, for what leaves the process.
+/// Returns nanoseconds since the UNIX epoch, for timestamps that are used outside the process.
 pub fn unix_now() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
     let time_ns = time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64;
@@ -143,16 +147,16 @@ pub fn unix_now() -> u64 {
     time_ns
 }
 
-/// Whether the kernel knows of a time service, such as NTP, that keeps the wall clock right. `None` where it may not be asked.
+/// Returns whether the wall clock is synchronized by a time service such as NTP, or `None` if `adjtimex` fails.
 pub fn is_wall_clock_synchronized() -> Option<bool> {
-    // SAFETY: the structure holds only integers, for which zero is valid; here it asks for no change.
+    // SAFETY: `timex` contains only integers, so all zeros is a valid value. Zero `modes` makes the call read-only.
     let mut state: libc::timex = unsafe { std::mem::zeroed() };
-    // SAFETY: the kernel reads and writes one structure in a live place.
+    // SAFETY: the pointer refers to a live `timex`, which is the only memory that the kernel reads or writes.
     let result = unsafe { libc::adjtimex(&mut state) };
     (result >= 0).then_some(result != libc::TIME_ERROR && state.status & libc::STA_UNSYNC == 0)
 }
 
-/// Compares the counter with the kernel's clock for a while.
+/// Measures the TSC rate against the kernel clock.
 fn calibrate(kernel: fn() -> Nanos) -> Source {
     let (start_ticks, start_ns) = paired_reading(kernel);
     std::thread::sleep(CALIBRATION);
@@ -165,8 +169,8 @@ fn calibrate(kernel: fn() -> Nanos) -> Source {
     Source::Counter { anchor_ticks: end_ticks, anchor_ns: end_ns, ns_per_tick_q32, correction: Arc::default() }
 }
 
-/// Counter and kernel clock read as close together as some tries allow: an interrupt between the two would
-/// tilt the whole calibration.
+/// Reads the TSC and the kernel clock as close together as possible. Takes the best of several attempts, because an
+/// interrupt between the two reads would skew the calibration.
 fn paired_reading(kernel: fn() -> Nanos) -> (u64, u64) {
     let mut best = (u64::MAX, 0, 0);
     for _ in 0..TRIES {
@@ -180,49 +184,53 @@ fn paired_reading(kernel: fn() -> Nanos) -> (u64, u64) {
     (best.1, best.2)
 }
 
-/// Keeps a clock and all its clones at the kernel's pace: a slow reading at the start tilts the calibration, and a virtual machine may
-/// move to a processor whose counter runs at another rate. Looked at now and then by one thread.
+/// Corrects the drift of a clock and its clones relative to the kernel clock. A single thread polls it periodically.
+///
+/// Drift occurs when a slow read skews the calibration, or when a virtual machine migrates to a CPU with a different
+/// TSC rate.
 #[derive(Debug)]
 pub struct Pacer {
     clock: Clock,
     to_kernel: i64,
-    looked: Nanos,
-    has_said: bool,
+    checked_ns: Nanos,
+    has_reported: bool,
 }
 
 impl Pacer {
     pub fn new(clock: Clock) -> Self {
-        let (to_kernel, _) = clock.compare_at_best(kernel_now);
-        Self { looked: clock.now(), clock, to_kernel, has_said: false }
+        let (to_kernel, _) = clock.best_comparison(kernel_now);
+        Self { checked_ns: clock.now(), clock, to_kernel, has_reported: false }
     }
 
-    /// Makes up for what the clock has gained or lost since the last look. Returns how much that was in a second, in ns, the first time
-    /// that it is no matter of calibration.
+    /// Corrects the drift since the previous call. The first time the drift is too large to be calibration error,
+    /// returns the drift in nanoseconds per second.
     pub fn look(&mut self) -> Option<i64> {
         let Source::Counter { correction, .. } = &self.clock.source else { return None };
         let to_kernel = self.clock.to_kernel()?;
         let kernel = self.clock.now().wrapping_add_signed(to_kernel);
         let lost = to_kernel - self.to_kernel;
         if lost.unsigned_abs() <= self.clock.comparison_max_ns {
-            return None; // no more than a comparison is good for: it is seen when it has added up
+            return None; // within measurement error, so let the drift accumulate
         }
-        let elapsed = kernel.saturating_sub(std::mem::replace(&mut self.looked, kernel)).max(1);
+        let elapsed = kernel.saturating_sub(std::mem::replace(&mut self.checked_ns, kernel)).max(1);
         if lost.unsigned_abs() > elapsed / 2 {
-            // No rate, but a jump: the machine has slept. What waits for a time of this clock must not wait longer for it.
+            // This is a jump rather than drift: the machine was suspended. Leave the clock alone so that pending
+            // deadlines are not delayed.
             self.to_kernel = to_kernel;
             return None;
         }
         correction.fetch_add(lost, Ordering::Relaxed);
-        let is_news = lost.unsigned_abs() > elapsed / OFF_PACE && !std::mem::replace(&mut self.has_said, true);
-        is_news.then(|| (i128::from(lost) * 1_000_000_000 / i128::from(elapsed)) as i64)
+        let should_report =
+            lost.unsigned_abs() > elapsed / DRIFT_REPORT_RATIO && !std::mem::replace(&mut self.has_reported, true);
+        should_report.then(|| (i128::from(lost) * 1_000_000_000 / i128::from(elapsed)) as i64)
     }
 }
 
 #[cfg(target_arch = "x86_64")]
 #[inline]
 fn read_counter() -> u64 {
-    // SAFETY: RDTSC exists on every x86-64 processor; only CR4.TSD could forbid it, which Linux sets for no
-    // process that did not ask for it with PR_SET_TSC, and this one does not.
+    // SAFETY: every x86-64 CPU supports RDTSC. Only CR4.TSD can disable it, and Linux sets that flag only for processes
+    // that request it with PR_SET_TSC, which this process never does.
     unsafe { core::arch::x86_64::_rdtsc() }
 }
 
@@ -253,16 +261,18 @@ mod tests {
             let before = kernel_now();
             let ours = clock.now();
             let after = kernel_now();
-            // Generous: the claim is "same clock", not a bound on calibration error.
+            // The tolerance is wide because this checks that the clocks match, not the calibration accuracy.
             assert!(ours + 1_000_000 > before && ours < after + 1_000_000, "{before} {ours} {after}");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
     #[test]
-    fn the_way_to_another_clock_is_found() {
+    fn offsets_to_other_clocks_are_accurate() {
         let clock = Clock::calibrated();
-        let found = |to: fn(&Clock) -> Option<i64>| (0..1000).find_map(|_| to(&clock)).expect("once undisturbed");
+        let found = |to: fn(&Clock) -> Option<i64>| {
+            (0..1000).find_map(|_| to(&clock)).expect("at least one comparison is not interrupted")
+        };
         let (to_kernel, to_unix) = (found(Clock::to_kernel), found(Clock::to_unix));
         assert!(to_kernel.abs() < 1_000_000, "{to_kernel}");
         let (before, now, after) = (unix_now(), clock.now().wrapping_add_signed(to_unix), unix_now());
@@ -270,7 +280,7 @@ mod tests {
         assert_eq!(Clock::manual(Arc::default()).to_unix(), Some(0));
     }
 
-    /// A kernel's clock whose every reading takes 20 us.
+    /// Simulates a slow clock source that takes 20 us per read.
     fn slowly(read: fn() -> u64) -> u64 {
         let wait = || {
             let began = std::time::Instant::now();
@@ -283,9 +293,10 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_clock_source_is_compared_with_all_the_same() {
+    fn comparison_works_with_a_slow_clock_source() {
         let clock = Clock::calibrated_by(|| slowly(kernel_now));
-        let to_unix = (0..1000).find_map(|_| clock.to(|| slowly(unix_now))).expect("once undisturbed");
+        let to_unix =
+            (0..1000).find_map(|_| clock.to(|| slowly(unix_now))).expect("at least one comparison is not interrupted");
         for to_unix in [to_unix, clock.to_unix_at_first()] {
             let (before, now, after) = (unix_now(), clock.now().wrapping_add_signed(to_unix), unix_now());
             assert!(now + 10_000_000 > before && now < after + 10_000_000, "{before} {now} {after}");
@@ -293,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_at_another_rate_is_kept_at_the_kernels_pace() {
+    fn pacer_corrects_counter_drift() {
         let clock = Clock::calibrated();
         let Source::Counter { anchor_ticks, anchor_ns, ns_per_tick_q32, correction } = clock.source else {
             return; // nothing to correct
@@ -307,7 +318,8 @@ mod tests {
             std::thread::sleep(Duration::from_millis(5));
             pacer.look();
         }
-        // Without the pacer it would have gained 25 ms or more. An interruption between the readings looks like a gain: once is enough.
+        // Without the pacer, the clock would have gained at least 25 ms. An interrupt between the reads looks like
+        // drift, so take the minimum.
         let gained = (0..1000).map(|_| {
             pacer.look();
             (clock.now() - ours).abs_diff(kernel_now() - kernel)

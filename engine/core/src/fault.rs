@@ -1,10 +1,10 @@
-//! Deliberate miscounting, in builds made to prove that the ledger notices. Compiled to nothing otherwise.
+//! Fault injection for tests that check that the ledger detects miscounting. Compiled out of normal builds.
 //!
-//! `EVENTSTREAM_FAULT=drop:dispatcher` makes the dispatcher forget one event, `double:realtime` makes the realtime worker
-//! count one twice. Each process commits its fault once. `EVENTSTREAM_CLOCK_FAULT=FILE` sets the wall clock wrong, by as many
-//! seconds as the file says whenever the clock is read.
+//! `EVENTSTREAM_FAULT=drop:dispatcher` makes the dispatcher silently drop one event, and `double:realtime` makes the
+//! realtime worker count one event twice. The fault is injected once per process. `EVENTSTREAM_CLOCK_FAULT=FILE`
+//! offsets the wall clock by the number of seconds in that file, which is reread on every clock read.
 
-/// Where a fault can be committed.
+/// A pipeline stage where a fault can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     Ingest,
@@ -39,21 +39,21 @@ impl Stage {
     }
 }
 
-/// Whether a fault is still to be committed at `stage`.
+/// Returns whether a fault is waiting to be injected at `stage`.
 #[cfg(not(feature = "fault-injection"))]
 #[inline(always)]
 pub const fn is_armed(_stage: Stage) -> bool {
     false
 }
 
-/// Whether this event is the one to be forgotten at `stage`.
+/// Returns whether `stage` should silently drop the current event.
 #[cfg(not(feature = "fault-injection"))]
 #[inline(always)]
 pub const fn drops(_stage: Stage) -> bool {
     false
 }
 
-/// Whether this event is the one to be counted twice at `stage`.
+/// Returns whether `stage` should count the current event twice.
 #[cfg(not(feature = "fault-injection"))]
 #[inline(always)]
 pub const fn doubles(_stage: Stage) -> bool {
@@ -101,7 +101,7 @@ mod armed {
 
     static CLOCK: OnceLock<Option<PathBuf>> = OnceLock::new();
 
-    /// What the wall clock says when it is `time_ns`.
+    /// Applies the injected wall clock offset to `time_ns`.
     pub fn set_wrong(time_ns: u64) -> u64 {
         let Some(path) = CLOCK.get_or_init(|| std::env::var_os("EVENTSTREAM_CLOCK_FAULT").map(PathBuf::from)) else {
             return time_ns;

@@ -1,7 +1,7 @@
-//! The folded multiplication that the keyed hashes of topics and ids are made of.
+//! The folded multiplication used by the keyed topic and id hashes.
 
-/// The low half of the 128-bit product against its high half, as in wyhash by Wang Yi: every bit of either factor reaches
-/// every bit of the result.
+/// XORs the low and high halves of the 128-bit product, as in Wang Yi's wyhash. Every input bit affects every output
+/// bit.
 #[inline(always)]
 pub fn fold(a: u64, b: u64) -> u64 {
     let product = u128::from(a) * u128::from(b);

@@ -1,13 +1,14 @@
-//! Building blocks of the data path. This crate knows nothing about sockets, files or the configuration.
+//! Building blocks of the data path. This crate does not depend on sockets, files or the configuration.
 //!
-//! It is internal: use it through `eventstream`. loom, shuttle, the sanitizers and the fuzzer build it on its own.
+//! This is an internal crate; use it through `eventstream`. It is built standalone for loom, shuttle, the sanitizers
+//! and the fuzzer.
 //!
-//! | check | where |
+//! | check | location |
 //! |---|---|
 //! | loom models | `models.rs` in each lock-free module |
-//! | random schedules of larger scenarios | `tests/schedules.rs` |
-//! | stress test, also under the sanitizers | `tests/stress.rs` |
-//! | faults that the sanitizers must find | `examples/seeded_fault.rs` |
+//! | larger scenarios under random schedules | `tests/schedules.rs` |
+//! | stress tests, also run under the sanitizers | `tests/stress.rs` |
+//! | deliberate bugs that the sanitizers must detect | `examples/seeded_fault.rs` |
 #![deny(unsafe_code)]
 
 pub mod acks;

@@ -1,8 +1,8 @@
-//! Larger scenarios than loom can go through, under random schedules.
+//! Scenarios that are too large for loom, run under random schedules with shuttle.
 //!
-//! Shuttle runs one thread at a time and changes threads at atomic operations only, all of them as if they were
-//! sequentially consistent: what it finds are wrong orders of steps, not wrong memory orderings. A run that fails prints
-//! its seed; `SCHEDULE_SEED=n` repeats it.
+//! Shuttle runs one thread at a time, only switches threads at atomic operations, and treats all of them as
+//! sequentially consistent. It therefore finds bad interleavings but not memory ordering bugs. A failing run prints its
+//! seed, and `SCHEDULE_SEED=n` reproduces it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -13,9 +13,9 @@ use eventstream_core::queue::{mpsc, spsc};
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::thread;
 
-/// Schedules of each kind a scenario is run under.
+/// Number of schedules per scenario for each scheduler.
 const SCHEDULES: usize = 5_000;
-/// Preemptions in an unlikely place that the second kind of schedule looks for.
+/// Bug depth for the PCT scheduler: the number of unlikely preemptions that it searches for.
 const DEPTH: usize = 4;
 
 fn explore(scenario: impl Fn() + Send + Sync + 'static) {
@@ -26,7 +26,7 @@ fn explore(scenario: impl Fn() + Send + Sync + 'static) {
     };
     println!("repeat with SCHEDULE_SEED={seed}");
     let mut config = shuttle::Config::new();
-    // Every load and store is taken as sequentially consistent, and loom is there for the difference.
+    // Shuttle warns that it treats all atomics as sequentially consistent. Loom covers the weaker orderings.
     config.silence_warnings = true;
     let scenario = Arc::new(scenario);
     let again = scenario.clone();
@@ -62,7 +62,7 @@ fn three_producers_and_a_consumer_through_every_wrap() {
             assert!(depth.len() <= depth.capacity());
             let taken = consumer.take_each(3, |value| {
                 let (writer, claim, index) = value.take();
-                // A claim's values come side by side, and each producer's claims in order.
+                // The values of a claim are adjacent, and each producer's claims are in order.
                 assert_eq!(inside.unwrap_or((writer, next_claim[writer as usize], 0)), (writer, claim, index));
                 let last = index == (claim + writer) % 3;
                 next_claim[writer as usize] += u32::from(last);
@@ -85,7 +85,8 @@ fn pool(slots: usize) -> (FramePool, Frames) {
     (pool, frames)
 }
 
-/// Events of each slot go to three threads; the owner writes the next round's number into whatever slot is back.
+/// Each slot's events go to three threads. The owner writes the next round number into whichever slot has been
+/// returned.
 #[test]
 fn three_releasers_return_slots_to_an_owner_that_reuses_them() {
     const ROUNDS: u8 = 10;
@@ -149,8 +150,8 @@ fn table(cells_each: usize, claimers: usize) -> (Arc<DedupTable>, Vec<Claimer>) 
     DedupTable::new(config).expect("valid sizes")
 }
 
-/// Cells are reused all the time, claims are settled in every way, also by another thread, and ids expire under it:
-/// a remembered id has one holder, and the visitor sees only ids that there are.
+/// Cells are constantly reused, ids expire, and claims complete in every possible way, including from other threads.
+/// Each recorded id has one token holder, and the visitor only sees real ids.
 #[test]
 fn three_claimers_with_expiry_and_a_visitor() {
     const IDS: u64 = 5;
@@ -198,10 +199,10 @@ fn three_claimers_with_expiry_and_a_visitor() {
     });
 }
 
-/// Everything at once: two sources with pools of their own, one queue, one dispatcher, two workers that claim the same
-/// ids. Every event ends once, each id is handled once, and every slot is back.
+/// An end-to-end scenario with two sources and their pools, one queue, one dispatcher, and two workers that claim the
+/// same ids. Every event completes once, every id is handled once, and every slot is returned.
 #[test]
-fn events_of_two_sources_end_once_each() {
+fn events_from_two_sources_complete_exactly_once() {
     const EVENTS: u32 = 12;
     explore(|| {
         let spec = PoolSpec { slot_bytes: 64, reliable: false };
@@ -225,7 +226,7 @@ fn events_of_two_sources_end_once_each() {
                         }
                     };
                     let mut maker = pool.seal(slot, 2, 0, Peer::NONE);
-                    // Both sources send the same numbers, in the field for the topic.
+                    // Both sources send the same numbers, stored in the topic field.
                     (n..n + 2).for_each(|topic| claim.write(maker.make(0, 8, Route { topic, ..Route::default() })));
                 }
                 pool

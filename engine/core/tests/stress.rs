@@ -1,9 +1,10 @@
-//! Real threads on real atomics, with a checksum for everything that crosses: what a model leaves out for its size.
+//! Stress tests with real threads and atomics, at sizes too large for model checking. All data that crosses threads is
+//! checksummed.
 //!
-//! `cargo xtask test` runs them as they are, and `verify` under ThreadSanitizer and AddressSanitizer. The standard library
-//! is not instrumented there, so ThreadSanitizer does not see what its own synchronisation orders, with the exception of
-//! starting and joining a thread. Hence two rules: every thread is joined by the one that started it, and that one keeps a
-//! handle of each shared structure until then, so that no `Arc` goes with its last owner inside a thread.
+//! `cargo xtask test` runs them normally, and `verify` runs them under ThreadSanitizer and AddressSanitizer. The
+//! standard library is not instrumented, so ThreadSanitizer cannot see its synchronization, except for spawning and
+//! joining threads. To avoid false positives, each thread must be joined by its parent. The parent must also keep a
+//! handle to each shared structure until then, so that the last `Arc` is never dropped in a child thread.
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -34,16 +35,16 @@ impl<R: Send + 'static> Threads<R> {
     }
 }
 
-/// A thread that has failed would leave the others waiting for it for ever.
+/// Set when a thread panics, so that the other threads do not wait for it forever.
 static FAILED: AtomicBool = AtomicBool::new(false);
 
-/// Lets others run.
+/// Yields to other threads, and panics if one of them has failed.
 fn pause() {
     assert!(!FAILED.load(Ordering::Relaxed), "another thread has failed");
     std::thread::yield_now();
 }
 
-/// Reproducible numbers without a pattern (the output of splitmix64).
+/// Returns a deterministic pseudorandom number, using splitmix64.
 fn mixed(n: u64) -> u64 {
     let n = n.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let n = (n ^ n >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -51,7 +52,7 @@ fn mixed(n: u64) -> u64 {
     n ^ n >> 31
 }
 
-/// A value that shows when it is not whole.
+/// A self-checking value that reveals torn reads.
 #[derive(Debug, PartialEq, Eq)]
 struct Sealed([u64; 3]);
 
@@ -61,7 +62,7 @@ impl Sealed {
     }
 }
 
-fn waited<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
+fn wait_for<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
     loop {
         match attempt() {
             Some(value) => return value,
@@ -156,9 +157,10 @@ fn a_queue_keeps_each_producers_order_and_all_contents() {
     assert!(depth.is_empty());
 }
 
-/// The owner fills slots with a pattern that each event's checksum is of; workers compare and give them back.
+/// The owner fills slots with a pattern and stores its checksum in each event. Workers verify the checksum and release
+/// the events.
 #[test]
-fn frames_hold_their_bytes_until_the_last_event_has_ended() {
+fn frames_stay_intact_until_the_last_event_is_released() {
     const SLOTS: usize = 16;
     const WORKERS: usize = 3;
     const ROUNDS: u64 = 50_000;
@@ -170,14 +172,15 @@ fn frames_hold_their_bytes_until_the_last_event_has_ended() {
     let mut threads = Threads(Vec::new());
     let mut links = Vec::new();
     for _ in 0..WORKERS {
-        // Longer than the pool has slots: what holds the owner back is the pool, and no release of the ring.
+        // The ring is larger than the pool, so the owner only synchronizes through the pool, and never waits for a ring
+        // release.
         let (link, mut events) = spsc::ring::<Event>(64);
         links.push(link);
         let frames = frames.clone();
         threads.start(move || {
             let mut releaser = Releaser::new(frames.clone());
             for round in 0..ROUNDS {
-                let event = waited(|| {
+                let event = wait_for(|| {
                     let event = events.take();
                     if event.is_none() {
                         events.release();
@@ -195,7 +198,7 @@ fn frames_hold_their_bytes_until_the_last_event_has_ended() {
     let depths: Vec<_> = links.iter().map(spsc::Producer::depth).collect();
     threads.start(move || {
         for round in 0..ROUNDS {
-            let mut slot = waited(|| pool.acquire());
+            let mut slot = wait_for(|| pool.acquire());
             let bytes = pool.bytes_mut(&mut slot);
             for (place, chunk) in bytes.chunks_exact_mut(8).enumerate() {
                 chunk.copy_from_slice(&mixed(round << 8 | place as u64).to_le_bytes());
@@ -205,7 +208,7 @@ fn frames_hold_their_bytes_until_the_last_event_has_ended() {
             for (index, (link, topic)) in links.iter_mut().zip(topics).enumerate() {
                 let route = Route { topic, ..Route::default() };
                 let mut event = Some(maker.make((index * EVENT_BYTES) as u32, EVENT_BYTES as u32, route));
-                waited(|| match link.push(event.take()?) {
+                wait_for(|| match link.push(event.take()?) {
                     Ok(()) => Some(()),
                     Err(refused) => {
                         event = Some(refused);
@@ -217,7 +220,7 @@ fn frames_hold_their_bytes_until_the_last_event_has_ended() {
         }
         Some(pool)
     });
-    let mut pool = threads.join().pop().flatten().expect("the owner's");
+    let mut pool = threads.join().pop().flatten().expect("the owner thread returns the pool");
     pool.reclaim();
     assert_eq!(pool.free(), SLOTS);
     assert!(depths.iter().all(spsc::Depth::is_empty));
@@ -230,8 +233,7 @@ fn id(n: u64) -> EventId {
     EventId::from_parts(n >> 32, n)
 }
 
-/// Threads claim the same ids in the same order, so that nearly every claim is a race, in a table that fills on the
-/// way.
+/// Threads claim the same ids in the same order while the table fills, so almost every claim is a race.
 #[test]
 fn racing_claimers_have_one_winner_for_each_id() {
     const THREADS: usize = 4;
@@ -265,8 +267,8 @@ fn racing_claimers_have_one_winner_for_each_id() {
     assert_eq!(table.stats().evicted_early, 0);
 }
 
-/// Few ids, a tiny table, laps without end, releases and expiry: an id never has two holders at once. A fourth thread
-/// looks at everything meanwhile, and takes dead letters up again.
+/// With few ids, a tiny table, and constant reuse, releases and expiry, an id never has two token holders at once. A
+/// fourth thread concurrently visits the table and reacquires dead-lettered claims.
 #[test]
 fn a_pending_id_has_one_holder_under_constant_reuse() {
     const THREADS: usize = 3;
@@ -292,7 +294,7 @@ fn a_pending_id_has_one_holder_under_constant_reuse() {
                     held.push_back((n, token));
                 }
                 if held.len() > (random >> 50) as usize % 4 {
-                    let (n, token) = held.pop_front().expect("longer than zero");
+                    let (n, token) = held.pop_front().expect("the queue is not empty");
                     holders[n as usize].fetch_sub(1, Ordering::Relaxed);
                     match random >> 55 & 3 {
                         0 => claimer.release(token),
@@ -322,8 +324,8 @@ fn a_pending_id_has_one_holder_under_constant_reuse() {
     threads.join();
 }
 
-/// Producers publish and wake; the runner blocks whenever it finds nothing. The time-out only turns a publication that was
-/// slept through into a failure instead of a test without end.
+/// Producers publish and wake a runner that blocks whenever it is idle. The timeout turns a lost wakeup into a failure
+/// instead of a hang.
 #[test]
 fn a_blocking_runner_gets_everything() {
     const COUNT: u64 = 100_000;
@@ -369,7 +371,7 @@ fn a_blocking_runner_gets_everything() {
                     let minute = rustix::event::Timespec { tv_sec: 60, tv_nsec: 0 };
                     if rustix::event::poll(&mut set, Some(&minute)) == Ok(0) {
                         flag.store(true, Ordering::Relaxed);
-                        panic!("slept through a publication after {count}");
+                        panic!("lost wakeup after {count} values");
                     }
                 }
                 blocking.unpark();

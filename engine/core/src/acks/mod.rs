@@ -1,13 +1,15 @@
-//! Acknowledgements: the outcome of each event whose TCP client asked for one.
+//! Acknowledgements, which report an event's outcome to the TCP client that requested it.
 //!
-//! - **Threads**: each agent that ends events (dispatcher, workers, log writer) owns an [`AckSender`]; the TCP agent that has the
-//!   connection reads the other ends.
-//! - **In**: ended events whose frames asked for an acknowledgement. **Out**: one [`Ack`] for each, in the order in which they ended.
-//! - **Overload**: the TCP agent stops reading such frames before a ring could overflow, so an agent that ends an event never
-//!   waits.
-//! - **Invariant**: each frame that asks gets exactly one acknowledgement. A duplicate gets it once its first copy has ended.
+//! - **Threads**: each agent that completes events (dispatcher, workers, log writer) owns an [`AckSender`]. The TCP
+//!   agent that owns the connection consumes the acks.
+//! - **Input**: completed events whose frames requested an ack.
+//! - **Output**: one [`Ack`] per event, in completion order.
+//! - **Overload**: the TCP agent stops reading frames that request acks before a ring can overflow, so senders never
+//!   block.
+//! - **Invariant**: every request gets exactly one ack. A duplicate is acknowledged after the original event has
+//!   completed.
 //!
-//! While no client asks, the cost is one load a burst of a word that stays in the cache.
+//! When no client requests acks, the only cost is one load of a cached word per burst.
 
 mod sender;
 
@@ -17,32 +19,34 @@ use eventstream_protocol::{STATUS_DUPLICATE, Status};
 
 use crate::counters::{DeadLetterReason, LostReason};
 
-/// How an event ended, in the protocol's codes.
+/// The outcome of an event, as protocol status and reason codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AckStatus {
     pub status: u8,
-    /// Zero: there is none, or it is not known here.
+    /// The reason code, or 0 if there is no reason or it is unknown.
     pub reason: u8,
 }
 
 impl AckStatus {
-    /// It is on disk, synced.
+    /// The event has been synced to disk.
     pub const DURABLE: Self = Self { status: Status::Durable as u8, reason: 0 };
-    /// It is written, by a policy that leaves the rest to the kernel.
+    /// The event has been written to the log, but the sync policy leaves flushing to the kernel.
     pub const WRITTEN: Self = Self { status: Status::Written as u8, reason: 0 };
-    /// Its handler has returned.
+    /// The handler has processed the event.
     pub const PROCESSED: Self = Self { status: Status::Processed as u8, reason: 0 };
     const DEAD_LETTERED: u8 = Status::DeadLettered as u8;
     const LOST: u8 = Status::Lost as u8;
-    /// With [`LOST`](Self::LOST): a duplicate whose first copy's outcome the table of ids has forgotten.
+    /// Reason code for [`LOST`](Self::LOST): the event is a duplicate, and the deduplication table no longer has the
+    /// original's outcome.
     const FORGOTTEN: u8 = 3;
-    /// With [`LOST`](Self::LOST): the client may not publish the event, which was never taken in. A status of its own would end the
-    /// connections of clients that do not know it.
+    /// The event was rejected because the client is not allowed to publish it. This is a reason code for
+    /// [`LOST`](Self::LOST), because older clients would disconnect on an unknown status.
     pub const NOT_ALLOWED: Self = Self { status: Self::LOST, reason: 7 };
 
-    /// A majority of the cluster has it on disk.
+    /// A majority of the cluster has synced the event to disk.
     pub const REPLICATED: Self = Self { status: Status::Durable as u8, reason: 1 };
-    /// From an agent of this engine to another, never to a client: the event was not logged, because this node stopped leading.
+    /// The event was not logged because this node lost leadership. Used only between agents, and never sent to a
+    /// client.
     pub const RETURNED: Self = Self { status: 0, reason: 0 };
 
     pub const fn dead_lettered(reason: DeadLetterReason) -> Self {
@@ -60,25 +64,27 @@ impl AckStatus {
         Self { status: Self::LOST, reason }
     }
 
-    /// The status of a duplicate whose first copy ended with this status.
+    /// Returns the status for a duplicate of an event that completed with this status.
     pub const fn of_duplicate(self) -> Self {
         Self { status: STATUS_DUPLICATE | self.status, ..self }
     }
 
-    /// A duplicate whose first copy is in the dead letter queue.
+    /// The event is a duplicate, and the original is in the dead letter queue.
     pub const FIRST_DEAD_LETTERED: Self = Self { status: STATUS_DUPLICATE | Self::DEAD_LETTERED, reason: 0 };
-    /// A duplicate whose first copy was lost.
+    /// The event is a duplicate, and the original was lost.
     pub const FIRST_LOST: Self = Self { status: STATUS_DUPLICATE | Self::LOST, reason: 0 };
-    /// A duplicate whose first copy ended with an outcome that the table of ids has forgotten. As after a loss, a resend is taken as new.
+    /// The event is a duplicate, and the deduplication table no longer has the original's outcome. If the client
+    /// resends it, it is treated as a new event, as it is after a loss.
     pub const FIRST_FORGOTTEN: Self = Self { status: STATUS_DUPLICATE | Self::LOST, reason: Self::FORGOTTEN };
 }
 
-/// The connection number of events replayed from the dead letter queue. The replay requests an acknowledgement for each.
+/// The connection number of events replayed from the dead letter queue. Each replayed event requests an ack.
 pub const REPLAY: u32 = u32::MAX;
-/// The same for letters that were shed. Those hold no claim on their id: a dead-lettered claim belongs to another letter.
+/// The connection number of replayed dead letters that were originally shed. Shed events hold no claim on their id, so
+/// any dead-lettered claim on that id belongs to a different dead letter.
 pub const REPLAY_UNCLAIMED: u32 = u32::MAX - 1;
 
-/// The same for events that nodes of the cluster have brought. They come from no dead letter queue.
+/// The connection number of events forwarded by cluster nodes. These events are not replays.
 pub const FORWARDED: u32 = u32::MAX - 2;
 
 /// Whether the event was replayed from the dead letter queue.
@@ -87,7 +93,7 @@ pub const fn is_replay(connection: u32) -> bool {
     connection >= REPLAY_UNCLAIMED
 }
 
-/// How an event ended, whether the acknowledged copy was the first or a duplicate.
+/// The outcome of an event, regardless of whether the ack is for the original or a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
     Well,
@@ -110,7 +116,7 @@ impl AckStatus {
 }
 
 /// Identifies a frame that requests an acknowledgement, by connection, ordinal and event id. It outlives the event.
-#[must_use = "each request gets one acknowledgement"]
+#[must_use = "every request must be acknowledged exactly once"]
 #[derive(Debug, PartialEq, Eq)]
 pub struct AckRequest {
     connection: u32,
@@ -127,19 +133,19 @@ impl AckRequest {
         self.ordinal
     }
 
-    /// The number of a replayed event among the replayed ones; `None` for others.
+    /// Returns the ordinal of a replayed event, or `None` if the event is not a replay.
     pub fn replayed(&self) -> Option<u32> {
         is_replay(self.connection).then_some(self.ordinal)
     }
 }
 
-/// An acknowledgement on its way to the client.
+/// An acknowledgement queued for delivery to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack {
     pub connection: u32,
-    /// The low half of the frame's ordinal among the frames of its connection that request an acknowledgement.
+    /// The low 32 bits of the frame's ordinal. Ordinals count the frames on a connection that request an ack.
     pub ordinal: u32,
-    /// Zeros if the event has none.
+    /// The event id, or all zeros if the event has no id.
     pub id: [u8; 16],
     pub told: AckStatus,
 }
@@ -153,9 +159,9 @@ pub type Asked = AckRequest;
 mod tests {
     use super::*;
 
-    /// They are part of the protocol, whatever the order of the names is.
+    /// Reason codes are part of the protocol, so they must not depend on the order of the enum variants.
     #[test]
-    fn the_codes_of_reasons_stay() {
+    fn reason_codes_are_stable() {
         let dead = |reason: &DeadLetterReason| (AckStatus::dead_lettered(*reason).reason, reason.name());
         let dead: Vec<_> = DeadLetterReason::ALL.iter().map(dead).collect();
         let names = [

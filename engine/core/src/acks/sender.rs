@@ -1,4 +1,4 @@
-//! The sending end: an agent that ends events has a ring to each TCP agent.
+//! Sends acknowledgements. Each agent that completes events has one ring to every TCP agent.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -13,20 +13,19 @@ use crate::runtime::waker::Waker;
 
 /// The number of TCP agents with outstanding acknowledgements. Cheap to clone.
 ///
-/// An agent adds itself before it publishes the first event that requests one, and takes itself off after the last acknowledgement
-/// has come.
+/// An agent increments the count before it publishes the first event that requests an ack, and decrements it after
+/// receiving the last ack.
 #[derive(Clone, Debug, Default)]
 pub struct AcksWanted(Arc<CachePadded<AtomicU32>>);
 
 impl AcksWanted {
-    /// Called by an agent before its first request.
+    /// Registers an agent. Call this before publishing its first ack request.
     pub fn begin(&self) {
-        // Relaxed: taking an event off a queue acquires everything stored before the event was put there, including this
-        // addition.
+        // Relaxed: dequeuing an event acquires everything stored before it was enqueued, including this increment.
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Called by the same agent after its last acknowledgement.
+    /// Unregisters an agent. Call this after it has received its last ack.
     pub fn end(&self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -37,38 +36,38 @@ impl AcksWanted {
     }
 }
 
-/// The ring to one agent with connections.
+/// The ack ring to one TCP agent.
 pub struct AckLink {
     pub ring: spsc::Producer<Ack>,
-    /// Wakes that agent's runner; `None` when it is the sender's own.
+    /// Wakes the receiving agent's runner. `None` if the sender is on the same runner.
     pub waker: Option<Waker>,
 }
 
-/// Owned by one agent that ends events.
+/// Sends acknowledgements on behalf of one agent that completes events.
 pub struct AckSender {
-    /// The connection numbers of an agent leave its place here when divided by the number of these.
+    /// Rings to the TCP agents, indexed by connection number modulo the number of rings.
     links: Vec<AckLink>,
-    /// To the agent that replays dead letters.
+    /// Ring to the agent that replays dead letters.
     replay: Option<AckLink>,
-    /// To the agent that admits events of the cluster's nodes.
+    /// Ring to the agent that admits events forwarded by cluster nodes.
     forwarded: Option<AckLink>,
     wanted: AcksWanted,
-    /// Something was pushed and is not visible yet.
+    /// Whether any ack has been pushed but not yet published.
     pushed: bool,
 }
 
 impl AckSender {
-    /// `links` in the order of the agents with connections.
+    /// Creates a sender. `links` must be in the same order as the TCP agents.
     pub fn new(links: Vec<AckLink>, wanted: AcksWanted) -> Self {
         Self { links, replay: None, forwarded: None, wanted, pushed: false }
     }
 
-    /// With a ring to the agent that replays dead letters.
+    /// Sets the ring to the agent that replays dead letters.
     pub fn with_replay(self, replay: Option<AckLink>) -> Self {
         Self { replay, ..self }
     }
 
-    /// With a ring to the agent that admits events of the cluster's nodes.
+    /// Sets the ring to the agent that admits events forwarded by cluster nodes.
     pub fn with_forwarded(self, forwarded: Option<AckLink>) -> Self {
         Self { forwarded, ..self }
     }
@@ -82,21 +81,21 @@ impl AckSender {
         Self::new(Vec::new(), AcksWanted::default())
     }
 
-    /// The largest number of outstanding acknowledgements.
+    /// Returns the maximum number of outstanding acknowledgements.
     pub fn bound(&self) -> usize {
         self.links.iter().chain(&self.replay).map(|link| link.ring.capacity() as usize).sum()
     }
 
-    /// Whether any event at hand may request an acknowledgement. Call it after the events have become visible.
+    /// Returns whether any event in the current batch may request an ack. Call this after dequeuing the events.
     #[inline]
     pub fn are_wanted(&self) -> bool {
         self.wanted.any()
     }
 
-    /// The request for an acknowledgement that came with the event, if any.
+    /// Returns the event's ack request, if it has one.
     #[inline]
     pub fn request(&self, event: &Event, frames: &Frames) -> Option<AckRequest> {
-        // Over UDP the flag means nothing, and there is no connection.
+        // UDP events have no connection, and their ack flag is ignored.
         let has_link = !self.links.is_empty() || self.replay.is_some() || self.forwarded.is_some();
         let is_requested = event.shape().has(FLAG_ACK) && event.connection() != 0 && has_link;
         is_requested.then(|| AckRequest {
@@ -116,7 +115,7 @@ impl AckSender {
         self.acknowledge(request, status);
     }
 
-    /// Queues an acknowledgement; the client's agent sees it once [`publish`](Self::publish) is called.
+    /// Queues an acknowledgement. The receiving agent sees it after the next call to [`publish`](Self::publish).
     pub fn acknowledge(&mut self, request: AckRequest, status: AckStatus) {
         let AckRequest { connection, ordinal, id } = request;
         let link = match (&mut self.replay, &mut self.forwarded) {
@@ -129,11 +128,11 @@ impl AckSender {
             }
         };
         let pushed = link.ring.push(Ack { connection, ordinal, id, told: status });
-        debug_assert!(pushed.is_ok(), "more acknowledgements are outstanding than the ring has room for");
+        debug_assert!(pushed.is_ok(), "outstanding acknowledgements exceed the ring's capacity");
         self.pushed = true;
     }
 
-    /// Publishes the acknowledgements, once a batch.
+    /// Publishes the queued acknowledgements. Call this once per batch.
     #[inline]
     pub fn publish(&mut self) {
         if self.pushed {
@@ -161,7 +160,7 @@ mod tests {
     use crate::memory::{FramePool, Peer, PoolSpec, Region, Releaser, Route};
 
     #[test]
-    fn an_acknowledgement_takes_the_ring_of_its_connections_agent() {
+    fn acks_are_routed_by_connection_number() {
         let (links, mut ends): (Vec<_>, Vec<_>) =
             (0..3).map(|_| spsc::ring(4)).map(|(ring, end)| (AckLink { ring, waker: None }, end)).unzip();
         let mut sender = AckSender::new(links, AcksWanted::default());

@@ -1,44 +1,48 @@
-//! Every counter with its released name: subject, then what happened, then unit.
+//! Counter definitions. Names are stable, and consist of a subject, an action and an optional unit.
 
 use super::reason::{DeadLetterReason, LostReason, MalformedReason};
 
 named! {
     Scalar {
-        /// Datagrams taken from AF_XDP rings.
+        /// Datagrams read from AF_XDP rings.
         DatagramsConsumed = "datagrams_consumed",
-        /// Descriptors on the rx ring for frames that the kernel never had. They are ignored.
+        /// Invalid rx ring descriptors, which refer to frames that were never given to the kernel. They are ignored.
         RxDescriptorInvalid = "rx_descriptor_invalid",
         /// Datagrams read from kernel sockets.
         DatagramsSocketReceived = "datagrams_socket_received",
-        /// Datagrams that the kernel dropped because a socket's buffer was full or its filter refused them.
+        /// Datagrams dropped by the kernel because a socket's receive buffer was full or its filter rejected them.
         DatagramsSocketDropped = "datagrams_socket_dropped",
-        /// The part of the dropped datagrams that came while a socket had the filter of a pause or drain.
-        // The kernel has one figure for what a filter rejects and what finds no room. The filter decides first, so while it is there
-        // all are its doing, but for what was dropped between the last reading and its coming.
+        /// Datagrams dropped by the socket filter while the engine was paused or draining. Included in
+        /// `datagrams_socket_dropped`.
+        // The kernel uses one counter for both filter drops and buffer overflows. The filter runs first, so all drops
+        // are attributed to it while it is attached. This also includes any overflows between the last poll and
+        // attaching the filter.
         DatagramsSocketRefused = "datagrams_socket_refused",
-        /// Datagrams read from kernel sockets and dropped, because their sender's network may not send to the port.
+        /// Datagrams read from kernel sockets and dropped because the source address is not allowed to send to the
+        /// port.
         DatagramsSocketSourceRefused = "datagrams_socket_source_refused",
-        /// Datagrams read from kernel sockets and dropped, because their sender sent more than `udp.rate_per_source`.
+        /// Datagrams read from kernel sockets and dropped because the sender exceeded `udp.rate_per_source`.
         DatagramsSocketSourceOverRate = "datagrams_socket_source_over_rate",
-        /// Copies of broadcast datagrams that came to further sockets of the port. The first socket has taken the datagrams in.
+        /// Extra copies of broadcast datagrams delivered to other sockets on the same port. Only the first socket's
+        /// copy is ingested.
         DatagramsSocketCopies = "datagrams_socket_copies",
-        /// Datagrams that did not fit their slot.
+        /// Datagrams that were too large for a frame pool slot.
         DatagramsTruncated = "datagrams_truncated",
         /// Datagrams whose frames were all valid.
         DatagramsParsed = "datagrams_parsed",
-        /// Gaps in the sequence numbers of the kernel's packet generator, for each of its flows.
+        /// Sequence numbers missing from the flows of the kernel's packet generator (pktgen).
         PktgenMissing = "pktgen_missing",
-        /// Bytes received over UDP and TCP, without the headers of packets.
+        /// Bytes received over UDP and TCP, excluding packet headers.
         BytesReceived = "bytes_received",
-        /// Events over UDP that asked for an acknowledgement, which only TCP has.
+        /// UDP events whose ack flag was ignored, because acknowledgements are only supported over TCP.
         AckFlagIgnored = "ack_flag_ignored",
-        /// Frames found in TCP streams.
+        /// Frames read from TCP streams.
         TcpFramesFound = "tcp_frames_found",
         /// TCP frames accepted as events.
         TcpFramesAccepted = "tcp_frames_accepted",
-        /// TCP frames with requests to the engine, such as subscriptions.
+        /// TCP control frames, such as subscription requests.
         TcpFramesControl = "tcp_frames_control",
-        /// TCP frames refused because their client may not publish to their topic, or has not authenticated.
+        /// TCP frames rejected because the client is not authenticated or is not allowed to publish to the topic.
         TcpFramesRefused = "tcp_frames_refused",
         /// TCP connections accepted.
         TcpConnectionsOpened = "tcp_connections_opened",
@@ -46,51 +50,52 @@ named! {
         TcpConnectionsClosed = "tcp_connections_closed",
         /// TCP connections refused because of `tcp.max_connections` or too few file descriptors.
         TcpConnectionsRefused = "tcp_connections_refused",
-        /// TCP connections closed because no large slot became free for a frame they had announced.
+        /// TCP connections closed after timing out while waiting for a free buffer for a large frame.
         TcpLargeFrameTimeouts = "tcp_large_frame_timeouts",
-        /// TCP connections closed because they had a large slot and did not go on filling it.
+        /// TCP connections closed because the client stalled while sending a large frame.
         TcpLargeFramesStalled = "tcp_large_frames_stalled",
         /// Times a TCP agent stopped reading because it had no credit left.
         TcpCreditStalls = "tcp_credit_stalls",
-        /// Times a TCP connection began to wait because the class of its next frame had its share of slots or credits.
+        /// Times a TCP connection was paused because the class of its next frame had used up its quota of slots or
+        /// credits.
         TcpClassWaits = "tcp_class_waits",
-        /// TCP connections closed because they left acknowledgements unread for too long.
+        /// TCP connections closed because the client did not read its acknowledgements in time.
         TcpAcksUnread = "tcp_acks_unread",
-        /// TCP connections closed because nothing had come from them for `tcp.idle_timeout_ms`.
+        /// TCP connections closed after being idle for `tcp.idle_timeout_ms`.
         TcpConnectionsIdle = "tcp_connections_idle",
-        /// TLS handshakes of TCP clients that were finished.
+        /// TLS handshakes completed with TCP clients.
         TlsHandshakes = "tls_handshakes",
-        /// TCP clients refused before they were connected: their TLS handshake failed or took too long, or they came without TLS.
+        /// TCP clients rejected because the TLS handshake failed or timed out, or because the client did not use TLS.
         TlsHandshakesFailed = "tls_handshakes_failed",
-        /// Clients and requests refused, over TCP and HTTP, because the engine does not know the client.
+        /// TCP clients and HTTP requests rejected because authentication failed.
         AuthFailures = "auth_failures",
-        /// Acknowledgements that TCP clients asked for.
+        /// Acknowledgements requested by TCP clients.
         AcksAsked = "acks_asked",
-        /// Acknowledgements written to their socket whole.
+        /// Acknowledgements fully written to the client's socket.
         AcksSent = "acks_sent",
-        /// Acknowledgements whose connection was closed before they were written.
+        /// Acknowledgements discarded because the connection closed before they could be sent.
         AcksUndeliverable = "acks_undeliverable",
-        /// Bytes of TCP frames copied because the frame arrived in pieces.
+        /// Bytes copied to reassemble TCP frames that arrived in multiple reads.
         ReassemblyCopiedBytes = "reassembly_copied_bytes",
         /// Events accepted from all sources.
         EventsAccepted = "events_accepted",
-        /// Dead letters that entered the data path again.
+        /// Dead letters that re-entered the data path through a replay.
         EventsReplayed = "events_replayed",
         /// Times an ingest agent waited because the queue to the dispatcher was full.
         MpscBackpressured = "mpsc_backpressured",
         /// System calls that woke the kernel to refill an AF_XDP ring.
         NeedWakeupFill = "need_wakeup_fill",
-        /// System calls that woke the kernel to receive on an idle AF_XDP ring.
+        /// System calls that woke the kernel to receive packets on an idle AF_XDP ring.
         NeedWakeupRx = "need_wakeup_rx",
         /// Steered packets that the kernel dropped because it had no free UMEM frame or could not deliver them.
         KernelRxDropped = "kernel_rx_dropped",
         /// Steered packets that the kernel dropped because the AF_XDP ring was full.
         KernelRxRingFull = "kernel_rx_ring_full",
-        /// Times the kernel found an AF_XDP fill ring empty. Explains drops that other counters have.
+        /// Times the kernel found an AF_XDP fill ring empty. The resulting drops are included in other counters.
         KernelFillRingEmpty = "kernel_fill_ring_empty",
-        /// Steered packets lost on the way to a socket that never got one.
+        /// Steered packets lost because the redirect failed, on an AF_XDP socket that has never received a packet.
         KernelRedirectFailed = "kernel_redirect_failed",
-        /// Events that dispatchers took from ingest.
+        /// Events that dispatchers received from ingest agents.
         DispatcherTaken = "dispatcher_taken",
         /// Events dispatched to realtime workers.
         DispatchedRealtime = "dispatched_realtime",
@@ -98,19 +103,19 @@ named! {
         DispatchedTransactional = "dispatched_transactional",
         /// Events dispatched to batch workers.
         DispatchedBatch = "dispatched_batch",
-        /// Events that dispatchers gave to the dead letter queue.
+        /// Events that dispatchers sent to the dead letter queue.
         DispatcherDeadLettered = "dispatcher_dead_lettered",
-        /// Events that dispatchers could not even give to the dead letter queue.
+        /// Events lost because a dispatcher could not send them to the dead letter queue.
         DispatcherLost = "dispatcher_lost",
-        /// Events copied out of their slots, so that these can be used again.
+        /// Events copied out of their receive slots so that the slots can be reused.
         CopiedOut = "copied_out",
         /// Times that a worker fell behind and backpressure was applied to a datagram source.
         DatagramWaits = "datagram_waits",
-        /// Events that realtime workers took.
+        /// Events received by realtime workers.
         TakenRealtime = "taken_realtime",
-        /// Events that transactional workers took.
+        /// Events received by transactional workers.
         TakenTransactional = "taken_transactional",
-        /// Events that batch workers took.
+        /// Events received by batch workers.
         TakenBatch = "taken_batch",
         /// Events that realtime workers processed.
         ProcessedRealtime = "processed_realtime",
@@ -120,33 +125,36 @@ named! {
         ProcessedBatch = "processed_batch",
         /// Events dropped because their id was seen within the deduplication window.
         Duplicate = "duplicate",
-        /// Times a handler asked for another attempt.
+        /// Retries requested by a handler.
         HandlerRetries = "handler_retries",
         /// Times a handler panicked.
         HandlerPanics = "handler_panics",
-        /// Events that waited behind a retry of their topic. Not an outcome.
+        /// Events delayed because an earlier event on the same topic was being retried. This is not a final outcome.
         EventsHeldBack = "events_held_back",
-        /// Windows closed because they had `max_events`.
+        /// Windows closed because they reached `max_events`.
         WindowsClosedByCount = "windows_closed_by_count",
-        /// Windows closed because they had `max_bytes`.
+        /// Windows closed because they reached `max_bytes`.
         WindowsClosedByBytes = "windows_closed_by_bytes",
-        /// Windows closed because their first event was `max_ms` old.
+        /// Windows closed because their oldest event reached the age of `max_ms`.
         WindowsClosedByTime = "windows_closed_by_time",
-        /// Windows closed early, because an event found no room.
+        /// Windows closed early to free memory for a new event.
         WindowsClosedByMemory = "windows_closed_by_memory",
-        /// Windows closed because the engine drained.
+        /// Windows closed because the engine was draining.
         WindowsClosedByDrain = "windows_closed_by_drain",
-        /// Events of replicated topics that the cluster's leader has answered.
+        /// Events on replicated topics that were forwarded to the cluster leader and received a response.
         EventsForwarded = "events_forwarded",
-        /// Events of replicated topics dead-lettered because the cluster had no leader. Part of `events_dead_lettered`.
+        /// Events on replicated topics that were dead-lettered because the cluster had no leader. Included in
+        /// `events_dead_lettered`.
         EventsNoQuorum = "events_no_quorum",
-        /// Events that nodes of the cluster have brought to this one, which led.
+        /// Events that cluster nodes forwarded to this node while it was the leader.
         EventsFromNodes = "events_from_nodes",
-        /// Of those, events that the lane's worker got.
+        /// Events forwarded by cluster nodes that were passed to the worker for replicated topics.
         NodeEventsAdmitted = "node_events_admitted",
-        /// Of those, events that ended before: duplicates, and events given back.
+        /// Events forwarded by cluster nodes that did not reach the worker, because they were duplicates or were
+        /// returned to the sender.
         NodeEventsEnded = "node_events_ended",
-        /// Events from nodes that were given back because this one stopped leading. Their node brings them to the next leader.
+        /// Forwarded events returned to the sending node because this node lost leadership. The sender resends them to
+        /// the next leader.
         EventsReturned = "events_returned",
         /// Payload bytes that the default handler has read.
         HandledBytes = "handled_bytes",
@@ -158,15 +166,15 @@ named! {
         LogSyncs = "log_syncs",
         /// Failed writes and syncs of the event log.
         LogFailures = "log_failures",
-        /// Event log segments begun.
+        /// Event log segments created.
         LogSegmentsBegun = "log_segments_begun",
-        /// Event log segments abandoned at their last durable record after a failed write or sync.
+        /// Event log segments closed at their last durable record after a failed write or sync.
         LogSegmentsAbandoned = "log_segments_abandoned",
         /// Event log segments removed by retention.
         LogSegmentsRemoved = "log_segments_removed",
-        /// Dead letters that the dead letter queue received.
+        /// Events received by the dead letter queue.
         DeadLettersReceived = "dead_letters_received",
-        /// Dead letters deleted to make room for newer ones.
+        /// Dead letters evicted to free space for newer ones.
         DeadLettersEvicted = "dead_letters_evicted",
         /// Dead letters deleted by an operator.
         DeadLettersPurged = "dead_letters_purged",
@@ -176,42 +184,44 @@ named! {
         SubscriptionsOpened = "subscriptions_opened",
         /// Subscriptions closed.
         SubscriptionsClosed = "subscriptions_closed",
-        /// Requests of subscribers answered with an error.
+        /// Subscriber requests rejected with an error.
         SubscriptionRequestsRefused = "subscription_requests_refused",
-        /// Times that a subscription fell behind the end of the log and began to read by itself.
+        /// Times a subscription fell behind the tail of the log and switched to its own reader.
         SubscriptionsFellBehind = "subscriptions_fell_behind",
-        /// TCP connections closed because the client left live events unread (`slow: disconnect`) or answers unread.
+        /// TCP connections closed because the subscriber was too slow to read live events (`slow: disconnect`) or
+        /// responses.
         SubscribersDisconnected = "subscribers_disconnected",
-        /// Events, counted once for each subscription that they match.
+        /// Events matched by subscriptions. An event is counted once for each matching subscription.
         SubscriptionMatched = "subscription_matched",
-        /// Deliveries repeated because the event was not done.
+        /// Events redelivered because the consumer did not acknowledge them.
         SubscriptionRedelivered = "subscription_redelivered",
-        /// Events written to a subscriber's socket whole.
+        /// Events fully written to a subscriber's socket.
         SubscriptionDelivered = "subscription_delivered",
         /// Events dropped because the subscriber did not read in time.
         SubscriptionDroppedSlow = "subscription_dropped_slow",
-        /// Events dropped because the subscriber had gone.
+        /// Events dropped because the subscriber had disconnected.
         SubscriptionDroppedGone = "subscription_dropped_gone",
-        /// Live events left out for all subscribers because the sending thread had no room. No other counter has them.
+        /// Live events dropped for all subscribers because the sending thread's queue was full. Not included in any
+        /// other counter.
         SubscriptionOverflowed = "subscription_overflowed",
-        /// Durable subscriptions and groups refused because of `subscriptions.names`.
+        /// Durable subscriptions and consumer groups rejected because the `subscriptions.names` limit was reached.
         SubscriptionNamesRefused = "subscription_names_refused",
-        /// Records that no member of a group did in `max_deliveries` deliveries.
+        /// Records dead-lettered because no consumer group member acknowledged them within `max_deliveries` deliveries.
         SubscriptionDeadLettered = "subscription_dead_lettered",
-        /// Traces of events that the collector has taken.
+        /// Event traces accepted by the OpenTelemetry collector.
         TracesSent = "traces_sent",
-        /// Traces of events left out because the collector was late, or did not take them.
+        /// Event traces dropped because the OpenTelemetry collector was too slow or rejected them.
         TracesLost = "traces_lost",
-        /// Sequence numbers of senders that are missing. Falls when one arrives late.
+        /// Producer sequence numbers that are currently missing. Decreases when a missing event arrives late.
         GapMissing = "gap_missing",
-        /// Events that arrived after a gap had been counted for them.
+        /// Events that arrived out of order, after their sequence number had been counted as missing.
         GapLate = "gap_late",
-        /// Events whose sequence number had arrived before.
+        /// Events with a sequence number that had already been received.
         GapRepeated = "gap_repeated",
     }
 }
 
-/// A counter: one of the plain ones, or one of a family with a reason.
+/// Identifies a counter, which is either standalone or part of a family labeled by reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Counter(u8);
 
@@ -358,12 +368,12 @@ impl Counter {
         Self((SCALARS + 2 * MALFORMED + DEAD) as u8 + reason as u8)
     }
 
-    /// The plain counters with their exported names and descriptions.
+    /// Returns the standalone counters, with their exported names and descriptions.
     pub fn plain() -> impl Iterator<Item = (Self, &'static str, &'static str)> {
         Scalar::ALL.iter().map(|scalar| (Self(*scalar as u8), scalar.name(), scalar.description()))
     }
 
-    /// All counters with their exported names and, for families, the reason.
+    /// Returns all counters, with their exported names and optional reason labels.
     pub fn all() -> impl Iterator<Item = (Self, &'static str, Option<&'static str>)> {
         let scalars = Scalar::ALL.iter().map(|s| (Self(*s as u8), s.name(), None));
         let datagrams =
@@ -384,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_counter_has_a_place_and_a_name_of_its_own() {
+    fn counter_indices_and_names_are_unique() {
         let places: std::collections::BTreeSet<_> = Counter::all().map(|(c, ..)| c.index()).collect();
         assert_eq!(places, (0..Counter::COUNT).collect());
         let names: std::collections::BTreeSet<_> = Counter::all().map(|(_, name, reason)| (name, reason)).collect();

@@ -1,19 +1,19 @@
-//! A latency histogram one thread records into and others may read at any time.
+//! A latency histogram with a single writer and concurrent readers.
 //!
-//! HdrHistogram's bucket scheme (sub-buckets of equal width within each power of two) over atomics with a single
-//! writer, so recording is one load and one store of a private line: the crate's own histogram cannot be read while
-//! another thread records. Reading copies the buckets into an `hdrhistogram::Histogram`, which answers the percentiles; its
-//! buckets are parts of ours, so that it adds no error.
+//! `hdrhistogram::Histogram` cannot be read while another thread records into it. This type uses the same bucket scheme
+//! (equal-width sub-buckets within each power of two) on top of atomics, so recording is one load and one store to a
+//! cache line owned by the writer. Readers copy the buckets into an `hdrhistogram::Histogram` to compute percentiles.
+//! That histogram's buckets subdivide ours, so the copy adds no error.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
-/// 64 sub-buckets a power of two: values are kept to within 1.6 %.
+/// Each power of two has 64 sub-buckets, so values are accurate to within 1.6 %.
 const SUB_BITS: u32 = 6;
 const SUBS: usize = 1 << SUB_BITS;
-/// Up to 2^40 ns, 18 minutes: beyond it everything counts as that.
+/// Values are clamped to 2^40 ns, which is about 18 minutes.
 const MAX_BITS: u32 = 40;
 const BUCKETS: usize = (MAX_BITS - SUB_BITS + 1) as usize * SUBS;
 
@@ -25,11 +25,11 @@ pub struct LatencySummary {
     pub p99: u64,
     pub p999: u64,
     pub max: u64,
-    /// Values recorded.
+    /// Number of recorded values.
     pub count: u64,
 }
 
-/// Clones share the same buckets; only one of them may record.
+/// A latency histogram. Clones share the same buckets, and only one clone may record values.
 #[derive(Clone)]
 pub struct Histogram {
     buckets: Arc<[AtomicU64]>,
@@ -50,11 +50,11 @@ fn bucket(value: u64) -> usize {
         return value as usize;
     }
     let shift = bits - SUB_BITS - 1;
-    // The top bit is implied: bits SUB_BITS below it choose the sub-bucket.
+    // The top bit is implicit. The next SUB_BITS bits select the sub-bucket.
     (shift as usize + 1) * SUBS + ((value >> shift) as usize - SUBS)
 }
 
-/// The largest value that falls into a bucket: percentiles err on the slow side.
+/// Returns the largest value in a bucket, so that percentiles are never underestimated.
 fn bucket_top(index: usize) -> u64 {
     if index < SUBS {
         return index as u64;
@@ -64,11 +64,11 @@ fn bucket_top(index: usize) -> u64 {
 }
 
 impl Histogram {
-    /// Records `count` values of `value` nanoseconds. One thread only.
+    /// Records `count` samples of `value` nanoseconds. Only one thread may call this.
     #[inline]
     pub fn record(&self, value: u64, count: u64) {
         let cell = &self.buckets[bucket(value)];
-        // A plain load and store: with one writer nothing can come between.
+        // There is only one writer, so a separate load and store is sufficient.
         cell.store(cell.load(Ordering::Relaxed) + count, Ordering::Relaxed);
         if value > self.max.load(Ordering::Relaxed) {
             self.max.store(value, Ordering::Relaxed);
@@ -85,7 +85,7 @@ impl Histogram {
         }
     }
 
-    /// Percentiles over several agents' histograms.
+    /// Computes percentiles across several agents' histograms.
     pub fn summarize<'a>(histograms: impl IntoIterator<Item = &'a Histogram>) -> LatencySummary {
         let Ok(mut all) = hdrhistogram::Histogram::new_with_bounds(1, 1 << MAX_BITS, 3) else {
             return LatencySummary::default();
@@ -117,10 +117,10 @@ mod tests {
         }
 
         #[test]
-        fn a_single_value_is_told_as_its_buckets_top(value in 1u64..1 << MAX_BITS) {
+        fn a_value_is_reported_as_its_bucket_maximum(value in 1u64..1 << MAX_BITS) {
             let histogram = Histogram::default();
             histogram.record(value, 1);
-            histogram.record((1 << MAX_BITS) - 1, 1); // or the maximum would be the answer
+            histogram.record((1 << MAX_BITS) - 1, 1); // keeps p50 from being clamped to the maximum
             proptest::prop_assert_eq!(Histogram::summarize([&histogram]).p50, bucket_top(bucket(value)));
         }
     }

@@ -1,7 +1,7 @@
-//! Counting without sharing: each agent adds to its own block of plain integers and publishes them now and then.
+//! Per-agent counters. Each agent increments its own block of plain integers and publishes them periodically.
 //!
-//! [`Counters::add`] touches memory of one thread only. [`Counters::flush`], called between duty cycles, stores what
-//! changed into atomics that the control thread reads; no cache line is written by two threads.
+//! [`Counters::add`] only touches memory owned by the calling thread. [`Counters::flush`] runs between duty cycles and
+//! copies the changed values to atomics that the control thread reads. No cache line has more than one writer.
 
 #[macro_use]
 mod reason;
@@ -18,20 +18,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crossbeam_utils::CachePadded;
 
-/// The published side of an agent's counters.
+/// An agent's published counter values, which any thread can read.
 pub struct CounterBlock(CachePadded<[AtomicU64; Counter::COUNT]>);
 
 impl CounterBlock {
     pub fn get(&self, counter: Counter) -> u64 {
-        // Acquire: paired with the Release in `flush`; whoever sees a count sees what was counted before it.
+        // Acquire: pairs with the Release in `flush`, so a reader that sees this value also sees all earlier counter
+        // updates.
         self.0[counter.index()].load(Ordering::Acquire)
     }
 }
 
-/// The counting side: owned by one agent.
+/// The writable counters, owned by a single agent.
 pub struct Counters {
     local: Box<[u64; Counter::COUNT]>,
-    /// One bit for each counter that may have changed since the last flush: there are many, and most never move.
+    /// Bitmap of the counters that may have changed since the last flush. Most counters rarely change.
     changed: [u64; Counter::COUNT.div_ceil(64)],
     block: Arc<CounterBlock>,
 }
@@ -55,7 +56,7 @@ impl Counters {
         self.changed[index / 64] |= 1 << (index % 64);
     }
 
-    /// For counters the kernel keeps: the total, not an increment.
+    /// Sets a counter to an absolute value. Used for counters that the kernel maintains.
     #[inline]
     pub fn set(&mut self, counter: Counter, total: u64) {
         let index = counter.index();
@@ -68,7 +69,7 @@ impl Counters {
         self.local[counter.index()]
     }
 
-    /// Publishes what changed since the last call.
+    /// Publishes the counters that have changed since the last call.
     pub fn flush(&mut self) {
         for (word, changed) in self.changed.iter_mut().enumerate() {
             let mut left = std::mem::take(changed);

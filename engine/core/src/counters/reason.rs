@@ -1,4 +1,4 @@
-//! Why frames are refused, and events dead-lettered or lost.
+//! Reasons for rejecting a frame, and for dead-lettering or losing an event.
 
 macro_rules! named {
     ($(#[$meta:meta])* $name:ident { $($(#[doc = $doc:literal])+ $variant:ident = $text:literal,)+ }) => {
@@ -14,7 +14,7 @@ macro_rules! named {
                 match self { $(Self::$variant => $text,)+ }
             }
 
-            /// Its documentation, which operators read at `/metrics` and in the manual, too.
+            /// Returns the variant's doc comment, which is also the help text in `/metrics` and in the manual.
             pub const fn description(self) -> &'static str {
                 match self { $(Self::$variant => concat!($($doc),+).trim_ascii(),)+ }
             }
@@ -23,69 +23,71 @@ macro_rules! named {
 }
 
 named! {
-    /// Why a frame, and with it its datagram or stream, was refused.
+    /// The reason why a frame was rejected, along with its datagram or stream.
     MalformedReason {
         /// The length field is smaller than the fixed header.
         LengthShort = "length_short",
         /// The length field points past the end of the datagram.
         LengthBeyond = "length_beyond",
-        /// The length field is above the configured frame limit.
+        /// The length field exceeds the configured maximum frame size.
         LengthLimit = "length_limit",
         /// The topic is empty.
         TopicEmpty = "topic_empty",
-        /// The topic would reach past the frame's end.
+        /// The topic extends past the end of the frame.
         TopicBeyond = "topic_beyond",
         /// The topic is longer than `limits.topic_bytes`.
         TopicLimit = "topic_limit",
-        /// The topic is not UTF-8.
+        /// The topic is not valid UTF-8.
         TopicUtf8 = "topic_utf8",
         /// The topic contains a NUL byte.
         TopicNul = "topic_nul",
-        /// `+` or `#` as a level of a published topic.
+        /// A published topic contains the wildcard `+` or `#` as a level.
         TopicWildcard = "topic_wildcard",
-        /// Flag 0x10 or 0x08.
+        /// A reserved flag (0x10 or 0x08) is set.
         ReservedFlag = "reserved_flag",
-        /// The frame is too short for the id or time that a flag announces.
+        /// The frame is too short for the id or timestamp that its flags declare.
         MissingField = "missing_field",
-        /// `$esc/` over UDP, or an unknown `$esc/` topic over TCP.
+        /// The topic is reserved: any `$esc/` topic over UDP, or an unknown `$esc/` topic over TCP.
         ReservedTopic = "reserved_topic",
-        /// One to three bytes after the last frame of a datagram: no length field fits.
+        /// The datagram has one to three bytes after its last frame, which is too short for a length field.
         TrailingBytes = "trailing_bytes",
         /// The datagram is empty.
         EmptyDatagram = "empty_datagram",
-        /// A steered packet that is not one whole UDP datagram. The XDP program steers no such packet, so this is a defect.
+        /// A steered packet is not a complete UDP datagram. The XDP program never steers such packets, so this
+        /// indicates a bug.
         PacketHeaders = "packet_headers",
-        /// A TCP stream ended inside a frame.
+        /// The TCP stream ended in the middle of a frame.
         StreamTruncated = "stream_truncated",
-        /// A control frame whose JSON is not what its topic asks for.
+        /// A control frame's JSON payload is not valid for its topic.
         ControlPayload = "control_payload",
     }
 }
 
 named! {
-    /// Why an event went to the dead letter queue.
+    /// The reason why an event was sent to the dead letter queue.
     DeadLetterReason {
-        /// The handler refused the event.
+        /// The handler rejected the event.
         Rejected = "rejected",
         /// The handler failed `retry.max_attempts` times.
         RetriesExhausted = "retries_exhausted",
-        /// Too many events waited for their next attempt.
+        /// Too many events were waiting to be retried.
         RetryOverflow = "retry_overflow",
         /// The handler panicked.
         HandlerPanic = "handler_panic",
-        /// Its worker's link, the class's share of frames and the spill pool were all full.
+        /// The worker's queue, the class's frame quota and the spill pool were all full.
         LinkFull = "link_full",
-        /// Batch or low priority while the state was DROPPING.
+        /// A batch or low-priority event was shed in the DROPPING overload state.
         ShedDropping = "shed_dropping",
-        /// Anything but critical while the state was EMERGENCY.
+        /// A non-critical event was shed in the EMERGENCY overload state.
         ShedEmergency = "shed_emergency",
-        /// No member of a group has done the event. It was processed, and stays so in the ledger; only the dead letter queue counts it.
+        /// No consumer group member acknowledged the event. The ledger still counts it as processed, and only the dead
+        /// letter queue counts this reason.
         Consumer = "consumer",
     }
 }
 
 impl DeadLetterReason {
-    /// The reason's number on disk and in acknowledgements. It never changes. 0 means none.
+    /// Returns the stable code that identifies this reason on disk and in acknowledgements. Code 0 means no reason.
     pub const fn code(self) -> u8 {
         match self {
             Self::Rejected => 1,
@@ -99,27 +101,27 @@ impl DeadLetterReason {
         }
     }
 
-    /// Shed by load, not refused on its merits: these share a write budget.
+    /// Returns whether the event was dead-lettered by load shedding. Shed events share a write budget.
     pub const fn is_shed(self) -> bool {
         matches!(self, Self::LinkFull | Self::ShedDropping | Self::ShedEmergency)
     }
 }
 
 named! {
-    /// Why an event could not even be dead-lettered.
+    /// The reason why an event was lost instead of being dead-lettered.
     LostReason {
-        /// Shed above the dead letter queue's budget.
+        /// The event was shed after the dead letter queue's write budget was exhausted.
         ShedOverBudget = "shed_over_budget",
-        /// The link to the dead letter queue had no room.
+        /// The in-memory queue to the dead letter writer was full.
         DeadLetterLinkFull = "dead_letter_link_full",
-        /// The disk took no dead letters, and the memory for waiting ones was full.
+        /// Dead letters could not be written to disk, and the in-memory buffer was full.
         DeadLetterDisk = "dead_letter_disk",
-        /// The event is larger than a segment of the event log. Validated configurations do not allow that.
+        /// The event is larger than an event log segment. This cannot happen with a validated configuration.
         LogRefused = "log_refused",
-        /// The event log could not be written up to the end of a drain.
+        /// The event log was still unwritable when the drain finished.
         LogDisk = "log_disk",
     }
 }
 
-/// The reason of an event of a replicated topic that was dead-lettered because the cluster had no leader.
+/// The dead letter reason for an event on a replicated topic when the cluster has no leader.
 pub const NO_QUORUM: &str = "no_quorum";

@@ -1,41 +1,41 @@
-//! A thread's end of the table: it claims ids, one by one or in batches whose cache misses overlap.
+//! A per-thread handle that claims ids in the deduplication table, singly or in batches that overlap cache misses.
 #![forbid(unsafe_code)]
 
 use std::cell::Cell as NotSync;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use super::bucket::{Bucket, View};
+use super::bucket::{Bucket, BucketSnapshot};
 use super::id::EventId;
 use super::layout::{Meta, State, Word};
 use super::ring::Ring;
 use super::scope::Scope;
-use super::table::{DedupTable, Glance, Sole};
+use super::table::{BucketScan, DedupTable, SoleWriter};
 use super::types::{ClaimState, ClaimToken, Outcome, PendingClaim, claim_state};
 use crate::memory::prefetch;
 
-/// Ids taken together; the largest burst of a worker.
+/// Number of ids claimed per batch. Equal to a worker's maximum burst size.
 const BATCH: usize = 256;
-/// How many claims ahead a bucket is fetched: about the lines that a core can have on their way. Asked for a whole batch at once, it
-/// waits instead of claiming meanwhile. 8 and 40 are no faster.
-const FETCHED_AHEAD: usize = 16;
+/// Bucket prefetch distance, in claims. This is roughly the number of cache misses that a core can have in flight, so
+/// prefetching the whole batch at once would stall it. Distances of 8 and 40 are no faster.
+const PREFETCH_DISTANCE: usize = 16;
 
-/// The answer to a claim.
+/// The result of claiming an id.
 #[derive(Debug)]
 pub enum Claim {
-    /// The first copy: process it, then report the outcome with the token.
+    /// The id is new. Process the event, then use the token to record its outcome.
     Won(ClaimToken),
-    /// Another copy is under way; what it comes to [`DedupTable::settled`] will tell.
+    /// Another event with this id is in flight. Poll [`DedupTable::settled`] for its outcome.
     Pending(PendingClaim),
-    /// Another copy has been processed.
+    /// An event with this id has already been processed.
     Done,
-    /// Another copy is in the dead letter queue.
+    /// An event with this id is in the dead letter queue.
     DeadLettered,
 }
 
 impl Claim {
-    /// Of an id that was there.
-    fn met(word: Word, meta: Meta) -> Self {
+    /// Returns the result for an id that is already in the table.
+    fn existing(word: Word, meta: Meta) -> Self {
         match claim_state(meta) {
             ClaimState::Pending => Self::Pending(PendingClaim::new(word)),
             ClaimState::Done => Self::Done,
@@ -44,13 +44,13 @@ impl Claim {
     }
 }
 
-/// An id of a batch, and where it belongs.
+/// An id in a batch, with its precomputed bucket index and probe.
 #[derive(Clone, Copy, Default)]
-struct Aimed {
+struct HashedId {
     id: EventId,
     probe: u64,
     bucket: u32,
-    /// What the caller knows it by.
+    /// A caller-supplied value that is passed back with the result.
     tag: u32,
 }
 
@@ -59,29 +59,29 @@ pub struct Claimer {
     table: Arc<DedupTable>,
     ring: Ring,
     scope: Scope,
-    /// In a table that has this claimer alone.
-    sole: Option<Sole>,
-    batch: Box<[Aimed; BATCH]>,
-    /// Ids of the batch whose bucket led to cells, which are fetched while the rest goes on.
+    /// Set if this is the table's only claimer.
+    sole: Option<SoleWriter>,
+    batch: Box<[HashedId; BATCH]>,
+    /// Batch indices of ids that need a cell lookup. Their cells are prefetched while the rest of the batch is claimed.
     deferred: Vec<u16>,
     _not_sync: PhantomData<NotSync<()>>,
 }
 
 impl Claimer {
-    pub(super) fn new(table: Arc<DedupTable>, arena: u32, sole: Option<Sole>) -> Self {
+    pub(super) fn new(table: Arc<DedupTable>, arena: u32, sole: Option<SoleWriter>) -> Self {
         let ring = Ring::new(arena, &table);
-        let batch = Box::new([Aimed::default(); BATCH]);
+        let batch = Box::new([HashedId::default(); BATCH]);
         let scope = Scope::Global;
         Self { table, ring, scope, sole, batch, deferred: Vec::with_capacity(BATCH), _not_sync: PhantomData }
     }
 
-    /// Sets the scope of clients' ids. The caller applies it, with [`Scope::key`].
+    /// Sets the scope of client-supplied ids. The caller must apply the scope with [`Scope::key`].
     pub fn with_scope(self, scope: Scope) -> Self {
         Scope::prepare();
         Self { scope, ..self }
     }
 
-    /// Returns the scope of clients' ids.
+    /// Returns the scope of client-supplied ids.
     pub const fn scope(&self) -> Scope {
         self.scope
     }
@@ -90,15 +90,17 @@ impl Claimer {
         &self.table
     }
 
-    /// Claims one id. `now_ns` may be behind other claimers' by up to 1/64 of the window.
+    /// Claims one id. `now_ns` may lag behind other claimers' clocks by up to 1/64 of the window.
     #[inline]
     pub fn claim(&mut self, id: EventId, now_ns: u64) -> Claim {
         let Self { table, ring, sole, .. } = self;
-        claim_one(table, ring, sole, aim(table, id, 0), now_ns)
+        claim_one(table, ring, sole, locate(table, id, 0), now_ns)
     }
 
-    /// Claims ids, each with a tag, and calls `each` with tag and answer. The result is that of one claim after another, but the cache
-    /// misses overlap. Answers may come in a slightly different order. If an id occurs twice, one of the two wins, not always the first.
+    /// Claims a batch of tagged ids, and calls `each` with every tag and its result.
+    ///
+    /// This is equivalent to claiming the ids one at a time, but overlaps the cache misses. Results may be reported
+    /// slightly out of order. If an id occurs twice, exactly one occurrence wins, but not necessarily the first.
     #[inline]
     pub fn claim_each(
         &mut self,
@@ -108,53 +110,54 @@ impl Claimer {
     ) {
         let mut ids = ids.into_iter();
         loop {
-            let count = aim_batch(&self.table, &mut ids, &mut self.batch);
-            self.claim_aimed(count, now_ns, &mut each);
+            let count = fill_batch(&self.table, &mut ids, &mut self.batch);
+            self.claim_batch(count, now_ns, &mut each);
             if count < BATCH {
                 return;
             }
         }
     }
 
-    /// Claims the first `count` of the batch.
+    /// Claims the first `count` ids in the batch.
     #[inline(never)]
-    fn claim_aimed(&mut self, count: usize, now_ns: u64, each: &mut impl FnMut(u32, Claim)) {
+    fn claim_batch(&mut self, count: usize, now_ns: u64, each: &mut impl FnMut(u32, Claim)) {
         let Self { table, ring, sole, batch, deferred, .. } = self;
         let table = &**table;
-        deferred.clear(); // not empty only if `each` has panicked
-        let mut ahead = batch[FETCHED_AHEAD.min(count)..count].iter();
-        for (index, aimed) in batch[..count].iter().enumerate() {
+        deferred.clear(); // already empty unless `each` panicked
+        let mut ahead = batch[PREFETCH_DISTANCE.min(count)..count].iter();
+        for (index, hashed) in batch[..count].iter().enumerate() {
             if let Some(ahead) = ahead.next() {
                 prefetch(table.bucket(ahead.bucket));
             }
-            let bucket = table.bucket(aimed.bucket);
+            let bucket = table.bucket(hashed.bucket);
             let answer = if let Some(sole) = sole {
-                let glance = Glance::alone(bucket, aimed.probe, sole);
-                if glance.needs_cells && table.fetch_cells(bucket, aimed.probe) {
+                let scan = BucketScan::exclusive(bucket, hashed.probe, sole);
+                if scan.needs_cells && table.fetch_cells(bucket, hashed.probe) {
                     deferred.push(index as u16);
                     continue;
                 }
-                insert_alone(table, ring, sole, bucket, glance.oldest, aimed, now_ns)
+                insert_exclusive(table, ring, sole, bucket, scan.oldest, hashed, now_ns)
             } else {
-                let view = bucket.collect(aimed.probe);
-                if view.glance.needs_cells && table.fetch_cells(bucket, aimed.probe) {
+                let view = bucket.collect(hashed.probe);
+                if view.scan.needs_cells && table.fetch_cells(bucket, hashed.probe) {
                     deferred.push(index as u16);
                     continue;
                 }
                 let mut written = None;
-                let inserted = insert_among(table, ring, bucket, &view, aimed, &mut written, now_ns);
-                inserted.unwrap_or_else(|| claim_among(table, ring, bucket, aimed, written, now_ns))
+                let inserted = insert_concurrent(table, ring, bucket, &view, hashed, &mut written, now_ns);
+                inserted.unwrap_or_else(|| claim_concurrent(table, ring, bucket, hashed, written, now_ns))
             };
-            each(aimed.tag, answer);
+            each(hashed.tag, answer);
         }
-        for aimed in deferred.drain(..).map(|index| batch[usize::from(index)]) {
-            each(aimed.tag, claim_one(table, ring, sole, aimed, now_ns));
+        for hashed in deferred.drain(..).map(|index| batch[usize::from(index)]) {
+            each(hashed.tag, claim_one(table, ring, sole, hashed, now_ns));
         }
     }
 
-    /// Enters an id at start, from a record of the log or of the dead letter queue. With several claimers, enter
-    /// through each in turn, oldest record first: a claimer holds its share of the capacity.
-    /// False if the id is known already; done then prevails over dead-lettered.
+    /// Restores an id from the event log or the dead letter queue at startup.
+    ///
+    /// Each claimer owns a share of the capacity, so insert records oldest first and rotate between claimers. Returns
+    /// `false` if the id is already present. In that case, `Done` overrides `DeadLettered`.
     pub fn insert_at(&mut self, id: EventId, time_ns: u64, outcome: Outcome) -> bool {
         match self.claim(id, time_ns) {
             Claim::Won(token) => {
@@ -193,119 +196,131 @@ impl Claimer {
         self.table.release(token);
     }
 
-    /// Moves the floor and publishes the numbers. Claims do it as they go; a worker calls it when it has been idle.
+    /// Advances the expiry floor and publishes statistics. Claiming does this automatically, so a worker only needs to
+    /// call it when idle.
     pub fn housekeep(&mut self, now_ns: u64) {
         self.ring.housekeep(&self.table, now_ns);
     }
 }
 
 #[inline(always)]
-fn aim(table: &DedupTable, id: EventId, tag: u32) -> Aimed {
-    let (bucket, probe) = table.aim(id);
-    Aimed { id, probe, bucket, tag }
+fn locate(table: &DedupTable, id: EventId, tag: u32) -> HashedId {
+    let (bucket, probe) = table.locate(id);
+    HashedId { id, probe, bucket, tag }
 }
 
-/// Fills the batch with the next ids, and asks the cache for the first ones' buckets. Returns their number.
+/// Fills the batch from `ids` and prefetches the first few buckets. Returns the number of ids in the batch.
 #[inline(never)]
-fn aim_batch(table: &DedupTable, ids: &mut impl Iterator<Item = (u32, EventId)>, batch: &mut [Aimed; BATCH]) -> usize {
-    for (count, aimed) in batch.iter_mut().enumerate() {
+fn fill_batch(
+    table: &DedupTable,
+    ids: &mut impl Iterator<Item = (u32, EventId)>,
+    batch: &mut [HashedId; BATCH],
+) -> usize {
+    for (count, hashed) in batch.iter_mut().enumerate() {
         let Some((tag, id)) = ids.next() else { return count };
-        *aimed = aim(table, id, tag);
-        if count < FETCHED_AHEAD {
-            prefetch(table.bucket(aimed.bucket));
+        *hashed = locate(table, id, tag);
+        if count < PREFETCH_DISTANCE {
+            prefetch(table.bucket(hashed.bucket));
         }
     }
     BATCH
 }
 
-/// Claims an id that may be there.
+/// Claims an id that may already be in the table.
 #[inline(never)]
-fn claim_one(table: &DedupTable, ring: &mut Ring, sole: &mut Option<Sole>, aimed: Aimed, now_ns: u64) -> Claim {
-    let Aimed { id, probe, .. } = aimed;
-    let bucket = table.bucket(aimed.bucket);
-    let Some(sole) = sole else {
-        return claim_among(table, ring, bucket, &aimed, None, now_ns);
-    };
-    let view = bucket.collect(probe);
-    if view.glance.needs_cells
-        && let Some((word, meta)) = table.resolve(&view, id, probe, now_ns)
-    {
-        return Claim::met(word, meta);
-    }
-    insert_alone(table, ring, sole, bucket, view.glance.oldest, &aimed, now_ns)
-}
-
-/// Inserts an id that is not there, for the only claimer of the table: what it has seen of the bucket stays so.
-#[inline(always)]
-fn insert_alone(
+fn claim_one(
     table: &DedupTable,
     ring: &mut Ring,
-    sole: &mut Sole,
+    sole: &mut Option<SoleWriter>,
+    hashed: HashedId,
+    now_ns: u64,
+) -> Claim {
+    let HashedId { id, probe, .. } = hashed;
+    let bucket = table.bucket(hashed.bucket);
+    let Some(sole) = sole else {
+        return claim_concurrent(table, ring, bucket, &hashed, None, now_ns);
+    };
+    let view = bucket.collect(probe);
+    if view.scan.needs_cells
+        && let Some((word, meta)) = table.resolve(&view, id, probe, now_ns)
+    {
+        return Claim::existing(word, meta);
+    }
+    insert_exclusive(table, ring, sole, bucket, view.scan.oldest, &hashed, now_ns)
+}
+
+/// Inserts a new id into a table with a single claimer, where the bucket cannot change concurrently.
+#[inline(always)]
+fn insert_exclusive(
+    table: &DedupTable,
+    ring: &mut Ring,
+    sole: &mut SoleWriter,
     bucket: &Bucket,
     oldest: usize,
-    aimed: &Aimed,
+    hashed: &HashedId,
     now_ns: u64,
 ) -> Claim {
     let replaced = bucket.word(oldest);
-    let (next, left_out) = table.keep(replaced, now_ns);
+    let (next, unlinked) = table.overflow_link(replaced, now_ns);
     let Some((position, cell)) = ring.take_cell(table, now_ns) else {
         return ring.admit_unremembered();
     };
     let meta = Meta::new(State::Pending, position.short_lap(), now_ns);
-    cell.write(aimed.id, meta, next);
+    cell.write(hashed.id, meta, next);
     let number = ring.cell_number(position.index);
-    let word = Word::new(number, meta.lap(), aimed.probe).in_place_of(replaced, !next.is_empty());
+    let word = Word::new(number, meta.lap(), hashed.probe).in_place_of(replaced, !next.is_empty());
     bucket.replace(oldest, word, sole);
-    ring.inserted(table, left_out, now_ns);
+    ring.inserted(table, unlinked, now_ns);
     Claim::Won(ClaimToken::new(number, meta.lap()))
 }
 
-/// An entry in a cell that no bucket leads to yet: the cell's index in its arena, and what it says.
-type Written = Option<(u32, Meta)>;
+/// The arena index and metadata of a cell that has been written but not yet inserted into a bucket.
+type UnlinkedCell = Option<(u32, Meta)>;
 
-/// Claims an id against other claimers. The entry may have been written for an insertion that another claimer's came before.
+/// Claims an id in a table with multiple claimers. `written` is the cell left by an earlier attempt that lost a race,
+/// if any.
 #[inline(never)]
-fn claim_among(
+fn claim_concurrent(
     table: &DedupTable,
     ring: &mut Ring,
     bucket: &Bucket,
-    aimed: &Aimed,
-    mut written: Written,
+    hashed: &HashedId,
+    mut written: UnlinkedCell,
     now_ns: u64,
 ) -> Claim {
-    // Each turn after the first means that another claimer's insertion succeeded.
+    // The loop only repeats if another claimer's insertion succeeded.
     loop {
-        let view = bucket.collect(aimed.probe);
-        if view.glance.needs_cells
-            && let Some((word, meta)) = table.resolve(&view, aimed.id, aimed.probe, now_ns)
+        let view = bucket.collect(hashed.probe);
+        if view.scan.needs_cells
+            && let Some((word, meta)) = table.resolve(&view, hashed.id, hashed.probe, now_ns)
         {
             if let Some((index, _)) = written {
                 ring.cell(table, index).abandon();
             }
-            return Claim::met(word, meta);
+            return Claim::existing(word, meta);
         }
-        if let Some(claim) = insert_among(table, ring, bucket, &view, aimed, &mut written, now_ns) {
+        if let Some(claim) = insert_concurrent(table, ring, bucket, &view, hashed, &mut written, now_ns) {
             return claim;
         }
     }
 }
 
-/// Inserts an id that a first reading of its bucket does not lead to. `None`: the bucket has changed since.
+/// Inserts an id that was not found in `view`. Returns `None` if the bucket has changed since `view` was read.
 #[inline(always)]
-fn insert_among(
+fn insert_concurrent(
     table: &DedupTable,
     ring: &mut Ring,
     bucket: &Bucket,
-    view: &View,
-    aimed: &Aimed,
-    written: &mut Written,
+    view: &BucketSnapshot,
+    hashed: &HashedId,
+    written: &mut UnlinkedCell,
     now_ns: u64,
 ) -> Option<Claim> {
     if !bucket.unchanged(view) {
         return None;
     }
     let replaced = view.oldest();
-    let (next, left_out) = table.keep(replaced, now_ns);
+    let (next, unlinked) = table.overflow_link(replaced, now_ns);
     let (index, meta) = match *written {
         Some((index, meta)) => {
             ring.cell(table, index).relink(next);
@@ -316,16 +331,16 @@ fn insert_among(
                 return Some(ring.admit_unremembered());
             };
             let meta = Meta::new(State::Pending, position.short_lap(), now_ns);
-            cell.write(aimed.id, meta, next);
+            cell.write(hashed.id, meta, next);
             (position.index, meta)
         }
     };
     let number = ring.cell_number(index);
-    let word = Word::new(number, meta.lap(), aimed.probe).in_place_of(replaced, !next.is_empty());
+    let word = Word::new(number, meta.lap(), hashed.probe).in_place_of(replaced, !next.is_empty());
     if !bucket.insert(view, word) {
         *written = Some((index, meta));
         return None;
     }
-    ring.inserted(table, left_out, now_ns);
+    ring.inserted(table, unlinked, now_ns);
     Some(Claim::Won(ClaimToken::new(number, meta.lap())))
 }

@@ -1,41 +1,44 @@
-//! Gap tracking: finds the missing sequences of each producer.
+//! Detects gaps in each producer's sequence numbers.
 //!
-//! Role: for ids made of producer and sequence, tells a loss at or before the sender from one in the engine.
-//! Thread: one, the table's owner. A producer whose events reach several tables seems to have gaps in each.
-//! In: event ids in the order of arrival. Out: totals, and each producer's counts.
-//! Overload: the number of producers is fixed. A new one replaces the one of its set that has been silent longest, whose gaps stay in
-//! the totals; `evicted_producers` counts it. Ids made in another way look like producers of one event each: they cause evictions, but
-//! no gaps.
-//! Invariant: for each producer still held, sequences seen once + missing = highest − first + 1, while none is late
-//! by more than `WINDOW`.
+//! For ids that consist of a producer number and a sequence number, this distinguishes events lost upstream from events
+//! lost in the engine.
+//!
+//! - **Thread**: only the table's owner. If a producer's events are split across tables, each table reports false gaps.
+//! - **Input**: event ids, in arrival order.
+//! - **Output**: totals and per-producer counts.
+//! - **Overload**: the table has a fixed capacity. A new producer evicts the least recently seen producer in its set
+//!   and increments `evicted_producers`. The evicted producer's gaps remain in the totals. Ids in other formats look
+//!   like producers with one event each, so they cause evictions but no gaps.
+//! - **Invariant**: for each tracked producer, distinct sequence numbers seen + missing = highest − first + 1, provided
+//!   that no event is more than `WINDOW` late.
 #![forbid(unsafe_code)]
 
 use super::id::{EventId, Seed};
 
-/// Sequences behind the highest one of which each is known to have come or not: 64 bytes of a producer's 128. A later
-/// one can only be counted as `too_late`.
+/// Number of recent sequence numbers tracked per producer. The bitmap takes 64 of each producer's 128 bytes. Older
+/// sequence numbers are counted as `too_late`.
 pub const WINDOW: u64 = 512;
 const WORDS: usize = (WINDOW / 64) as usize;
-/// Producers in a set: their numbers fill one cache line, which a look-up scans.
+/// Number of producers per set. A set's producer numbers fill one cache line, which a lookup scans.
 const WAYS: usize = 8;
 
-/// What has been seen of all producers, evicted ones included.
+/// Gap statistics for all producers, including evicted ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct GapTotals {
-    /// Producers held now.
+    /// Number of producers currently tracked.
     pub producers: u64,
-    /// Sequences passed over and not come since.
+    /// Sequence numbers that were skipped and have not arrived since.
     pub missing: u64,
-    /// Sequences that came after a higher one, for the first time.
+    /// Sequence numbers that first arrived after a higher one.
     pub late: u64,
-    /// Sequences that came again.
+    /// Sequence numbers that arrived more than once.
     pub repeated: u64,
-    /// Sequences too far behind the highest one to tell whether they are late or repeated.
+    /// Sequence numbers that are too old to classify as late or repeated.
     pub too_late: u64,
     pub evicted_producers: u64,
 }
 
-/// What has been seen of one producer.
+/// Gap statistics for one producer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ProducerGaps {
     pub first: u64,
@@ -51,7 +54,8 @@ pub struct ProducerGaps {
 struct Producer {
     gaps: ProducerGaps,
     last_used: u64,
-    /// Bit `sequence % WINDOW`: it has come. Holds the `WINDOW` sequences up to `highest`.
+    /// Bitmap of the last `WINDOW` sequence numbers up to `highest`. Bit `sequence % WINDOW` is set if that number has
+    /// arrived.
     seen: [u64; WORDS],
 }
 
@@ -62,17 +66,17 @@ struct Set([u64; WAYS]);
 /// Gap tracking for a bounded number of producers.
 pub struct GapTable {
     seed: Seed,
-    /// Producer numbers, `WAYS` to a set; meaningful where the producer's `last_used` is not zero.
+    /// Producer numbers, in sets of `WAYS`. An entry is valid only if the producer's `last_used` is nonzero.
     numbers: Box<[Set]>,
     producers: Box<[Producer]>,
-    /// The producer observed last: events come in runs.
+    /// Index of the most recently seen producer, cached because events tend to arrive in runs.
     last: usize,
     clock: u64,
     totals: GapTotals,
 }
 
 impl GapTable {
-    /// Room for `producers`, rounded up to a power of two of at least 8; 136 bytes each, allocated here.
+    /// Allocates a table for `producers` producers, rounded up to a power of two and at least 8. Each takes 136 bytes.
     pub fn new(producers: usize) -> Self {
         let count = producers.max(WAYS).next_power_of_two();
         Self {
@@ -85,7 +89,7 @@ impl GapTable {
         }
     }
 
-    /// Takes note of an id.
+    /// Records the arrival of an id.
     #[inline]
     pub fn observe(&mut self, id: EventId) {
         let (number, sequence) = id.parts();
@@ -109,13 +113,13 @@ impl GapTable {
         self.totals
     }
 
-    /// The producers held, with their numbers, in no order.
+    /// Returns the tracked producers and their numbers, in arbitrary order.
     pub fn producers(&self) -> impl Iterator<Item = (u64, ProducerGaps)> {
         let numbers = self.numbers.iter().flat_map(|set| set.0);
         numbers.zip(&self.producers).filter(|(_, p)| p.last_used != 0).map(|(number, p)| (number, p.gaps))
     }
 
-    /// Makes `number` the last one. If it had to be entered, its first sequence is dealt with: false.
+    /// Points `last` at producer `number`. If the producer is new, adds it, records `sequence` and returns `false`.
     fn select(&mut self, number: u64, sequence: u64) -> bool {
         let hash = self.seed.hash(EventId::from_parts(number, 0));
         let set = hash as usize & (self.numbers.len() - 1);
@@ -166,7 +170,7 @@ impl Producer {
     }
 }
 
-/// Any sequence but the one after the highest.
+/// Records a sequence number that is not `highest + 1`.
 #[cold]
 fn out_of_order(producer: &mut Producer, sequence: u64, totals: &mut GapTotals) {
     let highest = producer.gaps.highest;
@@ -189,7 +193,7 @@ fn out_of_order(producer: &mut Producer, sequence: u64, totals: &mut GapTotals) 
         producer.mark(sequence);
         producer.gaps.late += 1;
         totals.late += 1;
-        // What came before the first one seen had not been counted as missing.
+        // Sequence numbers below `first` were never counted as missing.
         if sequence > producer.gaps.first {
             producer.gaps.missing -= 1;
             totals.missing -= 1;
@@ -222,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ends_of_the_number_range_are_no_special_case() {
+    fn extreme_sequence_numbers_are_handled() {
         let mut table = GapTable::new(8);
         observe(&mut table, 0, [0, u64::MAX, u64::MAX, 0]);
         observe(&mut table, u64::MAX, [u64::MAX, u64::MAX - 1]);
@@ -231,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_silent_producer_makes_room() {
+    fn the_least_recently_seen_producer_is_evicted() {
         let mut table = GapTable::new(8);
         for producer in 0..8 {
             observe(&mut table, producer, [1, 3]);
@@ -257,7 +261,7 @@ mod tests {
     }
 
     proptest! {
-        /// Within the window the counts are those of a set of all sequences.
+        /// Within the window, the counts match a reference model that stores every sequence number.
         #[test]
         fn agrees_with_a_set(events in prop::collection::vec((0u64..4, 1_000u64..1_400), 1..600)) {
             let mut table = GapTable::new(8);

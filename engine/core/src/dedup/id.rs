@@ -5,23 +5,24 @@ use std::hash::{BuildHasher, RandomState};
 
 use crate::fold::fold;
 
-/// The id a sender gave an event: 16 opaque bytes, compared in full.
+/// A sender-assigned event id. All 16 bytes are opaque and significant.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct EventId(pub [u8; 16]);
 
 impl EventId {
-    /// The usual form: a producer's number and its sequence, both big-endian.
+    /// Builds an id in the conventional format: a producer number followed by a sequence number, both big-endian.
     pub const fn from_parts(producer: u64, sequence: u64) -> Self {
         Self((((producer as u128) << 64) | sequence as u128).to_be_bytes())
     }
 
-    /// Producer and sequence of an id in the usual form; of any other id, its two halves.
+    /// Splits the id into two halves. In the conventional format, these are the producer number and the sequence
+    /// number.
     pub const fn parts(self) -> (u64, u64) {
         let whole = u128::from_be_bytes(self.0);
         ((whole >> 64) as u64, whole as u64)
     }
 
-    /// The bytes as two words that a machine has at hand: for the table alone, as their order of bytes is the machine's.
+    /// Returns the id as two native-endian words. The result is not portable, so only the table uses it.
     #[inline]
     pub(super) const fn halves(self) -> [u64; 2] {
         let whole = u128::from_ne_bytes(self.0);
@@ -40,7 +41,7 @@ impl std::fmt::Debug for EventId {
     }
 }
 
-/// Keys drawn once per table, so that no sender can choose ids that share a bucket.
+/// Random per-table hash keys, which prevent a sender from choosing ids that collide in one bucket.
 pub(super) struct Seed {
     keys: [u64; 3],
 }
@@ -48,16 +49,16 @@ pub(super) struct Seed {
 impl Seed {
     pub(super) fn random() -> Self {
         if cfg!(any(loom_model, shuttle_model)) {
-            // A model must run the same way each time.
+            // Model checking requires deterministic runs.
             return Self { keys: [1, 2, 3] };
         }
-        // The standard library's hasher state is the process's source of random keys: no dependency for 24 bytes.
+        // `RandomState` provides the 24 random bytes without an extra dependency.
         let state = RandomState::new();
         Self { keys: [0u64, 1, 2].map(|i| state.hash_one(i)) }
     }
 
-    /// Two folded multiplications. One would leave the order of consecutive sequences visible in the low bits; the
-    /// second spreads them over bucket number and fingerprint alike.
+    /// Hashes an id with two folded multiplications. A single round would leave consecutive sequence numbers correlated
+    /// in the low bits. The second round spreads them over both the bucket index and the fingerprint.
     #[inline]
     pub(super) fn hash(&self, id: EventId) -> u64 {
         let [one, other] = id.halves();
@@ -88,7 +89,7 @@ mod tests {
             high[(hash >> 56) as usize] += 1;
             low[(hash & 255) as usize] += 1;
         }
-        // 256 expected in each; eight standard deviations either side.
+        // The expected count is 256. Allow eight standard deviations on either side.
         for count in high.iter().chain(&low) {
             assert!((128..=384).contains(count), "{count} of 256");
         }

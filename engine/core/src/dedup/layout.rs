@@ -1,15 +1,15 @@
-//! How a bucket's word, a cell's meta word and an arena's floor are packed into 64 bits each.
+//! Bit layouts of bucket words, cell metadata and arena floors, which are each packed into 64 bits.
 //!
-//! Pure arithmetic. `table` describes which threads read and write the words, and in which order.
+//! This module contains only arithmetic. See `table` for which threads access these words, and with what ordering.
 #![forbid(unsafe_code)]
 
-/// Words in a bucket: one cache line. Two under loom, where every word multiplies the interleavings and two already
-/// show wrap and overflow.
+/// Number of words per bucket, which fills one cache line. Loom uses two, because each word multiplies the number of
+/// interleavings and two are enough to exercise wraparound and overflow.
 pub(super) const SLOTS: usize = if cfg!(loom_model) { 2 } else { 8 };
 
-/// Bits of a cell's number: arena and index together, so at most 2^30 cells (32 GiB of them).
+/// Width of a cell number, which covers both the arena and the index. Allows up to 2^30 cells (32 GiB).
 pub(super) const CELL_BITS: u32 = 30;
-/// Bits of a lap: how often a cell has been used, modulo 4096.
+/// Width of a lap counter, which counts how many times a cell has been used, modulo 4096.
 const LAP_BITS: u32 = 12;
 const TAG_BITS: u32 = 19;
 
@@ -20,11 +20,11 @@ const TAG_MASK: u64 = ((1 << TAG_BITS) - 1) << TAG_SHIFT;
 const PRESENT: u64 = 1 << 61;
 pub(super) const OVERFLOW: u64 = 1 << 62;
 pub(super) const TURN: u64 = 1 << 63;
-/// What a probe is compared with.
+/// Mask of the bits that are compared with a probe.
 pub(super) const PROBED: u64 = TAG_MASK | PRESENT;
 
-/// A reference to one use of one cell: cell number (30 bits), lap (12), fingerprint of the id (19), whether there is
-/// one at all, whether older entries hang behind it, and the bucket's turn. Zero is the empty word.
+/// A reference to one use of a cell. Contains the cell number (30 bits), the lap (12 bits), the id's fingerprint (19
+/// bits), a present bit, an overflow bit and the bucket's turn bit. An empty word is zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(transparent)]
 pub(super) struct Word(pub(super) u64);
@@ -37,8 +37,8 @@ impl Word {
         Self(u64::from(cell) | (u64::from(lap) & LAP_MASK) << CELL_BITS | probe)
     }
 
-    /// What a word must agree with to be worth a look: present, and the fingerprint.
-    /// The low bits of the hash; the high ones choose the bucket.
+    /// Returns the probe for a hash: the present bit and the fingerprint. The fingerprint comes from the low bits of
+    /// the hash, because the high bits select the bucket.
     #[inline]
     pub(super) fn probe(hash: u64) -> u64 {
         PRESENT | (hash << TAG_SHIFT & TAG_MASK)
@@ -69,14 +69,15 @@ impl Word {
         self.0 & OVERFLOW != 0
     }
 
-    /// The turn bit: flips each time the bucket's ring comes round to this slot.
+    /// Returns the turn bit, which flips each time the slot is overwritten.
     #[cfg(any(test, not(target_arch = "x86_64"), loom_model, shuttle_model))]
     #[inline]
     pub(super) fn turn(self) -> bool {
         self.0 & TURN != 0
     }
 
-    /// This word as the successor of `replaced` in the same slot; `overflow`: that one is still reachable behind it.
+    /// Returns this word with its flags set to replace `replaced` in the same slot. Set `overflow` if older entries
+    /// remain chained to it.
     #[inline]
     pub(super) fn in_place_of(self, replaced: Word, overflow: bool) -> Self {
         let turn = !replaced.0 & TURN;
@@ -84,16 +85,17 @@ impl Word {
     }
 }
 
-/// What a cell holds.
+/// The state of a cell.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub(super) enum State {
-    /// Never used, or being written by its owner.
+    /// The cell has never been used, or its owner is writing it.
     Free = 0,
     Pending = 1,
     Done = 2,
     DeadLettered = 3,
-    /// Given up, so that a resend is taken as new; or lost the race for its bucket and was never linked.
+    /// The claim was released, so a resend is treated as new. Also marks an entry that lost an insertion race and was
+    /// never linked.
     Released = 4,
 }
 
@@ -101,20 +103,20 @@ const STATE_BITS: u32 = 3;
 const TIME_SHIFT: u32 = STATE_BITS + LAP_BITS;
 const TIME_BITS: u32 = 64 - TIME_SHIFT;
 
-/// Times are kept in ticks of 1024 ns. 49 bits of them wrap after 18 years; ages are taken modulo that.
+/// Times are stored in ticks of 1024 ns. The 49-bit value wraps after 18 years, so ages use modular arithmetic.
 const TICK_SHIFT: u32 = 10;
 
-/// `ns` in ticks, rounded up; at most the greatest age there is, nine years.
+/// Converts `ns` to ticks, rounding up. Saturates at the maximum representable age of nine years.
 pub(super) fn ticks_ceil(ns: u64) -> u64 {
     ns.div_ceil(1 << TICK_SHIFT).min((1 << (TIME_BITS - 1)) - 1)
 }
 
-/// `ticks` in nanoseconds.
+/// Converts `ticks` to nanoseconds.
 pub(super) fn ticks_to_ns(ticks: u64) -> u64 {
     ticks.saturating_mul(1 << TICK_SHIFT)
 }
 
-/// A cell's state (3 bits), lap (12) and claim time (49).
+/// A cell's state (3 bits), lap (12 bits) and claim time (49 bits).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Meta(pub(super) u64);
 
@@ -135,7 +137,7 @@ impl Meta {
         }
     }
 
-    /// Whether it is of this state and lap.
+    /// Returns whether the metadata has the given state and lap.
     #[inline]
     pub(super) fn is(self, state: State, lap: u32) -> bool {
         (self.0 ^ Self::new(state, lap, 0).0) & ((1 << TIME_SHIFT) - 1) == 0
@@ -151,22 +153,23 @@ impl Meta {
         (self.0 >> STATE_BITS & LAP_MASK) as u32
     }
 
-    /// Age in ticks at `now_ns`; zero for a claim that another thread's slightly later clock has stamped.
+    /// Returns the claim's age at `now_ns`, in ticks. Returns zero if the claim was stamped by a clock that is slightly
+    /// ahead.
     #[inline]
     pub(super) fn age_ticks(self, now_ns: u64) -> u64 {
         let age = (now_ns >> TICK_SHIFT).wrapping_sub(self.0 >> TIME_SHIFT) << TIME_SHIFT;
         ((age as i64) >> TIME_SHIFT).max(0) as u64
     }
 
-    /// Whether the claim is older than `ticks` at `now_ns`; `ticks` come from `ticks_ceil`.
+    /// Returns whether the claim is older than `ticks` at `now_ns`. `ticks` must come from `ticks_ceil`.
     #[inline]
     pub(super) fn is_older(self, now_ns: u64, ticks: u64) -> bool {
-        // In the place where the time stands in the word, the wrap of its 49 bits is that of the 64.
+        // The time occupies the top 49 bits, so 64-bit wrapping arithmetic handles its wraparound.
         let age = (now_ns >> TICK_SHIFT << TIME_SHIFT).wrapping_sub(self.0 >> TIME_SHIFT << TIME_SHIFT);
         age as i64 > (ticks << TIME_SHIFT) as i64
     }
 
-    /// The claim time, given any `now_ns` within nine years of it.
+    /// Returns the claim time. `now_ns` must be within nine years of that time.
     pub(super) fn time_ns(self, now_ns: u64) -> u64 {
         let now = now_ns >> TICK_SHIFT;
         let behind = now.wrapping_sub(self.0 >> TIME_SHIFT) << TIME_SHIFT;
@@ -176,7 +179,7 @@ impl Meta {
 
 const _: () = assert!(TIME_BITS == 49);
 
-/// A place in an arena's endless time order: the lap round the ring, and the index in it.
+/// A monotonically increasing position in an arena, made up of a lap count and a cell index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Position {
     pub(super) lap: u64,
@@ -194,35 +197,36 @@ impl Position {
         }
     }
 
-    /// The lap as cells and words hold it.
+    /// Returns the lap truncated to the width stored in cells and words.
     #[inline]
     pub(super) fn short_lap(self) -> u32 {
         (self.lap & LAP_MASK) as u32
     }
 
-    /// The same place one lap later.
+    /// Returns the same index in the next lap.
     pub(super) fn lap_later(self) -> Self {
         Self { lap: self.lap + 1, ..self }
     }
 }
 
-/// What an arena's floor says about a word that points into that arena.
+/// The result of checking a word against the floor of its arena.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Verdict {
+pub(super) enum Liveness {
     Live,
     Dead,
-    /// Only the cell itself can tell.
-    Look,
+    /// The floor is inconclusive, so the cell must be read.
+    Unknown,
 }
 
-/// Packed for one atomic: everything before the position is forgotten, except pending cells (and what leads to
-/// them), of which there can be some only if `pinned`.
+/// An arena's expiry position and `pinned` flag, packed into one word. All entries before the position have expired,
+/// except for pending cells and cells that link to them. Such cells can only exist if `pinned` is set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Floor(pub(super) u64);
 
 const PINNED: u64 = 1 << (CELL_BITS + LAP_BITS);
 const POSITION_BITS: u32 = CELL_BITS + LAP_BITS;
-/// A word this many laps behind is surely not one from 4096 laps later. Older words cannot be told by arithmetic.
+/// A word up to this many laps behind the floor cannot be confused with one from 4096 laps later. Older words require
+/// reading the cell.
 const LAPS_BEHIND: u64 = 16;
 
 impl Floor {
@@ -231,18 +235,18 @@ impl Floor {
         Self(packed | if pinned { PINNED } else { 0 })
     }
 
-    /// Judges the word for `index` of this arena, used in `lap`.
+    /// Checks whether the entry at `index` in this arena, written in `lap`, is still live.
     #[inline]
-    pub(super) fn judge(self, lap: u32, index: u32) -> Verdict {
+    pub(super) fn liveness(self, lap: u32, index: u32) -> Liveness {
         let word = u64::from(lap) << CELL_BITS | u64::from(index);
         let ahead = word.wrapping_sub(self.0) & ((1 << POSITION_BITS) - 1);
         if ahead < 2 << CELL_BITS {
-            // A claimer's head is at most one lap before its floor.
-            Verdict::Live
+            // A claimer's head is at most one lap ahead of its floor.
+            Liveness::Live
         } else if ahead >= (1 << POSITION_BITS) - (LAPS_BEHIND << CELL_BITS) && self.0 & PINNED == 0 {
-            Verdict::Dead
+            Liveness::Dead
         } else {
-            Verdict::Look
+            Liveness::Unknown
         }
     }
 }
@@ -277,16 +281,16 @@ mod tests {
     }
 
     #[test]
-    fn a_floor_tells_dead_from_live_across_the_wrap_of_the_lap() {
+    fn floor_liveness_survives_lap_wraparound() {
         for lap in [1, 4094, 4095, 4096, 8191] {
             let at = |lap: u64| (lap & 4095) as u32;
             let floor = Floor::new(Position { lap, index: 10 }, false);
-            assert_eq!(floor.judge(at(lap), 10), Verdict::Live);
-            assert_eq!(floor.judge(at(lap + 1), 9), Verdict::Live);
-            assert_eq!(floor.judge(at(lap), 9), Verdict::Dead);
-            assert_eq!(floor.judge(at(lap.wrapping_sub(1)), 11), Verdict::Dead);
-            assert_eq!(floor.judge(at(lap.wrapping_sub(20)), 11), Verdict::Look);
-            assert_eq!(Floor::new(Position { lap, index: 10 }, true).judge(at(lap), 9), Verdict::Look);
+            assert_eq!(floor.liveness(at(lap), 10), Liveness::Live);
+            assert_eq!(floor.liveness(at(lap + 1), 9), Liveness::Live);
+            assert_eq!(floor.liveness(at(lap), 9), Liveness::Dead);
+            assert_eq!(floor.liveness(at(lap.wrapping_sub(1)), 11), Liveness::Dead);
+            assert_eq!(floor.liveness(at(lap.wrapping_sub(20)), 11), Liveness::Unknown);
+            assert_eq!(Floor::new(Position { lap, index: 10 }, true).liveness(at(lap), 9), Liveness::Unknown);
         }
     }
 }

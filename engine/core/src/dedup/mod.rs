@@ -1,22 +1,23 @@
-//! Deduplication by event id, and gap tracking by producer and sequence.
+//! Deduplication by event id, and gap tracking by producer and sequence number.
 //!
-//! Role: decide for each event that carries an id whether it is the first copy, and remember the answer for a window
-//! of time.
-//! Thread: any worker, through the `Claimer` it got at set-up; the table is shared and lock-free. A `GapTable` belongs
-//! to one thread.
-//! In: ids, and the time of the duty cycle. Out: `Claim`s, and the tokens by which their owners report the outcome.
-//! Overload: a full table forgets its oldest ids before their window is over and counts them (`evicted_early`), and
-//! `effective_window_ns` says how far back it still remembers. A claim still pending is never forgotten; should a
-//! claimer find nothing but such cells to reuse, the event is admitted without being remembered, and counted
-//! (`unremembered`). Nothing blocks, and nothing is allocated after set-up.
-//! Invariant: of any number of claimers of one id, exactly one wins, and while the id is remembered no other will.
+//! The table decides whether an event's id is new, and remembers the id for a configured time window.
+//!
+//! - **Threads**: the table is shared and lock-free. Each worker accesses it through its own `Claimer`. A `GapTable`
+//!   belongs to one thread.
+//! - **Input**: ids, and the current duty cycle's timestamp.
+//! - **Output**: `Claim`s. The winner of a claim gets a token with which to record the outcome.
+//! - **Overload**: a full table evicts its oldest ids before they expire, and counts them in `evicted_early`.
+//!   `effective_window_ns` reports the shortened window. Pending claims are never evicted. If a claimer finds only
+//!   pending cells, the event is admitted without being recorded, and counted in `unremembered`. The table never
+//!   blocks, and never allocates after setup.
+//! - **Invariant**: exactly one claim of an id wins, and no later claim wins while the id is in the table.
 //!
 //! ```text
-//!     id ─ hash ─► bucket: one cache line, a ring of 8 words, inserted into by one compare-and-swap
+//!     id ─ hash ─► bucket: one cache line, a ring of 8 words; an insertion is one compare-and-swap
 //!                    │ word = fingerprint, cell number, lap of the cell
 //!                    ▼
-//!                  cell: id, state, time, older entry of the bucket   (32 bytes, in the claimer's own arena,
-//!                                                                      reused in time order)
+//!                  cell: id, state, time, link to an older entry   (32 bytes, in the claimer's own arena,
+//!                                                                   reused oldest first)
 //! ```
 
 mod bucket;

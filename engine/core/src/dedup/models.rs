@@ -1,4 +1,4 @@
-//! Loom's exploration of the interleavings, on tables of a few cells with buckets of two words.
+//! Loom models of the deduplication table, using a few cells and two-word buckets.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use super::*;
 const TICK: u64 = 1024;
 const WINDOW: u64 = 64 * TICK;
 
-/// Every interleaving with up to three preemptions: more find nothing new here, and take hours.
+/// Checks every interleaving with up to three preemptions. Higher bounds take hours and find nothing new.
 fn model(run: impl Fn() + Sync + Send + 'static) {
     let mut builder = loom::model::Builder::new();
     builder.preemption_bound.get_or_insert(3);
@@ -49,9 +49,9 @@ fn one_of_two_claimers_wins() {
     });
 }
 
-/// Different ids may share the bucket: both get in, neither is lost.
+/// Two different ids that share a bucket are both inserted.
 #[test]
-fn two_ids_both_get_in() {
+fn two_ids_are_both_inserted() {
     model(|| {
         let (table, mut claimers) = table(1, 2);
         let mut second = claimers.pop().expect("two");
@@ -63,8 +63,8 @@ fn two_ids_both_get_in() {
     });
 }
 
-/// Two claimers of one id whose old entry expires between their clocks, in a bucket that is full of expired entries
-/// whose cells they reuse. Who still sees the old entry answers that it is done.
+/// Two claimers race for an id whose old entry has expired, in a bucket full of expired entries whose cells they reuse.
+/// Exactly one of them wins.
 #[test]
 fn two_claimers_race_an_expiry_in_the_same_bucket() {
     model(|| {
@@ -87,7 +87,7 @@ fn two_claimers_race_an_expiry_in_the_same_bucket() {
     });
 }
 
-/// One claimer's clock is behind: for it the old entry is done, for the other it has expired.
+/// One claimer's clock lags, so it sees the old entry as done while the other claimer sees it as expired.
 #[test]
 fn clocks_that_disagree_about_an_expiry_give_at_most_one_winner() {
     model(|| {
@@ -103,7 +103,7 @@ fn clocks_that_disagree_about_an_expiry_give_at_most_one_winner() {
     });
 }
 
-/// Three claims through a bucket of two words: older entries move behind newer ones while others read.
+/// Inserting three ids into a two-word bucket moves older entries to overflow chains while another thread reads them.
 #[test]
 fn overflow_loses_nothing_while_it_is_read() {
     model(|| {
@@ -122,7 +122,7 @@ fn overflow_loses_nothing_while_it_is_read() {
     });
 }
 
-/// The only claimer of a table inserts without asking; others still look at it.
+/// A single claimer inserts with plain stores while another thread reads the bucket.
 #[test]
 fn a_lone_claimer_overflows_a_bucket_that_is_read() {
     model(|| {
@@ -136,10 +136,10 @@ fn a_lone_claimer_overflows_a_bucket_that_is_read() {
     });
 }
 
-/// One slot is read before, the other after two insertions, the first of them of the same id: the reading shows a
-/// bucket that never was, and without a second one the id would get in twice.
+/// A claimer reads one slot before two insertions and the other slot after them, and the first insertion has the same
+/// id. The snapshot is inconsistent, so without the second read the id would be inserted twice.
 #[test]
-fn a_reading_torn_by_two_insertions_is_noticed() {
+fn a_torn_bucket_snapshot_is_detected() {
     model(|| {
         let (_, mut claimers) = table(2, 2);
         let mut second = claimers.pop().expect("two");
@@ -154,9 +154,10 @@ fn a_reading_torn_by_two_insertions_is_noticed() {
     });
 }
 
-/// The sequence lock by itself: a reading is of one lap in every field, also for a reader that no word led here.
+/// Tests the seqlock in isolation. All fields of a snapshot come from the same lap, even if the reader did not go
+/// through a bucket.
 #[test]
-fn a_cell_is_read_whole_or_not_at_all() {
+fn cell_reads_are_never_torn() {
     model(|| {
         let entry = |lap: u32| (EventId::from_parts(lap.into(), lap.into()), Word(lap.into()));
         let write = |cell: &Cell, lap| {
@@ -179,7 +180,7 @@ fn a_cell_is_read_whole_or_not_at_all() {
     });
 }
 
-/// What the owner changes before it links the entry is as much of the new lap as the rest.
+/// A link that the owner updates before inserting the entry is never visible to a reader of the previous lap.
 #[test]
 fn a_cell_relinked_under_a_reader_is_not_mixed_up() {
     model(|| {
@@ -201,11 +202,11 @@ fn a_cell_relinked_under_a_reader_is_not_mixed_up() {
     });
 }
 
-/// A reader stands on a cell while its owner reuses it: it sees the old id or none, never a mixture.
+/// If the owner reuses a cell during a read, the reader sees a complete id or nothing, never a mix of two ids.
 #[test]
 fn a_cell_reused_under_a_reader_is_not_mixed_up() {
     model(|| {
-        // Halves that would, mixed, be ids that are looked for.
+        // Mixing the halves of these ids would produce an id that fails the assertion.
         let (old, new) = (EventId::from_parts(1, 1), EventId::from_parts(2, 2));
         let (table, mut claimers) = table(1, 1);
         let mut claimer = claimers.pop().expect("one");
@@ -224,7 +225,7 @@ fn a_cell_reused_under_a_reader_is_not_mixed_up() {
     });
 }
 
-/// A thread that gets the answer `Done` sees everything that the first copy's thread did before it finished.
+/// A thread that gets `Done` sees every write that the winning thread made before calling `finish`.
 #[test]
 fn done_is_visible_with_everything_before_it() {
     model(|| {
@@ -245,7 +246,7 @@ fn done_is_visible_with_everything_before_it() {
     });
 }
 
-/// The owner reuses the cell of a dead letter while a replay takes it up.
+/// The owner reuses a dead-lettered cell while a replay reacquires its claim.
 #[test]
 fn a_replay_races_the_reuse_of_its_cell() {
     model(|| {
@@ -264,7 +265,8 @@ fn a_replay_races_the_reuse_of_its_cell() {
     });
 }
 
-/// Two replays, one after the other: the second sees what the first did before it gave the letter back.
+/// When two replays run in sequence, the second sees the writes that the first made before dead-lettering the event
+/// again.
 #[test]
 fn a_dead_letter_goes_from_one_replay_to_the_next() {
     use loom::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -275,7 +277,7 @@ fn a_dead_letter_goes_from_one_replay_to_the_next() {
         let attempts = Arc::new(AtomicU64::new(0));
         let replay = |table: &DedupTable, attempts: &AtomicU64| {
             let token = table.retake_dead_lettered(id(1), 0)?;
-            // No addition of its own: only one at a time is here.
+            // No atomic increment is needed, because only one thread holds the token at a time.
             attempts.store(attempts.load(Relaxed) + 1, Relaxed);
             table.dead_letter(token);
             Some(())
@@ -288,7 +290,7 @@ fn a_dead_letter_goes_from_one_replay_to_the_next() {
     });
 }
 
-/// Who claims an id because its dead letter has been purged sees what the purge did first.
+/// A thread that wins an id after its dead letter was purged sees the writes made before the purge.
 #[test]
 fn a_purge_is_visible_with_everything_before_it() {
     use loom::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -310,7 +312,7 @@ fn a_purge_is_visible_with_everything_before_it() {
     });
 }
 
-/// A released id, claimed again by two: one wins.
+/// When two threads claim a released id, exactly one wins.
 #[test]
 fn a_released_id_is_won_again_once() {
     model(|| {

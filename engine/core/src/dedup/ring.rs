@@ -1,11 +1,11 @@
-//! The owner's side of an arena: which cell is next, and what is forgotten for it.
+//! The owner's side of an arena, which allocates cells and evicts old entries.
 //!
-//! The arena is used in the order of time. `head` is where the next entry goes; `floor` follows it, past what is
-//! expired, a bounded number of cells per insertion, and at the latest when `head` comes round to it. There is no
-//! sweep: a cell that is not needed again keeps its expired entry, which no look-up accepts.
+//! Cells are used in time order. `head` is the position of the next entry. `floor` trails it and advances past expired
+//! entries, by a bounded number of cells per insertion, or when `head` wraps around to it. There is no sweep: an
+//! expired entry stays in its cell until the cell is reused, and lookups ignore it.
 //!
-//! A pending cell is passed over by `head`, and keeps its lap while its neighbours go on. So does a cell through whose
-//! `next` a pending one is reached, or the bucket would lose sight of it.
+//! `head` skips a pending cell, which keeps its old lap. It also skips any cell whose `next` chain leads to a pending
+//! entry, because reusing that cell would make the pending entry unreachable.
 #![forbid(unsafe_code)]
 
 use super::cell::Cell;
@@ -16,30 +16,31 @@ use super::types::ClaimToken;
 use crate::memory::prefetch;
 use crate::sync::Ordering;
 
-/// Insertions between two moves of the floor: one store to a line that other claimers read, spread over as many.
+/// Number of insertions between floor updates. This amortizes the store to a cache line that other claimers read.
 const HOUSEKEEP_EVERY: u32 = if cfg!(loom_model) { 1 } else { 16 };
-/// Cells the floor may pass in one move; twice the insertions between two, so that it catches up.
+/// Maximum number of cells that the floor advances per update. Twice the update interval, so that the floor can catch
+/// up.
 const HOUSEKEEP_CELLS: u32 = 2 * HOUSEKEEP_EVERY;
-/// One in the models, whose atomics are larger.
-const CELLS_A_LINE: usize = if size_of::<Cell>() < 64 { 64 / size_of::<Cell>() } else { 1 };
-/// Pending cells passed over in one claim before it is admitted without being remembered. The next claim goes on from
-/// there, so that a run of any length is got over at a bounded cost each.
-const PASS_OVER_MAX: u32 = 32;
+/// Number of cells per cache line. This is 1 under model checking, where atomics are larger.
+const CELLS_PER_LINE: usize = if size_of::<Cell>() < 64 { 64 / size_of::<Cell>() } else { 1 };
+/// Maximum number of pending cells that one claim skips before the event is admitted without being recorded. The next
+/// claim resumes from there, so each claim has a bounded cost.
+const SKIP_MAX: u32 = 32;
 
 pub(super) struct Ring {
     arena: u32,
-    /// The arena's first cell among all of the table's.
+    /// Table-wide number of the arena's first cell.
     base: u32,
     head: Position,
-    /// How many cells `head` is ahead of the floor.
+    /// Number of cells between the floor and `head`.
     occupied: u32,
-    /// While `head` is before this, some cell before the floor may be pending.
+    /// Until `head` reaches this position, a cell before the floor may still be pending.
     pinned_until: Position,
     until_housekeeping: u32,
     evicted_early: u64,
     unremembered: u64,
     pending_passed_over: u64,
-    /// What was last forgotten to make room, and when, if that was early.
+    /// The most recently evicted entry and its eviction time, if it had not yet expired.
     last_evicted: Option<(Meta, u64)>,
 }
 
@@ -69,35 +70,35 @@ impl Ring {
         self.base + index
     }
 
-    /// An entry has been linked, and `left_out` others have been left out of its bucket by that.
+    /// Records an insertion that unlinked `unlinked` unexpired entries from the bucket.
     #[inline]
-    pub(super) fn inserted(&mut self, table: &DedupTable, left_out: u64, now_ns: u64) {
-        self.evicted_early += left_out;
+    pub(super) fn inserted(&mut self, table: &DedupTable, unlinked: u64, now_ns: u64) {
+        self.evicted_early += unlinked;
         self.until_housekeeping -= 1;
         if self.until_housekeeping == 0 {
             self.housekeep(table, now_ns);
         }
     }
 
-    /// No cell could be had.
+    /// Admits an event without recording its id, because no cell is available.
     #[cold]
     pub(super) fn admit_unremembered(&mut self) -> Claim {
         self.unremembered += 1;
         Claim::Won(ClaimToken::unremembered())
     }
 
-    /// The next cell of the arena that may be reused, taken.
+    /// Reserves the next reusable cell in the arena.
     #[inline(always)]
     pub(super) fn take_cell<'t>(&mut self, table: &'t DedupTable, now_ns: u64) -> Option<(Position, &'t Cell)> {
         let position = self.head;
         let cell = self.cell(table, position.index);
         let found = cell.meta();
-        // What most cells are found as: nothing but their own entry depends on them.
+        // Fast path: the cell's claim is complete, and no other entries are chained to it.
         let plain = matches!(found.state(), State::Free | State::Done | State::Released);
         if !plain || !cell.next().is_empty() || !cell.take(found, position.short_lap()) {
-            return self.take_with_care(table, now_ns);
+            return self.take_cell_slow(table, now_ns);
         }
-        // What the floor has passed has expired.
+        // Entries before the floor have expired, so this is only an eviction if the arena is full.
         if self.occupied == table.arena_len && found.state() == State::Done {
             self.evict(table, found, 0, now_ns);
         }
@@ -106,12 +107,12 @@ impl Ring {
     }
 
     #[inline(never)]
-    fn take_with_care<'t>(&mut self, table: &'t DedupTable, now_ns: u64) -> Option<(Position, &'t Cell)> {
-        for passed_over in 0..=PASS_OVER_MAX {
+    fn take_cell_slow<'t>(&mut self, table: &'t DedupTable, now_ns: u64) -> Option<(Position, &'t Cell)> {
+        for passed_over in 0..=SKIP_MAX {
             let position = self.head;
             let cell = self.cell(table, position.index);
             let found = cell.meta();
-            if let Some(behind) = self.remembered_behind(table, position.index, cell, found, now_ns)
+            if let Some(behind) = self.live_chain_len(table, position.index, cell, found, now_ns)
                 && cell.take(found, position.short_lap())
             {
                 if matches!(found.state(), State::Done | State::DeadLettered) {
@@ -120,14 +121,14 @@ impl Ring {
                 self.advance_head(table);
                 return Some((position, cell));
             }
-            if passed_over < PASS_OVER_MAX {
-                self.pass_over(table);
+            if passed_over < SKIP_MAX {
+                self.skip_cell(table);
             }
         }
         None
     }
 
-    /// Notes that an entry is forgotten, and others that are reached through it alone.
+    /// Records the eviction of an entry and of the `behind` entries that were only reachable through it.
     #[inline(always)]
     fn evict(&mut self, table: &DedupTable, found: Meta, behind: u64, now_ns: u64) {
         let early = !table.expired(found, now_ns);
@@ -135,9 +136,9 @@ impl Ring {
         self.last_evicted = early.then_some((found, now_ns));
     }
 
-    /// How many entries that are reached through the cell a claimer would still answer for. None if its own, or one of those,
-    /// is pending: then the cell must stay.
-    fn remembered_behind(&self, table: &DedupTable, index: u32, cell: &Cell, found: Meta, now_ns: u64) -> Option<u64> {
+    /// Returns the number of unexpired entries chained to the cell. Returns `None` if the cell cannot be reused,
+    /// because its own entry or a chained entry is pending.
+    fn live_chain_len(&self, table: &DedupTable, index: u32, cell: &Cell, found: Meta, now_ns: u64) -> Option<u64> {
         if found.state() == State::Pending {
             return None;
         }
@@ -151,25 +152,26 @@ impl Ring {
 
     #[inline]
     fn advance_head(&mut self, table: &DedupTable) {
-        // The cell at `head` in its previous lap is gone now, or pinned: should the floor be there, it moves on as well.
+        // The cell at `head` has been reused or pinned. If the floor was at that cell, it advances too.
         self.occupied = (self.occupied + 1).min(table.arena_len);
         self.head.advance(table.arena_len);
     }
 
     #[cold]
-    fn pass_over(&mut self, table: &DedupTable) {
+    fn skip_cell(&mut self, table: &DedupTable) {
         self.pending_passed_over += 1;
         self.pin(table);
         self.advance_head(table);
     }
 
-    /// A cell before the floor is, or leads to, a pending one: until `head` has been everywhere once.
+    /// Marks the arena as pinned for one full lap, because a cell before the floor is pending or links to a pending
+    /// cell.
     fn pin(&mut self, table: &DedupTable) {
         self.pinned_until = self.head.lap_later();
         self.pinned_until.advance(table.arena_len);
     }
 
-    /// Moves the floor, and publishes it with the numbers.
+    /// Advances the floor, and publishes it along with the statistics.
     pub(super) fn housekeep(&mut self, table: &DedupTable, now_ns: u64) {
         self.until_housekeeping = HOUSEKEEP_EVERY;
         let mut floor = self.floor(table);
@@ -180,14 +182,14 @@ impl Ring {
             floor.advance(table.arena_len);
             self.occupied -= 1;
         }
-        // Where the floor stands next time: its cells have left the caches long ago.
-        for ahead in (0..HOUSEKEEP_EVERY).step_by(CELLS_A_LINE) {
+        // Prefetch the cells for the next floor update, which were evicted from the CPU cache long ago.
+        for ahead in (0..HOUSEKEEP_EVERY).step_by(CELLS_PER_LINE) {
             prefetch(self.cell(table, (floor.index + ahead).min(table.arena_len - 1)));
         }
         self.publish(table);
     }
 
-    /// Whether the entry at the floor is forgotten.
+    /// Returns whether the floor can advance past the entry at `floor`.
     #[inline(always)]
     fn floor_may_pass(&mut self, table: &DedupTable, floor: Position, now_ns: u64) -> bool {
         let cell = self.cell(table, floor.index);
@@ -195,16 +197,17 @@ impl Ring {
         if found.is(State::Done, floor.short_lap()) && cell.next().is_empty() {
             return table.surely_expired(found, now_ns);
         }
-        self.floor_may_pass_with_care(table, floor, now_ns)
+        self.floor_may_pass_slow(table, floor, now_ns)
     }
 
     #[inline(never)]
-    fn floor_may_pass_with_care(&mut self, table: &DedupTable, floor: Position, now_ns: u64) -> bool {
+    fn floor_may_pass_slow(&mut self, table: &DedupTable, floor: Position, now_ns: u64) -> bool {
         let cell = self.cell(table, floor.index);
         let found = cell.meta();
         let current = found.lap() == floor.short_lap();
         match found.state() {
-            // A pending one too: claims of one batch are settled after the last, and then have a window before them.
+            // This includes pending entries. A batch's claims only complete after the whole batch is claimed, and still
+            // need their full window.
             State::Pending | State::Done | State::DeadLettered if current && !table.surely_expired(found, now_ns) => {
                 return false;
             }
@@ -236,7 +239,7 @@ impl Ring {
             }
             _ => table.window_ns(),
         };
-        // Relaxed, all: each number stands by itself. An old floor is a lower one, and says less.
+        // Relaxed: the values are independent. A stale floor is lower, which is conservative.
         arena.floor.store(Floor::new(self.floor(table), pinned).0, Ordering::Relaxed);
         arena.occupied.store(u64::from(self.occupied), Ordering::Relaxed);
         arena.evicted_early.store(self.evicted_early, Ordering::Relaxed);

@@ -1,7 +1,8 @@
-//! The scope in which two equal ids mean the same event.
+//! The scope within which equal ids identify the same event.
 //!
-//! With [`Scope::Topic`], an id is combined with a keyed hash of its topic before it enters a table. The key is a secret of this process,
-//! so a client cannot choose an id for its own topic that collides with an id of another topic. Combined ids are never stored or sent.
+//! With [`Scope::Topic`], an id is combined with a keyed hash of its topic before it is inserted into a table. The key
+//! is a per-process secret, so a client cannot choose an id on its own topic that collides with an id on another topic.
+//! Combined ids are never stored or sent.
 #![forbid(unsafe_code)]
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
@@ -14,20 +15,20 @@ static SECRET: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 /// The set of events among which a client's id must be unique.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scope {
-    /// All events.
+    /// Ids are unique across all topics.
     #[default]
     Global,
-    /// The events of one topic.
+    /// Ids are unique within each topic.
     Topic,
 }
 
 impl Scope {
-    /// Draws the secret, so that the data path does not have to.
+    /// Initializes the secret ahead of time, to keep that work off the data path.
     pub(super) fn prepare() {
         LazyLock::force(&SECRET);
     }
 
-    /// Returns the key under which a table remembers `id`.
+    /// Returns the table key for `id` in this scope.
     #[inline]
     pub fn key<'t>(self, id: [u8; 16], topic: impl FnOnce() -> &'t [u8]) -> EventId {
         match self {
@@ -36,7 +37,8 @@ impl Scope {
         }
     }
 
-    /// Returns the keys of all scopes, for a stored event that does not record whether it came from a client or an input.
+    /// Returns the key for every scope. Used for stored events, which do not record whether they came from a client or
+    /// an input.
     pub fn all_keys(id: [u8; 16], topic: &[u8]) -> [EventId; 2] {
         [EventId(id), in_topic(id, topic)]
     }

@@ -1,4 +1,4 @@
-//! One thread against an oracle; threads against each other are in `tests/stress.rs`.
+//! Single-threaded tests against a reference model. The multithreaded tests are in `tests/stress.rs`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Windows and times of the tests are multiples of the table's tick, so that ages are exact.
+/// Test times are multiples of the table's tick, so that ages are exact.
 const TICK: u64 = 1024;
 const WINDOW: u64 = 100 * TICK;
 
@@ -27,7 +27,7 @@ fn won(claim: Claim) -> ClaimToken {
 }
 
 #[test]
-fn an_id_is_won_once_and_each_outcome_shows() {
+fn an_id_is_won_once_and_its_outcome_is_visible() {
     let (table, mut claimers) = table(16, 1);
     let claimer = &mut claimers[0];
     let token = won(claimer.claim(id(1), 0));
@@ -59,27 +59,27 @@ fn an_id_is_forgotten_after_the_window_but_never_while_pending() {
 }
 
 #[test]
-fn the_outcome_of_a_pending_claim_can_be_read_however_late() {
+fn a_pending_claims_outcome_is_readable_after_expiry() {
     let (table, mut claimers) = table(4, 1);
     let claimer = &mut claimers[0];
     let pending = |claimer: &mut Claimer, n| {
         let token = won(claimer.claim(id(n), 0));
-        let Claim::Pending(met) = claimer.claim(id(n), 0) else { panic!("the first is under way") };
-        assert_eq!(table.settled(met), None);
-        (token, met)
+        let Claim::Pending(existing) = claimer.claim(id(n), 0) else { panic!("the first claim should be pending") };
+        assert_eq!(table.settled(existing), None);
+        (token, existing)
     };
     let [done, dead, lost] = [1, 2, 3].map(|n| pending(claimer, n));
     claimer.finish(done.0);
     claimer.dead_letter(dead.0);
     claimer.release(lost.0);
-    let settled = [done.1, dead.1, lost.1].map(|met| table.settled(met));
+    let settled = [done.1, dead.1, lost.1].map(|existing| table.settled(existing));
     assert_eq!(settled, [Some(Settled::Done), Some(Settled::DeadLettered), Some(Settled::Released)]);
-    assert_eq!(table.lookup(id(1), 2 * WINDOW), None, "forgotten as an id, not as what it was");
+    assert_eq!(table.lookup(id(1), 2 * WINDOW), None, "the id has expired, although its outcome is still readable");
     for n in 10..20 {
         let token = won(claimer.claim(id(n), 2 * WINDOW));
         claimer.finish(token);
     }
-    assert_eq!(table.settled(done.1), Some(Settled::Forgotten), "its cell is another's");
+    assert_eq!(table.settled(done.1), Some(Settled::Forgotten), "the cell has been reused");
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn a_clock_slightly_behind_sees_the_claim_of_one_ahead() {
 }
 
 #[test]
-fn a_full_table_forgets_the_oldest_and_says_so() {
+fn a_full_table_evicts_and_counts_the_oldest_ids() {
     let (table, mut claimers) = table(1000, 1);
     let claimer = &mut claimers[0];
     for n in 0..1500 {
@@ -107,7 +107,7 @@ fn a_full_table_forgets_the_oldest_and_says_so() {
     for n in 0..1500 {
         assert_eq!(table.lookup(id(n), 15_000).is_some(), n >= 500, "{n}");
     }
-    // Once what is reused has expired, the whole window is remembered again.
+    // Once the reused cells hold only expired entries, the full window is restored.
     for n in 2000..3000 {
         let token = won(claimer.claim(id(n), 3 * WINDOW));
         claimer.finish(token);
@@ -180,7 +180,7 @@ fn dead_letters_are_retaken_or_released_once() {
     }
     let token = table.retake_dead_lettered(id(1), 0).expect("dead-lettered");
     assert!(table.retake_dead_lettered(id(1), 0).is_none());
-    assert!(!table.release_dead_lettered(id(1), 0), "it is pending now");
+    assert!(!table.release_dead_lettered(id(1), 0), "the claim is pending again");
     claimer.finish(token);
     assert!(matches!(claimer.claim(id(1), 0), Claim::Done));
     assert!(table.release_dead_lettered(id(2), 0) && !table.release_dead_lettered(id(2), 0));
@@ -188,7 +188,7 @@ fn dead_letters_are_retaken_or_released_once() {
 }
 
 #[test]
-fn rebuilding_enters_outcomes_with_their_times() {
+fn rebuilding_restores_outcomes_and_times() {
     let (table, mut claimers) = table(64, 2);
     for n in 0..40 {
         assert!(claimers[n as usize % 2].insert_at(id(n), n * TICK, Outcome::DeadLettered));
@@ -207,7 +207,7 @@ fn rebuilding_enters_outcomes_with_their_times() {
 }
 
 #[test]
-fn sizes_that_cannot_be_are_refused() {
+fn invalid_sizes_are_rejected() {
     let make = |capacity, claimers| {
         DedupTable::new(DedupConfig { capacity, window_ns: 1, claimers }).map(|(table, _)| table.stats().capacity)
     };
@@ -250,7 +250,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// What a table without limits would remember: claim time, state and the token of each pending id.
+/// Reference model of an unbounded table. Stores each id's claim time, state and, if pending, token.
 #[derive(Default)]
 struct Oracle {
     entries: HashMap<u8, (u64, ClaimState, Option<ClaimToken>)>,
@@ -300,7 +300,7 @@ impl Oracle {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(if cfg!(miri) { 4 } else { 256 }))]
 
-    /// Large enough never to fill, small enough for laps: 256 ids cannot all be claimed twice in a window.
+    /// Uses a table that is large enough never to fill, so its results must match the reference model exactly.
     #[test]
     fn agrees_with_an_oracle(ops in prop::collection::vec((op(), 0usize..3), 0..400)) {
         // 400 operations of at most 40 claims fit into each arena within one window.
@@ -311,7 +311,7 @@ proptest! {
             match op {
                 Op::Claim(n) => oracle.check(n, claimer.claim(id(n.into()), oracle.now)),
                 Op::Batch(mut ns) => {
-                    // Which of two copies in a batch wins is open, so each comes once here.
+                    // Either of two copies in a batch may win, so remove repeated ids.
                     ns.sort_unstable();
                     ns.dedup();
                     let ids: Vec<_> = ns.iter().map(|&n| id(n.into())).collect();
@@ -319,7 +319,7 @@ proptest! {
                     let tagged = (0..).zip(ids.iter().copied());
                     claimer.claim_each(tagged, oracle.now, |index, claim| claims[index as usize] = Some(claim));
                     for (n, claim) in ns.into_iter().zip(claims) {
-                        oracle.check(n, claim.expect("each is answered"));
+                        oracle.check(n, claim.expect("every id gets a result"));
                     }
                 }
                 Op::Settle(n, how) => oracle.settle(n, how, claimer),
@@ -327,7 +327,7 @@ proptest! {
                     let token = table.retake_dead_lettered(id(n.into()), oracle.now);
                     prop_assert_eq!(token.is_some(), oracle.state(n) == Some(ClaimState::DeadLettered));
                     if token.is_some() {
-                        let entry = oracle.entries.get_mut(&n).expect("it has a state");
+                        let entry = oracle.entries.get_mut(&n).expect("the id is in the oracle");
                         (entry.1, entry.2) = (ClaimState::Pending, token);
                     }
                 }
@@ -346,9 +346,9 @@ proptest! {
         }
     }
 
-    /// A table that fills at every turn: whatever it has forgotten, it has counted, and it forgets nothing pending.
+    /// In a table that is constantly full, every early eviction is counted and no pending claim is evicted.
     #[test]
-    fn forgets_early_only_what_it_counts(capacity in 16usize..200, span in 1u64..400, seed in any::<u64>()) {
+    fn every_early_eviction_is_counted(capacity in 16usize..200, span in 1u64..400, seed in any::<u64>()) {
         let (table, mut claimers) = table(capacity, 2);
         let (mut random, mut forgotten) = (fastrand::Rng::with_seed(seed), 0u64);
         let mut claimed = HashMap::<u64, (u64, Option<ClaimToken>)>::new();
@@ -358,7 +358,7 @@ proptest! {
             match claimers[who].claim(id(n), now) {
                 Claim::Won(token) => {
                     if let Some((time, pending)) = claimed.get(&n) {
-                        prop_assert!(pending.is_none(), "a pending id was forgotten");
+                        prop_assert!(pending.is_none(), "a pending id was evicted");
                         forgotten += u64::from(now / TICK - time / TICK <= 100);
                     }
                     let keep = token.is_remembered() && random.u32(..32) == 0;

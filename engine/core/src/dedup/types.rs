@@ -1,36 +1,37 @@
-//! What a table is made from, and what it answers.
+//! Configuration, result and statistics types for the deduplication table.
 #![forbid(unsafe_code)]
 
 use std::num::NonZeroU64;
 
 use super::layout::{Meta, State, Word};
 
-/// Sizes of a table, all of its memory following from them.
+/// Table parameters, which determine its memory use.
 #[derive(Clone, Copy, Debug)]
 pub struct DedupConfig {
-    /// Ids remembered at once, divided evenly among the claimers.
+    /// Maximum number of ids in the table, divided evenly among the claimers.
     pub capacity: usize,
-    /// How long an id is remembered, from its claim.
+    /// How long an id is remembered after it is claimed, in nanoseconds.
     pub window_ns: u64,
-    /// Threads that will claim.
+    /// Number of threads that claim ids.
     pub claimers: usize,
 }
 
-/// Why a table cannot be made.
+/// An error returned when a table's configuration is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DedupError {
-    /// Capacity, window or claimers is zero.
+    /// The capacity, window or number of claimers is zero.
     Zero,
-    /// Capacity and claimers together need more than 2^30 cell numbers.
+    /// The table would need more than 2^30 cells.
     TooLarge,
 }
 
 impl std::fmt::Display for DedupError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::Zero => "deduplication needs a capacity, a window and a number of claimers above zero",
+            Self::Zero => "the deduplication capacity, window and number of claimers must all be greater than zero",
             Self::TooLarge => {
-                "deduplication is limited to 2^30 ids, claimers and ids per claimer rounded up to powers of two"
+                "deduplication is limited to 2^30 ids, after rounding the capacity up to a multiple of the number \
+                 of claimers"
             }
         })
     }
@@ -38,14 +39,14 @@ impl std::fmt::Display for DedupError {
 
 impl std::error::Error for DedupError {}
 
-/// The right to report a claim's outcome: the winner gets it, and uses it once, from any thread. If it is dropped, its claim stays
-/// pending for ever.
+/// A token that lets the winner of a claim record its outcome once, from any thread. If the token is dropped, the claim
+/// stays pending forever.
 #[must_use = "a claim stays pending until its token is used"]
 #[derive(Debug)]
 pub struct ClaimToken(NonZeroU64);
 
 impl ClaimToken {
-    /// Names no cell: a word for one has its "present" bit set.
+    /// Sentinel for a claim without a cell. It cannot collide with a real word, because its present bit is clear.
     const UNREMEMBERED: u64 = 1 << 63;
 
     #[inline]
@@ -62,13 +63,13 @@ impl ClaimToken {
         Word(self.0.get())
     }
 
-    /// Whether the table had room for the claim. If not, later copies of the event will be taken as new.
+    /// Returns whether the claim was stored in the table. If it was not, later copies of the event are treated as new.
     pub fn is_remembered(&self) -> bool {
         self.0.get() != Self::UNREMEMBERED
     }
 }
 
-/// Another thread's claim that was pending, so that its outcome can be looked up later.
+/// A handle to another thread's pending claim, used to poll for its outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PendingClaim(Word);
 
@@ -87,13 +88,13 @@ impl PendingClaim {
 pub enum Settled {
     Done,
     DeadLettered,
-    /// Its event was lost; a resend is taken as new.
+    /// The event was lost, so a resend is treated as new.
     Released,
-    /// Unknown: the table was full, and the id's place went to another one.
+    /// The outcome is unknown, because the table was full and the entry was evicted.
     Forgotten,
 }
 
-/// The outcome of a remembered id's first copy.
+/// The state of the first event that claimed an id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClaimState {
     Pending,
@@ -101,27 +102,28 @@ pub enum ClaimState {
     DeadLettered,
 }
 
-/// How an event ended that is entered at start from log or dead letter records.
+/// The outcome of an event that is restored from the log or the dead letter queue at startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
     Done,
     DeadLettered,
 }
 
-/// Gauges and counters of a table, summed over its claimers. Each claimer publishes every 16 insertions and in
+/// A table's gauges and counters, summed over its claimers. Each claimer publishes them every 16 insertions and in
 /// `Claimer::housekeep`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DedupStats {
     pub capacity: u64,
-    /// Cells whose entry is not known to be forgotten.
+    /// Number of cells whose entries may still be live.
     pub occupied: u64,
-    /// Ids forgotten before their window was over, the table being full.
+    /// Number of ids evicted before they expired, because the table was full.
     pub evicted_early: u64,
-    /// Events admitted without being remembered, every cell at hand being pending.
+    /// Number of events admitted without being recorded, because every candidate cell was pending.
     pub unremembered: u64,
-    /// Times a cell was passed over because it, or one reached through it, was still pending.
+    /// Number of times a cell was skipped because it was pending or linked to a pending entry.
     pub pending_passed_over: u64,
-    /// How far back ids are remembered: the configured window, or less while the table is full.
+    /// How long ids are actually remembered, in nanoseconds. Shorter than the configured window while the table is
+    /// full.
     pub effective_window_ns: u64,
     pub memory_bytes: u64,
 }

@@ -1,17 +1,17 @@
-//! Writing frames: for clients, load generators and the engine's own answers.
+//! Frame encoding, used by clients, load generators and the engine's own responses.
 
 use super::{FLAG_ID, FLAG_TIME, HEADER_BYTES, PRIORITY_MASK, Priority};
 
-/// What goes before topic and payload.
+/// The header fields that precede a frame's topic and payload.
 #[derive(Clone, Copy, Debug)]
 pub struct FrameHeader {
     /// Priority of the event.
     pub priority: Priority,
     /// Event id, used for deduplication.
     pub id: Option<[u8; 16]>,
-    /// Nanoseconds since the UNIX epoch, by the sender's clock.
+    /// Send time on the sender's clock, in nanoseconds since the UNIX epoch.
     pub sent_time_ns: Option<u64>,
-    /// Further flags, such as [`FLAG_ACK`](super::FLAG_ACK).
+    /// Additional flags, such as [`FLAG_ACK`](super::FLAG_ACK).
     pub flags: u8,
 }
 
@@ -22,11 +22,11 @@ impl FrameHeader {
     }
 }
 
-/// Appends one frame to `out`. Topic and payload are written as they are: whether they are allowed is the
-/// receiver's to say.
+/// Appends one frame to `out`. The topic and payload are not validated; the receiver does that.
 ///
 /// # Panics
-/// When the topic is longer than 65,535 bytes or the frame longer than its length field can say.
+///
+/// Panics if the topic is longer than 65,535 bytes, or if the frame's length does not fit in a `u32`.
 pub fn encode(out: &mut Vec<u8>, header: &FrameHeader, topic: &[u8], payload: &[u8]) {
     let optional = header.id.map_or(0, |_| 16) + header.sent_time_ns.map_or(0, |_| 8);
     let length = HEADER_BYTES + optional + topic.len() + payload.len();

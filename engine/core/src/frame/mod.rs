@@ -1,4 +1,4 @@
-//! The wire format: what a frame is, and how its bytes are checked where they lie.
+//! The wire format of a frame, and in-place frame validation.
 //!
 //! ```text
 //!   u32 length            bytes that follow this field          all integers big-endian
@@ -7,7 +7,7 @@
 //!   [16 bytes event id]   if flag 0x80
 //!   [u64 sent time]       if flag 0x40: ns since the UNIX epoch, sender's clock
 //!   topic
-//!   payload               the rest
+//!   payload               remaining bytes
 //! ```
 
 #[allow(unsafe_code)]
@@ -30,16 +30,18 @@ pub use parse::{Incomplete, Limits, Malformed, ParsedFrame, Parser, StreamStep, 
 pub use shape::Shape;
 pub use view::FrameView;
 
-/// In the shape of an event that is deduplicated whatever its topic asks for. One of the reserved flags, so that it comes from nobody.
+/// Internal [`Shape`] flag that forces deduplication regardless of the topic's settings. It uses a reserved bit, so
+/// clients cannot set it.
 #[doc(hidden)]
 pub const FLAG_DEDUP: u8 = 0x10;
 const _: () = assert!(FLAG_DEDUP & FLAGS_RESERVED != 0);
 
-/// Number of buckets that topics without a configuration entry share by their hash. A power of two.
+/// Number of hash buckets shared by topics that have no configuration entry. Must be a power of two.
 #[doc(hidden)]
 pub const UNNAMED_TOPICS: u32 = 1 << 12;
 
-/// The eight bytes from `at` on; the caller has checked that they are there. With `last_chunk` the compiler tests the address for null.
+/// Reads eight bytes at offset `at`, which the caller has checked is in bounds. Avoids `last_chunk`, for which the
+/// compiler emits a null check.
 #[inline(always)]
 #[doc(hidden)]
 pub fn word_at(bytes: &[u8], at: usize) -> u64 {

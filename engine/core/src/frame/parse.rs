@@ -1,48 +1,52 @@
-//! The in-place parser: checks every byte that means something and copies none.
+//! The zero-copy frame parser, which validates frames in place.
 //!
-//! - **Thread**: the ingest agent's. **In**: bytes of a datagram, or of a stream. **Out**: places of frames.
-//! - **Invariant**: an accepted frame lies whole inside the bytes given, its topic is UTF-8 without NUL and wildcard
-//!   level, its flags are known and its announced fields are there. Nothing here panics, whatever the bytes.
+//! - **Thread**: the ingest agent's.
+//! - **Input**: the bytes of a datagram or stream.
+//! - **Output**: the position and header of each frame.
+//! - **Invariant**: an accepted frame lies entirely within the input, has only known flags, and contains every field
+//!   that its flags declare. Its topic is valid UTF-8, with no NUL and no wildcard level. The parser never panics on
+//!   any input.
 
 use super::append::append_while;
 use super::topic_hash::TopicHash;
 use super::{FLAGS_RESERVED, HEADER_BYTES, LENGTH_BYTES, PRIORITY_MASK, Priority, RESERVED_PREFIX, Shape};
 use crate::counters::MalformedReason;
 
-/// Why bytes were refused, and where in them.
+/// A parse error, with its reason and position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed {
-    /// The rule that the bytes break.
+    /// The rule that the input violates.
     pub reason: MalformedReason,
-    /// Offset of the offending field in the bytes given.
+    /// Byte offset of the invalid field in the input.
     pub at_byte: usize,
 }
 
-/// Where a frame lies and what its header says.
+/// The position and header of a valid frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// In the order of an event's fields: a load that spans two recent stores waits until both have reached the cache.
+// The field order matches `Event`, because a load that spans two recent stores stalls until both have reached the
+// cache.
 #[repr(C)]
 pub struct ParsedFrame {
     /// Offset of the byte after the length field.
     pub offset: u32,
-    /// Its priority is capped by the listener.
+    /// Flags, priority and topic length. The priority is capped at the listener's maximum.
     pub shape: Shape,
-    /// Bytes after the length field.
+    /// Frame length in bytes, excluding the length field.
     pub length: u32,
     /// Keyed hash of the topic, used for routing.
     pub topic_hash: u32,
 }
 
-/// Upper bounds, from the configuration.
+/// Size limits from the configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Bytes after the length field.
+    /// Maximum frame length in bytes, excluding the length field.
     pub frame_bytes: u32,
-    /// Maximum length of a topic.
+    /// Maximum topic length, in bytes.
     pub topic_bytes: u16,
 }
 
-/// What carries the frames decides which topics are allowed.
+/// The transport that carries the frames, which determines whether control topics are allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
     /// Datagrams, which cannot carry control frames.
@@ -51,25 +55,25 @@ pub enum Transport {
     Tcp,
 }
 
-/// What a stream begins with.
+/// The result of parsing the start of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamStep {
-    /// A whole frame; the stream goes on `LENGTH_BYTES + length` further.
+    /// A complete frame. The next frame starts `LENGTH_BYTES + length` bytes into the stream.
     Frame(ParsedFrame),
-    /// A whole frame of the protocol's own: topic starts with `$esc/`.
+    /// A complete control frame, whose topic starts with `$esc/`.
     Control(ParsedFrame),
-    /// The beginning of a frame, with nothing wrong in it.
+    /// A partial frame that is valid so far.
     Incomplete(Incomplete),
 }
 
-/// What the beginning of a frame tells.
+/// Information about a partially received frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Incomplete {
-    /// Number of bytes, counted from the frame's start, that the next check needs.
+    /// Number of bytes needed for the next check, counted from the start of the frame.
     pub needed: usize,
-    /// Bytes of the whole frame, as far as it has announced them.
+    /// Total size of the frame in bytes, or the size of the length field if that is still incomplete.
     pub whole: usize,
-    /// The topic is there, and it is one of the protocol's own.
+    /// Whether the topic has been received and is a control topic.
     pub control: bool,
 }
 
@@ -83,15 +87,15 @@ pub struct Parser {
 }
 
 impl Parser {
-    /// `hash_seed` is the process's random seed: all parsers and the topic table must share it.
+    /// Creates a parser. `hash_seed` is the per-process random seed, which all parsers and the topic table must share.
     pub fn new(limits: Limits, transport: Transport, max_priority: Priority, hash_seed: u64) -> Self {
         Self { limits, transport, max_priority, hash: TopicHash::new(hash_seed) }
     }
 
-    /// Validates a datagram whole and lists its frames in `frames`, whose earlier content is replaced. One bad frame refuses
-    /// the datagram.
+    /// Validates a datagram and replaces the contents of `frames` with its frames. One malformed frame rejects the
+    /// whole datagram.
     ///
-    /// `frames` never grows past its capacity when that is at least [`Parser::max_frames`] of the bytes.
+    /// Does not allocate if the capacity of `frames` is at least [`Parser::max_frames`] for the datagram's length.
     #[inline]
     pub fn datagram(&self, bytes: &[u8], frames: &mut Vec<ParsedFrame>) -> Result<(), Malformed> {
         frames.clear();
@@ -100,16 +104,17 @@ impl Parser {
         }
         let mut at = self.plain_frames(bytes, 0, frames, usize::MAX);
         while at < bytes.len() {
-            let after = self.next_of_datagram(bytes, at, frames)?;
+            let after = self.datagram_frame_slow(bytes, at, frames)?;
             at = self.plain_frames(bytes, bytes.len() - after.len(), frames, usize::MAX);
         }
         Ok(())
     }
 
-    /// Appends the [`plain`](Self::plain) frames from `at` on, until `frames` has `most` or is full. Returns where the next frame begins.
+    /// Appends consecutive [`plain`](Self::plain) frames starting at `at`, until `frames` is full or has `most`
+    /// elements. Returns the offset of the next frame.
     ///
-    /// Neighbours mostly have topics of about one length. A loop for those of the first frame's kind has only one way to hash, and so
-    /// keeps its values in registers.
+    /// Adjacent frames usually have topics of similar length. The loop is therefore specialized for the first frame's
+    /// topic length, so that it has a single hash path and keeps its state in registers.
     #[inline(never)]
     #[doc(hidden)]
     pub fn plain_frames(&self, bytes: &[u8], at: usize, frames: &mut Vec<ParsedFrame>, most: usize) -> usize {
@@ -123,7 +128,7 @@ impl Parser {
         if at == bytes.len() { at } else { self.plain_frames_of::<1, { u16::MAX }>(bytes, at, frames, most) }
     }
 
-    /// The same, as long as topics have `MIN` to `MAX` bytes.
+    /// Like [`plain_frames`](Self::plain_frames), but stops at the first topic that is not `MIN` to `MAX` bytes long.
     #[inline(always)]
     fn plain_frames_of<const MIN: u16, const MAX: u16>(
         &self,
@@ -140,10 +145,10 @@ impl Parser {
         at
     }
 
-    /// Judges the frame at `start` of a datagram, which [`plain`](Self::plain) does not know, and gives what
-    /// comes behind it.
+    /// Slow path for a datagram frame at `start` that [`plain`](Self::plain) did not accept. Validates the frame and
+    /// returns the remaining bytes.
     #[cold]
-    fn next_of_datagram<'a>(
+    fn datagram_frame_slow<'a>(
         &self,
         bytes: &'a [u8],
         start: usize,
@@ -166,15 +171,16 @@ impl Parser {
         Ok(after)
     }
 
-    /// The frame at `at`, if it is whole, within the limits and of a topic of `MIN` to `MAX` bytes in plain ASCII without the
-    /// characters that may mean something.
+    /// Fast path. Parses the frame at `at` if it is complete, within the limits, and has an ASCII topic of `MIN` to
+    /// `MAX` bytes with no special characters.
     ///
-    /// All but a few frames are such: one load has all the header, and one pass over the topic both hashes and checks it. `None`
-    /// says nothing against the frame: [`body`](Self::body) looks at it rule by rule, and names the one that it breaks.
+    /// Almost all frames qualify. One load reads the whole header, and one pass both hashes and checks the topic.
+    /// `None` does not mean that the frame is invalid: [`body`](Self::body) then checks each rule and reports any
+    /// violation.
     #[inline(always)]
     fn plain<const MIN: u16, const MAX: u16>(&self, bytes: &[u8], at: usize) -> Option<ParsedFrame> {
         let (length, shape) = header_at(bytes, at)?;
-        // A reserved flag makes it longer than any limit.
+        // Include the reserved flags in the length, so that any of them makes it exceed the limit.
         let topic_length = shape.bits() & Shape::new(FLAGS_RESERVED, u16::MAX).bits();
         let longest = self.limits.topic_bytes.min(MAX);
         if topic_length < MIN.into() || topic_length > longest.into() || length > self.limits.frame_bytes {
@@ -186,27 +192,28 @@ impl Parser {
         (!found).then(|| ParsedFrame { offset: offset as u32, length, topic_hash, shape: self.capped(shape) })
     }
 
-    /// The shape with its priority capped.
+    /// Returns the shape with its priority capped at the listener's maximum.
     #[inline]
     pub fn capped(&self, shape: Shape) -> Shape {
-        // The priorities above critical are critical, and the cap is no higher than that. Both shapes differ in the priority alone.
+        // The two shapes differ only in priority, so `min` applies the cap. The cap is at most critical, which also
+        // handles wire values above critical.
         let at_cap =
             shape.bits() & !Shape::new(PRIORITY_MASK, 0).bits() | Shape::new(self.max_priority as u8, 0).bits();
         Shape::from_bits(shape.bits().min(at_cap))
     }
 
-    /// The same parser with a lower cap for priorities, if this one is lower.
+    /// Returns a copy of this parser whose priority cap is the lower of the current cap and `max_priority`.
     pub fn capped_at(&self, max_priority: Priority) -> Self {
         Self { max_priority: self.max_priority.min(max_priority), ..self.clone() }
     }
 
-    /// The most frames `bytes` can hold: the smallest frame is a header and a one-byte topic.
+    /// Returns the maximum number of frames that fit in `bytes`. The smallest frame is a header and a one-byte topic.
     pub const fn max_frames(bytes: usize) -> usize {
         bytes / (LENGTH_BYTES + HEADER_BYTES + 1)
     }
 
-    /// Looks at what `stream` begins with. Offsets are relative to `stream`. Never waits for the rest of a frame in
-    /// order to refuse its beginning: each field is judged once its own bytes are there.
+    /// Parses the first frame in `stream`. Offsets are relative to `stream`. Each field is validated as soon as it has
+    /// arrived, so a malformed frame is rejected without waiting for the rest.
     pub fn stream(&self, stream: &[u8]) -> Result<StreamStep, Malformed> {
         if let Some(frame) = self.plain::<1, { u16::MAX }>(stream, 0) {
             return Ok(StreamStep::Frame(frame));
@@ -218,13 +225,13 @@ impl Parser {
         let length = u32::from_be_bytes(*length);
         self.check_length(length).map_err(|reason| Malformed { reason, at_byte: 0 })?;
         let Some(body) = rest.get(..length as usize) else {
-            return self.beginning(rest, length as usize).map(StreamStep::Incomplete);
+            return self.partial_frame(rest, length as usize).map(StreamStep::Incomplete);
         };
         let (frame, control) = self.body(body, LENGTH_BYTES)?;
         Ok(if control { StreamStep::Control(frame) } else { StreamStep::Frame(frame) })
     }
 
-    /// Hash of a topic as [`ParsedFrame::topic_hash`] has it.
+    /// Hashes a topic in the same way as [`ParsedFrame::topic_hash`].
     pub fn topic_hash(&self, topic: &[u8]) -> u32 {
         self.hash.of(topic)
     }
@@ -240,8 +247,8 @@ impl Parser {
         }
     }
 
-    /// Checks the bytes after the length field, which start at `at` of what the caller was given. True beside the frame:
-    /// it is one of the protocol's own.
+    /// Validates a frame body, which starts at offset `at` in the caller's input. Returns the frame and whether it is a
+    /// control frame.
     fn body(&self, body: &[u8], at: usize) -> Result<(ParsedFrame, bool), Malformed> {
         let fail = |(reason, offset)| Malformed { reason, at_byte: at + offset };
         let Some((header, _)) = body.split_first_chunk() else {
@@ -262,11 +269,10 @@ impl Parser {
         Ok((frame, control))
     }
 
-    /// Checks what is there of a frame that announces `length` bytes after its length field: the same as
-    /// [`body`](Self::body) in the same order, as far as it goes, so that a frame is refused for the same reason in
-    /// whatever parts it comes. Rare: once a read, where that ends inside a frame.
+    /// Validates a partial frame whose declared length is `length`. Runs the same checks as [`body`](Self::body) in the
+    /// same order, so the error does not depend on how the stream was split. Called at most once per read.
     #[cold]
-    fn beginning(&self, body: &[u8], length: usize) -> Result<Incomplete, Malformed> {
+    fn partial_frame(&self, body: &[u8], length: usize) -> Result<Incomplete, Malformed> {
         let fail = |(reason, offset)| Malformed { reason, at_byte: LENGTH_BYTES + offset };
         let whole = LENGTH_BYTES + length;
         let until = |end: usize| Incomplete { needed: LENGTH_BYTES + end, whole, control: false };
@@ -283,7 +289,7 @@ impl Parser {
         Ok(Incomplete { control, ..until(length) })
     }
 
-    /// What the header of a body of `length` bytes says. The topic may still reach beyond the body.
+    /// Validates the header of a `length`-byte body. Does not check that the topic fits in the body.
     fn check_header(&self, header: [u8; HEADER_BYTES], length: usize) -> Result<Shape, Fault> {
         check_flags(header[0])?;
         let shape = Shape::from_header(header);
@@ -299,7 +305,7 @@ impl Parser {
         Ok(shape)
     }
 
-    /// Whether the topic is one of the protocol's own. Offsets of faults are relative to it.
+    /// Validates a topic and returns whether it is a control topic. Error offsets are relative to the topic.
     fn check_topic(&self, topic: &[u8]) -> Result<bool, Fault> {
         check_characters(topic)?;
         let control = topic.starts_with(RESERVED_PREFIX);
@@ -310,14 +316,14 @@ impl Parser {
     }
 }
 
-/// Length and shape of the frame at `at`, in one load: a frame without one byte of topic is shorter than the word that has them.
+/// Reads the length and shape of the frame at `at` with one 8-byte load. Every valid frame has at least 8 bytes.
 #[inline(always)]
 fn header_at(bytes: &[u8], at: usize) -> Option<(u32, Shape)> {
     let front = u64::from_be_bytes(*bytes.get(at..at + 8)?.first_chunk()?);
     Some(((front >> 32) as u32, Shape::from_bits((front >> 8) as u32)))
 }
 
-/// A reason, and where.
+/// A rejection reason and its byte offset.
 type Fault = (MalformedReason, usize);
 
 const TOPIC_BEYOND: Fault = (MalformedReason::TopicBeyond, 1);

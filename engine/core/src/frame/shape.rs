@@ -1,20 +1,20 @@
-//! What a frame's header says, in one word.
+//! A frame header packed into one word.
 
 use super::{FLAG_ID, FLAG_TIME, HEADER_BYTES, Priority};
 
-/// The flags for optional fields, shifted right by this, are the sizes of these fields.
+/// Shifting an optional field's flag right by this amount gives the field's size in bytes.
 const FLAG_TO_BYTES: u32 = 3;
 const _: () = assert!(FLAG_ID >> FLAG_TO_BYTES == 16 && FLAG_TIME >> FLAG_TO_BYTES == 8);
 
-/// Flags, priority and topic length of a frame. They say where in its bytes everything lies.
+/// A frame's flags, priority and topic length, which together determine the offset of every field.
 ///
-/// In the order of the wire: the topic's length in the low 16 bits, the byte of flags and priority above it; the highest byte
-/// is zero, for others to use.
+/// The layout follows the wire order. The topic length is in the low 16 bits, with the flags and priority byte above
+/// it. The top byte is zero, so that callers can store other data there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Shape(u32);
 
 impl Shape {
-    /// Bits that a shape uses.
+    /// Number of bits that a shape occupies.
     pub const BITS: u32 = 24;
 
     /// Creates a shape from the flags byte and the topic length.
@@ -23,14 +23,14 @@ impl Shape {
         Self((head as u32) << 16 | topic_length as u32)
     }
 
-    /// Of the header's bytes.
+    /// Creates a shape from a frame's header bytes.
     #[inline]
     pub const fn from_header(header: [u8; HEADER_BYTES]) -> Self {
         let [head, high, low] = header;
         Self::new(head, u16::from_be_bytes([high, low]))
     }
 
-    /// The low [`BITS`](Self::BITS) of a word that has others above them.
+    /// Creates a shape from the low [`BITS`](Self::BITS) bits of a word, ignoring the rest.
     #[inline]
     pub const fn from_bits(bits: u32) -> Self {
         Self(bits & ((1 << Self::BITS) - 1))
@@ -42,7 +42,7 @@ impl Shape {
         self.0
     }
 
-    /// Flags in the high five bits, priority in the low three.
+    /// Returns the header byte, which has the flags in its high five bits and the priority in its low three.
     #[inline]
     pub const fn head(self) -> u8 {
         (self.0 >> 16) as u8
@@ -60,7 +60,7 @@ impl Shape {
         self.head() & flag != 0
     }
 
-    /// The same with one more flag.
+    /// Returns a copy with `flag` set.
     #[inline]
     #[must_use]
     pub const fn with(self, flag: u8) -> Self {
@@ -73,13 +73,13 @@ impl Shape {
         Priority::from_wire(self.head())
     }
 
-    /// Where the topic begins, counted from the byte after the length field.
+    /// Returns the offset of the topic, counted from the end of the length field.
     #[inline]
     pub const fn topic_start(self) -> usize {
         HEADER_BYTES + ((self.head() & (FLAG_ID | FLAG_TIME)) >> FLAG_TO_BYTES) as usize
     }
 
-    /// Where the payload begins, counted likewise.
+    /// Returns the offset of the payload, counted from the end of the length field.
     #[inline]
     pub const fn payload_start(self) -> usize {
         self.topic_start() + self.topic_length() as usize

@@ -1,4 +1,5 @@
-//! Tests of the parser: each rule of the wire format, truncation at every byte, and random bytes compared with a slower parser.
+//! Parser tests. They cover each wire format rule and truncation at every byte, and compare random input against a
+//! reference parser.
 
 mod reference;
 
@@ -10,7 +11,7 @@ use reference::{Rules, Step};
 
 const LIMITS: Limits = Limits { frame_bytes: 512, topic_bytes: 64 };
 const SEED: u64 = 7;
-/// What the length field, flags and topic length take up.
+/// Combined size of the length field, flags and topic length, in bytes.
 const FIXED: usize = LENGTH_BYTES + HEADER_BYTES;
 
 fn parser(transport: Transport) -> Parser {
@@ -28,7 +29,7 @@ fn frame(topic: &[u8], payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A frame whose header says what its maker wants it to.
+/// Builds a frame with arbitrary header values.
 fn raw(length: u32, head: u8, topic_length: u16, rest: &[u8]) -> Vec<u8> {
     [&length.to_be_bytes()[..], &[head], &topic_length.to_be_bytes(), rest].concat()
 }
@@ -38,7 +39,7 @@ fn datagram(bytes: &[u8]) -> Result<Vec<ParsedFrame>, Malformed> {
     parser(Transport::Udp).datagram(bytes, &mut frames).map(|()| frames)
 }
 
-/// All whole frames of a stream and what comes behind them.
+/// Parses all complete frames in a stream. Also returns the number of bytes needed to continue, or the error.
 fn stream(parser: &Parser, bytes: &[u8]) -> (Vec<ParsedFrame>, Result<usize, Malformed>) {
     let (mut frames, mut start) = (Vec::new(), 0);
     loop {
@@ -56,7 +57,7 @@ fn stream(parser: &Parser, bytes: &[u8]) -> (Vec<ParsedFrame>, Result<usize, Mal
     }
 }
 
-/// What is malformed in a frame of its own, wherever it stands: bytes, reason, where in them.
+/// Returns frames that are malformed on any transport, as (bytes, reason, error offset).
 fn malformed_frames() -> Vec<(Vec<u8>, MalformedReason, usize)> {
     let topic = |topic: &[u8]| frame(topic, b"payload");
     vec![
@@ -101,7 +102,7 @@ fn each_malformed_reason_has_its_offset() {
         for transport in [Transport::Udp, Transport::Tcp] {
             assert_eq!(parser(transport).stream(&bytes), Err(expected), "{bytes:x?}");
         }
-        // Behind another frame: the whole datagram is refused, the stream only from there on.
+        // After a valid frame, the whole datagram is rejected, but a stream is only rejected from the bad frame onward.
         let behind = [&good[..], &bytes].concat();
         let expected = Malformed { reason, at_byte: good.len() + at_byte };
         assert_eq!(datagram(&behind), Err(expected), "{bytes:x?}");
@@ -111,7 +112,7 @@ fn each_malformed_reason_has_its_offset() {
 }
 
 #[test]
-fn a_field_before_the_topic_moves_its_place() {
+fn optional_fields_shift_the_error_offset() {
     let header = FrameHeader { id: Some([9; 16]), sent_time_ns: Some(1), ..FrameHeader::new(Priority::Low) };
     let mut bytes = Vec::new();
     encode(&mut bytes, &header, b"a/#", b"");
@@ -119,7 +120,7 @@ fn a_field_before_the_topic_moves_its_place() {
 }
 
 #[test]
-fn datagrams_have_malformed_reasons_of_their_own() {
+fn datagram_specific_errors_are_reported() {
     let good = frame(b"good", b"");
     let refused = |bytes: &[u8]| datagram(bytes).map_err(|malformed| (malformed.reason, malformed.at_byte));
     assert_eq!(refused(&[]), Err((EmptyDatagram, 0)));
@@ -133,7 +134,7 @@ fn datagrams_have_malformed_reasons_of_their_own() {
 }
 
 #[test]
-fn the_protocols_own_topics_come_over_tcp_only() {
+fn control_topics_are_only_allowed_over_tcp() {
     for topic in [&b"$esc/hello"[..], b"$esc/", b"$esc/no such thing"] {
         let bytes = frame(topic, b"{}");
         assert_eq!(datagram(&bytes), Err(Malformed { reason: ReservedTopic, at_byte: FIXED }));
@@ -159,7 +160,7 @@ fn frames_at_the_limits_are_accepted() {
     }
 }
 
-/// Two frames with everything a frame can have.
+/// Returns two frames that use every optional field, and the length of the first.
 fn full_frames() -> (Vec<u8>, usize) {
     let header = FrameHeader {
         id: Some(*b"producersequence"),
@@ -175,7 +176,7 @@ fn full_frames() -> (Vec<u8>, usize) {
 }
 
 #[test]
-fn a_datagram_cut_anywhere_is_whole_or_refused() {
+fn a_datagram_truncated_inside_a_frame_is_rejected() {
     let (bytes, first) = full_frames();
     for cut in 0..=bytes.len() {
         let start = if cut > first { first } else { 0 };
@@ -191,13 +192,14 @@ fn a_datagram_cut_anywhere_is_whole_or_refused() {
 }
 
 #[test]
-fn a_stream_cut_anywhere_says_how_much_more_it_needs() {
+fn a_truncated_stream_reports_the_bytes_needed() {
     let (bytes, first) = full_frames();
     for cut in 0..=bytes.len() {
         let (frames, end) = stream(&parser(Transport::Tcp), &bytes[..cut]);
         let whole = usize::from(cut >= first) + usize::from(cut == bytes.len());
         let start = [0, first, bytes.len()][whole];
-        // Length field, flags, topic length, topic behind id and time, and the rest: what is judged one after another.
+        // The parser checks these in order: length field, flags, topic length, topic (after the id and time), and
+        // payload.
         let topic_bytes = ["grüße/x".len(), 1, 1][whole];
         let ends = [4, 5, 7, 7 + 24 + topic_bytes, [first, bytes.len(), usize::MAX][whole] - start];
         let needed = start + ends.into_iter().find(|end| *end > cut - start).unwrap();
@@ -206,7 +208,7 @@ fn a_stream_cut_anywhere_says_how_much_more_it_needs() {
 }
 
 #[test]
-fn a_streams_length_is_judged_before_its_frame_is_there() {
+fn the_length_is_validated_before_the_body_arrives() {
     let announced = |length: u32| parser(Transport::Tcp).stream(&length.to_be_bytes());
     assert_eq!(announced(512), Ok(StreamStep::Incomplete(Incomplete { needed: 5, whole: 516, control: false })));
     assert_eq!(announced(513), Err(Malformed { reason: LengthLimit, at_byte: 0 }));
@@ -214,8 +216,8 @@ fn a_streams_length_is_judged_before_its_frame_is_there() {
     assert_eq!(announced(2), Err(Malformed { reason: LengthShort, at_byte: 0 }));
 }
 
-/// How many bytes of a malformed frame prove the fault: up to the end of the field it is in, and of those that say where
-/// the field ends.
+/// Returns the number of bytes needed to detect the error: up to the end of the invalid field, including the fields
+/// that determine its extent.
 fn proof(bytes: &[u8], reason: MalformedReason) -> usize {
     match reason {
         LengthShort | LengthLimit => LENGTH_BYTES,
@@ -241,7 +243,7 @@ fn a_malformed_field_is_refused_before_the_rest_of_the_frame_arrives() {
             }
         }
     }
-    // Nor for a payload that may never come.
+    // The parser does not wait for the payload either, which may never arrive.
     for (transport, topic, reason) in
         [(Transport::Tcp, &b"a/+"[..], TopicWildcard), (Transport::Udp, b"$esc/x", ReservedTopic)]
     {
@@ -252,7 +254,7 @@ fn a_malformed_field_is_refused_before_the_rest_of_the_frame_arrives() {
 }
 
 #[test]
-fn a_frame_with_several_faults_is_refused_for_the_one_that_shows_first() {
+fn the_first_of_several_errors_is_reported() {
     for (bytes, reason) in [
         (raw(3, FLAG_ID | 0x10, 0, b""), ReservedFlag),
         (raw(3, FLAG_ID, 0, b""), TopicEmpty),
@@ -267,7 +269,7 @@ fn a_frame_with_several_faults_is_refused_for_the_one_that_shows_first() {
 }
 
 #[test]
-fn the_beginning_of_a_request_is_known_as_one() {
+fn a_partial_control_frame_is_recognized() {
     let bytes = frame(b"$esc/hello", b"{}");
     for cut in 0..bytes.len() {
         let step = parser(Transport::Tcp).stream(&bytes[..cut]);
@@ -306,7 +308,7 @@ fn frames_whose_topics_differ_in_length_are_all_plain() {
 }
 
 #[test]
-fn the_smallest_frames_fill_no_more_than_was_reserved() {
+fn minimal_frames_fit_in_the_reserved_capacity() {
     let bytes = raw(4, 0, 1, b"t").repeat(8);
     let mut frames = Vec::with_capacity(Parser::max_frames(bytes.len()));
     let reserved = frames.capacity();
@@ -314,7 +316,7 @@ fn the_smallest_frames_fill_no_more_than_was_reserved() {
     assert_eq!((frames.len(), frames.capacity()), (8, reserved));
 }
 
-/// Mostly what the checks are about, at every place of a word.
+/// Generates topics with many special characters, at every alignment within a word.
 fn topics() -> impl Strategy<Value = Vec<u8>> {
     let interesting = prop_oneof![
         4 => Just(b"a".to_vec()),
@@ -327,7 +329,7 @@ fn topics() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(interesting, 1..20).prop_map(|parts| parts.concat())
 }
 
-/// Bytes that get past the first checks more often than bytes by chance do.
+/// Generates nearly valid frames, which pass the first checks more often than random bytes do.
 fn nearly_frames() -> impl Strategy<Value = Vec<u8>> {
     let flags = prop_oneof![4 => Just(0_u8), 1 => Just(FLAG_ID), 1 => Just(FLAG_TIME), 1 => any::<u8>()];
     let nearly = (topics(), prop::collection::vec(any::<u8>(), 0..40), flags, -2..3_i64, any::<prop::sample::Index>())
@@ -345,7 +347,7 @@ fn nearly_frames() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(part, 0..5).prop_map(|parts| parts.concat())
 }
 
-/// Holds a parsed frame against the reference's.
+/// Returns whether a parsed frame matches the reference parser's result.
 fn same(parser: &Parser, found: &ParsedFrame, expected: &reference::Frame) -> bool {
     u64::from(found.offset) == expected.offset
         && u64::from(found.length) == expected.length
@@ -362,7 +364,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn what_is_encoded_is_read_back(
+    fn encoded_frames_round_trip(
         topic in "[a-zé東$]{1,12}(/[a-z+#]{2,5}){0,3}",
         payload in prop::collection::vec(any::<u8>(), 0..200),
         id: Option<[u8; 16]>,
@@ -382,7 +384,7 @@ proptest! {
     }
 
     #[test]
-    fn a_datagram_is_judged_as_the_reference_does(bytes in nearly_frames()) {
+    fn datagram_parsing_matches_the_reference(bytes in nearly_frames()) {
         let expected = rules(Transport::Udp).datagram(&bytes);
         match (datagram(&bytes).map_err(named), expected) {
             (Ok(found), Ok(expected)) => {
@@ -396,7 +398,7 @@ proptest! {
     }
 
     #[test]
-    fn a_stream_is_judged_as_the_reference_does(bytes in nearly_frames()) {
+    fn stream_parsing_matches_the_reference(bytes in nearly_frames()) {
         let parser = parser(Transport::Tcp);
         let expected = rules(Transport::Tcp).step(&bytes);
         match (parser.stream(&bytes).map_err(named), expected) {
@@ -418,7 +420,7 @@ proptest! {
         let refused = (0..=bytes.len()).find_map(|end| cut(end).err().map(|malformed| (end, malformed)));
         let Some((end, malformed)) = refused else { return Ok(()) };
         prop_assert_eq!(end, proof(&bytes, malformed.reason), "{:?}", malformed);
-        // Further bytes change nothing, and a reader that waits for `needed` bytes makes progress.
+        // More bytes do not change the error, and a reader that waits for `needed` bytes makes progress.
         for further in end..=bytes.len() {
             prop_assert_eq!(cut(further), Err(malformed));
         }
@@ -432,7 +434,7 @@ proptest! {
     }
 
     #[test]
-    fn bytes_by_chance_are_no_trouble(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+    fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
         let _ = datagram(&bytes);
         for transport in [Transport::Udp, Transport::Tcp] {
             let _ = stream(&parser(transport), &bytes);
@@ -443,7 +445,7 @@ proptest! {
     }
 
     #[test]
-    fn how_a_stream_was_split_shows_in_nothing(bytes in nearly_frames(), cuts: [prop::sample::Index; 4]) {
+    fn results_do_not_depend_on_how_a_stream_is_split(bytes in nearly_frames(), cuts: [prop::sample::Index; 4]) {
         let parser = parser(Transport::Tcp);
         let whole = stream(&parser, &bytes);
         let mut ends: Vec<usize> = cuts.iter().map(|cut| cut.index(bytes.len() + 1)).collect();
@@ -467,7 +469,7 @@ proptest! {
     }
 
     #[test]
-    fn the_fast_look_at_a_topic_misses_nothing(topic in topics()) {
+    fn the_fast_path_misses_no_invalid_topic(topic in topics()) {
         let bytes = frame(&topic, b"");
         let at = |(reason, at): (&'static str, u64)| (reason, FIXED as u64 + at);
         let limit = |topic: &[u8]| topic.len() > usize::from(LIMITS.topic_bytes);

@@ -1,18 +1,20 @@
-//! One pass over a topic's bytes: its hash, and whether any byte of it may mean more than itself.
+//! Hashes a topic and scans it for special characters in a single pass.
 //!
-//! The hash chains folded multiplications over words of eight bytes, with key and multiplier drawn from the seed: senders
-//! choose topics, and must not be able to choose colliding ones. The check works on the same words, eight bytes at a time ("Bit
-//! Twiddling Hacks", S. Anderson). It is coarse: below `,` lie NUL, `#`, `+` and the `$` of the protocol's own topics, and
-//! what else lies there is rare enough in a topic to be looked at twice.
+//! The hash chains folded multiplications over 8-byte words. Its key and multiplier are derived from the seed, so that
+//! senders cannot choose colliding topics.
+//!
+//! The scan tests the same words eight bytes at a time ("Bit Twiddling Hacks", S. Anderson). It flags every byte below
+//! `,`, which covers NUL, `#`, `+` and the `$` of control topics. Other bytes in that range are rare enough in topics
+//! that the slow path can handle them.
 
 use super::word_at;
 use crate::fold::fold;
 
-/// Eight times the lowest byte that means nothing but itself.
+/// The lowest ordinary byte, repeated eight times.
 const LOWEST: u64 = u64::from_ne_bytes([b','; 8]);
 const HIGHS: u64 = 0x8080_8080_8080_8080;
 
-/// Keys of the hash: the process's own.
+/// Per-process keys for the topic hash.
 #[derive(Clone, Debug)]
 pub(super) struct TopicHash {
     key: u64,
@@ -21,7 +23,7 @@ pub(super) struct TopicHash {
 
 impl TopicHash {
     pub(super) fn new(seed: u64) -> Self {
-        // splitmix64 (Steele, Lea, Flood 2014): neighbouring seeds give unrelated keys.
+        // splitmix64 (Steele, Lea, Flood 2014), so that similar seeds give unrelated keys.
         let mut state = seed;
         let mut next = || {
             state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -30,11 +32,11 @@ impl TopicHash {
             word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
             word ^ (word >> 31)
         };
-        // An odd multiplier loses no bit of what it is multiplied with.
+        // Multiplying by an odd number preserves all input bits.
         Self { key: next(), multiplier: next() | 1 }
     }
 
-    /// The hash of a topic by itself.
+    /// Hashes a topic that is not embedded in a frame.
     pub(super) fn of(&self, topic: &[u8]) -> u32 {
         let hashed = self.of_end(topic, 0).or_else(|| {
             let mut padded = [0; 8];
@@ -44,8 +46,10 @@ impl TopicHash {
         hashed.map_or(0, |(hash, _)| hash)
     }
 
-    /// The hash of the topic that begins at `start` and ends with `bytes`, and whether a byte of it is outside `,` to DEL of ASCII. `None`:
-    /// the topic is empty, or `bytes` are shorter than a word, which a frame never is. Topics of up to 32 bytes take no loop.
+    /// Hashes the topic `bytes[start..]`, and returns whether it has a byte outside the ASCII range `,` to DEL.
+    ///
+    /// Returns `None` if the topic is empty or `bytes` is shorter than a word, which is never true of a frame. Topics
+    /// of up to 32 bytes are hashed without a loop.
     #[inline(always)]
     pub(super) fn of_end(&self, bytes: &[u8], start: usize) -> Option<(u32, bool)> {
         let topic = bytes.get(start..)?;
@@ -55,7 +59,7 @@ impl TopicHash {
             let last = without_before(word_at(bytes, bytes.len().checked_sub(8).filter(|_| length > 0)?), length);
             return Some((fold(hash ^ last, self.multiplier) as u32, suspicious(last) & HIGHS != 0));
         }
-        // Words overlap instead of being padded.
+        // Read overlapping words to avoid padding.
         let mut found = 0;
         if length > 16 {
             let (second, last_but_one) = (word_at(topic, 8), word_at(topic, length - 16));
@@ -74,15 +78,16 @@ impl TopicHash {
     }
 }
 
-/// The last word of a topic shorter than that, with bytes before it such as no rule is about.
+/// For a topic shorter than a word, replaces the bytes that precede it in `last` with ordinary bytes.
 #[inline(always)]
 fn without_before(last: u64, length: usize) -> u64 {
     let before = u64::MAX >> (8 * length);
     (last & !before) | (LOWEST & before)
 }
 
-/// Has a high bit set if a byte is outside `,` to DEL of ASCII, and only then. As long as all bytes are at least `,`, taking that from
-/// each borrows from none and leaves less than 0x80; the lowest byte below it wraps.
+/// Returns a word that has a byte's high bit set if and only if some byte is outside the ASCII range `,` to DEL. If all
+/// bytes are in range, subtracting `,` never borrows and each result is below 0x80. Otherwise, the first byte below `,`
+/// wraps around.
 #[inline(always)]
 const fn suspicious(word: u64) -> u64 {
     word | word.wrapping_sub(LOWEST)
@@ -93,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_byte_that_may_mean_something_is_found_wherever_it_stands() {
+    fn special_bytes_are_detected_at_every_position() {
         let hash = TopicHash::new(1);
         for length in 1..=57 {
             for at in 0..length {
@@ -109,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn every_byte_of_a_topic_counts_for_its_hash() {
+    fn every_topic_byte_affects_the_hash() {
         let hash = TopicHash::new(1);
         for length in 1..=57 {
             let topic = vec![b'a'; length];
@@ -123,7 +128,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn what_stands_before_a_topic_does_not_matter(before: [u8; 8], topic in proptest::collection::vec(1u8.., 1..40)) {
+        fn preceding_bytes_do_not_affect_the_hash(before: [u8; 8], topic in proptest::collection::vec(1u8.., 1..40)) {
             let hash = TopicHash::new(2);
             let bytes = [&before, &topic[..]].concat();
             proptest::prop_assert_eq!(hash.of_end(&bytes, 8).unwrap().0, hash.of(&topic));
@@ -131,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn like_topics_spread_evenly_over_high_and_low_bits() {
+    fn similar_topics_spread_evenly_over_high_and_low_bits() {
         let hash = TopicHash::new(3);
         let (mut high, mut low) = ([0_u32; 64], [0_u32; 64]);
         for number in 0..64 * 1024 {
@@ -139,12 +144,12 @@ mod tests {
             high[(hash >> 26) as usize] += 1;
             low[(hash & 63) as usize] += 1;
         }
-        // 1024 expected in each; eight standard deviations either side.
+        // The expected count is 1024. Allow eight standard deviations on either side.
         assert!(high.iter().chain(&low).all(|count| (768..=1280).contains(count)), "{high:?} {low:?}");
     }
 
     #[test]
-    fn seeds_give_hashes_of_their_own() {
+    fn different_seeds_give_different_hashes() {
         let of = |seed| TopicHash::new(seed).of(b"sensor/temp");
         assert!(of(1) != of(2) && of(1) == of(1));
     }

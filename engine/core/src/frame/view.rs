@@ -1,10 +1,10 @@
-//! Reading a frame that has been validated before.
+//! Accessors for a frame that has already been validated.
 
 use super::{FLAG_ID, FLAG_TIME, HEADER_BYTES, Priority, Shape};
 
-/// A validated frame, borrowed where it lies: the bytes after the length field.
+/// A borrowed view of a validated frame, starting after its length field.
 ///
-/// Of bytes that were not validated the parts are empty; nothing here panics.
+/// The accessors never panic. If the bytes were not validated, they may return empty values.
 #[derive(Clone, Copy, Debug)]
 pub struct FrameView<'a> {
     bytes: &'a [u8],
@@ -12,13 +12,13 @@ pub struct FrameView<'a> {
 }
 
 impl<'a> FrameView<'a> {
-    /// `bytes` must have been accepted by the parser, `shape` be what it said of them.
+    /// Creates a view. The parser must have accepted `bytes` and returned `shape` for them.
     #[inline]
     pub const fn new(bytes: &'a [u8], shape: Shape) -> Self {
         Self { bytes, shape }
     }
 
-    /// Where the topic begins in the bytes.
+    /// Returns the offset of the topic within the frame.
     pub const fn topic_offset(&self) -> usize {
         self.shape.topic_start()
     }
@@ -26,10 +26,11 @@ impl<'a> FrameView<'a> {
     /// Returns the topic as bytes.
     #[inline]
     pub fn topic_bytes(&self) -> &'a [u8] {
-        self.bytes.get(self.shape.topic_start()..self.shape.payload_start()).unwrap_or_else(nothing)
+        self.bytes.get(self.shape.topic_start()..self.shape.payload_start()).unwrap_or_else(out_of_bounds)
     }
 
-    /// The topic as text. The parser has checked it; the second look costs little next to a handler that wants text.
+    /// Returns the topic as a string. This repeats the parser's UTF-8 check, which is cheap compared with a handler
+    /// that processes text.
     #[inline]
     pub fn topic(&self) -> &'a str {
         std::str::from_utf8(self.topic_bytes()).unwrap_or_default()
@@ -38,7 +39,7 @@ impl<'a> FrameView<'a> {
     /// Returns the payload.
     #[inline]
     pub fn payload(&self) -> &'a [u8] {
-        self.bytes.get(self.shape.payload_start()..).unwrap_or_else(nothing)
+        self.bytes.get(self.shape.payload_start()..).unwrap_or_else(out_of_bounds)
     }
 
     /// Returns the event's priority.
@@ -56,21 +57,21 @@ impl<'a> FrameView<'a> {
         self.bytes.get(HEADER_BYTES..HEADER_BYTES + 16)?.try_into().ok()
     }
 
-    /// Nanoseconds since the UNIX epoch by the sender's clock.
+    /// Returns the send time on the sender's clock, in nanoseconds since the UNIX epoch.
     #[inline]
     pub fn sent_time_ns(&self) -> Option<u64> {
         if !self.shape.has(FLAG_TIME) {
             return None;
         }
-        // The last of the optional fields.
+        // The timestamp is the last optional field.
         Some(u64::from_be_bytes(*self.bytes.get(..self.shape.topic_start())?.last_chunk()?))
     }
 }
 
-/// A part that lies beyond the bytes. As a branch that is never taken, the check costs less than as a choice between two slices;
-/// `black_box` keeps the compiler from making it one.
+/// Returns the empty slice for an out-of-bounds field. A never-taken branch is cheaper than a conditional move between
+/// two slices, and `black_box` stops the compiler from turning it into one.
 #[inline(always)]
-fn nothing<'a>() -> &'a [u8] {
+fn out_of_bounds<'a>() -> &'a [u8] {
     std::hint::cold_path();
     std::hint::black_box(&[])
 }

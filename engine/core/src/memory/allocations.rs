@@ -1,10 +1,10 @@
-//! Proof that the data path neither allocates nor frees: an allocator that counts what happens inside duty cycles.
+//! A counting allocator that verifies that duty cycles never allocate or free memory.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 static COUNT: AtomicU64 = AtomicU64::new(0);
 
-/// Allocations and frees on the data path so far; `None` in a build without the counting allocator.
+/// Returns the number of allocations and frees on the data path, or `None` in builds without the counting allocator.
 pub fn data_path_allocations() -> Option<u64> {
     cfg!(feature = "counting-allocator").then(|| COUNT.load(Ordering::Relaxed))
 }
@@ -25,24 +25,25 @@ mod counting {
     static ALLOCATOR: Counting = Counting;
 
     fn count() {
-        // A thread being torn down has no flag any more, and no data path either.
+        // The thread-local is unavailable during thread teardown, which is not part of the data path.
         if WATCHED.try_with(Cell::get).unwrap_or(false) {
             COUNT.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    // SAFETY: every request goes to the system allocator unchanged; counting touches no allocator state and does not
-    // allocate itself (a const-initialised thread local without destructor).
+    // SAFETY: every request is forwarded unchanged to the system allocator. Counting touches no allocator state and
+    // does not allocate, because the thread-local is const-initialized and has no destructor.
     unsafe impl GlobalAlloc for Counting {
         unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
             count();
-            // SAFETY: the caller keeps `GlobalAlloc::alloc`'s contract.
+            // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc`.
             unsafe { System.alloc(layout) }
         }
 
         unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
             count();
-            // SAFETY: the caller keeps `GlobalAlloc::dealloc`'s contract; `pointer` came from `System`.
+            // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`, and `pointer` was allocated by
+            // `System`.
             unsafe { System.dealloc(pointer, layout) }
         }
     }
@@ -52,7 +53,7 @@ mod counting {
     }
 }
 
-/// Runs `step` as part of the data path: what it allocates is counted.
+/// Runs `step` as part of the data path, so its allocations are counted.
 #[inline(always)]
 pub fn on_data_path<R>(step: impl FnOnce() -> R) -> R {
     #[cfg(feature = "counting-allocator")]
@@ -66,7 +67,8 @@ pub fn on_data_path<R>(step: impl FnOnce() -> R) -> R {
     step()
 }
 
-/// Runs `step` outside it: accepting a connection, answering a control frame, a panicking handler.
+/// Runs `step` without counting its allocations. Used for accepting connections, responding to control frames and
+/// handling panics.
 #[inline(always)]
 pub fn off_data_path<R>(step: impl FnOnce() -> R) -> R {
     #[cfg(feature = "counting-allocator")]

@@ -1,16 +1,16 @@
-//! CRC-32C, with a short cut for what is short.
+//! CRC-32C, with a fast path for short inputs.
 
-/// Up to here one instruction after the other, each of which waits for the last, takes less than what goes before and behind several at
-/// a time.
+/// Maximum input size for the fast path. Up to this size, a serial chain of CRC instructions is faster than the setup
+/// and combine steps of the parallel algorithm.
 #[cfg(target_arch = "x86_64")]
 const SHORT_BYTES: usize = 256;
 
-/// The checksum of what has the checksum `sum`, and `bytes` behind it.
+/// Extends the checksum `sum` with `bytes`.
 #[inline]
 pub fn crc32c_append(sum: u32, bytes: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     if bytes.len() <= SHORT_BYTES && is_x86_feature_detected!("sse4.2") {
-        // SAFETY: the processor has been asked for what the function needs.
+        // SAFETY: SSE4.2 support was checked above.
         return unsafe { by_words(sum, bytes) };
     }
     crc32c::crc32c_append(sum, bytes)
@@ -33,14 +33,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn is_that_of_others(sum in any::<u32>(), bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+        fn matches_the_crc32c_crate(sum in any::<u32>(), bytes in prop::collection::vec(any::<u8>(), 0..600)) {
             prop_assert_eq!(crc32c_append(sum, &bytes), crc32c::crc32c_append(sum, &bytes));
         }
     }
 
     #[test]
-    fn is_that_of_the_standard() {
-        // RFC 3720, B.4: 32 bytes of zeros, and of ones.
+    fn matches_the_rfc_test_vectors() {
+        // Test vectors from RFC 3720, B.4: 32 bytes of 0x00, and 32 bytes of 0xff.
         assert_eq!([0, 0xff].map(|byte| crc32c_append(0, &[byte; 32])), [0x8a91_36aa, 0x62a8_ab43]);
     }
 }

@@ -1,4 +1,5 @@
-//! Events: small move-only values that point into a frame. [`Frames`] reads them, a [`Releaser`] ends them.
+//! Events are small move-only descriptors that point into a frame. [`Frames`] reads them, and [`Releaser`] releases
+//! them.
 
 mod frames;
 mod release;
@@ -13,24 +14,25 @@ use super::pool::PoolShared;
 use crate::frame::{LENGTH_BYTES, Shape};
 use crate::sync::Ordering;
 
-/// What the wire said and ingest found out about an event, besides its place.
+/// Event metadata that comes from the frame header and from the ingest agent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Route {
-    /// Of the frame, with its priority capped.
+    /// The frame's shape, with its priority capped.
     pub shape: Shape,
-    /// Hash of the topic; after the dispatcher, the index of its entry in the topic table.
+    /// The topic hash. The dispatcher replaces it with the topic's index in the topic table.
     pub topic: u32,
-    /// TCP connection, or zero.
+    /// The TCP connection number, or zero if there is no connection.
     pub connection: u32,
-    /// Nanoseconds between the slot's time and this event's arrival. The slot's time is its first arrival where several share
-    /// it, and the time that the kernel saw the packet where that is known.
+    /// Time from the slot's timestamp to this event's arrival, in nanoseconds. The slot's timestamp is the kernel's
+    /// receive time if that is available, and otherwise the slot's first arrival.
     pub arrival_delta_ns: u32,
 }
 
-/// One event in a frame. 24 bytes, so that two and a bit fit a cache line beside their queue sequence.
+/// A descriptor for one event in a frame pool slot. It is 24 bytes, so two fit in a cache line along with their queue
+/// sequence numbers.
 ///
-/// Not `Copy` and not `Clone`: each stands for one reference on its slot, given up exactly once through
-/// [`Releaser::release`]:
+/// `Event` is neither `Copy` nor `Clone`. Each value owns one reference to its slot, and must be passed to
+/// [`Releaser::release`] exactly once:
 ///
 /// ```
 /// # use eventstream_core::memory::{FramePool, Frames, Peer, PoolSpec, Region, Releaser, Route};
@@ -46,7 +48,7 @@ pub struct Route {
 /// # Ok::<(), std::io::Error>(())
 /// ```
 ///
-/// After that neither the event nor bytes read through it can be used:
+/// After the release, neither the event nor any bytes borrowed from it can be used:
 ///
 /// ```compile_fail,E0382
 /// # use eventstream_core::memory::{FramePool, Frames, Peer, PoolSpec, Region, Releaser, Route};
@@ -87,29 +89,30 @@ pub struct Route {
 /// # releaser.release(event);
 /// # Ok::<(), std::io::Error>(())
 /// ```
-#[must_use = "an event that is dropped pins its frame for ever"]
+#[must_use = "dropping an event without releasing it leaks its frame"]
 #[derive(Debug)]
 #[repr(C)]
 pub struct Event {
-    /// From the highest bits down: pool, [`Shape`], and [position](Self::position). One word, so that one load tells the slot.
+    /// The pool index, [`Shape`] and [position](Self::position), from the high bits to the low bits. Packed so that one
+    /// load identifies the slot.
     place: u64,
-    /// Bytes of the frame after the length field.
+    /// Frame length in bytes, excluding the length field.
     length: u32,
     topic: u32,
     connection: u32,
     arrival_delta_ns: u32,
-    /// Empty in release builds.
+    /// Leak tracking. Zero-sized in release builds.
     reference: SlotReference,
 }
 
 const _: () = assert!(size_of::<Event>() == 24 || cfg!(debug_assertions));
 
-/// Where shape and pool stand in [`Event::place`].
+/// Bit offsets of the shape and the pool index in [`Event::place`].
 const SHAPE_SHIFT: u32 = u32::BITS;
 const POOL_SHIFT: u32 = SHAPE_SHIFT + Shape::BITS;
 
 impl Event {
-    /// Position in the region of the first byte after the frame's length field.
+    /// Returns the region offset of the first byte after the frame's length field.
     #[inline(always)]
     fn position(&self) -> u32 {
         self.place as u32
@@ -120,7 +123,7 @@ impl Event {
         Shape::from_bits((self.place >> SHAPE_SHIFT) as u32)
     }
 
-    /// Topic hash before the dispatcher, topic entry after it.
+    /// Returns the topic hash or, after dispatch, the topic's index in the topic table.
     #[inline]
     pub fn topic(&self) -> u32 {
         self.topic
@@ -131,7 +134,7 @@ impl Event {
         self.topic = topic;
     }
 
-    /// TCP connection, or zero.
+    /// Returns the TCP connection number, or zero if there is no connection.
     #[inline]
     pub fn connection(&self) -> u32 {
         self.connection
@@ -142,25 +145,27 @@ impl Event {
         (self.place >> POOL_SHIFT) as u8
     }
 
-    /// Bytes of the frame after the length field.
+    /// Returns the frame length in bytes, excluding the length field.
     #[inline]
     pub fn length(&self) -> u32 {
         self.length
     }
 }
 
-/// Where a pool keeps a peer per event, what lies before each: the peer, and the place of the frame's length field.
+/// Size of the prefix before each event in a pool that stores one peer per event. The prefix holds the peer address and
+/// the frame's length field.
 pub const BYTES_BEFORE_COPY: usize = Peer::BYTES + LENGTH_BYTES;
 
-/// Makes the events of one slot: as many as references were taken, no more, and only inside its sealed bytes.
-#[must_use = "references without events pin the frame for ever"]
+/// Creates the events of one slot. Ensures that there is one event per reference, and that each lies within the sealed
+/// bytes.
+#[must_use = "a reference without an event leaks the frame"]
 pub struct EventMaker<'a> {
     shared: &'a PoolShared,
-    /// The [place](Event::place) of the slot's first byte.
+    /// The [`place`](Event::place) value of the slot's first byte.
     place: u64,
     limit: u64,
     remaining: u32,
-    /// Bytes before each event that belong to it, where the pool keeps a peer per event.
+    /// Size of the prefix required before each event. Zero unless the pool stores one peer per event.
     before: u32,
 }
 
@@ -172,21 +177,22 @@ impl<'a> EventMaker<'a> {
 
     #[inline]
     pub(super) fn new_open(shared: &'a PoolShared, slot: u32, events: u32, sealed: u32) -> Self {
-        // Relaxed: set by the owner's own thread, if at all.
+        // Relaxed: only the owner's thread sets this flag.
         let before = if shared.peer_per_event.load(Ordering::Relaxed) { BYTES_BEFORE_COPY as u32 } else { 0 };
         let place = u64::from(shared.index) << POOL_SHIFT | u64::from(slot << shared.slot_shift);
         Self { shared, place, limit: sealed.into(), remaining: events, before }
     }
 
-    /// Makes the next event from `offset..offset + length` of the slot.
+    /// Creates an event for the bytes `offset..offset + length` of the slot.
     ///
     /// # Panics
-    /// When more events are made than references were taken, or one lies outside the slot's sealed bytes.
+    ///
+    /// Panics if all references have been used, or if the range is outside the slot's sealed bytes.
     #[inline]
     pub fn make(&mut self, offset: u32, length: u32, route: Route) -> Event {
         assert!(self.remaining > 0, "more events than references");
         assert!(u64::from(offset) + u64::from(length) <= self.limit, "event outside its slot");
-        assert!(offset >= self.before, "event without its peer before it");
+        assert!(offset >= self.before, "no space for the peer address before the event");
         self.remaining -= 1;
         Event {
             place: self.place + (u64::from(route.shape.bits()) << SHAPE_SHIFT | u64::from(offset)),
@@ -205,6 +211,6 @@ impl<'a> EventMaker<'a> {
 
 impl Drop for EventMaker<'_> {
     fn drop(&mut self) {
-        debug_assert!(self.remaining == 0 || std::thread::panicking(), "{} references without event", self.remaining);
+        debug_assert!(self.remaining == 0 || std::thread::panicking(), "{} references have no event", self.remaining);
     }
 }

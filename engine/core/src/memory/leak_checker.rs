@@ -1,10 +1,11 @@
-//! The leak checker of debug builds: for every slot, where it was acquired, its state, and how many references to it are left.
+//! Slot leak detection for debug builds. Tracks each slot's state, where it was acquired, and its reference count.
 //!
-//! A token or an event cannot be duplicated, but it can be lost: dropped, forgotten, or kept for ever. Each holds a [`SlotReference`],
-//! which the call that releases it has to end. A reference that is dropped instead panics at once. A forgotten one is found when the pool
-//! ends and no thread is left that could release it. Release builds use `leak_checker/off.rs` instead, whose types are empty.
+//! Slot tokens and events cannot be duplicated, but they can be dropped, forgotten or held forever. Each contains a
+//! [`SlotReference`], which must be consumed when the value is released. Dropping a reference panics immediately. A
+//! forgotten reference is detected when the pool is dropped and no thread can release it any more. Release builds use
+//! the zero-sized types in `leak_checker/off.rs` instead.
 //!
-//! These notes are only read for reports, and order no other memory access.
+//! This state is only used for reports, and does not synchronize any other memory access.
 
 use std::fmt;
 use std::panic::Location;
@@ -13,36 +14,36 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::clock::Nanos;
 
-/// The state of a slot, by its owner's calls.
+/// The state of a slot, as tracked from the pool owner's calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum Ownership {
     Free,
     Kernel,
-    /// The owner has the token.
+    /// The owner holds the slot's token.
     Held,
     Open,
-    /// The owner adds no more events; the slot returns with the release of the last one.
+    /// The owner has finished adding events. The slot is returned when the last event is released.
     Sealed,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Record {
-    place: Place,
+    ownership: Ownership,
     acquired: Option<&'static Location<'static>>,
     arrival_ns: Nanos,
-    /// Events made in the slot since it was acquired.
+    /// Number of events created in the slot since it was acquired.
     events: u32,
-    /// Set when the pool ends: the number of references left, and whether the slot is on the return stack.
+    /// The remaining reference count, and whether the slot is on the return stack. Set when the pool is dropped.
     ended: Option<(u32, bool)>,
 }
 
-const UNUSED: Record = Record { place: Place::Free, acquired: None, arrival_ns: 0, events: 0, ended: None };
+const UNUSED: Record = Record { ownership: Ownership::Free, acquired: None, arrival_ns: 0, events: 0, ended: None };
 
 #[derive(Debug)]
 struct TrackedSlot {
     index: u32,
     record: Mutex<Record>,
-    /// The number of values that refer to the slot: a token, or events.
+    /// Number of tokens and events that refer to the slot.
     holders: AtomicU32,
     pool: Arc<TrackedPool>,
 }
@@ -50,7 +51,7 @@ struct TrackedSlot {
 #[derive(Debug)]
 struct TrackedPool {
     name: Mutex<String>,
-    /// The pool's owner asks for lost slots itself, so that the checker does not panic.
+    /// Whether the pool's owner checks for leaks itself, in which case the checker does not panic.
     checked_by_owner: AtomicBool,
 }
 
@@ -60,7 +61,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl TrackedPool {
     fn panics_on_leak(&self) -> bool {
-        // During another panic lost slots are its consequence, and only that panic says why.
+        // Leaks during unwinding are caused by the original panic, so do not mask it.
         !self.checked_by_owner.load(Ordering::Relaxed) && !std::thread::panicking()
     }
 }
@@ -74,7 +75,7 @@ impl TrackedSlot {
     }
 }
 
-/// The leak checker of one pool; its owner and its gauges share it.
+/// The leak checker of one pool, shared by the pool's owner and its gauges.
 #[derive(Clone, Debug)]
 pub(super) struct LeakChecker {
     slots: Arc<[Arc<TrackedSlot>]>,
@@ -82,7 +83,7 @@ pub(super) struct LeakChecker {
 }
 
 impl LeakChecker {
-    /// The pool is named by its number until [`name`](Self::name) is called.
+    /// Creates a checker. Reports identify the pool by its number until [`name`](Self::name) is called.
     pub(super) fn new(pool: u8, slots: u32) -> Self {
         let name = Mutex::new(pool.to_string());
         let pool = Arc::new(TrackedPool { name, checked_by_owner: AtomicBool::new(false) });
@@ -102,7 +103,7 @@ impl LeakChecker {
     }
 
     pub(super) fn defer_leak_check(&self) {
-        // Relaxed: threads that drop a reference afterwards are ordered by the shutdown request.
+        // Relaxed: the shutdown request orders this store before any reference that other threads drop later.
         self.pool.checked_by_owner.store(true, Ordering::Relaxed);
     }
 
@@ -110,18 +111,19 @@ impl LeakChecker {
         &self.slots[slot as usize]
     }
 
-    fn moved(&self, slot: u32, place: Place) {
-        lock(&self.slot(slot).record).place = place;
+    fn moved(&self, slot: u32, ownership: Ownership) {
+        lock(&self.slot(slot).record).ownership = ownership;
     }
 
-    /// Notes a new token, and the caller for reports.
+    /// Records a new token, along with the caller's location.
     #[track_caller]
     pub(super) fn acquired(&self, slot: u32) -> SlotReference {
-        *lock(&self.slot(slot).record) = Record { place: Place::Held, acquired: Some(Location::caller()), ..UNUSED };
+        *lock(&self.slot(slot).record) =
+            Record { ownership: Ownership::Held, acquired: Some(Location::caller()), ..UNUSED };
         self.reference(slot)
     }
 
-    /// Notes one more value that refers to the slot.
+    /// Records another reference to the slot.
     pub(super) fn reference(&self, slot: u32) -> SlotReference {
         let slot = self.slots[slot as usize].clone();
         slot.holders.fetch_add(1, Ordering::Relaxed);
@@ -129,16 +131,16 @@ impl LeakChecker {
     }
 
     pub(super) fn freed(&self, slot: u32) {
-        self.moved(slot, Place::Free);
+        self.moved(slot, Ownership::Free);
     }
 
     pub(super) fn given_to_kernel(&self, slot: u32) {
-        self.moved(slot, Place::Kernel);
+        self.moved(slot, Ownership::Kernel);
     }
 
     pub(super) fn opened(&self, slot: u32, arrival_ns: Nanos) {
         let mut record = lock(&self.slot(slot).record);
-        (record.place, record.arrival_ns) = (Place::Open, arrival_ns);
+        (record.ownership, record.arrival_ns) = (Ownership::Open, arrival_ns);
     }
 
     pub(super) fn added(&self, slot: u32, events: u32) {
@@ -146,28 +148,29 @@ impl LeakChecker {
     }
 
     pub(super) fn closed(&self, slot: u32) {
-        self.moved(slot, Place::Sealed);
+        self.moved(slot, Ownership::Sealed);
     }
 
     pub(super) fn sealed(&self, slot: u32, events: u32, arrival_ns: Nanos) {
         let mut record = lock(&self.slot(slot).record);
-        (record.place, record.arrival_ns, record.events) = (Place::Sealed, arrival_ns, events);
+        (record.ownership, record.arrival_ns, record.events) = (Ownership::Sealed, arrival_ns, events);
     }
 
     pub(super) fn lost(&self) -> Vec<LostSlot> {
         self.slots.iter().map(|slot| slot.describe()).filter(LostSlot::is_lost).collect()
     }
 
-    /// Called when no thread is left that could return a slot. `references` gives the number of references left to each slot, `returned` the
-    /// slots on their way back to the owner.
+    /// Runs the final leak check, once no thread can return a slot. `references` returns a slot's remaining reference
+    /// count, and `returned` yields the slots on the return stack.
     ///
     /// # Panics
-    /// When a slot is lost, unless the owner checks for that itself.
+    ///
+    /// Panics if a slot has leaked, unless the owner checks for leaks itself.
     pub(super) fn end(&self, references: impl Fn(u32) -> u32, returned: impl Iterator<Item = u32>) {
         for slot in self.slots.iter() {
             lock(&slot.record).ended = Some((references(slot.index), false));
         }
-        // A stack that runs in a circle is a defect too, and ends here.
+        // Bound the traversal in case a bug has put a cycle in the stack.
         for slot in returned.take(self.slots.len()) {
             lock(&self.slot(slot).record).ended = Some((references(slot), true));
         }
@@ -178,11 +181,11 @@ impl LeakChecker {
     }
 }
 
-/// The part of a token or event that refers to its slot. Empty once that was released.
+/// Tracks one token's or event's reference to its slot. Empty once the value has been released.
 pub(super) struct SlotReference(Option<Arc<TrackedSlot>>);
 
 impl SlotReference {
-    /// Notes that the value was released.
+    /// Marks the value as released.
     pub(super) fn end(mut self) {
         if let Some(slot) = self.0.take() {
             slot.holders.fetch_sub(1, Ordering::Relaxed);
@@ -200,32 +203,32 @@ impl fmt::Debug for SlotReference {
 impl Drop for SlotReference {
     fn drop(&mut self) {
         let Some(slot) = &self.0 else { return };
-        // A value that outlives its pool was reported when the pool ended.
+        // A value that outlives its pool was already reported when the pool was dropped.
         let is_over = lock(&slot.record).ended.is_some();
         assert!(is_over || !slot.pool.panics_on_leak(), "dropped without release: {}", slot.describe());
     }
 }
 
-/// A slot that is neither free, nor in the kernel, nor on the return stack.
+/// A leaked slot, which is not free, owned by the kernel, or on the return stack.
 #[derive(Clone, Debug)]
 pub struct LostSlot {
     pool: String,
     slot: u32,
     record: Record,
-    /// References by the pool's own count; while the pool is in use, the same as `holders`.
+    /// The pool's own reference count. Equal to `holders` while the pool is in use.
     references: u32,
-    /// Whether it is on the return stack.
+    /// Whether the slot is on the return stack.
     returned: bool,
-    /// Values that refer to it.
+    /// Number of tokens and events that refer to the slot.
     holders: u32,
 }
 
 impl LostSlot {
     fn is_lost(&self) -> bool {
-        match self.record.place {
-            Place::Free | Place::Kernel => self.holders > 0,
-            Place::Held => true,
-            Place::Open | Place::Sealed => self.references > 0 || !self.returned,
+        match self.record.ownership {
+            Ownership::Free | Ownership::Kernel => self.holders > 0,
+            Ownership::Held => true,
+            Ownership::Open | Ownership::Sealed => self.references > 0 || !self.returned,
         }
     }
 }
@@ -233,24 +236,24 @@ impl LostSlot {
 impl fmt::Display for LostSlot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { pool, slot, record, references, holders, .. } = self;
-        let Record { place, acquired, arrival_ns, events, .. } = record;
+        let Record { ownership, acquired, arrival_ns, events, .. } = record;
         write!(f, "pool {pool}, slot {slot}")?;
         if let Some(location) = acquired {
             write!(f, ", acquired at {location}")?;
         }
         let made = |f: &mut fmt::Formatter<'_>, how| write!(f, ", {how} with {events} events since {arrival_ns} ns");
-        match place {
-            Place::Free | Place::Kernel => write!(f, ", returned, but {holders} values refer to it"),
-            Place::Held => write!(f, ", its token was neither given back nor used"),
-            Place::Open => {
+        match ownership {
+            Ownership::Free | Ownership::Kernel => write!(f, ", returned, but {holders} values refer to it"),
+            Ownership::Held => write!(f, ", its token was neither returned nor used"),
+            Ownership::Open => {
                 made(f, "open")?;
-                write!(f, ", {references} references left with the owner's, held by {holders} values")
+                write!(f, ", {references} references left including the owner's, held by {holders} values")
             }
-            Place::Sealed if *references == 0 => {
+            Ownership::Sealed if *references == 0 => {
                 made(f, "sealed")?;
                 write!(f, ", all released, but the slot did not return")
             }
-            Place::Sealed => {
+            Ownership::Sealed => {
                 made(f, "sealed")?;
                 write!(f, ", {references} references left, held by {holders} events")
             }

@@ -1,17 +1,17 @@
-//! Frame memory: regions cut into slots, the ownership of a slot, and the events that point into it.
+//! Frame memory: regions divided into slots, slot ownership, and the events that point into slots.
 //!
-//! A slot's life:
+//! The lifecycle of a slot:
 //!
 //! ```text
 //!   FramePool (owner) ──acquire──► Slot ──to the kernel──► address in fill/rx ring ──back──► Slot
 //!        ▲                          │ seal(n) / open                                          │
 //!        │ reclaim                  ▼                                                         ▼
-//!   return stack ◄── last of n ── Event × n, moved through the queues, released by the agent that ends them
+//!   return stack ◄── last of n ── Event × n, moved through the queues, released by the agent that completes them
 //! ```
 //!
-//! Everything is a move-only value: a slot cannot be handed out twice, an event cannot be used after its release, and code outside this
-//! folder needs no `unsafe` to read a frame. The types cannot prevent an event from being dropped without a release; debug builds
-//! detect that.
+//! All of these types are move-only. A slot cannot be handed out twice, an event cannot be used after it is released,
+//! and code outside this module can read frames without `unsafe`. The type system cannot prevent an event from being
+//! dropped without being released, so debug builds detect that at run time.
 
 mod allocations;
 mod crc;

@@ -1,7 +1,7 @@
-//! Loom's exploration of the return path: references given up by several threads while the owner reclaims and reuses.
+//! Loom models of slot release, in which several threads drop references while the owner reclaims and reuses slots.
 //!
-//! The bytes of a frame are plain memory, which loom does not watch. In their place the models read what a slot says of
-//! all its events, its arrival time: it lies in cells that loom does watch, and is written and read under the same rules.
+//! Loom cannot track frame bytes, which are plain memory. The models read the slot's arrival time instead. It is stored
+//! in a cell that loom does track, and follows the same access rules.
 
 use loom::thread;
 
@@ -10,7 +10,8 @@ use crate::queue::spsc;
 
 const SLOT_BYTES: usize = 64;
 
-/// Every interleaving with up to three preemptions: one more than two releases and a reuse need to meet in each order.
+/// Checks every interleaving with up to three preemptions. That is one more than needed to cover every order of two
+/// releases and a reuse.
 fn model(run: impl Fn() + Sync + Send + 'static) {
     let mut builder = loom::model::Builder::new();
     builder.preemption_bound.get_or_insert(3);
@@ -30,9 +31,9 @@ fn events<const N: usize>(pool: &mut FramePool, arrival_ns: u64) -> Option<[Even
     Some(std::array::from_fn(|_| maker.make(0, 8, Route::default())))
 }
 
-/// Lets the others run until there is something. Loom has to be led there: it looks for orders in which an access comes
-/// after another's only as far back as the last access to the same atomic, and `reclaim` begins with a look of its own.
-fn waited<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
+/// Yields until `attempt` succeeds. Loom needs this loop to reach the interesting schedules: it only reorders an access
+/// with the most recent access to the same atomic, and `reclaim` starts with a load of its own.
+fn wait_for<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
     loop {
         match attempt() {
             Some(found) => return found,
@@ -41,14 +42,14 @@ fn waited<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Reads the event, as its last act gives it up.
+/// Reads the event and then releases it.
 fn end(frames: &Frames, event: Event, arrival_ns: u64) {
     assert_eq!(frames.arrival_ns(&event), arrival_ns);
     assert_eq!(frames.peer(&event), Peer::NONE.socket_address());
     Releaser::new(frames.clone()).release(event);
 }
 
-/// Two threads end the two events of the only slot; the owner writes to it again as soon as it is back.
+/// Two threads release the two events in the only slot, and the owner reuses the slot as soon as it is returned.
 #[test]
 fn a_slot_is_reused_after_its_last_reader() {
     model(|| {
@@ -57,16 +58,16 @@ fn a_slot_is_reused_after_its_last_reader() {
             let frames = frames.clone();
             thread::spawn(move || end(&frames, event, 5))
         });
-        let [again] = waited(|| events(&mut pool, 6));
+        let [again] = wait_for(|| events(&mut pool, 6));
         end(&frames, again, 6);
         readers.into_iter().for_each(|reader| reader.join().unwrap());
         assert_eq!((pool.reclaim(), pool.free()), (1, 1));
     });
 }
 
-/// Two slots are pushed onto the return stack while the owner takes it: each comes back once.
+/// Two slots are pushed onto the return stack while the owner drains it. Each is reclaimed exactly once.
 #[test]
-fn slots_returned_at_once_come_back_once_each() {
+fn concurrently_returned_slots_are_each_reclaimed_once() {
     model(|| {
         let (mut pool, frames) = pool(2);
         let releasers = [5, 6].map(|arrival| {
@@ -74,7 +75,7 @@ fn slots_returned_at_once_come_back_once_each() {
             let frames = frames.clone();
             thread::spawn(move || end(&frames, event, arrival))
         });
-        let [again] = waited(|| events(&mut pool, 7));
+        let [again] = wait_for(|| events(&mut pool, 7));
         end(&frames, again, 7);
         releasers.into_iter().for_each(|releaser| releaser.join().unwrap());
         pool.reclaim();
@@ -85,7 +86,8 @@ fn slots_returned_at_once_come_back_once_each() {
     });
 }
 
-/// The owner adds events to an open slot while earlier ones end, and closes it. The last of these steps returns the slot.
+/// The owner adds events to an open slot and closes it, while earlier events are released. Whichever step comes last
+/// returns the slot.
 #[test]
 fn an_open_slot_comes_back_after_owner_and_readers() {
     model(|| {
@@ -99,7 +101,7 @@ fn an_open_slot_comes_back_after_owner_and_readers() {
         };
         let second = pool.seal_part(&mut open, 8, 1).make(8, 8, Route::default());
         end(&frames, second, 5);
-        assert!(pool.acquire().is_none(), "the owner has a reference of its own");
+        assert!(pool.acquire().is_none(), "the owner still holds a reference");
         pool.close(open);
         if let Some([event]) = events(&mut pool, 6) {
             end(&frames, event, 6);
@@ -110,9 +112,9 @@ fn an_open_slot_comes_back_after_owner_and_readers() {
     });
 }
 
-/// The whole way round: what the owner writes without ordering is published by the queue, and comes back by the stack.
+/// A full round trip: the queue publishes the owner's unsynchronized writes, and the return stack hands the slot back.
 #[test]
-fn a_queue_carries_events_out_and_the_stack_their_slot_back() {
+fn a_slot_round_trips_through_the_queue_and_return_stack() {
     model(|| {
         let (mut pool, frames) = pool(1);
         let (mut producer, mut consumer) = spsc::ring::<Event>(1);
@@ -133,7 +135,7 @@ fn a_queue_carries_events_out_and_the_stack_their_slot_back() {
         let mut sent = 0;
         for _ in 0..2 {
             if let Some([event]) = events(&mut pool, 5 + sent) {
-                producer.push(event).expect("what was in the ring has been taken: its slot is here");
+                producer.push(event).expect("the slot was returned, so the ring must be empty");
                 producer.publish();
                 sent += 1;
             }

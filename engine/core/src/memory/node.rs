@@ -1,47 +1,50 @@
-//! Allocates memory on a NUMA node, and reads back where the pages are.
+//! Allocates memory on a NUMA node, and reports where the pages were placed.
 //!
-//! - **Thread**: the one that builds the engine, at the start. The first touch of a page decides its node, and the mappings here touch all
-//!   pages at once (MADV_POPULATE_WRITE, and MAP_POPULATE for a UMEM). So the thread's memory policy is set while it maps. Pages
-//!   registered with the kernel, such as a UMEM's, cannot be moved afterwards.
-//! - **Invariant**: the thread's own policy is back when the mapping is made.
+//! - **Thread**: the thread that builds the engine, at startup.
+//! - **Invariant**: the thread's original memory policy is restored after each mapping.
 //!
-//! A binding policy makes the kernel reclaim cached pages of the node, and end the process if that is not enough. So it is used only if the
-//! node has room; otherwise the node is merely preferred.
+//! A page's node is chosen on first touch, and these mappings pre-fault all pages (MADV_POPULATE_WRITE, or MAP_POPULATE
+//! for a UMEM). The thread's memory policy is therefore set for the duration of the mapping. Pages registered with the
+//! kernel, such as a UMEM's, cannot be migrated later.
+//!
+//! With MPOL_BIND, the kernel reclaims the node's page cache and then kills the process if that is not enough. It is
+//! only used if the node has enough free memory. Otherwise, the policy is MPOL_PREFERRED.
 
 use std::collections::BTreeMap;
 use std::io;
 
 use super::slab::HUGE_PAGE_BYTES;
 
-/// What must be left on a node: others take memory between the look and the mapping.
+/// Extra free memory required on a node, because other processes may allocate between the check and the mapping.
 const MARGIN_BYTES: u64 = 64 << 20;
-/// Nodes a mask has room for: what the kernel is built for at most.
+/// Size of a node mask in bits, which is the most nodes that a kernel can be built for.
 const NODE_BITS: usize = 1024;
-/// Pages asked about in one call.
-const PAGES_A_CALL: usize = 512;
+/// Number of pages queried per `move_pages` call.
+const PAGES_PER_CALL: usize = 512;
 
-/// How the kernel was asked for the memory.
+/// The NUMA policy used for an allocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Policy {
-    /// There and nowhere else.
+    /// The memory must be on the requested node.
     Bound,
-    /// There as long as there is room.
+    /// The memory is on the requested node if that node has enough free memory.
     Preferred,
-    /// Wherever the kernel likes: no node was asked for, or the reason.
+    /// The kernel chose the node. Contains the reason why the policy could not be set, or is empty if no node was
+    /// requested.
     Anywhere(String),
 }
 
-/// Where memory was to lie, and where it does.
+/// The requested and actual NUMA placement of an allocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
     pub node: Option<u32>,
     pub policy: Policy,
-    /// Pages on each node; empty if the kernel does not say.
+    /// Number of pages on each node. Empty if the kernel does not report it.
     pub pages: BTreeMap<u32, u64>,
 }
 
 impl Placement {
-    /// False only if pages are known to lie elsewhere.
+    /// Returns `true` unless some pages are known to be on a node other than the requested one.
     pub fn is_as_wanted(&self) -> bool {
         self.node.is_none_or(|wanted| self.pages.keys().all(|node| *node == wanted))
     }
@@ -51,17 +54,19 @@ impl std::fmt::Display for Placement {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let pages: Vec<String> =
             self.pages.iter().map(|(node, pages)| format!("{pages} pages on node {node}")).collect();
-        let pages = if pages.is_empty() { "place unknown".to_owned() } else { pages.join(", ") };
+        let pages = if pages.is_empty() { "placement unknown".to_owned() } else { pages.join(", ") };
         match (&self.policy, self.node) {
             (Policy::Bound, Some(node)) => write!(f, "{pages}, bound to node {node}"),
-            (Policy::Preferred, Some(node)) => write!(f, "{pages}, node {node} only preferred: it has too little room"),
-            (Policy::Anywhere(reason), Some(node)) => write!(f, "{pages}, wanted on node {node}: {reason}"),
+            (Policy::Preferred, Some(node)) => {
+                write!(f, "{pages}, node {node} preferred but not bound: not enough free memory")
+            }
+            (Policy::Anywhere(reason), Some(node)) => write!(f, "{pages}, requested node {node}: {reason}"),
             (_, None) => f.write_str(&pages),
         }
     }
 }
 
-/// Maps `bytes` on a node. `map` gets whether to try huge pages, and returns the address of the mapping.
+/// Maps `bytes` on a NUMA node. `map` is passed whether to try huge pages, and returns the mapping and its address.
 pub fn on_node<T, E>(
     node: Option<u32>,
     bytes: usize,
@@ -72,34 +77,34 @@ pub fn on_node<T, E>(
         let policy = Policy::Anywhere(String::new());
         return Ok((mapped, Placement { node, policy, pages: pages_by_node(address, bytes) }));
     };
-    let room = Room::of(wanted);
-    let is_roomy = room.as_ref().is_some_and(|room| room.bytes >= bytes as u64 + MARGIN_BYTES);
-    let mode = if is_roomy { libc::MPOL_BIND } else { libc::MPOL_PREFERRED };
+    let available = NodeMemory::of(wanted);
+    let has_enough = available.as_ref().is_some_and(|available| available.bytes >= bytes as u64 + MARGIN_BYTES);
+    let mode = if has_enough { libc::MPOL_BIND } else { libc::MPOL_PREFERRED };
     let (policy, before) = match ThreadPolicy::set(mode, wanted) {
-        Ok(before) => (if is_roomy { Policy::Bound } else { Policy::Preferred }, Some(before)),
-        Err(error) => (Policy::Anywhere(format!("the memory policy cannot be set: {error}")), None),
+        Ok(before) => (if has_enough { Policy::Bound } else { Policy::Preferred }, Some(before)),
+        Err(error) => (Policy::Anywhere(format!("cannot set the memory policy: {error}")), None),
     };
-    // Small pages near are better than huge ones far away.
-    let may_be_huge = before.is_none() || room.is_some_and(|room| room.huge_bytes >= bytes as u64);
+    // Prefer local regular pages to remote huge pages.
+    let may_be_huge = before.is_none() || available.is_some_and(|available| available.huge_bytes >= bytes as u64);
     let mapped = map(may_be_huge);
     drop(before);
     let (mapped, address) = mapped?;
     Ok((mapped, Placement { node, policy, pages: pages_by_node(address, bytes) }))
 }
 
-/// What can be had on a node.
-struct Room {
-    /// Free, or cached from files and unused for long.
+/// The memory available on a NUMA node.
+struct NodeMemory {
+    /// Free memory plus inactive page cache, in bytes.
     bytes: u64,
     huge_bytes: u64,
 }
 
-impl Room {
+impl NodeMemory {
     fn of(node: u32) -> Option<Self> {
         Self::read(&std::fs::read_to_string(format!("/sys/devices/system/node/node{node}/meminfo")).ok()?)
     }
 
-    /// Lines of the form `Node 0 MemFree:  123 kB`; huge pages are counted and not measured.
+    /// Parses lines such as `Node 0 MemFree:  123 kB`. Huge pages are reported as a count rather than a size.
     fn read(text: &str) -> Option<Self> {
         let number = |key: &str| -> Option<u64> {
             let line = text.lines().find(|line| line.split_whitespace().nth(2) == Some(key))?;
@@ -111,22 +116,22 @@ impl Room {
 }
 
 fn page_bytes() -> usize {
-    // SAFETY: asks for a constant of the system.
+    // SAFETY: `sysconf` only reads a system constant.
     let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
     usize::try_from(bytes).unwrap_or(4096)
 }
 
-/// How many pages of a mapping lie on each node; empty where the kernel does not say.
+/// Returns the number of a mapping's pages on each node, or an empty map if the kernel does not report it.
 fn pages_by_node(address: usize, bytes: usize) -> BTreeMap<u32, u64> {
     let page_bytes = page_bytes();
     let mut nodes = BTreeMap::new();
     let mut addresses = (address..address + bytes).step_by(page_bytes).peekable();
     while addresses.peek().is_some() {
-        let pages: Vec<usize> = addresses.by_ref().take(PAGES_A_CALL).collect();
-        let mut status = [0 as libc::c_int; PAGES_A_CALL];
+        let pages: Vec<usize> = addresses.by_ref().take(PAGES_PER_CALL).collect();
+        let mut status = [0 as libc::c_int; PAGES_PER_CALL];
         let (this_process, count, no_targets, flags) = (0, pages.len(), std::ptr::null::<libc::c_int>(), 0);
-        // SAFETY: the kernel reads `pages.len()` addresses, looks them up without touching them, and writes as many
-        // integers, for which `status` has room. Without target nodes it moves nothing.
+        // SAFETY: the kernel reads `pages.len()` addresses without dereferencing them, and writes that many integers to
+        // `status`, which is large enough. No pages are moved, because the target node list is null.
         let result = unsafe {
             libc::syscall(
                 libc::SYS_move_pages,
@@ -141,7 +146,7 @@ fn pages_by_node(address: usize, bytes: usize) -> BTreeMap<u32, u64> {
         if result != 0 {
             return BTreeMap::new();
         }
-        // Negative for a page that is not there.
+        // The status is negative for a page that is not present.
         for node in status[..pages.len()].iter().filter_map(|status| u32::try_from(*status).ok()) {
             *nodes.entry(node).or_insert(0) += 1;
         }
@@ -149,14 +154,15 @@ fn pages_by_node(address: usize, bytes: usize) -> BTreeMap<u32, u64> {
     nodes
 }
 
-/// A thread's memory policy; dropping it makes it the thread's again.
+/// A saved thread memory policy, which is restored on drop.
 struct ThreadPolicy {
     mode: libc::c_int,
     nodes: [u64; NODE_BITS / 64],
 }
 
 impl ThreadPolicy {
-    /// Sets this thread's policy; what it was comes back with the drop of the result. A container may forbid the call.
+    /// Sets this thread's policy and returns a guard that restores the previous one. May fail in a container that
+    /// blocks the system call.
     fn set(mode: libc::c_int, node: u32) -> io::Result<Self> {
         let before = Self::current()?;
         let mut nodes = [0; NODE_BITS / 64];
@@ -205,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_lies_on_the_node_it_was_asked_for_and_the_threads_policy_comes_back() {
+    fn memory_is_on_the_requested_node_and_the_policy_is_restored() {
         let Some(before) = policy() else { return };
         let mut during = None;
         let bytes = 3 << 20;
@@ -214,7 +220,7 @@ mod tests {
             map(bytes, huge)
         })
         .unwrap();
-        assert_eq!(policy(), Some(before), "the thread's own policy is back");
+        assert_eq!(policy(), Some(before), "the thread's original policy is restored");
         let (mode, nodes) = during.unwrap();
         let expected = if placement.policy == Policy::Bound { libc::MPOL_BIND } else { libc::MPOL_PREFERRED };
         assert_eq!((mode, nodes[0]), (expected, 1));
@@ -226,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_not_there_leaves_the_policy_as_it_was() {
+    fn a_nonexistent_node_leaves_the_policy_unchanged() {
         let Some(before) = policy() else { return };
         for node in [1000, 100_000] {
             let (_, placement) = on_node(Some(node), 4096, |huge| map(4096, huge)).unwrap();
@@ -236,26 +242,26 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_mapping_leaves_the_policy_as_it_was() {
+    fn a_failed_mapping_leaves_the_policy_unchanged() {
         let before = policy();
         assert_eq!(on_node(Some(0), 4096, |_| Err::<((), usize), _>("no")), Err("no"));
         assert_eq!(policy(), before);
     }
 
     #[test]
-    fn the_room_on_a_node_is_free_and_cached_memory() {
+    fn available_memory_includes_inactive_page_cache() {
         let text = "Node 3 MemTotal:  400 kB\nNode 3 MemFree:   100 kB\nNode 3 Inactive(file):  50 kB\n\
                     Node 3 HugePages_Total:     9\nNode 3 HugePages_Free:      4\n";
-        let room = Room::read(text).unwrap();
-        assert_eq!((room.bytes, room.huge_bytes), (150 * 1024, 8 << 20));
-        assert!(Room::read("").is_none());
+        let available = NodeMemory::read(text).unwrap();
+        assert_eq!((available.bytes, available.huge_bytes), (150 * 1024, 8 << 20));
+        assert!(NodeMemory::read("").is_none());
     }
 
     #[test]
     fn pages_on_another_node_are_reported() {
         let placement = Placement { node: Some(1), policy: Policy::Preferred, pages: BTreeMap::from([(0, 3), (1, 5)]) };
         assert!(!placement.is_as_wanted());
-        let expected = "3 pages on node 0, 5 pages on node 1, node 1 only preferred: it has too little room";
+        let expected = "3 pages on node 0, 5 pages on node 1, node 1 preferred but not bound: not enough free memory";
         assert_eq!(placement.to_string(), expected);
         let unknown = Placement { pages: BTreeMap::new(), ..placement };
         assert!(unknown.is_as_wanted());

@@ -1,18 +1,18 @@
-//! Who sent something, in a form of fixed size.
+//! A fixed-size representation of a sender's address.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-/// Where the bytes of a slot came from.
+/// The address and port of the sender of a slot's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// IPv4 as its IPv6-mapped form.
+    /// The IPv6 address, or the IPv4-mapped form of an IPv4 address.
     pub address: [u8; 16],
     pub port: u16,
 }
 
 impl Peer {
     pub const NONE: Self = Self { address: [0; 16], port: 0 };
-    /// Size of the form in which a copied event carries its peer.
+    /// Size of the serialized peer that precedes a copied event, in bytes.
     pub const BYTES: usize = 18;
 
     #[inline]

@@ -1,17 +1,18 @@
-//! A frame pool: a region cut into slots. One agent owns the pool; any thread can return slots without a lock.
+//! A frame pool is a memory region divided into slots. One agent owns the pool, and any thread can return slots without
+//! locking.
 //!
-//! - **Threads**: [`FramePool`] belongs to one ingest agent; events are released from any thread.
-//! - **In**: the last release of a slot's events pushes it onto the return stack. **Out**: the owner takes the
-//!   whole stack at once ([`FramePool::reclaim`]).
-//! - **Overload**: `acquire` on an empty pool answers `None`; the owner stops taking in.
+//! - **Threads**: [`FramePool`] belongs to one ingest agent. Any thread may release events.
+//! - **Input**: releasing a slot's last event pushes the slot onto the return stack.
+//! - **Output**: the owner takes the whole stack at once with [`FramePool::reclaim`].
+//! - **Overload**: `acquire` returns `None` when the pool is empty, and the owner stops receiving.
 //! - **Invariant**: `free + kernel + in flight = slots`.
 //!
-//! The return path is Treiber's stack with "take all" as its only pop. That has no ABA problem, because no thread unlinks a single node by
-//! comparing the head with an earlier value.
+//! The return stack is a Treiber stack whose only pop operation takes all nodes. This avoids the ABA problem, because
+//! no thread unlinks a single node by comparing the head with an earlier value.
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64; // of the gauges, which order nothing: models need not watch them
+use std::sync::atomic::AtomicU64; // only for gauges, which need no model checking
 
 use crossbeam_utils::CachePadded;
 
@@ -24,35 +25,36 @@ use super::slot::{OpenSlot, Slot};
 use crate::clock::Nanos;
 use crate::sync::{AtomicBool, AtomicU32, Ordering, UnsafeCell};
 
-/// End of the return stack. No slot has this number: a region is at most 4 GiB and a slot at least 64 bytes.
+/// Sentinel for the end of the return stack. It is never a valid index, because a region is at most 4 GiB and a slot is
+/// at least 64 bytes.
 const NONE: u32 = u32::MAX;
 
-/// Two slots' state on one line would make releases of neighbours fight over it: one slot, one line.
+/// Per-slot state. Each is padded to a cache line to avoid false sharing when adjacent slots are released.
 pub(super) struct SlotState {
     pub(super) references: AtomicU32,
     next: AtomicU32,
-    /// Written by the owner before the first event of the slot is published, read by those who hold one.
+    /// The slot's timestamp. The owner writes it before publishing the slot's first event, and event holders read it.
     pub(super) arrival_ns: UnsafeCell<Nanos>,
     pub(super) peer: UnsafeCell<Peer>,
 }
 
-/// What every holder of an event needs of the pool it came from.
+/// Pool state shared between the owner and every thread that holds an event.
 pub(super) struct PoolShared {
     pub(super) region: Region,
     pub(super) states: Box<[CachePadded<SlotState>]>,
     pub(super) slot_shift: u32,
     pub(super) index: u8,
     pub(super) reliable: bool,
-    /// Each event has its own peer in the bytes before it, in place of one for the slot.
+    /// Whether each event is prefixed with its own peer address, instead of using the slot's.
     pub(super) peer_per_event: AtomicBool,
     returned: CachePadded<AtomicU32>,
     gauges: Arc<PoolGauges>,
 }
 
-// SAFETY: the two `UnsafeCell`s are written only by the owner while it alone holds the slot (a `Slot` token), and
-// read only through events of the slot, which the owner publishes afterwards through a Release store.
+// SAFETY: the owner only writes the two `UnsafeCell`s while it holds the slot exclusively through a `Slot` token. Other
+// threads only read them through the slot's events, which the owner publishes later with a Release store.
 unsafe impl Sync for PoolShared {}
-// SAFETY: as above; nothing in it is tied to a thread.
+// SAFETY: as above. No field is tied to a particular thread.
 unsafe impl Send for PoolShared {}
 
 impl PoolShared {
@@ -60,8 +62,8 @@ impl PoolShared {
         &self.gauges.leak_checker
     }
 
-    /// How long the kernel had seen an event before it arrived, if that is what its delta says: in a slot that gathers
-    /// several arrivals it is the time since the first of them.
+    /// Returns how long an event waited in the kernel, which is its arrival delta. Returns zero if the pool's slots
+    /// hold multiple arrivals, because the delta is then relative to the first arrival.
     #[inline(always)]
     pub(super) fn waited_ns(&self, arrival_delta_ns: u32) -> u32 {
         if arrival_delta_ns == 0 { 0 } else { self.waited_if_alone_ns(arrival_delta_ns) }
@@ -69,19 +71,19 @@ impl PoolShared {
 
     #[cold]
     fn waited_if_alone_ns(&self, arrival_delta_ns: u32) -> u32 {
-        // Relaxed: set before the first event of the pool was made.
+        // Relaxed: the flag is set before the pool creates its first event.
         let gathers = self.reliable || self.peer_per_event.load(Ordering::Relaxed);
         if gathers { 0 } else { arrival_delta_ns }
     }
 
-    /// Gives up `count` references; the last one returns the slot.
+    /// Drops `count` references to a slot. Dropping the last reference returns the slot to the pool.
     #[inline]
     pub(super) fn release(&self, slot: u32, count: u32) {
         let state = &self.states[slot as usize];
-        // Release: our reads of the frame come before the owner's reuse. The Acquire of the last one (below, by the
-        // RMW itself) collects the other releasers' reads.
+        // Release: orders this thread's reads of the frame before the owner reuses it. Acquire: lets the last releaser
+        // synchronize with all earlier ones.
         let before = state.references.fetch_sub(count, Ordering::AcqRel);
-        debug_assert!(before >= count, "slot {slot} released more often than it was referenced");
+        debug_assert!(before >= count, "slot {slot} was released more times than it was referenced");
         if before == count {
             self.give_back(slot);
         }
@@ -93,7 +95,8 @@ impl PoolShared {
         let mut head = self.returned.load(Ordering::Relaxed);
         loop {
             self.states[slot as usize].next.store(head, Ordering::Relaxed);
-            // Release: paired with the Acquire swap in `reclaim`; carries `next` and the end of all reads.
+            // Release: pairs with the Acquire swap in `reclaim`. Publishes `next`, and orders all reads of the frame
+            // before its reuse.
             match self.returned.compare_exchange_weak(head, slot, Ordering::Release, Ordering::Relaxed) {
                 Ok(_) => return,
                 Err(now) => head = now,
@@ -102,11 +105,11 @@ impl PoolShared {
     }
 }
 
-/// Debug builds look for missing slots when no thread is left that could return one.
+/// In debug builds, checks for leaked slots once no thread can return one.
 #[cfg(debug_assertions)]
 impl Drop for PoolShared {
     fn drop(&mut self) {
-        // Relaxed, here and below: no other thread has the pool any more.
+        // Relaxed, here and below: no other thread has access to the pool.
         let state = |slot: u32| self.states.get(slot as usize);
         let following = |slot: &u32| state(*slot).map(|state| state.next.load(Ordering::Relaxed));
         let returned = std::iter::successors(Some(self.returned.load(Ordering::Relaxed)), following);
@@ -115,7 +118,7 @@ impl Drop for PoolShared {
     }
 }
 
-/// Levels of a pool, published by its owner between duty cycles.
+/// A pool's slot counts, which its owner publishes between duty cycles.
 #[derive(Debug)]
 pub struct PoolGauges {
     pub slots: AtomicU64,
@@ -126,14 +129,14 @@ pub struct PoolGauges {
 }
 
 impl PoolGauges {
-    /// Slots that are neither free, nor the kernel's, nor on their way back. When nothing is in flight each is a defect.
-    /// Release builds keep no account of them and always answer that there is none.
+    /// Returns the slots that are not free, owned by the kernel, or on the return stack. If no events are in flight,
+    /// these have leaked. Always empty in release builds, which do not track slots.
     pub fn lost(&self) -> Vec<LostSlot> {
         self.leak_checker.lost()
     }
 
-    /// From now on debug builds do not panic over dropped or missing slots. The caller asks for [`lost`](Self::lost) slots when the pool has
-    /// ended, and decides whether they are a defect.
+    /// Stops debug builds from panicking on dropped or leaked slots. The caller should check [`lost`](Self::lost) after
+    /// the pool is dropped.
     pub fn defer_leak_check(&self) {
         self.leak_checker.defer_leak_check();
     }
@@ -144,34 +147,39 @@ impl PoolGauges {
     }
 }
 
-/// How a pool is set up.
+/// Configuration of a frame pool.
 #[derive(Clone, Debug)]
 pub struct PoolSpec {
     pub slot_bytes: usize,
-    /// Whether its source can be made to wait (TCP) instead of losing events.
+    /// Whether the pool's source supports backpressure, as TCP does, instead of losing events.
     pub reliable: bool,
 }
 
-/// The owner's end.
+/// The owner's handle to a frame pool.
 pub struct FramePool {
     shared: Arc<PoolShared>,
     free: Vec<u32>,
     in_kernel: Box<[bool]>,
     kernel_count: u32,
-    /// Slots outside both `free` and the kernel: tokens the owner holds and slots with events on their way.
-    /// Counted by its own moves, so that the invariant is a check and not a definition.
+    /// Number of slots that are neither free nor owned by the kernel, because the owner holds their tokens or their
+    /// events are in flight. Tracked separately so that the invariant can be checked.
     in_flight: u32,
 }
 
 impl FramePool {
-    /// Cuts `region` into slots; `index` is its place among the [`Frames`](super::Frames).
+    /// Divides `region` into slots. `index` is the pool's position in [`Frames`](super::Frames).
     ///
     /// # Panics
-    /// When the slot size is not a power of two of at least 64 bytes or the region is above 4 GiB: both come from
-    /// validated configuration.
+    ///
+    /// Panics if the slot size is not a power of two of at least 64 bytes, or if the region is larger than 4 GiB.
+    /// Configuration validation rules out both.
     pub fn new(index: u8, region: Region, spec: &PoolSpec) -> Self {
-        assert!(spec.slot_bytes.is_power_of_two() && spec.slot_bytes >= 64, "slot of {} bytes", spec.slot_bytes);
-        assert!(region.bytes() as u64 <= 1 << 32, "region of {} bytes", region.bytes());
+        assert!(
+            spec.slot_bytes.is_power_of_two() && spec.slot_bytes >= 64,
+            "invalid slot size: {} bytes",
+            spec.slot_bytes
+        );
+        assert!(region.bytes() as u64 <= 1 << 32, "region too large: {} bytes", region.bytes());
         let slots = (region.bytes() / spec.slot_bytes) as u32;
         let state = || SlotState {
             references: AtomicU32::new(0),
@@ -207,20 +215,22 @@ impl FramePool {
         self.shared.index
     }
 
-    /// Gives the pool its place among the [`Frames`](super::Frames) once that is known.
+    /// Sets the pool's index in [`Frames`](super::Frames).
     ///
     /// # Panics
-    /// When there are `Frames` or slots of it already: their tokens carry the old number.
+    ///
+    /// Panics if the pool is already shared with a `Frames` or has slots in use, because those would keep the old
+    /// index.
     pub fn renumber(&mut self, index: u8) {
-        assert!(self.in_flight == 0, "slots of pool {} are out", self.shared.index);
-        Arc::get_mut(&mut self.shared).expect("a pool is renumbered before it is shared").index = index;
+        assert!(self.in_flight == 0, "pool {} has slots in use", self.shared.index);
+        Arc::get_mut(&mut self.shared).expect("a pool must be renumbered before it is shared").index = index;
         self.shared.leak_checker().number(index);
     }
 
-    /// Events made from now on have the [bytes](Peer::to_bytes) of their peer right before them: for slots that gather
-    /// events of several senders.
+    /// Requires every new event to be prefixed with its peer's [bytes](Peer::to_bytes). Use this when a slot holds
+    /// events from multiple senders.
     pub fn keep_peer_per_event(&self) {
-        // Relaxed: the queue's publication of the events orders it before any reading.
+        // Relaxed: publishing an event to a queue orders this store before any read.
         self.shared.peer_per_event.store(true, Ordering::Relaxed);
     }
 
@@ -236,7 +246,7 @@ impl FramePool {
         self.free.len()
     }
 
-    /// Slots the kernel has.
+    /// Returns the number of slots owned by the kernel.
     #[inline]
     pub fn kernel(&self) -> usize {
         self.kernel_count as usize
@@ -246,7 +256,7 @@ impl FramePool {
         self.shared.region.backing()
     }
 
-    /// Where the region is, to tell it from every other living one.
+    /// Returns the region's base address, which is unique among live regions.
     #[inline]
     pub fn region_address(&self) -> usize {
         self.shared.region.address()
@@ -260,7 +270,7 @@ impl FramePool {
         self.shared.clone()
     }
 
-    /// Says whose it is: debug builds name it so when they miss a slot.
+    /// Sets the name that identifies this pool in leak reports in debug builds.
     pub fn name(&self, owner: &str) {
         self.shared.leak_checker().name(owner);
     }
@@ -276,23 +286,23 @@ impl FramePool {
         Some(Slot { index, pool: self.shared.index, reference: self.shared.leak_checker().acquired(index) })
     }
 
-    /// Puts back a slot that carried no event.
+    /// Returns an unused slot to the free list.
     #[inline]
     pub fn give_back(&mut self, slot: Slot) {
         self.check(slot.pool);
         self.in_flight -= 1;
         slot.reference.end();
         self.shared.leak_checker().freed(slot.index);
-        self.free.push(slot.index); // never grows: capacity is the number of slots
+        self.free.push(slot.index); // never reallocates: the capacity is the number of slots
     }
 
-    /// Takes in all that others have released; returns how many slots came back.
+    /// Moves all released slots from the return stack to the free list, and returns how many there were.
     #[inline]
     pub fn reclaim(&mut self) -> usize {
         if self.shared.returned.load(Ordering::Relaxed) == NONE {
             return 0;
         }
-        // Acquire: paired with the Release in `give_back`; all reads of the frames are over.
+        // Acquire: pairs with the Release in `give_back`, so all reads of the frames have finished.
         let mut slot = self.shared.returned.swap(NONE, Ordering::Acquire);
         let before = self.free.len();
         while slot != NONE {
@@ -317,8 +327,8 @@ impl FramePool {
         slot.index
     }
 
-    /// Takes back the slot that holds byte `position`, if the kernel has it: a descriptor is input and is believed only
-    /// so far.
+    /// Takes back the slot that contains byte `position` from the kernel. Returns `None` if the kernel does not own
+    /// that slot, because descriptors are untrusted input.
     #[inline]
     #[cfg_attr(debug_assertions, track_caller)]
     pub fn from_kernel(&mut self, position: u64) -> Option<Slot> {
@@ -333,7 +343,7 @@ impl FramePool {
         Some(Slot { index: index as u32, pool: self.shared.index, reference })
     }
 
-    /// Where the slot begins in the region.
+    /// Returns the slot's byte offset in the region.
     #[inline]
     pub fn position(&self, slot: &Slot) -> usize {
         (slot.index as usize) << self.shared.slot_shift
@@ -342,14 +352,14 @@ impl FramePool {
     #[inline]
     pub fn bytes<'a>(&'a self, slot: &'a Slot) -> &'a [u8] {
         self.check(slot.pool);
-        // SAFETY: the token proves exclusive ownership of the slot, and its borrow keeps the owner from writing.
+        // SAFETY: the token proves exclusive ownership of the slot, and borrowing it prevents the owner from writing.
         unsafe { self.shared.region.slice(self.position(slot), self.slot_bytes()) }
     }
 
     #[inline]
     pub fn bytes_mut<'a>(&'a self, slot: &'a mut Slot) -> &'a mut [u8] {
         self.check(slot.pool);
-        // SAFETY: the token is borrowed mutably and unique, so the bytes are ours alone.
+        // SAFETY: the token is unique and mutably borrowed, so access to the bytes is exclusive.
         unsafe { self.shared.region.slice_mut(self.position(slot), self.slot_bytes()) }
     }
 
@@ -358,33 +368,35 @@ impl FramePool {
         self.shared.region.prefetch(position);
     }
 
-    /// Hints the cache that bytes of a slot will be read soon.
+    /// Prefetches a range of bytes in a slot.
     #[inline]
     pub fn prefetch_range(&self, slot: &Slot, offset: usize, length: usize) {
         let start = self.position(slot) + offset;
         self.prefetch_positions(start..start + length);
     }
 
-    /// The same for positions in the region. Any are allowed.
+    /// Prefetches a range of offsets in the region. The range may be out of bounds.
     #[inline(always)]
     pub fn prefetch_positions(&self, positions: Range<usize>) {
         self.shared.region.prefetch_lines(positions);
     }
 
-    /// Hints the cache that a slot will be [sealed](Self::seal) soon. With many slots what is written then has left the cache since
-    /// the last time, and the events behind it wait for it in the core's store buffer until that is full.
+    /// Prefetches the state of a slot that is about to be [sealed](Self::seal). In a large pool, that cache line has
+    /// been evicted since its last use, and a store miss would hold up later event writes until the CPU's store buffer
+    /// fills.
     #[inline]
     pub fn prefetch_state(&self, slot: &Slot) {
         self.prefetch_state_at(self.position(slot));
     }
 
-    /// The same for the slot that holds a position, if there is one.
+    /// Prefetches the state of the slot that contains `position`, if there is one.
     #[inline(always)]
     pub fn prefetch_state_at(&self, position: usize) {
         self.shared.states.get(position >> self.shared.slot_shift).into_iter().for_each(prefetch);
     }
 
-    /// Turns a filled slot into `events` events. With no events the slot goes back at once.
+    /// Seals a filled slot and returns a maker for its `events` events. If `events` is zero, the slot is freed
+    /// immediately.
     #[inline]
     pub fn seal(&mut self, slot: Slot, events: u32, arrival_ns: Nanos, peer: Peer) -> EventMaker<'_> {
         self.check(slot.pool);
@@ -396,34 +408,34 @@ impl FramePool {
         } else {
             self.shared.leak_checker().sealed(slot.index, events, arrival_ns);
             self.stamp(slot.index, arrival_ns, peer);
-            // Relaxed: the queue's publication orders this before any release.
+            // Relaxed: publishing the events to a queue orders this store before any release.
             self.shared.states[slot.index as usize].references.store(events, Ordering::Relaxed);
         }
         EventMaker::new(&self.shared, slot.index, events)
     }
 
-    /// Opens a slot that will be written to and published piece by piece.
+    /// Opens a slot to be filled and published incrementally.
     #[inline]
     pub fn open(&mut self, slot: Slot, arrival_ns: Nanos, peer: Peer) -> OpenSlot {
         self.check(slot.pool);
         self.stamp(slot.index, arrival_ns, peer);
-        // One reference is the owner's, so that the slot cannot come back while it is open.
+        // The owner holds one reference, so that the slot cannot be returned while it is open.
         self.shared.states[slot.index as usize].references.store(1, Ordering::Relaxed);
         self.shared.leak_checker().opened(slot.index, arrival_ns);
         OpenSlot { index: slot.index, pool: slot.pool, sealed: 0, reference: slot.reference }
     }
 
-    /// The part of an open slot that no event points to yet.
+    /// Returns the unsealed part of an open slot, which no event points to yet.
     #[inline]
     pub fn spare_mut<'a>(&'a self, open: &'a mut OpenSlot) -> &'a mut [u8] {
         self.check(open.pool);
         let start = ((open.index as usize) << self.shared.slot_shift) + open.sealed as usize;
-        // SAFETY: events of this slot end at or before `sealed` (checked by `EventMaker::make`); what lies behind
-        // belongs to the one `OpenSlot`, borrowed mutably.
+        // SAFETY: `EventMaker::make` checks that the slot's events end at or before `sealed`. The remaining bytes
+        // belong to the unique `OpenSlot`, which is mutably borrowed.
         unsafe { self.shared.region.slice_mut(start, self.slot_bytes() - open.sealed as usize) }
     }
 
-    /// Fixes the next `bytes` of an open slot and turns them into `events` events.
+    /// Seals the next `bytes` of an open slot, and returns a maker for the `events` events that they contain.
     #[inline]
     pub fn seal_part(&mut self, open: &mut OpenSlot, bytes: usize, events: u32) -> EventMaker<'_> {
         self.check(open.pool);
@@ -435,22 +447,24 @@ impl FramePool {
         EventMaker::new_open(&self.shared, open.index, events, open.sealed)
     }
 
-    /// Whether every event made of the open slot has ended.
+    /// Returns whether all events in the open slot have been released.
     #[inline]
     pub fn is_idle(&self, open: &OpenSlot) -> bool {
         self.check(open.pool);
-        // Relaxed: only whether the owner's own reference is the last; `close` and `reclaim` order the memory.
+        // Relaxed: this only checks whether the owner's reference is the last one. `close` and `reclaim` provide the
+        // ordering.
         self.shared.states[open.index as usize].references.load(Ordering::Relaxed) == 1
     }
 
-    /// Whether events of the slot are on their way, or it is open. Of a slot that the owner has the token of it says nothing.
+    /// Returns whether the slot is open or has events in flight. The result is meaningless while the owner holds the
+    /// slot's token.
     #[inline]
     pub fn is_referenced(&self, index: u32) -> bool {
-        // Relaxed: `reclaim` orders the memory before the slot is used again.
+        // Relaxed: `reclaim` provides the ordering before the slot is reused.
         self.shared.states.get(index as usize).is_some_and(|state| state.references.load(Ordering::Relaxed) > 0)
     }
 
-    /// Gives up the owner's reference.
+    /// Closes an open slot by dropping the owner's reference.
     #[inline]
     pub fn close(&mut self, open: OpenSlot) {
         self.check(open.pool);
@@ -459,17 +473,17 @@ impl FramePool {
         self.shared.release(open.index, 1);
     }
 
-    /// When the first bytes of an open slot arrived.
+    /// Returns the arrival time of an open slot's first bytes.
     #[inline]
     pub fn arrival_ns(&self, open: &OpenSlot) -> Nanos {
         self.check(open.pool);
         self.shared.states[open.index as usize].arrival_ns.with(|arrival_ns| {
-            // SAFETY: only the owner writes it, and the owner is us.
+            // SAFETY: only the owner writes this field, and `self` is the owner.
             unsafe { *arrival_ns }
         })
     }
 
-    /// When the events arrived that were in the slot before.
+    /// Returns the arrival time recorded when the slot was last used.
     #[inline]
     pub fn former_arrival_ns(&self, slot: &Slot) -> Nanos {
         self.check(slot.pool);
@@ -482,7 +496,7 @@ impl FramePool {
     fn stamp(&mut self, slot: u32, arrival_ns: Nanos, peer: Peer) {
         let state = &self.shared.states[slot as usize];
         state.arrival_ns.with_mut(|place| {
-            // SAFETY: the slot is ours alone until its first event is published.
+            // SAFETY: the owner has exclusive access to the slot until its first event is published.
             unsafe { *place = arrival_ns };
         });
         state.peer.with_mut(|place| {
@@ -491,7 +505,7 @@ impl FramePool {
         });
     }
 
-    /// Publishes `free`, `kernel` and `in flight`; called between duty cycles.
+    /// Publishes the `free`, `kernel` and `in_flight` gauges. Call this between duty cycles.
     pub fn publish_gauges(&self) {
         let gauges = &self.shared.gauges;
         let (slots, free, kernel) = (self.slots() as u64, self.free.len() as u64, u64::from(self.kernel_count));
@@ -499,7 +513,7 @@ impl FramePool {
         gauges.free.store(free, Ordering::Relaxed);
         gauges.kernel.store(kernel, Ordering::Relaxed);
         gauges.in_flight.store(u64::from(self.in_flight), Ordering::Relaxed);
-        debug_assert_eq!(free + kernel + u64::from(self.in_flight), slots, "a slot is nowhere");
+        debug_assert_eq!(free + kernel + u64::from(self.in_flight), slots, "a slot is unaccounted for");
     }
 
     #[inline]

@@ -1,10 +1,10 @@
-//! A frame pool's memory as AF_XDP sees it: what a socket is made over, and slots that come back when the socket has gone.
+//! AF_XDP support for frame pools: exposes a pool's memory to a socket, and recovers slots after the socket closes.
 
 use std::sync::Arc;
 
 use super::pool::{FramePool, PoolShared};
 
-/// Keeps a pool's memory mapped, and says where it is. Gives no access to it.
+/// A handle that keeps a pool's memory mapped and exposes its address, but does not allow access to its contents.
 #[derive(Clone)]
 pub struct PoolMemory(Arc<PoolShared>);
 
@@ -27,7 +27,8 @@ impl FramePool {
         PoolMemory(self.shared())
     }
 
-    /// Takes back every slot that the kernel has, once no socket is left that could write to them; returns how many.
+    /// Reclaims all slots owned by the kernel, and returns how many there were. Call this only after closing every
+    /// socket that could write to them.
     pub fn leave_kernel(&mut self) -> usize {
         let slot_bytes = self.slot_bytes() as u64;
         let mut count = 0;

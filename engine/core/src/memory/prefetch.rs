@@ -1,21 +1,21 @@
-//! Lines ahead of their use.
+//! Cache prefetching.
 
-/// Of x86-64 and nearly all of arm64.
+/// Cache line size on x86-64 and almost all arm64 CPUs, in bytes.
 pub const CACHE_LINE_BYTES: usize = 64;
 
-/// Asks for the line of `place`, to be used soon. A hint: nothing depends on it.
+/// Prefetches the cache line that contains `place`. This is only a performance hint.
 #[inline]
 pub fn prefetch<T>(place: &T) {
     prefetch_at(std::ptr::from_ref(place).cast());
 }
 
-/// The same of any address.
+/// Prefetches the cache line at `address`, which does not have to be valid.
 #[inline]
 pub(super) fn prefetch_at(address: *const u8) {
     #[cfg(all(target_arch = "x86_64", not(loom_model)))]
     {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        // SAFETY: a prefetch reads and writes nothing, and ignores addresses that do not translate; SSE is part of x86_64.
+        // SAFETY: a prefetch has no visible memory effects and ignores unmapped addresses. SSE is part of x86_64.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(address.cast()) };
     }
     #[cfg(not(all(target_arch = "x86_64", not(loom_model))))]

@@ -1,5 +1,4 @@
-//! One mapping of anonymous memory, on huge pages where there are any: reserved ones (hugetlb), or those that the kernel puts
-//! together itself.
+//! An anonymous memory mapping, backed by reserved (hugetlb) or transparent huge pages when they are available.
 
 use std::any::Any;
 use std::io;
@@ -11,18 +10,19 @@ use super::node::{Placement, on_node};
 use super::prefetch::{CACHE_LINE_BYTES, prefetch_at};
 use super::slab::{HUGE_PAGE_BYTES, populate};
 
-/// What a region got from the kernel; printed at start.
+/// The kind of memory that backs a region. Printed at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Backing {
     HugePages,
     Pages,
-    /// Mapped elsewhere, such as the UMEM of an AF_XDP socket.
+    /// An existing mapping, such as the UMEM of an AF_XDP socket.
     External,
 }
 
-/// Memory that stays where it is until the region is dropped.
+/// A block of memory whose address is stable until it is dropped.
 ///
-/// The region only hands out raw positions. The [`FramePool`](super::FramePool) on top of it decides which thread may touch which bytes.
+/// A region only provides raw access by offset. The [`FramePool`](super::FramePool) built on it controls which thread
+/// may access which bytes.
 pub struct Region {
     base: NonNull<u8>,
     bytes: usize,
@@ -31,8 +31,8 @@ pub struct Region {
     _keeper: Option<Box<dyn Any + Send + Sync>>,
 }
 
-// SAFETY: a region is an address range. It grants no access by itself: all reads and writes go through slot and
-// event tokens, which give each byte one writer and only readers after publication.
+// SAFETY: a region is only an address range. All access goes through slot and event tokens, which give each byte a
+// single writer before publication and only readers afterwards.
 unsafe impl Send for Region {}
 // SAFETY: as above.
 unsafe impl Sync for Region {}
@@ -43,7 +43,7 @@ impl Region {
         Self::map_with(bytes, true)
     }
 
-    /// The same on a NUMA node, as far as it has room; tells where the memory really lies.
+    /// Like [`map`](Self::map), but uses a NUMA node if it has enough free memory. Also returns the actual placement.
     pub fn map_on(node: Option<u32>, bytes: usize) -> io::Result<(Self, Placement)> {
         on_node(node, bytes, |may_be_huge| {
             let region = Self::map_with(bytes, may_be_huge)?;
@@ -60,24 +60,24 @@ impl Region {
         }
     }
 
-    /// On reserved huge pages if there are any and this process may have them, else on small ones.
+    /// Maps reserved huge pages, and falls back to regular pages if they are unavailable or not permitted.
     fn map_huge(bytes: usize, flags: libc::c_int) -> io::Result<Self> {
         Self::map_flags(bytes, flags, Backing::HugePages).or_else(|_| Self::map_flags(bytes, 0, Backing::Pages))
     }
 
     fn map_flags(bytes: usize, flags: libc::c_int, backing: Backing) -> io::Result<Self> {
         let flags = flags | libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-        // SAFETY: a fresh anonymous mapping at an address of the kernel's choice touches no existing memory.
+        // SAFETY: a new anonymous mapping at a kernel-chosen address does not affect existing memory.
         let base = unsafe { libc::mmap(std::ptr::null_mut(), bytes, libc::PROT_READ | libc::PROT_WRITE, flags, -1, 0) };
         if base == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the mapping just made, for which mmap gives whole pages.
+        // SAFETY: the mapping was just created, so it is page-aligned and has no other references.
         let populated = unsafe { populate(base, bytes) };
         let base = NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mmap returned null"))?;
         let region = Self { base, bytes, backing, _keeper: None };
         match populated {
-            // mmap has counted the pages as ours; only their first use shows that a limit forbids them.
+            // `mmap` succeeds even if a limit forbids huge pages. The failure only appears when they are first touched.
             Err(error) if backing == Backing::HugePages => {
                 FORBIDS_HUGE_PAGES.store(true, Ordering::Relaxed);
                 Err(error.into())
@@ -86,11 +86,12 @@ impl Region {
         }
     }
 
-    /// Takes an existing mapping.
+    /// Wraps an existing mapping.
     ///
     /// # Safety
-    /// `base..base + bytes` must be mapped readable and writable while `keeper` lives. Only the kernel (through the AF_XDP rings) and the
-    /// pool built on this region may touch it.
+    ///
+    /// `base..base + bytes` must stay mapped, readable and writable while `keeper` is alive. Only the kernel (through
+    /// the AF_XDP rings) and the pool built on this region may access it.
     pub unsafe fn external(base: NonNull<u8>, bytes: usize, keeper: Box<dyn Any + Send + Sync>) -> Self {
         Self { base, bytes, backing: Backing::External, _keeper: Some(keeper) }
     }
@@ -103,7 +104,7 @@ impl Region {
         self.backing
     }
 
-    /// Where it begins; no two living regions begin at the same address.
+    /// Returns the base address, which is unique among live regions.
     #[inline]
     pub fn address(&self) -> usize {
         self.base.as_ptr().addr()
@@ -115,31 +116,33 @@ impl Region {
     }
 
     /// # Safety
-    /// `position..position + length` must lie in the region, and must not be written while the slice lives.
+    ///
+    /// `position..position + length` must be within the region, and must not be written while the slice is alive.
     #[inline]
     pub(super) unsafe fn slice(&self, position: usize, length: usize) -> &[u8] {
-        // SAFETY: the slice borrows the region; the rest is the caller's promise.
+        // SAFETY: the slice borrows the region, and the caller guarantees the other requirements.
         unsafe { self.extent().slice(position, length) }
     }
 
     /// # Safety
-    /// As for [`slice`](Self::slice), and the range must not be read elsewhere either.
+    ///
+    /// The requirements of [`slice`](Self::slice) apply, and nothing else may read the range.
     #[inline]
-    #[allow(clippy::mut_from_ref)] // exclusive by the caller's token, not by the region's borrow
+    #[allow(clippy::mut_from_ref)] // the caller's token guarantees exclusive access
     pub(super) unsafe fn slice_mut(&self, position: usize, length: usize) -> &mut [u8] {
-        // SAFETY: the caller keeps the position inside the mapping.
+        // SAFETY: the caller guarantees that `position` is within the mapping.
         let start = unsafe { self.base.as_ptr().add(position) };
-        // SAFETY: the caller has the range for itself.
+        // SAFETY: the caller guarantees exclusive access to the range.
         unsafe { std::slice::from_raw_parts_mut(start, length) }
     }
 
-    /// Hints the cache that `position` will be read soon. Any position is allowed: a prefetch never faults.
+    /// Prefetches the cache line at `position`. Any position is allowed, because a prefetch never faults.
     #[inline]
     pub(super) fn prefetch(&self, position: usize) {
         prefetch_at(self.base.as_ptr().wrapping_add(position));
     }
 
-    /// The same for a line's length at a time, from the start of `positions` on.
+    /// Prefetches `positions` in steps of one cache line.
     #[inline(always)]
     pub(super) fn prefetch_lines(&self, positions: Range<usize>) {
         let first = self.base.as_ptr().wrapping_add(positions.start);
@@ -149,7 +152,7 @@ impl Region {
     }
 }
 
-/// Where a region lies. It does not keep the region mapped.
+/// The address and size of a region. Does not keep the region mapped.
 #[derive(Clone, Copy)]
 pub(super) struct Extent {
     base: NonNull<u8>,
@@ -170,28 +173,30 @@ impl Extent {
     }
 
     /// # Safety
-    /// As for [`Region::slice`], and the region must live for `'a`.
+    ///
+    /// The requirements of [`Region::slice`] apply, and the region must outlive `'a`.
     #[inline]
     pub(super) unsafe fn slice<'a>(&self, position: usize, length: usize) -> &'a [u8] {
-        // SAFETY: the caller keeps the position inside the mapping.
+        // SAFETY: the caller guarantees that `position` is within the mapping.
         let start = unsafe { self.base.as_ptr().add(position) };
-        // SAFETY: the caller keeps writers away; every byte of a mapping is initialised.
+        // SAFETY: the caller guarantees that there are no writers, and mapped memory is always initialized.
         unsafe { std::slice::from_raw_parts(start, length) }
     }
 }
 
 static FORBIDS_HUGE_PAGES: AtomicBool = AtomicBool::new(false);
 
-/// Whether the host has reserved huge pages that this process was not allowed to use, so that a region is on small ones.
+/// Returns whether a region fell back to regular pages because this process was not allowed to use the host's reserved
+/// huge pages.
 pub fn are_huge_pages_forbidden() -> bool {
-    // Relaxed: asked by the thread that maps, or after it.
+    // Relaxed: this is read on the thread that did the mapping, or after that thread has finished.
     FORBIDS_HUGE_PAGES.load(Ordering::Relaxed)
 }
 
 impl Drop for Region {
     fn drop(&mut self) {
         if self.backing != Backing::External {
-            // SAFETY: mapped by `map_flags` with this length, and no slice outlives the region.
+            // SAFETY: `map_flags` created the mapping with this length, and no slice outlives the region.
             unsafe { libc::munmap(self.base.as_ptr().cast(), self.bytes) };
         }
     }
@@ -201,7 +206,8 @@ impl Drop for Region {
 mod tests {
     use super::*;
 
-    /// One more than there are: mapped without a reservation, they fail when they are first used, as forbidden ones do.
+    /// Maps one more huge page than is free, without a reservation. The mapping then fails on first touch, as it does
+    /// when a limit forbids huge pages.
     #[test]
     fn huge_pages_that_cannot_be_used_are_replaced_by_small_ones() {
         let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap();
@@ -212,7 +218,7 @@ mod tests {
         let region = Region::map_huge(bytes, flags).unwrap();
         assert_eq!((region.backing(), region.bytes()), (Backing::Pages, bytes));
         assert!(are_huge_pages_forbidden());
-        // SAFETY: inside the region, of which there is no other reference.
+        // SAFETY: the byte is within the region, and there are no other references to it.
         let last = unsafe { region.slice_mut(bytes - 1, 1) };
         last[0] = 7;
     }

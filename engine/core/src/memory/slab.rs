@@ -1,9 +1,10 @@
-//! Arrays whose memory is populated at the start, on huge pages if the kernel grants them.
+//! Arrays that are pre-faulted at startup, on huge pages if the kernel provides them.
 //!
-//! - **Thread**: the one that builds the engine. The kernel provides a page at its first touch. Without populating them the data path would
-//!   take a fault for every page, and a lack of memory would show only under load.
-//! - A table of 100,000 topics or 10 million ids spans more small pages than the TLB holds, so each look-up would cost a page table walk
-//!   besides its cache miss.
+//! The thread that builds the engine allocates these arrays. Without pre-faulting, the data path would take a page
+//! fault on the first touch of each page, and a memory shortage would only appear under load.
+//!
+//! Huge pages matter because a table of 100,000 topics or 10 million ids spans more regular pages than the TLB holds.
+//! Each lookup would then cost a page table walk in addition to its cache miss.
 
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::ffi::c_void;
@@ -16,31 +17,35 @@ use rustix::io::Errno;
 use rustix::mm::{Advice, madvise};
 use rustix::param::page_size;
 
-/// Of the smaller size that x86-64 and most of arm64 have.
+/// Size of the smallest huge page on x86-64 and most arm64 systems, in bytes.
 pub const HUGE_PAGE_BYTES: usize = 2 << 20;
-/// From here on whole huge pages are taken: at most half of them is not needed.
+/// Allocations of at least this size are rounded up to whole huge pages, which wastes at most half of the memory.
 const HUGE_FROM_BYTES: usize = 1 << 20;
 
-/// A boxed slice with an alignment of its own.
+/// A boxed slice with custom alignment.
 pub struct Slab<T> {
     start: NonNull<T>,
     len: usize,
     layout: Layout,
 }
 
-// SAFETY: a slab owns its elements as a boxed slice does; nothing else points to them.
+// SAFETY: like a boxed slice, a slab has exclusive ownership of its elements.
 unsafe impl<T: Send> Send for Slab<T> {}
-// SAFETY: shared access gives out `&[T]` alone.
+// SAFETY: a shared reference only gives access to `&[T]`.
 unsafe impl<T: Sync> Sync for Slab<T> {}
 
-/// Makes the kernel provide the pages of fresh memory now, huge ones if possible. An error means that there are too few, or that a limit
-/// forbids them; the first touch would then fail, for reserved huge pages with SIGBUS.
+/// Pre-faults newly allocated memory, using huge pages if possible.
+///
+/// An error means that there are too few pages or that a limit forbids them. Touching the memory would then fail, with
+/// SIGBUS in the case of reserved huge pages.
 ///
 /// # Safety
-/// The range must be a mapping or an allocation without other references, page aligned if it is not smaller than a page.
+///
+/// The range must be a mapping or allocation with no other references. It must be page-aligned unless it is smaller
+/// than a page.
 pub(super) unsafe fn populate(start: *mut c_void, bytes: usize) -> Result<(), Errno> {
     if bytes >= HUGE_PAGE_BYTES {
-        // SAFETY: the advice changes how the caller's memory is backed, not what it holds.
+        // SAFETY: this advice changes how the memory is backed, but not its contents.
         let _ = unsafe { madvise(start, bytes, Advice::LinuxHugepage) };
     }
     if bytes < page_size() {
@@ -48,20 +53,21 @@ pub(super) unsafe fn populate(start: *mut c_void, bytes: usize) -> Result<(), Er
     }
     // SAFETY: as above.
     match unsafe { madvise(start, bytes, Advice::LinuxPopulateWrite) } {
-        // SAFETY: the caller's promise is the same.
-        Err(Errno::INVAL) => unsafe { have_written(start, bytes) },
+        // SAFETY: this function has the same requirements as `populate`.
+        Err(Errno::INVAL) => unsafe { populate_by_read(start, bytes) },
         populated => populated,
     }
 }
 
-/// The same for Linux before 5.14, which does not know the advice: the kernel writes to the pages, and where it cannot, that is an error
-/// and no signal.
+/// Fallback for Linux before 5.14, which lacks MADV_POPULATE_WRITE. Reads `/dev/zero` into the pages, so that a failed
+/// page fault returns an error instead of raising a signal.
 ///
 /// # Safety
-/// As for [`populate`].
-unsafe fn have_written(start: *mut c_void, bytes: usize) -> Result<(), Errno> {
+///
+/// See [`populate`].
+unsafe fn populate_by_read(start: *mut c_void, bytes: usize) -> Result<(), Errno> {
     let zeroes = rustix::fs::open("/dev/zero", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
-    // SAFETY: the caller has the range for itself, and any bytes are a value for it.
+    // SAFETY: the caller guarantees exclusive access, and `MaybeUninit<u8>` has no validity requirements.
     let mut rest = unsafe { std::slice::from_raw_parts_mut(start.cast::<MaybeUninit<u8>>(), bytes) };
     while !rest.is_empty() {
         let written = rustix::io::read(&zeroes, &mut *rest)?.0.len();
@@ -71,16 +77,17 @@ unsafe fn have_written(start: *mut c_void, bytes: usize) -> Result<(), Errno> {
 }
 
 impl<T> Slab<T> {
-    /// Bytes of a slab with `len` elements.
+    /// Returns the size of a slab with `len` elements, in bytes.
     pub const fn bytes(len: usize) -> usize {
         let bytes = len.saturating_mul(size_of::<T>());
         if bytes < HUGE_FROM_BYTES { bytes } else { bytes.next_multiple_of(HUGE_PAGE_BYTES) }
     }
 
-    /// An array of `len` elements.
+    /// Creates an array of `len` elements by calling `make` with each index.
     ///
     /// # Panics
-    /// When it is larger than an address space: lengths come from validated configuration.
+    ///
+    /// Panics if the size exceeds the address space. Configuration validation rules this out.
     pub fn from_fn(len: usize, mut make: impl FnMut(usize) -> T) -> Self {
         let bytes = Self::bytes(len);
         let align = match bytes {
@@ -90,19 +97,20 @@ impl<T> Slab<T> {
         };
         let layout = Layout::from_size_align(bytes, align).expect("validated lengths");
         if bytes == 0 {
-            // Nothing is allocated; elements without size have no place.
+            // An empty or zero-sized array needs no allocation.
             (0..len).for_each(|index| std::mem::forget(make(index)));
             return Self { start: NonNull::dangling(), len, layout };
         }
-        // SAFETY: the layout's size is not zero, as just seen.
+        // SAFETY: the check above ensures that the layout's size is not zero.
         let start = unsafe { alloc(layout) };
         let Some(start) = NonNull::new(start.cast::<T>()) else { handle_alloc_error(layout) };
-        // SAFETY: the allocation just made, aligned to pages if it is as large as one.
+        // SAFETY: the memory was just allocated, and is page-aligned if it is at least one page long.
         let _ = unsafe { populate(start.as_ptr().cast(), bytes) };
         for index in 0..len {
-            // SAFETY: the allocation has room for `len` elements. If `make` panics, what was made is forgotten.
+            // SAFETY: the allocation is large enough for `len` elements. If `make` panics, the earlier elements are
+            // leaked.
             let place = unsafe { start.add(index) };
-            // SAFETY: aligned for `T` by the layout, within the allocation, and without other references.
+            // SAFETY: the pointer is aligned for `T`, is within the allocation, and is not aliased.
             unsafe { place.write(make(index)) };
         }
         Self { start, len, layout }
@@ -114,7 +122,7 @@ impl<T> Deref for Slab<T> {
 
     #[inline(always)]
     fn deref(&self) -> &[T] {
-        // SAFETY: `start` is the start of `len` elements, all of them written by `from_fn`; they live until `drop`.
+        // SAFETY: `start` points to `len` elements that `from_fn` initialized, and they are valid until `drop`.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.len) }
     }
 }
@@ -130,10 +138,10 @@ impl<T> DerefMut for Slab<T> {
 impl<T> Drop for Slab<T> {
     fn drop(&mut self) {
         let elements: *mut [T] = &raw mut **self;
-        // SAFETY: the elements are whole, and no reference outlives the slab.
+        // SAFETY: the elements are initialized, and no reference outlives the slab.
         unsafe { std::ptr::drop_in_place(elements) };
         if self.layout.size() > 0 {
-            // SAFETY: allocated by `from_fn` with this layout, and freed only here.
+            // SAFETY: `from_fn` allocated the memory with this layout, and it is only freed here.
             unsafe { dealloc(self.start.as_ptr().cast::<u8>(), self.layout) };
         }
     }
@@ -145,32 +153,35 @@ mod tests {
 
     use super::*;
 
-    /// In bytes, of this process.
+    /// Returns this process's resident set size, in bytes.
     fn resident() -> i64 {
         let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
         statm.split_whitespace().nth(1).unwrap().parse::<i64>().unwrap() * page_size() as i64
     }
 
     #[test]
-    fn memory_is_there_before_it_is_written() {
+    fn memory_is_resident_before_it_is_written() {
         let bytes = 64 << 20;
         let before = resident();
         let slab = Slab::from_fn(bytes, |_| std::mem::MaybeUninit::<u8>::uninit());
-        let came = resident() - before;
-        assert!(came >= bytes as i64 / 2, "{came}: other tests give memory back meanwhile, but not so much");
+        let growth = resident() - before;
+        assert!(
+            growth >= bytes as i64 / 2,
+            "the resident set grew by only {growth} bytes, even allowing for memory freed by other tests"
+        );
         assert_eq!(slab.len(), bytes);
     }
 
-    /// The way of kernels that do not know the advice.
+    /// Tests the fallback for kernels without MADV_POPULATE_WRITE.
     #[test]
-    fn memory_for_the_kernel_is_populated() {
+    fn the_fallback_populates_memory() {
         let layout = Layout::from_size_align(8 << 20, page_size()).unwrap();
         // SAFETY: the size is not zero.
         let start = unsafe { alloc(layout) };
-        // SAFETY: just allocated, aligned to pages.
-        assert_eq!(unsafe { have_written(start.cast(), layout.size()) }, Ok(()));
+        // SAFETY: the memory was just allocated and is page-aligned.
+        assert_eq!(unsafe { populate_by_read(start.cast(), layout.size()) }, Ok(()));
         let mut pages = vec![0_u8; layout.size() / page_size()];
-        // SAFETY: the kernel looks the pages up and writes a byte for each.
+        // SAFETY: `mincore` writes one byte per page, and `pages` has that length.
         assert_eq!(unsafe { libc::mincore(start.cast(), layout.size(), pages.as_mut_ptr()) }, 0);
         // SAFETY: allocated above with this layout.
         unsafe { dealloc(start, layout) };
@@ -178,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn elements_are_in_their_places_and_dropped_once() {
+    fn elements_are_initialized_in_order_and_dropped_once() {
         for len in [0, 1, 1000, (2 << 20) / 8, (3 << 20) / 8 + 1] {
             let counted = Arc::new(());
             let mut slab = Slab::from_fn(len, |index| (index as u32, counted.clone()));
@@ -192,14 +203,14 @@ mod tests {
     }
 
     #[test]
-    fn large_ones_lie_on_whole_huge_pages() {
+    fn large_slabs_use_whole_huge_pages() {
         assert_eq!([1000, 1 << 20, (2 << 20) + 1].map(Slab::<u8>::bytes), [1000, 2 << 20, 4 << 20]);
         let slab = Slab::from_fn(1 << 20, |_| 0_u8);
         assert!(slab.as_ptr().addr().is_multiple_of(2 << 20));
     }
 
     #[test]
-    fn elements_without_size_are_only_counted() {
+    fn zero_sized_elements_are_supported() {
         assert_eq!(Slab::from_fn(3, |_| ()).len(), 3);
     }
 }

@@ -2,9 +2,9 @@
 
 use super::leak_checker::SlotReference;
 
-/// An owned slot: exactly one exists for each slot that is neither free, nor in the kernel, nor in flight.
+/// An ownership token for a slot. Exactly one exists for each slot that is not free, owned by the kernel, or in flight.
 ///
-/// It cannot be used once it was given up:
+/// A token cannot be used after it has been returned:
 ///
 /// ```compile_fail,E0382
 /// # use eventstream_core::memory::{FramePool, Peer, PoolSpec, Region};
@@ -16,7 +16,7 @@ use super::leak_checker::SlotReference;
 /// # Ok::<(), std::io::Error>(())
 /// ```
 ///
-/// nor be duplicated:
+/// It cannot be cloned:
 ///
 /// ```compile_fail,E0599
 /// # use eventstream_core::memory::{FramePool, PoolSpec, Region};
@@ -28,7 +28,7 @@ use super::leak_checker::SlotReference;
 /// # Ok::<(), std::io::Error>(())
 /// ```
 ///
-/// nor written to while it is read:
+/// The slot cannot be written while it is borrowed for reading:
 ///
 /// ```compile_fail,E0502
 /// # use eventstream_core::memory::{FramePool, PoolSpec, Region};
@@ -41,9 +41,9 @@ use super::leak_checker::SlotReference;
 /// # Ok::<(), std::io::Error>(())
 /// ```
 ///
-/// That it is neither dropped nor forgotten no type can say: debug builds look for it, see
+/// The type system cannot prevent a token from being dropped or forgotten, so debug builds check for that. See
 /// [`PoolGauges::lost`](super::PoolGauges::lost).
-#[must_use = "a slot that is dropped is lost to its pool"]
+#[must_use = "dropping a slot leaks it from its pool"]
 #[derive(Debug)]
 pub struct Slot {
     pub(super) index: u32,
@@ -57,7 +57,7 @@ impl Slot {
     }
 }
 
-/// A slot the owner still writes to while events of its earlier bytes are already on their way. Closed, it is gone:
+/// A slot that the owner is still filling while its earlier events are in flight. It cannot be used after it is closed:
 ///
 /// ```compile_fail,E0382
 /// # use eventstream_core::memory::{FramePool, Peer, PoolSpec, Region};
@@ -69,18 +69,18 @@ impl Slot {
 /// pool.spare_mut(&mut open)[0] = 1;
 /// # Ok::<(), std::io::Error>(())
 /// ```
-#[must_use = "an open slot that is dropped is lost to its pool"]
+#[must_use = "dropping an open slot leaks it from its pool"]
 #[derive(Debug)]
 pub struct OpenSlot {
     pub(super) index: u32,
     pub(super) pool: u8,
-    /// Bytes up to here belong to events that may be read by others; the owner writes only behind them.
+    /// Length of the sealed prefix, which other threads may be reading. The owner only writes after it.
     pub(super) sealed: u32,
     pub(super) reference: SlotReference,
 }
 
 impl OpenSlot {
-    /// Bytes the owner has fixed for good.
+    /// Returns the number of sealed bytes, which can no longer be modified.
     pub fn sealed(&self) -> usize {
         self.sealed as usize
     }

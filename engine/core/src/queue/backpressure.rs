@@ -1,29 +1,30 @@
-//! Signals between a dispatcher and a datagram source, which let a burst wait in the kernel's buffer.
+//! Backpressure signals between a dispatcher and a datagram source, which let the kernel's buffer absorb a burst.
 //!
-//! - **Threads**: the dispatcher's and the source's write one value each. The control thread reads the [`Backlog`].
-//! - **Invariant**: the signals are hints and publish no other memory, so all accesses are Relaxed. A stale value delays a decision
-//!   by one duty cycle.
+//! - **Threads**: each value has one writer, either the dispatcher or the source. The control thread reads the
+//!   [`Backlog`].
+//! - **Invariant**: the signals are hints and publish no other memory, so all accesses are Relaxed. A stale value
+//!   delays a decision by one duty cycle.
 
 use crossbeam_utils::CachePadded;
 
 use super::feedback::ClassSet;
 use crate::sync::{AtomicU8, AtomicU64, Ordering};
 
-/// State of the datagrams that are queued for workers, from harmless to severe.
+/// The state of the datagrams queued for workers, in increasing order of severity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Backlog {
-    /// The workers' rings take everything that arrives.
+    /// The workers' rings are absorbing all incoming datagrams.
     #[default]
     Absorbed,
-    /// Datagrams wait for a worker that is making progress.
+    /// Datagrams are waiting for a worker that is making progress.
     Waiting,
-    /// A worker makes no progress. Shedding the events of other workers would not help it.
+    /// A worker is stalled. Shedding other workers' events would not help.
     Stalled,
-    /// Datagrams can no longer wait.
+    /// The backlog is too large for datagrams to keep waiting.
     Overloaded,
 }
 
-/// The signals of one source.
+/// The backpressure signals of one datagram source.
 #[derive(Debug, Default)]
 pub struct Backpressure {
     congested: CachePadded<AtomicU8>,

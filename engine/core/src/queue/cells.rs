@@ -1,18 +1,19 @@
-//! The cells of a queue, addressed by positions that count without end, and a value on its way out of one.
+//! Queue storage, indexed by monotonically increasing positions, and a guard for a value that is being dequeued.
 
 use std::mem::MaybeUninit;
 
 use crate::memory::Slab;
 use crate::sync::UnsafeCell;
 
-/// A power of two of them.
+/// An array of queue cells whose length is a power of two.
 pub(super) struct Cells<C>(Slab<C>);
 
 impl<C> Cells<C> {
     /// # Panics
-    /// When `count` is not a power of two: capacities come from validated configuration.
+    ///
+    /// Panics if `count` is not a power of two. Configuration validation rules this out.
     pub(super) fn new(count: usize, cell: impl FnMut(usize) -> C) -> Self {
-        assert!(count.is_power_of_two(), "a queue of {count} cells, which is not a power of two");
+        assert!(count.is_power_of_two(), "queue capacity {count} is not a power of two");
         Self(Slab::from_fn(count, cell))
     }
 
@@ -21,15 +22,15 @@ impl<C> Cells<C> {
         self.0.len() as u64
     }
 
-    /// All of them, with position `origin` in the first. A loop over many positions holds its own view, so that nothing it writes makes it
-    /// look up again where they are.
+    /// Returns a view in which position `origin` maps to the first cell. A loop should hold its own view, so that its
+    /// writes do not force the compiler to reload the slice pointer.
     #[inline(always)]
     pub(super) fn view(&self, origin: u64) -> CellsView<'_, C> {
         CellsView { cells: &self.0, origin }
     }
 }
 
-/// The cells, borrowed.
+/// A borrowed view of a queue's cells.
 pub(super) struct CellsView<'a, C> {
     cells: &'a [C],
     origin: u64,
@@ -49,8 +50,8 @@ impl<'a, C> CellsView<'a, C> {
         position.wrapping_sub(self.origin) as usize & (self.cells.len() - 1)
     }
 
-    /// Those of `count` positions from `position` on, as one run, and a second one when they reach over the end. `count` is at most
-    /// the count of cells; what is beyond that is left out.
+    /// Returns the cells for `count` positions starting at `position`, as two slices. The second is empty unless the
+    /// range wraps around. `count` is clamped to the number of cells.
     #[inline(always)]
     pub(super) fn runs(&self, position: u64, count: usize) -> [&'a [C]; 2] {
         let (before, after) = self.cells.split_at(self.index(position));
@@ -60,25 +61,25 @@ impl<'a, C> CellsView<'a, C> {
         }
     }
 
-    /// The first of these [runs](Self::runs).
+    /// Returns the first of the two slices from [`runs`](Self::runs).
     #[inline(always)]
     pub(super) fn run(&self, position: u64, count: usize) -> &'a [C] {
         let after = &self.cells[self.index(position)..];
         &after[..count.min(after.len())]
     }
 
-    /// The cell that stands for `position`, and for all positions a multiple of the count away.
+    /// Returns the cell for `position`, modulo the number of cells.
     #[inline(always)]
     pub(super) fn at(&self, position: u64) -> &'a C {
         let index = self.index(position);
-        // SAFETY: the length is a power of two (asserted in `Cells::new`, the only source of a view, and nothing changes a box's
-        // length), so that the mask leaves an index below it.
+        // SAFETY: `Cells::new` asserts that the length is a power of two, views only come from `Cells`, and the length
+        // never changes. The masked index is therefore in bounds.
         unsafe { self.cells.get_unchecked(index) }
     }
 }
 
-/// Where a loop over positions has got to. It stands in a local of the loop and is written back when that ends, in whatever way: what was
-/// passed stays passed when a panic ends it.
+/// A local copy of a queue position for use in a loop. It is written back on drop, so progress is kept even if the loop
+/// panics.
 pub(super) struct Cursor<'a> {
     pub(super) at: u64,
     home: &'a mut u64,
@@ -90,7 +91,8 @@ impl<'a> Cursor<'a> {
         Self { at: *home, home }
     }
 
-    /// A method, so that a closure captures the whole cursor: with `at += 1` it would count in a copy of the field.
+    /// Advances by one position. This is a method so that closures capture the whole cursor. With `at += 1`, a closure
+    /// would increment a copy of the field.
     #[inline(always)]
     pub(super) fn advance(&mut self) {
         self.at += 1;
@@ -104,13 +106,15 @@ impl Drop for Cursor<'_> {
     }
 }
 
-/// A value that is being taken out of a queue, still in its cell. Its maker guarantees that there is only one for each value, that the
-/// value is whole, and that the cell is not touched while this exists.
+/// A value that is being dequeued but is still in its cell. The creator guarantees that the value is initialized, that
+/// this is its only `Taken`, and that nothing else accesses the cell in the meantime.
 pub struct Taken<'a, T>(&'a UnsafeCell<MaybeUninit<T>>);
 
 impl<'a, T> Taken<'a, T> {
     /// # Safety
-    /// The cell holds a value that was published, and it stays this value's alone for `'a`; no other `Taken` was made for it.
+    ///
+    /// The cell must hold a published value and must not be reused during `'a`. No other `Taken` may have been created
+    /// for that value.
     #[inline(always)]
     pub(super) unsafe fn new(cell: &'a UnsafeCell<MaybeUninit<T>>) -> Self {
         Self(cell)
@@ -121,9 +125,9 @@ impl<'a, T> Taken<'a, T> {
     pub fn take(self) -> T {
         let cell = std::mem::ManuallyDrop::new(self).0;
         cell.with(|value| {
-            // SAFETY: nobody writes the cell for `'a`, see `new`.
+            // SAFETY: nothing writes to the cell during `'a`; see `new`.
             let value = unsafe { &*value };
-            // SAFETY: it holds a value, whose one `Taken` is gone by this.
+            // SAFETY: the cell is initialized, and this call consumes the value's only `Taken`.
             unsafe { value.assume_init_read() }
         })
     }
@@ -137,7 +141,7 @@ impl<T> std::ops::Deref for Taken<'_, T> {
         self.0.with(|value| {
             // SAFETY: as in `take`.
             let value = unsafe { &*value };
-            // SAFETY: it holds a value, which is not moved out while this is borrowed.
+            // SAFETY: the cell is initialized, and the value cannot be moved out while `self` is borrowed.
             unsafe { value.assume_init_ref() }
         })
     }
@@ -146,9 +150,9 @@ impl<T> std::ops::Deref for Taken<'_, T> {
 impl<T> Drop for Taken<'_, T> {
     fn drop(&mut self) {
         self.0.with_mut(|value| {
-            // SAFETY: as in `take`; nobody else looks at the cell.
+            // SAFETY: as in `take`, and nothing else reads the cell.
             let value = unsafe { &mut *value };
-            // SAFETY: the one value of this `Taken`, which `take` has not moved out.
+            // SAFETY: this `Taken` owns the value, and `take` has not moved it out.
             unsafe { value.assume_init_drop() };
         });
     }

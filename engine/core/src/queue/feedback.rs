@@ -1,19 +1,19 @@
-//! Feedback from a dispatcher to a source that can wait: how far its events have come, and which classes are full.
+//! Feedback from a dispatcher to a source that supports backpressure: dispatch progress, and which classes are full.
 //!
-//! - **Threads**: written by the dispatcher's at the end of each duty cycle, read by the source's.
-//! - **Invariant**: a source that reads `dispatched` also reads classes that were full at that count or later. So only events accepted
-//!   beyond `dispatched` can still reach a class.
+//! - **Threads**: the dispatcher writes it at the end of each duty cycle, and the source reads it.
+//! - **Invariant**: the set of full classes that a source reads is at least as recent as the `dispatched` count. Only
+//!   events accepted after that count can still be added to a class.
 
 use crossbeam_utils::CachePadded;
 
 use crate::frame::Class;
 use crate::sync::{AtomicU8, AtomicU64, Ordering};
 
-/// What has a way of its own behind the dispatcher.
+/// An independent path from the dispatcher to the workers: one per class, plus one for replicated topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     Class(Class),
-    /// Events of replicated topics, whatever their class.
+    /// Events on replicated topics, regardless of their class.
     Replicated,
 }
 
@@ -33,7 +33,7 @@ impl Lane {
     }
 }
 
-/// Some of the classes, and whether replicated topics are among them.
+/// A set of classes, which can also include the lane for replicated topics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClassSet(pub(super) u8);
 
@@ -59,18 +59,19 @@ impl ClassSet {
     }
 }
 
-/// How far a source's events have come.
+/// The dispatcher's progress through one source's events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Events that the dispatcher has seen to.
+    /// Number of events that the dispatcher has processed.
     pub dispatched: u64,
-    /// Of those, events that hold no credit any more.
+    /// Number of dispatched events that no longer hold a credit.
     pub settled: u64,
-    /// Classes that hold their share of the source's slots or credits: no more of theirs should be taken in.
+    /// Classes that have used up their quota of the source's slots or credits. The source should stop accepting their
+    /// events.
     pub full: ClassSet,
 }
 
-/// The place where both meet. Nothing is full at first.
+/// Progress shared between a dispatcher and a source. Initially, no class is full.
 #[derive(Debug, Default)]
 pub struct Feedback(CachePadded<Cells>);
 
@@ -82,20 +83,20 @@ struct Cells {
 }
 
 impl Feedback {
-    /// The dispatcher's.
+    /// Publishes progress. Called by the dispatcher.
     #[inline]
     pub fn tell(&self, progress: Progress) {
         let Progress { dispatched, settled, full } = progress;
         self.0.full.store(full.0, Ordering::Relaxed);
         self.0.settled.store(settled, Ordering::Relaxed);
-        // Release: paired with the Acquire in `read`; the events' frames were given up before, and the others are as new.
+        // Release: pairs with the Acquire in `read`. Publishes the earlier frame releases and the two stores above.
         self.0.dispatched.store(dispatched, Ordering::Release);
     }
 
-    /// The source's.
+    /// Reads the latest progress. Called by the source.
     #[inline]
     pub fn read(&self) -> Progress {
-        // First, and Acquire: paired with the Release in `tell`.
+        // Acquire: pairs with the Release in `tell`. This load must come first.
         let dispatched = self.0.dispatched.load(Ordering::Acquire);
         let settled = self.0.settled.load(Ordering::Relaxed);
         Progress { dispatched, settled, full: ClassSet(self.0.full.load(Ordering::Relaxed)) }

@@ -1,8 +1,8 @@
-//! Lock-free bounded queues: many producers to one dispatcher, one dispatcher to each worker.
+//! Bounded lock-free queues: MPSC from the producers to a dispatcher, and SPSC from a dispatcher to each worker.
 //!
-//! Both hold values in place: a consumer looks at what is there ([`peek`](spsc::Consumer::peek),
-//! [`Taken`](spsc::Taken)), moves out what it has dealt with, and publishes its progress once a batch. A full queue is an
-//! answer, never a wait.
+//! Both queues store values in place. A consumer can inspect values ([`peek`](spsc::Consumer::peek),
+//! [`Taken`](spsc::Taken)) before moving them out, and publishes its progress once per batch. Pushing to a full queue
+//! fails instead of blocking.
 
 mod backpressure;
 mod cells;

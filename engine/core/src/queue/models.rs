@@ -1,8 +1,8 @@
-//! Loom's exploration of the queues and of the feedback: every index wraps, both ends come and go, cells are checked for
-//! unordered access.
+//! Loom models of the queues and the feedback channel. They cover index wraparound, dropping either end, and
+//! unsynchronized cell access.
 //!
-//! Queues of one or two cells: a value is then never far from the one it replaces. The values are boxes, so that one
-//! that is lost, dropped twice or read before it is whole is noticed.
+//! The queues have only one or two cells, so cells are reused quickly. Values are boxed to detect leaks, double drops
+//! and reads of uninitialized values.
 
 use std::sync::Arc as StdArc;
 
@@ -12,8 +12,8 @@ use loom::thread;
 use super::{ClassSet, Feedback, Progress, mpsc, spsc};
 use crate::frame::Class;
 
-/// Every interleaving with up to three preemptions, one more than two operations of different threads need to meet in
-/// each order. With two threads nothing is left out; with three, all would take hours.
+/// Checks every interleaving with up to three preemptions, which is one more than needed to cover every order of two
+/// operations. This is exhaustive for two threads. An exhaustive run with three would take hours.
 fn model(run: impl Fn() + Sync + Send + 'static) {
     let mut builder = loom::model::Builder::new();
     builder.preemption_bound.get_or_insert(3);
@@ -70,15 +70,15 @@ mod single_producer {
                         next += 1;
                     });
                 }
-                other => panic!("{other} of a batch of two"),
+                other => panic!("saw {other} values from a batch of two"),
             }
             drop(writer.join().unwrap());
         });
     }
 
-    /// Of each batch as much as there is room for, the second round the end of the ring.
+    /// Each batch pushes as many values as fit, and the second batch wraps around.
     #[test]
-    fn batches_go_round_the_end() {
+    fn batches_wrap_around() {
         model(|| {
             let (mut producer, mut consumer) = spsc::ring::<Box<usize>>(2);
             assert_eq!(producer.push_each(1, Box::new), 1);
@@ -107,7 +107,7 @@ mod single_producer {
         });
     }
 
-    /// Whether a rewind finds the ring empty or not, both ends agree on the cell of each value.
+    /// Both ends agree on each value's cell, whether or not the ring is empty when it is rewound.
     #[test]
     fn values_pass_in_order_through_every_rewind() {
         model(|| {
@@ -134,14 +134,14 @@ mod single_producer {
     }
 
     #[test]
-    fn a_full_ring_gets_room_by_a_release_of_several() {
+    fn a_release_frees_all_its_cells_at_once() {
         model(|| {
             let (mut producer, mut consumer) = spsc::ring::<Box<u32>>(2);
             (0..2).for_each(|value| producer.push(Box::new(value)).unwrap());
             producer.publish();
             let writer = thread::spawn(move || {
                 let room = producer.push(Box::new(2)).is_ok();
-                // All of a release or nothing of it.
+                // A release frees all of its cells at once.
                 assert_eq!(producer.push(Box::new(3)).is_ok(), room || producer.occupied() == 1);
             });
             assert_eq!((consumer.take().as_deref(), consumer.take().as_deref()), (Some(&0), Some(&1)));
@@ -150,7 +150,8 @@ mod single_producer {
         });
     }
 
-    /// A consumer that goes leaves what it has not taken to the ring, and the cells of what it has to the producer.
+    /// When the consumer is dropped, the ring still owns the remaining values, and the producer can reuse the consumed
+    /// cells.
     #[test]
     fn a_dropped_consumer_leaves_each_value_to_one_owner() {
         model(|| {
@@ -183,9 +184,10 @@ mod single_producer {
         });
     }
 
-    /// The ledger reads counters and depths of running threads: who sees a value come or go sees what was counted first.
+    /// The ledger reads counters and queue depths while threads are running. A reader that sees a depth change must
+    /// also see the counter updates that preceded it.
     #[test]
-    fn a_depth_shows_what_was_counted_before() {
+    fn a_depth_change_publishes_earlier_counter_updates() {
         model(|| {
             let (mut producer, mut consumer) = spsc::ring::<u32>(1);
             let (depth, counted) = (producer.depth(), StdArc::new([AtomicU64::new(0), AtomicU64::new(0)]));
@@ -223,11 +225,12 @@ mod many_producers {
         true
     }
 
-    /// Takes what there is; values of one producer, counted from its hundred on, must come in order.
+    /// Takes all available values and checks that each producer's values are in order. Producer `n` counts from `100 *
+    /// n`.
     fn take(consumer: &mut mpsc::Consumer<Box<u32>>, next: &mut [u32; 2]) -> usize {
         let count = consumer.take_each(4, |value| {
             let (producer, number) = ((**value / 100) as usize, **value % 100);
-            assert_eq!(number, next[producer], "of producer {producer}");
+            assert_eq!(number, next[producer], "producer {producer}");
             next[producer] += 1;
         });
         consumer.release();
@@ -261,9 +264,9 @@ mod many_producers {
         });
     }
 
-    /// A producer that stops within a claim publishes nothing of it, and does not hold back other producers.
+    /// A producer that is paused in the middle of a claim publishes none of it, and does not block other producers.
     #[test]
-    fn a_claim_appears_whole_and_hides_nothing_else() {
+    fn a_claim_is_atomic_and_does_not_block_other_producers() {
         model(|| {
             let (mut producers, mut consumer) = mpsc::queue(2, 2);
             let (mut quick, mut slow) = (producers.pop().unwrap(), producers.pop().unwrap());
@@ -294,7 +297,7 @@ mod many_producers {
     }
 }
 
-/// What a source reads is as new as the count of dispatched events it comes with, or newer.
+/// The feedback that a source reads is at least as recent as its `dispatched` count.
 #[test]
 fn feedback_is_at_least_as_new_as_its_count() {
     model(|| {

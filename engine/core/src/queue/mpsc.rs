@@ -1,47 +1,49 @@
-//! Bounded multi-producer single-consumer queue: a ring of its own, a lane, for each producer.
+//! A bounded multi-producer, single-consumer queue, built from one SPSC ring per producer.
 //!
-//! - **Threads**: each producer on its own, one consumer.
-//! - **In**: a producer claims `n` cells of its lane and fills them in place; they become visible together when the claim is
-//!   full. **Out**: the consumer takes from one lane until it is empty or has had its turn, then from the next.
-//! - **Overload**: a claim that does not fit whole into the producer's lane is refused; nothing waits, and a full lane is
-//!   nothing to the other producers.
-//! - **Invariant**: values of one producer come in order. Between producers there is none, even when one of them has waited
-//!   for the other.
+//! - **Threads**: one per producer, and one consumer.
+//! - **Input**: a producer claims `n` cells in its ring and fills them in place. They become visible together once the
+//!   claim is filled.
+//! - **Output**: the consumer reads from one ring until it is empty or has used its turn, and then moves to the next.
+//! - **Overload**: a claim that does not fit entirely in the producer's ring fails without blocking. A full ring does
+//!   not affect other producers.
+//! - **Invariant**: each producer's values arrive in order. There is no ordering between producers, even if they
+//!   synchronize with each other.
 //!
-//! No producer writes a line that another producer writes, and none needs an atomic operation that reads and writes. A queue that
-//! all producers share (Vyukov's, with batch claims) takes a compare-and-swap a claim, which waits for the stores before it: it is
-//! the slower one wherever values come singly or from several threads, and no faster with claims of a datagram's worth. The price
-//! is memory for a full lane each, a number of producers fixed at the start, and a consumer that looks at every lane.
+//! Producers never write to the same cache line, and need no atomic read-modify-write operations. A single shared queue
+//! (Vyukov's, with batch claims) needs a compare-and-swap per claim, which waits for earlier stores. That is slower for
+//! single values or multiple threads, and no faster for datagram-sized claims. The costs of this design are a full-size
+//! ring per producer, a fixed number of producers, and a consumer that polls every ring.
 //!
-//! A producer descheduled between claim and publication shows nothing of the claim and holds back its own lane only: the consumer
-//! goes on with the others, and takes the claim whole when the producer comes back. Nothing is lost.
+//! A producer that is descheduled in the middle of a claim only delays its own ring. The consumer continues with the
+//! other rings, and sees the whole claim once the producer resumes.
 
 pub use super::cells::Taken;
 use super::spsc::{self, Peek};
 
-/// Values taken from one lane while others may be waiting: a worker's burst.
+/// Maximum number of values taken from one ring before moving to the next. Equal to a worker's burst size.
 const TURN: usize = 256;
 
-/// Creates a lane of `capacity` values, a power of two, for each of `producers`.
+/// Creates a queue with one ring of `capacity` values for each of `producers` producers.
 ///
 /// # Panics
-/// When `capacity` is not a power of two or there is no producer: both come from validated configuration.
+///
+/// Panics if `capacity` is not a power of two or `producers` is zero. Configuration validation rules out both.
 pub fn queue<T: Send>(capacity: usize, producers: usize) -> (Vec<Producer<T>>, Consumer<T>) {
-    assert!(producers > 0, "a queue without producers");
-    let (producers, lanes) = (0..producers)
+    assert!(producers > 0, "a queue needs at least one producer");
+    let (producers, rings) = (0..producers)
         .map(|_| {
-            let (producer, lane) = spsc::ring(capacity);
-            (Producer(producer), lane)
+            let (producer, ring) = spsc::ring(capacity);
+            (Producer(producer), ring)
         })
         .unzip();
-    (producers, Consumer { lanes, at: 0, turn: TURN })
+    (producers, Consumer { rings, at: 0, turn: TURN })
 }
 
-/// Reads the depth of one lane or of all from a third thread; for gauges and the ledger.
+/// Lets another thread read the depth of one ring or of the whole queue. Used by gauges and the ledger.
 pub struct Depth<T>(Vec<spsc::Depth<T>>);
 
 impl<T> Depth<T> {
-    /// Published and not yet released.
+    /// Returns the number of values that have been published but not yet released.
     pub fn len(&self) -> u64 {
         self.0.iter().map(spsc::Depth::len).sum()
     }
@@ -55,31 +57,31 @@ impl<T> Depth<T> {
     }
 }
 
-/// A writing end.
+/// A producer's handle to the queue.
 pub struct Producer<T>(spsc::Producer<T>);
 
 impl<T: Send> Producer<T> {
-    /// Claims `count` consecutive cells, or none when they do not all fit.
+    /// Claims `count` consecutive cells, or returns `None` if they do not all fit.
     #[inline]
     pub fn claim(&mut self, count: usize) -> Option<Claim<'_, T>> {
-        (self.0.room(count) == count).then(|| Claim { lane: &mut self.0, left: count })
+        (self.0.room(count) == count).then(|| Claim { ring: &mut self.0, left: count })
     }
 
-    /// [Rewinds](spsc::Producer::rewind) this producer's lane.
+    /// [Rewinds](spsc::Producer::rewind) this producer's ring.
     #[inline]
     pub fn rewind(&mut self) {
         self.0.rewind();
     }
 
-    /// Of this producer's lane.
+    /// Returns a handle for reading the depth of this producer's ring.
     pub fn depth(&self) -> Depth<T> {
         Depth(vec![self.0.depth()])
     }
 }
 
-/// Cells claimed and to be filled in order. What was filled is visible once this is gone.
+/// A range of claimed cells, which must be filled in order. Dropping the claim publishes the filled cells.
 pub struct Claim<'a, T: Send> {
-    lane: &'a mut spsc::Producer<T>,
+    ring: &'a mut spsc::Producer<T>,
     left: usize,
 }
 
@@ -87,28 +89,29 @@ impl<T: Send> Claim<'_, T> {
     /// Writes the next cell.
     ///
     /// # Panics
-    /// When the claim is full.
+    ///
+    /// Panics if the claim is already full.
     #[inline]
     pub fn write(&mut self, value: T) {
         assert!(self.left > 0, "wrote past the claim");
         self.left -= 1;
-        // `claim` has found room, and only this claim uses it.
-        self.lane.push_below(u64::MAX, || value, |_| {});
+        // `claim` has already checked the capacity, and nothing else can push in the meantime.
+        self.ring.push_below(u64::MAX, || value, |_| {});
     }
 
-    /// Fills the claim: `make` is told the index of each cell in it.
+    /// Fills the claim by calling `make` with each cell's index in the claim.
     #[inline]
     pub fn fill_with(mut self, make: impl FnMut(usize) -> T) {
-        self.left -= self.lane.push_each(self.left, make);
+        self.left -= self.ring.push_each(self.left, make);
     }
 
-    /// Fills the claim with a value for each of `sources`, which must be as many as it has cells.
+    /// Fills the claim with one value per element of `sources`, whose length must equal the size of the claim.
     #[inline(always)]
     pub fn fill_from<S>(mut self, sources: &[S], mut make: impl FnMut(&S) -> T) {
         let mut rest = &sources[..self.left];
-        // Twice where the claim reaches over the end of the cells.
+        // This runs twice if the claim wraps around the end of the ring.
         while !rest.is_empty() {
-            rest = &rest[self.lane.push_contiguous(u64::MAX, rest.iter().map(&mut make))..];
+            rest = &rest[self.ring.push_contiguous(u64::MAX, rest.iter().map(&mut make))..];
         }
         self.left = 0;
     }
@@ -116,21 +119,21 @@ impl<T: Send> Claim<'_, T> {
 
 impl<T: Send> Drop for Claim<'_, T> {
     fn drop(&mut self) {
-        self.lane.publish();
+        self.ring.publish();
         debug_assert!(self.left == 0 || std::thread::panicking(), "claim dropped before it was full");
     }
 }
 
-/// The reading end.
+/// The consumer's handle to the queue.
 pub struct Consumer<T> {
-    lanes: Vec<spsc::Consumer<T>>,
-    /// Whose turn it is, and how much of it is left.
+    rings: Vec<spsc::Consumer<T>>,
+    /// The index of the current ring, and the number of values left in its turn.
     at: usize,
     turn: usize,
 }
 
 impl<T: Send> Consumer<T> {
-    /// Moves the next value out.
+    /// Removes and returns the next value.
     #[inline]
     pub fn take(&mut self) -> Option<T> {
         let mut value = None;
@@ -138,14 +141,14 @@ impl<T: Send> Consumer<T> {
         value
     }
 
-    /// Hands out up to `limit` values, as many as are published in all lanes, and returns how many those were.
+    /// Passes up to `limit` published values from all rings to `each`, and returns how many there were.
     #[inline]
     pub fn take_each(&mut self, limit: usize, each: impl FnMut(Taken<'_, T>)) -> usize {
         self.take_runs(limit, TURN, |_| {}, each)
     }
 
-    /// The same in runs of at most `length` values of one lane. Each value is shown once before it is handed out, and where there
-    /// are as many behind each other, at least a run ahead.
+    /// Like [`take_each`](Self::take_each), but works in runs of up to `length` values from one ring. Each value is
+    /// first passed to `show`, one run ahead if enough values are available.
     #[inline]
     pub fn take_runs(
         &mut self,
@@ -155,48 +158,48 @@ impl<T: Send> Consumer<T> {
         mut each: impl FnMut(Taken<'_, T>),
     ) -> usize {
         let mut shown = 0;
-        self.take_turns(limit, |lane, available| {
+        self.take_turns(limit, |ring, available| {
             let visible = available.min(2 * length);
             let count = visible.min(length);
-            show(lane.peek(shown..visible));
-            lane.take_in_place(count, &mut each);
-            // Of a turn that ends here nothing is left.
+            show(ring.peek(shown..visible));
+            ring.take_in_place(count, &mut each);
+            // This is zero at the end of a turn.
             shown = visible - count;
         })
     }
 
-    /// Lends the lanes with values to `take` in turns, until it has taken `limit` values or all; returns how many those were. It is told
-    /// how many it may take.
+    /// Calls `take` on each non-empty ring in turn, with the number of values that it may consume. Stops after `limit`
+    /// values or when all rings are empty, and returns the number consumed.
     #[inline]
     pub fn take_turns(&mut self, limit: usize, mut take: impl FnMut(&mut spsc::Consumer<T>, usize)) -> usize {
         let (mut taken, mut empty) = (0, 0);
-        while taken < limit && empty < self.lanes.len() {
-            let lane = &mut self.lanes[self.at];
-            let (first, available) = (lane.sequence(), lane.available(self.turn.min(limit - taken)));
+        while taken < limit && empty < self.rings.len() {
+            let ring = &mut self.rings[self.at];
+            let (first, available) = (ring.sequence(), ring.available(self.turn.min(limit - taken)));
             if available > 0 {
-                take(lane, available);
+                take(ring, available);
             }
-            let count = (lane.sequence() - first) as usize;
+            let count = (ring.sequence() - first) as usize;
             taken += count;
             self.turn -= count;
             empty = if count == 0 { empty + 1 } else { 0 };
             if count == 0 || self.turn == 0 {
-                self.at = if self.at + 1 < self.lanes.len() { self.at + 1 } else { 0 };
+                self.at = if self.at + 1 < self.rings.len() { self.at + 1 } else { 0 };
                 self.turn = TURN;
             }
         }
         taken
     }
 
-    /// Gives the cells of everything taken so far back to the producers.
+    /// Returns the cells of all consumed values to the producers.
     #[inline]
     pub fn release(&mut self) {
-        self.lanes.iter_mut().for_each(spsc::Consumer::release);
+        self.rings.iter_mut().for_each(spsc::Consumer::release);
     }
 
-    /// Of all lanes.
+    /// Returns a handle for reading the total depth of all rings.
     pub fn depth(&self) -> Depth<T> {
-        Depth(self.lanes.iter().map(spsc::Consumer::depth).collect())
+        Depth(self.rings.iter().map(spsc::Consumer::depth).collect())
     }
 }
 
@@ -218,10 +221,10 @@ mod tests {
     }
 
     #[test]
-    fn a_full_lane_is_nothing_to_the_others() {
+    fn a_full_ring_does_not_affect_other_producers() {
         let (mut producers, mut consumer) = queue(4, 2);
         assert!(fill(&mut producers[0], 0..3));
-        assert!(!fill(&mut producers[0], 3..5), "fits whole or not at all");
+        assert!(!fill(&mut producers[0], 3..5), "a claim must fit entirely");
         assert!(fill(&mut producers[0], 3..4));
         assert!(fill(&mut producers[1], 100..104));
         assert_eq!((producers[1].depth().len(), consumer.depth().len(), consumer.depth().capacity()), (4, 8, 8));
@@ -234,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_in_progress_holds_back_its_own_lane_only() {
+    fn an_unfinished_claim_only_delays_its_own_ring() {
         let (mut producers, mut consumer) = queue(8, 2);
         let [slow, quick] = &mut producers[..] else { unreachable!() };
         let mut claim = slow.claim(2).unwrap();
@@ -247,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_lane_has_its_turn_and_no_more() {
+    fn a_busy_ring_is_limited_to_one_turn() {
         let (mut producers, mut consumer) = queue(4 * TURN, 3);
         assert!(fill(&mut producers[0], 0..2 * TURN as u64));
         assert!(fill(&mut producers[2], 5000..5001));
@@ -259,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_shown_a_run_before_they_are_handed_out() {
+    fn values_are_previewed_one_run_ahead() {
         let (mut producers, mut consumer) = queue(8, 2);
         assert!(fill(&mut producers[0], 0..8));
         assert!(fill(&mut producers[1], 10..12));
@@ -272,7 +275,7 @@ mod tests {
             ("shown", &[6, 7]),
             ("taken", &[3, 4, 5]),
             ("taken", &[6, 7]),
-            ("shown", &[10]), // as far as the limit
+            ("shown", &[10]), // stops at the limit
             ("taken", &[10]),
         ];
         let expected: Vec<_> =
@@ -311,7 +314,7 @@ mod tests {
         producers.iter_mut().for_each(|producer| producer.claim(2).unwrap().fill_with(|_| item.clone()));
         drop(consumer.take());
         assert_eq!(consumer.take_each(1, |looked_at| assert!(std::sync::Arc::ptr_eq(&looked_at, &item))), 1);
-        assert_eq!(std::sync::Arc::strong_count(&item), 3, "what is only looked at is dropped too");
+        assert_eq!(std::sync::Arc::strong_count(&item), 3, "values that are inspected but not taken are also dropped");
         drop((producers, consumer));
         assert_eq!(std::sync::Arc::strong_count(&item), 1);
     }

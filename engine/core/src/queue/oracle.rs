@@ -1,4 +1,4 @@
-//! Property tests of the queues against one model of what a bounded queue is.
+//! Property tests that compare both queues against a reference model of a bounded queue.
 
 use std::collections::VecDeque;
 
@@ -9,13 +9,14 @@ use super::{mpsc, spsc};
 
 const CAPACITY: usize = 8;
 
-/// Cells in the order they were taken by producers, each shown to the consumer once it and all before it are published.
+/// Reference model of a queue. Cells are kept in claim order, and a cell is visible once it and all earlier cells are
+/// published.
 #[derive(Default)]
 struct Oracle {
     cells: VecDeque<(u64, bool)>,
-    /// Taken out and not yet released.
+    /// Number of values consumed but not yet released.
     taken: usize,
-    /// Cells ever taken by producers: the next one's value.
+    /// Total number of cells claimed, which is also the next value.
     next: u64,
 }
 
@@ -47,9 +48,9 @@ impl Oracle {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// This many values at once, by one of the producers.
+    /// One producer writes a batch: (producer, count).
     Write(usize, usize),
-    /// Both producers claim this many cells, then fill them in this order.
+    /// Both producers claim the given numbers of cells, then fill them in the given order.
     Overlap([usize; 2], Vec<bool>),
     Publish,
     Look(usize),
@@ -75,12 +76,12 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 proptest! {
     #[test]
-    fn the_ring_agrees(steps in steps()) {
+    fn spsc_matches_the_oracle(steps in steps()) {
         let (mut producer, mut consumer) = spsc::ring::<u64>(CAPACITY);
         let mut oracle = Oracle::default();
         for step in steps {
             match step {
-                // As a batch, or one by one.
+                // Producer 1 pushes a batch, and producer 0 pushes one value at a time.
                 Step::Write(1, count) => {
                     let (room, first) = (oracle.room(), oracle.next);
                     prop_assert_eq!(producer.push_each(count, |index| first + index as u64), count.min(room));
@@ -110,7 +111,7 @@ proptest! {
                 Step::TakeEach(count) => {
                     let count = consumer.available(count);
                     let before = oracle.taken;
-                    // At first only some of those that are offered: the others stay.
+                    // Consume only half of the iterator. The remaining values must stay in the ring.
                     let offered = consumer.take_contiguous(count);
                     offered.take(count / 2).for_each(|value| assert_eq!(Some(value), oracle.take()));
                     consumer.take_each(count + before - oracle.taken, |value| assert_eq!(Some(value), oracle.take()));
@@ -127,22 +128,22 @@ proptest! {
         }
     }
 
-    /// Each lane is a queue of its own; what comes out is of some lane, in that lane's order.
+    /// Each producer's ring behaves as an independent FIFO queue.
     #[test]
-    fn the_queue_agrees(steps in steps()) {
+    fn mpsc_matches_the_oracle(steps in steps()) {
         let (mut producers, mut consumer) = mpsc::queue::<(usize, u64)>(CAPACITY, 2);
         let mut oracles = [Oracle::default(), Oracle::default()];
         for step in steps {
             match step {
-                Step::Write(lane, count) => {
-                    let (room, oracle) = (oracles[lane].room(), &mut oracles[lane]);
-                    let claim = producers[lane].claim(count);
+                Step::Write(ring, count) => {
+                    let (room, oracle) = (oracles[ring].room(), &mut oracles[ring]);
+                    let claim = producers[ring].claim(count);
                     prop_assert_eq!(claim.is_some(), count <= room);
                     if let Some(claim) = claim {
-                        if lane == 0 {
-                            claim.fill_with(|_| (lane, oracle.add()));
+                        if ring == 0 {
+                            claim.fill_with(|_| (ring, oracle.add()));
                         } else {
-                            claim.fill_from(&(0..count).map(|_| oracle.add()).collect::<Vec<_>>(), |value| (lane, *value));
+                            claim.fill_from(&(0..count).map(|_| oracle.add()).collect::<Vec<_>>(), |value| (ring, *value));
                         }
                         (oracle.next - count as u64..oracle.next).for_each(|value| oracle.publish(value));
                     }
@@ -150,10 +151,10 @@ proptest! {
                 Step::Overlap(counts, order) => {
                     let mut claims = producers.iter_mut().zip(counts).map(|(producer, count)| Some((producer.claim(count)?, count)));
                     let mut claims = [claims.next().unwrap(), claims.next().unwrap()];
-                    for lane in order.into_iter().map(usize::from).chain([0; 4]).chain([1; 4]) {
-                        if let Some((claim, left)) = &mut claims[lane] && *left > 0 {
+                    for ring in order.into_iter().map(usize::from).chain([0; 4]).chain([1; 4]) {
+                        if let Some((claim, left)) = &mut claims[ring] && *left > 0 {
                             *left -= 1;
-                            claim.write((lane, oracles[lane].add()));
+                            claim.write((ring, oracles[ring].add()));
                         }
                     }
                     drop(claims);
@@ -165,18 +166,18 @@ proptest! {
                     let shown = oracles.iter().any(|oracle| oracle.shown() > 0);
                     let taken = consumer.take();
                     prop_assert_eq!(taken.is_some(), shown);
-                    if let Some((lane, value)) = taken {
-                        prop_assert_eq!(Some(value), oracles[lane].take());
+                    if let Some((ring, value)) = taken {
+                        prop_assert_eq!(Some(value), oracles[ring].take());
                     }
                 }
                 Step::TakeEach(limit) => {
                     let shown: usize = oracles.iter().map(Oracle::shown).sum();
-                    // Looked at or taken out, every other time: what is only looked at goes all the same.
+                    // Take only every other value. Values that are inspected but not taken must still be removed.
                     let count = consumer.take_each(limit, |taken| {
-                        let (lane, value) = *taken;
-                        assert_eq!(Some(value), oracles[lane].take());
+                        let (ring, value) = *taken;
+                        assert_eq!(Some(value), oracles[ring].take());
                         if value % 2 == 0 {
-                            assert_eq!(taken.take(), (lane, value));
+                            assert_eq!(taken.take(), (ring, value));
                         }
                     });
                     prop_assert_eq!(count, shown.min(limit));

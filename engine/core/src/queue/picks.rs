@@ -1,14 +1,14 @@
-//! Values that a consumer has taken together, and moves out of their cells in an order of its own.
+//! A batch of dequeued values that the consumer can move out of their cells in any order.
 
 use std::mem::MaybeUninit;
 
 use super::cells::Taken;
 use crate::sync::UnsafeCell;
 
-/// Owns some values of a run of cells. Those that are not moved out are dropped with it.
+/// Owns a subset of the values in a slice of cells. Values that have not been moved out are dropped with it.
 pub struct Picks<'a, T> {
     cells: &'a [UnsafeCell<MaybeUninit<T>>],
-    /// Bit `i`: the value in cell `i` is this one's.
+    /// Bit `i` is set if this `Picks` owns the value in cell `i`.
     owned: u64,
 }
 
@@ -16,30 +16,31 @@ impl<'a, T> Picks<'a, T> {
     pub const MAX: usize = u64::BITS as usize;
 
     /// # Safety
-    /// There are at most [`MAX`](Self::MAX) cells, and each is as [`Taken::new`] asks.
+    ///
+    /// There must be at most [`MAX`](Self::MAX) cells, and each must meet the requirements of [`Taken::new`].
     #[inline(always)]
     pub(super) unsafe fn new(cells: &'a [UnsafeCell<MaybeUninit<T>>]) -> Self {
         Self { cells, owned: !u64::MAX.unbounded_shl(cells.len() as u32) }
     }
 
-    /// The index of the first value in its run.
+    /// Returns the cell index of the first remaining value.
     #[inline(always)]
     pub fn first_index(&self) -> Option<usize> {
         (self.owned != 0).then(|| self.owned.trailing_zeros() as usize)
     }
 
-    /// The first value.
+    /// Returns a reference to the first remaining value.
     #[inline(always)]
     pub fn first(&self) -> Option<&T> {
         self.cells[self.first_index()?].with(|value| {
-            // SAFETY: the bit says that the value is ours, and it is moved out only through `&mut self`.
+            // SAFETY: the bit is set, so `self` owns the value, and moving it out requires `&mut self`.
             let value = unsafe { &*value };
-            // SAFETY: the bit also says that it is whole.
+            // SAFETY: an owned cell is always initialized.
             Some(unsafe { value.assume_init_ref() })
         })
     }
 
-    /// Gives away the values whose indices are bits of `indices`.
+    /// Moves the values selected by the bitmask `indices` into a new `Picks`.
     #[inline(always)]
     pub fn split_off(&mut self, indices: u64) -> Self {
         let owned = self.owned & indices;
@@ -47,14 +48,14 @@ impl<'a, T> Picks<'a, T> {
         Self { cells: self.cells, owned }
     }
 
-    /// Moves out the first value, with its index, if it is wanted.
+    /// Removes and returns the first value and its index, if `is_wanted` accepts it.
     #[inline(always)]
     pub fn next_if(&mut self, is_wanted: impl FnOnce(&T) -> bool) -> Option<(usize, T)> {
         let index = self.first_index()?;
-        // SAFETY: `new` sets only the bits of cells that there are, and nothing else sets one.
+        // SAFETY: only `new` sets bits, and it only sets those that correspond to cells.
         let cell = unsafe { self.cells.get_unchecked(index) };
-        // SAFETY: the bit says that the value is whole and ours. Only one of both goes on owning it: the `Taken` is never dropped, and moves
-        // the value out only after the bit is cleared.
+        // SAFETY: the bit is set, so the value is initialized and owned by `self`. There is no double drop, because the
+        // `Taken` is never dropped, and only moves the value out after the bit is cleared.
         let value = std::mem::ManuallyDrop::new(unsafe { Taken::new(cell) });
         if !is_wanted(&value) {
             return None;

@@ -1,17 +1,18 @@
-//! Single-producer single-consumer ring.
+//! A single-producer, single-consumer ring buffer.
 //!
-//! - **Threads**: one producer, one consumer; each end is `Send` and not `Clone`.
-//! - **In, out**: values moved in by [`Producer::push`] become visible together at [`Producer::publish`]; values
-//!   moved out by [`Consumer::take`] give their slots back together at [`Consumer::release`].
-//! - **Overload**: `push` on a full ring hands the value back.
-//! - **Invariant**: `consumer ≤ producer ≤ consumer + capacity`, both counted without wrapping (2^64 values).
+//! - **Threads**: one producer and one consumer. Each end is `Send` but not `Clone`.
+//! - **Input**: values added with [`Producer::push`] become visible together on [`Producer::publish`].
+//! - **Output**: cells emptied by [`Consumer::take`] become reusable together on [`Consumer::release`].
+//! - **Overload**: `push` returns the value if the ring is full.
+//! - **Invariant**: `consumer ≤ producer ≤ consumer + capacity`. Both are 64-bit counters that never wrap.
 //!
-//! Each side keeps the other's index cached and reads the shared one only when the cache says full or empty
-//! (Rigtorp's ring): in steady flow the two cache lines move once a batch, not once a value.
+//! Each end caches the other's index, and only reloads it when the ring appears full or empty (Rigtorp's ring). In
+//! steady state, the two index cache lines therefore move between cores once per batch rather than once per value.
 //!
-//! Batches are bound by the cells' lines on their way between two cores. Prefetching for the consumer gained 4 to 6 % on an idle
-//! machine and nothing on a busy one, and a worker has read its events before it takes them, so it is left out. Prefetching for the
-//! producer made both sides slower; `CLDEMOTE` halved the time of reading and doubled that of writing.
+//! Batch throughput is limited by transferring the cells' cache lines between cores. The ring does not prefetch: on the
+//! consumer side that gains 4 to 6 % on an idle machine and nothing on a busy one, and workers read their events before
+//! taking them anyway. On the producer side it slows down both ends. `CLDEMOTE` halves the read time but doubles the
+//! write time.
 
 use std::mem::MaybeUninit;
 use std::ops::Range;
@@ -26,47 +27,49 @@ use crate::sync::{Arc, AtomicU64, Ordering, UnsafeCell};
 struct Ring<T> {
     cells: Cells<UnsafeCell<MaybeUninit<T>>>,
     producer: CachePadded<Published>,
-    /// Next value to be taken; written by the consumer only.
+    /// Position of the next value to consume. Only the consumer writes it.
     consumer: CachePadded<AtomicU64>,
 }
 
-/// Written by the producer only.
+/// Shared state that only the producer writes.
 struct Published {
-    /// Next value to be published.
+    /// Position of the next value to publish.
     next: AtomicU64,
-    /// The position in the first cell. It changes only while the ring is empty, see [`Producer::rewind`].
+    /// The position that maps to the first cell. It only changes while the ring is empty; see [`Producer::rewind`].
     origin: AtomicU64,
 }
 
-/// Cells that are used before a [rewind](Producer::rewind) is worth a look at the consumer's index.
+/// Minimum number of cells used before a [rewind](Producer::rewind) is worth the cost of loading the consumer's index.
 const REWIND_AFTER: u64 = if cfg!(any(test, loom_model, shuttle_model)) { 1 } else { 64 };
 
-// SAFETY: a cell is touched by the producer only while `consumer + capacity > index ≥ producer` and by the consumer
-// only while `consumer ≤ index < producer`; the Release/Acquire pairs on the two indices order the two.
+// SAFETY: the producer only accesses cells with `consumer + capacity > index ≥ producer`, and the consumer only those
+// with `consumer ≤ index < producer`. Release/Acquire pairs on the two indices order these accesses.
 unsafe impl<T: Send> Sync for Ring<T> {}
-// SAFETY: the ring owns its values; moving it to another thread moves them, which `T: Send` allows.
+// SAFETY: the ring owns its values, and `T: Send` allows moving them to another thread.
 unsafe impl<T: Send> Send for Ring<T> {}
 
 impl<T> Drop for Ring<T> {
     fn drop(&mut self) {
-        // Both ends are gone (each held an `Arc`), so the indices no longer move.
+        // Both ends held an `Arc` and have been dropped, so the indices can no longer change.
         let end = self.producer.next.load(Ordering::Relaxed);
         let cells = self.cells.view(self.producer.origin.load(Ordering::Relaxed));
         for index in self.consumer.load(Ordering::Relaxed)..end {
             cells.at(index).with_mut(|cell| {
                 // SAFETY: `&mut self` excludes every other access to the cell.
                 let value = unsafe { &mut *cell };
-                // SAFETY: cells between consumer and producer hold values nobody has taken.
+                // SAFETY: the cells between the consumer and producer indices hold initialized values that have not
+                // been taken.
                 unsafe { value.assume_init_drop() };
             });
         }
     }
 }
 
-/// Creates a ring of `capacity` values, a power of two.
+/// Creates a ring that holds `capacity` values.
 ///
 /// # Panics
-/// When `capacity` is not a power of two: capacities come from validated configuration.
+///
+/// Panics if `capacity` is not a power of two. Configuration validation rules this out.
 pub fn ring<T: Send>(capacity: usize) -> (Producer<T>, Consumer<T>) {
     let ring = Arc::new(Ring {
         cells: Cells::new(capacity, |_| UnsafeCell::new(MaybeUninit::uninit())),
@@ -84,14 +87,14 @@ pub fn ring<T: Send>(capacity: usize) -> (Producer<T>, Consumer<T>) {
     (producer, Consumer { ring, next: 0, origin: 0, released: 0, cached_producer: 0 })
 }
 
-/// Reads the ring's depth from a third thread; for gauges and the ledger.
+/// Lets another thread read the ring's depth. Used by gauges and the ledger.
 pub struct Depth<T>(Arc<Ring<T>>);
 
 impl<T> Depth<T> {
-    /// Published and not yet released.
+    /// Returns the number of values that have been published but not yet released.
     pub fn len(&self) -> u64 {
-        // Consumer first: read the other way round, progress between the two loads could make it negative.
-        // Acquire on both: paired with `publish` and `release`, so that counters flushed before are seen too.
+        // Load the consumer index first, or progress between the loads could make the depth negative. Acquire (both
+        // loads): pairs with `publish` and `release`, so counters flushed before those calls are also visible.
         let consumer = self.0.consumer.load(Ordering::Acquire);
         self.0.producer.next.load(Ordering::Acquire).saturating_sub(consumer)
     }
@@ -105,7 +108,7 @@ impl<T> Depth<T> {
     }
 }
 
-/// The writing end.
+/// The producer's end of the ring.
 pub struct Producer<T> {
     ring: Arc<Ring<T>>,
     next: u64,
@@ -120,7 +123,8 @@ impl<T: Send> Producer<T> {
         self.capacity
     }
 
-    /// Moves a value in; it stays invisible until [`publish`](Self::publish). A full ring hands it back.
+    /// Pushes a value, which is not visible until [`publish`](Self::publish) is called. Returns the value as an error
+    /// if the ring is full.
     #[inline]
     pub fn push(&mut self, value: T) -> Result<(), T> {
         if self.is_full() {
@@ -130,11 +134,11 @@ impl<T: Send> Producer<T> {
         Ok(())
     }
 
-    /// Moves in what `make` gives, and lets `change` have a last look at it where it lies. False, and neither is called, when the
-    /// ring is full.
+    /// Pushes the result of `make`, then lets `change` modify it in place. Returns `false` without calling either if
+    /// the ring is full.
     ///
-    /// A value made elsewhere is copied once, from there to the ring. A field changed before the move would be read back
-    /// by the wider loads of the move while it is still in the store buffer, which costs more than the whole rest.
+    /// Modifying the value after the move avoids a store-forwarding stall. If a field were changed first, the move's
+    /// wider loads would read it while it is still in the store buffer, which costs more than the rest of the push.
     #[inline]
     pub fn push_with(&mut self, make: impl FnOnce() -> T, change: impl FnOnce(&mut T)) -> bool {
         if self.is_full() {
@@ -143,8 +147,8 @@ impl<T: Send> Producer<T> {
         self.push_below(u64::MAX, make, change)
     }
 
-    /// The same, if fewer than `limit` values are on the ring by the last reading of the consumer. For a producer that
-    /// [refreshes](Self::refresh) that once a batch.
+    /// Like [`push_with`](Self::push_with), but fails if the ring holds `limit` or more values according to the cached
+    /// consumer index. The caller should call [`refresh`](Self::refresh) once per batch.
     #[inline]
     pub fn push_below(&mut self, limit: u64, make: impl FnOnce() -> T, change: impl FnOnce(&mut T)) -> bool {
         if self.occupied() >= limit || self.occupied() >= self.capacity {
@@ -152,7 +156,7 @@ impl<T: Send> Producer<T> {
         }
         self.ring.cells.view(self.origin).at(self.next).with_mut(|cell| {
             // SAFETY: `next < consumer + capacity`, so the consumer has released this cell (Acquire in `refresh`) and
-            // will not look at it before `publish`; this is the only producer.
+            // will not read it before `publish`. This is the only producer.
             let slot = unsafe { &mut *cell };
             change(slot.write(make()));
         });
@@ -160,9 +164,9 @@ impl<T: Send> Producer<T> {
         true
     }
 
-    /// Moves in `count` values, or as many as there is room for, and says how many those were; `make` is told the index of each.
+    /// Pushes up to `count` values by calling `make` with each index, and returns the number pushed.
     ///
-    /// Room is asked for once, and the cells are written in at most two runs. A single value is not worth finding them.
+    /// Checks the capacity once and writes at most two contiguous slices. A single value skips that setup.
     #[inline]
     pub fn push_each(&mut self, count: usize, mut make: impl FnMut(usize) -> T) -> usize {
         if count == 1 {
@@ -175,7 +179,7 @@ impl<T: Send> Producer<T> {
             for cell in run {
                 let value = make((cursor.at - start) as usize);
                 cell.with_mut(|cell| {
-                    // SAFETY: below `next + room`, so as in `push_below`.
+                    // SAFETY: the cell is within the free capacity checked above; see `push_below`.
                     let slot = unsafe { &mut *cell };
                     slot.write(value);
                 });
@@ -185,8 +189,8 @@ impl<T: Send> Producer<T> {
         count
     }
 
-    /// Moves in values until `limit` are on the ring by the last reading of the consumer, or the cells that lie behind each other are
-    /// used up. Returns their number. It takes no value for which it has no cell.
+    /// Pushes values until the ring holds `limit` according to the cached consumer index, or until it would wrap
+    /// around. Returns the number pushed. Never consumes a value from the iterator without storing it.
     #[inline(always)]
     pub fn push_contiguous(&mut self, limit: u64, values: impl Iterator<Item = T>) -> usize {
         let room = limit.min(self.capacity).saturating_sub(self.occupied());
@@ -194,7 +198,7 @@ impl<T: Send> Producer<T> {
         let (start, mut cursor) = (self.next, Cursor::new(&mut self.next));
         for (cell, value) in run.iter().zip(values) {
             cell.with_mut(|cell| {
-                // SAFETY: below `consumer + capacity`, so as in `push_below`.
+                // SAFETY: the position is below `consumer + capacity`; see `push_below`.
                 let slot = unsafe { &mut *cell };
                 slot.write(value);
             });
@@ -203,7 +207,8 @@ impl<T: Send> Producer<T> {
         (cursor.at - start) as usize
     }
 
-    /// How many values there is room for, up to `limit`; reads the shared index only when the cache has less.
+    /// Returns the free capacity, up to `limit`. Only reloads the consumer's index if the cached capacity is below
+    /// `limit`.
     #[inline]
     pub fn room(&mut self, limit: usize) -> usize {
         let mut room = self.capacity - self.occupied();
@@ -218,44 +223,45 @@ impl<T: Send> Producer<T> {
         self.occupied() >= self.capacity && self.next - self.refresh() >= self.capacity
     }
 
-    /// Makes everything pushed so far visible, and says how many values that were.
+    /// Makes all pushed values visible to the consumer, and returns the number of newly published values.
     #[inline]
     pub fn publish(&mut self) -> u64 {
         let count = self.next - self.published;
         if count > 0 {
             self.published = self.next;
-            // Release: paired with the Acquire in `Consumer::available`; the values are written before the index.
+            // Release: pairs with the Acquire in `Consumer::available`, and publishes the values.
             self.ring.producer.next.store(self.next, Ordering::Release);
         }
         count
     }
 
-    /// Goes on in the first cell if the ring is empty. A ring that is emptied often then uses a few cells again and again, which stay in
-    /// the cache, instead of all in turn. That pays only if both ends share a thread: between two cores it is slower.
+    /// Restarts at the first cell if the ring is empty. A ring that is often empty then reuses a few cached cells
+    /// instead of cycling through all of them. This only helps if both ends are on the same thread, and is slower
+    /// across cores.
     #[inline]
     pub fn rewind(&mut self) {
         if self.next - self.origin >= REWIND_AFTER && self.refresh() == self.next {
             self.origin = self.next;
-            // Relaxed: the Release in `publish` carries it to the consumer, which has no value to look at before that.
+            // Relaxed: the Release in `publish` makes this visible, and the consumer has no values to read until then.
             self.ring.producer.origin.store(self.origin, Ordering::Relaxed);
         }
     }
 
-    /// Count of values ever pushed: the sequence the next one will have.
+    /// Returns the total number of values pushed, which is the sequence number of the next value.
     #[inline]
     pub fn sequence(&self) -> u64 {
         self.next
     }
 
-    /// Up to which sequence the consumer has released, read afresh.
+    /// Reloads and returns the sequence number up to which the consumer has released values.
     #[inline]
     pub fn refresh(&mut self) -> u64 {
-        // Acquire: paired with the Release in `Consumer::release`; what was taken is out of the cells.
+        // Acquire: pairs with the Release in `Consumer::release`, so the consumer has finished reading those cells.
         self.cached_consumer = self.ring.consumer.load(Ordering::Acquire);
         self.cached_consumer
     }
 
-    /// Pushed and not yet released, by the last reading of the consumer.
+    /// Returns the number of values pushed but not yet released, according to the cached consumer index.
     #[inline]
     pub fn occupied(&self) -> u64 {
         self.next - self.cached_consumer
@@ -266,7 +272,7 @@ impl<T: Send> Producer<T> {
     }
 }
 
-/// The reading end.
+/// The consumer's end of the ring.
 pub struct Consumer<T> {
     ring: Arc<Ring<T>>,
     next: u64,
@@ -276,24 +282,27 @@ pub struct Consumer<T> {
 }
 
 impl<T: Send> Consumer<T> {
-    /// How many values can be looked at, up to `limit`; reads the shared index only when the cache has fewer.
+    /// Returns the number of available values, up to `limit`. Only reloads the producer's index if the cached count is
+    /// below `limit`.
     #[inline]
     pub fn available(&mut self, limit: usize) -> usize {
         let mut count = self.cached_producer - self.next;
         if count < limit as u64 {
             // Acquire: paired with the Release in `Producer::publish`.
             self.cached_producer = self.ring.producer.next.load(Ordering::Acquire);
-            // Relaxed: that Acquire shows the origin of the values published, and it stays until they are released.
+            // Relaxed: the Acquire above makes the origin of the published values visible, and it cannot change until
+            // they are released.
             self.origin = self.ring.producer.origin.load(Ordering::Relaxed);
             count = self.cached_producer - self.next;
         }
         count.min(limit as u64) as usize
     }
 
-    /// Shows values that are not yet taken, those of the given indices among them.
+    /// Iterates over the values at `indices`, relative to the next value, without consuming them.
     ///
     /// # Panics
-    /// When the indices reach beyond what [`available`](Self::available) last returned.
+    ///
+    /// Panics if the range extends past the values that [`available`](Self::available) last found.
     #[inline]
     pub fn peek(&self, indices: Range<usize>) -> Peek<'_, T> {
         let (start, end) = (self.next + indices.start as u64, self.next + indices.end as u64);
@@ -301,13 +310,13 @@ impl<T: Send> Consumer<T> {
         Peek { cells: self.ring.cells.view(self.origin), next: start, end }
     }
 
-    /// Sequence of the next value to be taken.
+    /// Returns the sequence number of the next value.
     #[inline]
     pub fn sequence(&self) -> u64 {
         self.next
     }
 
-    /// Moves the next value out.
+    /// Removes and returns the next value.
     #[inline]
     pub fn take(&mut self) -> Option<T> {
         let mut value = None;
@@ -317,8 +326,8 @@ impl<T: Send> Consumer<T> {
         value
     }
 
-    /// Moves out the next `count` values, of those that [`available`](Self::available) last returned at most. They are read in at
-    /// most two runs of cells; for a few values that does not pay.
+    /// Passes the next `count` values to `each`, limited to those that [`available`](Self::available) last found. Reads
+    /// at most two contiguous slices, which only pays off for larger batches.
     #[inline]
     pub fn take_each(&mut self, count: usize, mut each: impl FnMut(T)) {
         let count = (self.cached_producer - self.next).min(count as u64) as usize;
@@ -333,7 +342,8 @@ impl<T: Send> Consumer<T> {
         }
     }
 
-    /// Moves out the next `count` values one by one, of those that lie [behind each other](Peek::contiguous). The others stay.
+    /// Returns an iterator that consumes up to `count` [contiguous](Peek::contiguous) values. Values that it does not
+    /// yield stay in the ring.
     #[inline(always)]
     pub fn take_contiguous(&mut self, count: usize) -> impl ExactSizeIterator<Item = T> {
         let run =
@@ -346,8 +356,8 @@ impl<T: Send> Consumer<T> {
         })
     }
 
-    /// Takes the next `count` values, to be moved out in any order: at most [`Picks::MAX`], of those that lie
-    /// [behind each other](Peek::contiguous).
+    /// Takes up to `count` [contiguous](Peek::contiguous) values, and at most [`Picks::MAX`], to be moved out in any
+    /// order.
     #[inline(always)]
     pub fn take_picks(&mut self, count: usize) -> Picks<'_, T> {
         let count = count.min((self.cached_producer - self.next) as usize).min(Picks::<T>::MAX);
@@ -357,7 +367,7 @@ impl<T: Send> Consumer<T> {
         unsafe { Picks::new(run) }
     }
 
-    /// Hands out the next `count` values where they lie, each found by its position.
+    /// Passes the next `count` values to `each` in place, looking up each cell by its position.
     #[inline]
     pub fn take_in_place(&mut self, count: usize, mut each: impl FnMut(Taken<'_, T>)) {
         let cells = self.ring.cells.view(self.origin);
@@ -366,18 +376,20 @@ impl<T: Send> Consumer<T> {
         while cursor.at < end {
             let cell = cells.at(cursor.at);
             cursor.advance();
-            // SAFETY: published (before `cached_producer`, read with Acquire in `available`) and not yet taken: the cursor has moved
-            // past it, so it is handed out once; the producer leaves it before `release`, which needs the consumer borrowed here.
+            // SAFETY: the value is published, because it is before `cached_producer`, which `available` loads with
+            // Acquire. The cursor has moved past it, so it is only handed out once. The producer cannot reuse the cell
+            // until `release`, which needs the consumer that is borrowed here.
             each(unsafe { Taken::new(cell) });
         }
     }
 
-    /// Gives the cells of everything taken so far back to the producer.
+    /// Returns the cells of all consumed values to the producer.
     #[inline]
     pub fn release(&mut self) {
         if self.released != self.next {
             self.released = self.next;
-            // Release: paired with the Acquire in `Producer::refresh`; the values are out before the index moves.
+            // Release: pairs with the Acquire in `Producer::refresh`, and orders the reads of the cells before their
+            // reuse.
             self.ring.consumer.store(self.next, Ordering::Release);
         }
     }
@@ -387,7 +399,7 @@ impl<T: Send> Consumer<T> {
     }
 }
 
-/// Values on their way, shown one after the other.
+/// An iterator over queued values that does not consume them.
 pub struct Peek<'a, T> {
     cells: CellsView<'a, UnsafeCell<MaybeUninit<T>>>,
     next: u64,
@@ -395,34 +407,35 @@ pub struct Peek<'a, T> {
 }
 
 impl<'a, T> Peek<'a, T> {
-    /// The number of values that are still to be shown.
+    /// Returns the number of remaining values.
     #[inline(always)]
     pub fn count_left(&self) -> u64 {
         self.end - self.next
     }
 
-    /// The value `ahead` of the next one.
+    /// Returns the value `ahead` positions after the next one.
     #[inline]
     pub fn ahead(&self, ahead: u64) -> Option<&'a T> {
         let next = self.next.saturating_add(ahead);
         Peek { cells: self.cells, next, end: self.end }.next()
     }
 
-    /// The next values, as far as they lie behind each other in memory: a loop over them computes no positions.
+    /// Iterates over the next values, stopping where the ring wraps around. This avoids index arithmetic in the loop.
     #[inline(always)]
     pub fn contiguous(&self) -> impl ExactSizeIterator<Item = &'a T> + Clone + use<'a, T> {
         let run = self.cells.run(self.next, self.count_left() as usize);
-        // SAFETY: the run ends at `end` or before.
+        // SAFETY: the slice does not extend past `end`.
         run.iter().map(|cell| unsafe { Self::value_in(cell) })
     }
 
     /// # Safety
-    /// The cell is one of those that a `Peek<'a, T>` has to show.
+    ///
+    /// The cell must be within the range of a `Peek<'a, T>`.
     #[inline(always)]
     unsafe fn value_in(cell: &'a UnsafeCell<MaybeUninit<T>>) -> &'a T {
         cell.with(|cell| {
-            // SAFETY: before `end`, hence before the producer (Acquire in `available`), so the value is whole; neither the producer nor
-            // the consumer touches the cell before the consumer takes the value, which needs the consumer that is borrowed for `'a`.
+            // SAFETY: the cell is before `end`, so it has been published (Acquire in `available`). Neither end modifies
+            // it until the value is taken, which needs the consumer that is borrowed for `'a`.
             let value = unsafe { &*cell };
             // SAFETY: as above, published cells are initialised.
             unsafe { value.assume_init_ref() }
@@ -440,21 +453,22 @@ impl<'a, T> Iterator for Peek<'a, T> {
         }
         let cell = self.cells.at(self.next);
         self.next += 1;
-        // SAFETY: its position is before `end`.
+        // SAFETY: the cell's position is before `end`.
         Some(unsafe { Self::value_in(cell) })
     }
 }
 
 impl<T> Drop for Consumer<T> {
     fn drop(&mut self) {
-        // Taken values must not be dropped again by the ring. Release: as in `release`, which may not have been called.
+        // Publish the index so that the ring does not drop consumed values again. Release: as in `release`, which may
+        // not have been called.
         self.ring.consumer.store(self.next, Ordering::Release);
     }
 }
 
 impl<T> Drop for Producer<T> {
     fn drop(&mut self) {
-        // Values pushed but never published would be forgotten otherwise. Release: as in `publish`.
+        // Publish any remaining values so that they are not leaked. Release: as in `publish`.
         self.ring.producer.next.store(self.next, Ordering::Release);
     }
 }

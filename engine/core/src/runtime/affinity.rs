@@ -1,10 +1,11 @@
-//! Keeps all other threads off the data threads' CPUs.
+//! CPU affinity for keeping other threads off the data threads' CPUs.
 
-/// Confines the calling thread, and threads that it creates from now on, to `cpus`.
+/// Restricts the calling thread, and any threads that it later spawns, to `cpus`.
 pub fn confine(cpus: &[u32]) -> Result<(), String> {
     let mut set = rustix::thread::CpuSet::new();
-    // The set ignores numbers that it has no room for.
-    let room = rustix::thread::CpuSet::MAX_CPU;
-    cpus.iter().filter(|cpu| (**cpu as usize) < room).for_each(|cpu| set.set(*cpu as usize));
-    rustix::thread::sched_setaffinity(None, &set).map_err(|error| format!("cannot run on CPUs {cpus:?} only: {error}"))
+    // Skip CPU numbers that do not fit in the set.
+    let capacity = rustix::thread::CpuSet::MAX_CPU;
+    cpus.iter().filter(|cpu| (**cpu as usize) < capacity).for_each(|cpu| set.set(*cpu as usize));
+    rustix::thread::sched_setaffinity(None, &set)
+        .map_err(|error| format!("cannot restrict the thread to CPUs {cpus:?}: {error}"))
 }

@@ -1,75 +1,77 @@
-//! A stage of the data plane as its runner sees it.
+//! The interface between a runner and the data path stages that it runs.
 
 use std::os::fd::BorrowedFd;
 
 use crate::clock::Nanos;
 
-/// What a runner tells its agents at the start of a duty cycle.
+/// The context that a runner passes to each duty cycle.
 #[derive(Clone, Copy, Debug)]
 pub struct Cycle {
-    /// Read once a round of the runner, shared by its agents.
+    /// The current time, read once per round and shared by the runner's agents.
     pub now: Nanos,
-    /// Whether the last round found work anywhere on this runner, or a ring has in this one. An agent whose poll costs a system call
-    /// then polls at its bounded interval; on an idle runner it polls at once. A runner that never blocks calls most of its idle
-    /// rounds busy, too, if it has a source that is [asked without a system call](Agent::asks_memory).
+    /// Whether the runner is busy, because the previous round found work or a ring has produced work in this round.
+    ///
+    /// An agent whose poll needs a system call should poll at its bounded interval while this is set, and immediately
+    /// otherwise. A busy-spinning runner with a [memory-polled source](Agent::asks_memory) also sets this in most idle
+    /// rounds.
     pub busy: bool,
 }
 
-/// Whether a runner may block while this agent has nothing to do; the strictest comes first.
+/// Whether a runner may block while an agent is idle. Variants are ordered from most to least restrictive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Blocking {
-    /// There is work that no descriptor will announce: a ready list, events waiting for room downstream.
+    /// The agent has work that no file descriptor will signal, such as a ready list or events blocked by backpressure.
     Forbidden,
-    /// Until this time at the latest.
+    /// The runner may block until this deadline.
     Until(Nanos),
-    /// Until a descriptor of the agent or the runner's wake-up is ready.
+    /// The runner may block until it is woken or one of the agent's file descriptors is ready.
     Allowed,
 }
 
-/// A non-blocking stage. Time comes from the [`Cycle`]; nothing here waits, sleeps or locks.
+/// A non-blocking pipeline stage. Agents get the time from the [`Cycle`], and must never wait, sleep or lock.
 pub trait Agent: Send {
-    /// Stable name, as in the layout: `xdp-0`, `dispatcher-0`, `realtime-0`.
+    /// Returns the agent's stable name in the layout, such as `xdp-0`, `dispatcher-0` or `realtime-0`.
     fn name(&self) -> &str;
 
-    /// Does a bounded batch of work and returns how much it did; zero means idle.
+    /// Performs a bounded batch of work and returns the amount done. Zero means that the agent is idle.
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize;
 
-    /// Whether events enter the runner's agents here. A runner steps everything behind a source right after it has
-    /// brought something, before the next source: what was written is then still in the cache when it is read.
+    /// Returns whether this agent brings events into the runner. After a source produces events, the runner steps all
+    /// downstream agents before the next source, so that the data is still in the cache.
     fn is_source(&self) -> bool {
         false
     }
 
-    /// Of a source: whether finding nothing costs no system call.
+    /// Returns whether this source can be polled without a system call.
     fn asks_memory(&self) -> bool {
         false
     }
 
-    /// Of a source that [asks memory](Self::asks_memory): whether a duty cycle may find something. A runner that never blocks asks this
-    /// many times between two idle rounds, so it has to be much cheaper than a round.
+    /// Returns whether a [memory-polled source](Self::asks_memory) may have input. A busy-spinning runner calls this
+    /// many times between idle rounds, so it must be much cheaper than a round.
     fn has_input(&self) -> bool {
         true
     }
 
-    /// Publishes counters and gauges; about every millisecond, before blocking, and once at the end.
+    /// Publishes counters and gauges. Called about once per millisecond, before blocking, and at shutdown.
     fn housekeeping(&mut self, now: Nanos);
 
     fn blocking(&self) -> Blocking {
         Blocking::Allowed
     }
 
-    /// Descriptors whose readability means work. Asked when the runner starts, and when there are
-    /// [new ones](Self::has_new_descriptors).
+    /// Returns the file descriptors that become readable when the agent has work. Called at startup, and whenever the
+    /// [descriptors change](Self::has_new_descriptors).
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         Vec::new()
     }
 
-    /// Whether the descriptors are others than when this was last asked, which is after each housekeeping.
+    /// Returns whether the descriptors have changed since the last call. Called after each `housekeeping` call.
     fn has_new_descriptors(&mut self) -> bool {
         false
     }
 
-    /// Whether it opens files while it runs, which may take a right that its thread has to keep.
+    /// Returns whether the agent opens files at run time, in which case its thread must keep the privileges to do so.
     fn opens_files(&self) -> bool {
         false
     }
@@ -77,6 +79,6 @@ pub trait Agent: Send {
     /// Called once on the runner's thread before the first duty cycle.
     fn start(&mut self) {}
 
-    /// Called once on the runner's thread after the last.
+    /// Called once on the runner's thread after the last duty cycle.
     fn close(&mut self) {}
 }

@@ -1,50 +1,51 @@
-//! Reserves file descriptors for what the engine cannot do without, because a process may have only a limited number.
+//! Reserves file descriptors for essential work, so that clients cannot exhaust the process limit.
 //!
-//! - **Thread**: any that opens something. **Invariant**: however many clients come, the event log can open its next file and an
-//!   operator is answered.
+//! - **Threads**: any thread that opens a descriptor.
+//! - **Invariant**: regardless of the number of clients, the event log can open its next file and operators can
+//!   connect.
 //!
-//! The kernel always gives the lowest free number, so nothing needs to be counted: a use that refuses numbers above its bound leaves
-//! those to the others.
+//! The kernel always allocates the lowest free descriptor, so no counting is needed. Each kind of use rejects
+//! descriptors above its bound, which leaves the higher numbers for other uses.
 
 use std::os::fd::{AsFd, AsRawFd};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Numbers that clients leave to others: the log's files, dead letters, positions of subscriptions, and the operator's connections.
-/// Of a limit as low as that of old services, a quarter.
+/// Number of descriptors reserved for log files, dead letters, subscription offsets and operator connections. Capped at
+/// a quarter of the process limit.
 const RESERVED: u64 = 128;
 
-/// What a descriptor is for.
+/// The purpose of a file descriptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Use {
-    /// A client's connection over TCP.
+    /// A TCP client connection.
     Client,
-    /// A connection of an operator or of monitoring, or a file of the log that a subscriber reads.
+    /// An operator or monitoring connection, or a log file opened for a subscriber.
     Reader,
 }
 
-/// The most descriptors this process may have open.
+/// Returns the process's soft limit on open file descriptors.
 pub fn limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// What [`raise_limit`] can raise it to.
+/// Returns the hard limit, which is the value that [`raise_limit`] sets.
 pub fn hard_limit() -> u64 {
     getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX)
 }
 
-/// How many TCP clients can connect with a limit.
+/// Returns the maximum number of TCP clients for a given descriptor limit.
 pub fn clients_below(limit: u64) -> u64 {
     bound(limit, Use::Client)
 }
 
-/// Raises the limit as far as the process may by itself. The usual one is for programs that use `select`.
+/// Raises the soft limit to the hard limit. The default soft limit is low for the sake of programs that use `select`.
 pub fn raise_limit() -> std::io::Result<()> {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     Ok(setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?)
 }
 
-/// Whether a new descriptor may be kept for this use; otherwise it has to be closed at once.
+/// Returns whether a new descriptor may be kept for the given use. If not, the caller must close it immediately.
 pub fn may_keep(descriptor: &impl AsFd, wanted: Use) -> bool {
     u64::try_from(descriptor.as_fd().as_raw_fd()).is_ok_and(|number| number < bound(limit(), wanted))
 }
@@ -62,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_leave_more_than_readers_do() {
+    fn clients_have_a_lower_bound_than_readers() {
         let bounds = |limit| [Use::Client, Use::Reader].map(|wanted| bound(limit, wanted));
         assert_eq!(bounds(1024), [896, 960]);
         assert_eq!(bounds(64), [48, 56]);

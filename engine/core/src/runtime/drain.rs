@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Tells the control thread how far an agent is with a drain.
+/// A flag that reports to the control thread whether an agent has finished draining.
 #[derive(Clone, Debug, Default)]
 pub struct DrainStatus(Arc<AtomicBool>);
 
 impl DrainStatus {
     pub fn is_drained(&self) -> bool {
-        // Acquire: paired with the Release in `set`; counters flushed before are seen.
+        // Acquire: pairs with the Release in `set`, so counters flushed before that call are visible.
         self.0.load(Ordering::Acquire)
     }
 

@@ -1,13 +1,13 @@
-//! What a runner does when none of its agents had work.
+//! Idle strategies, which control what a runner does when none of its agents has work.
 
 use crate::clock::Nanos;
 
-/// How to wait.
+/// How an idle runner waits for work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IdleStrategy {
-    /// Never lets go of the core: lowest latency, one whole core.
+    /// Spins without yielding. This has the lowest latency, but uses a whole core.
     BusySpin,
-    /// Lets others of the same core run, but never sleeps.
+    /// Yields to other threads on the same core, but never sleeps.
     Yield,
     /// Spins, yields, then blocks until there is work.
     Backoff,
@@ -23,10 +23,12 @@ impl IdleStrategy {
     }
 }
 
-/// Idle rounds a backing-off runner spins before it yields. A round takes 100 ns to 3 µs, depending on its system calls, so this
-/// bridges the gaps between packets at 100 k/s. Fewer spins after long gaps halved the rate of some rounds with ten subscribers.
+/// Number of idle rounds that a `Backoff` runner spins before yielding. A round takes 100 ns to 3 µs, depending on its
+/// system calls, so this covers the gaps between packets at 100,000 per second. Spinning less after long gaps halved
+/// throughput in some runs with ten subscribers.
 pub(super) const SPINS: u32 = 100;
-/// It blocks at once when its spins have taken this long. A round over a thousand durable names takes as long as a hundred ordinary ones.
+/// Maximum time to spin before blocking. This bounds the cost of slow rounds: one with a thousand durable subscriptions
+/// takes as long as a hundred ordinary rounds.
 pub(super) const SPIN_NS: Nanos = 500_000;
-/// Idle rounds it yields before it blocks.
+/// Number of idle rounds that a `Backoff` runner yields before blocking.
 pub(super) const YIELDS: u32 = 10;

@@ -1,4 +1,4 @@
-//! Steps agents by hand on the calling thread: for tests, where time and order must be the test's own.
+//! Steps agents manually on the calling thread, for tests that need to control time and ordering.
 
 use super::agent::{Agent, Cycle};
 use crate::clock::Nanos;
@@ -13,7 +13,7 @@ impl Invoker {
         Self { agents }
     }
 
-    /// One round at time `now`: every agent's duty cycle, then everyone's housekeeping.
+    /// Runs one round at time `now`: every agent's duty cycle, followed by every agent's housekeeping.
     pub fn step(&mut self, now: Nanos) -> usize {
         let cycle = Cycle { now, busy: true };
         let work = self.agents.iter_mut().map(|agent| agent.duty_cycle(&cycle)).sum();
@@ -21,18 +21,19 @@ impl Invoker {
         work
     }
 
-    /// Steps one agent only.
+    /// Steps only the named agent.
     ///
     /// # Panics
-    /// When no agent has this name.
+    ///
+    /// Panics if no agent has that name.
     pub fn step_one(&mut self, name: &str, now: Nanos) -> usize {
-        let agent = self.agents.iter_mut().find(|agent| agent.name() == name).expect("an agent of that name");
+        let agent = self.agents.iter_mut().find(|agent| agent.name() == name).expect("no agent has that name");
         let work = agent.duty_cycle(&Cycle { now, busy: true });
         agent.housekeeping(now);
         work
     }
 
-    /// Steps until a whole round does nothing.
+    /// Runs rounds until one of them does no work.
     pub fn settle(&mut self, now: Nanos) {
         while self.step(now) > 0 {}
     }

@@ -1,4 +1,4 @@
-//! What runs the stages: agents with a duty cycle, runners with a pinned thread, and the clock they share.
+//! The runtime for pipeline stages: agents, the pinned runner threads that step them, and their shared clock.
 
 mod affinity;
 pub mod agent;

@@ -1,8 +1,7 @@
-//! Loom's exploration of parking: whatever is published is found before the runner blocks, or wakes it.
+//! Loom models of parking. Published work is either seen before the runner blocks, or wakes the runner.
 //!
-//! The eventfd is a counter under a lock, which blocks without time-out; a publication that is slept through leaves the
-//! runner blocked for ever, and loom reports a deadlock. Inputs are published and read without any ordering: the
-//! fences alone have to do.
+//! The eventfd is modeled as a counter behind a lock, with no timeout, so loom reports a lost wakeup as a deadlock.
+//! Inputs use Relaxed accesses, so only the fences provide ordering.
 
 use std::sync::Arc;
 
@@ -21,7 +20,7 @@ struct Runner {
 }
 
 impl Runner {
-    /// A producer: publishes, and wakes the runner.
+    /// Publishes an input and wakes the runner.
     fn publish(&self, input: usize) {
         self.inputs[input].store(1, Relaxed);
         if self.parked.must_be_woken() {
@@ -34,7 +33,7 @@ impl Runner {
         self.inputs.iter().map(|input| input.load(Relaxed)).sum()
     }
 
-    /// The runner: blocks as often as it finds nothing, until everything has come.
+    /// Runs until all `expected` inputs have arrived, blocking whenever there is no new input.
     fn run(&self, expected: u64) {
         loop {
             let seen = self.published();
@@ -71,13 +70,13 @@ fn model(producers: usize, preemptions: usize) {
 }
 
 #[test]
-fn a_publication_is_never_slept_through() {
+fn a_wakeup_is_never_lost() {
     model(1, 5);
 }
 
-/// The second producer may find that the first wakes the runner, and leaves it at that. Two preemptions: each producer
-/// stopped once between its publication and the flag.
+/// The second producer may skip the wakeup because the first is already doing it. Two preemptions let each producer be
+/// paused once between publishing and checking the flag.
 #[test]
-fn a_producer_may_rely_on_another_ones_wake_up() {
+fn one_wakeup_covers_both_producers() {
     model(2, 2);
 }

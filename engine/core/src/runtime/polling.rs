@@ -1,31 +1,33 @@
-//! Decides how often a runner that never blocks and has AF_XDP rings looks at its other inputs.
+//! Decides how often a busy-spinning runner with AF_XDP rings polls its other inputs.
 //!
-//! A packet waits in its ring while the runner looks elsewhere: for an idle round, and longer for one that polls the
-//! sockets. So inputs that have been quiet are looked at less often.
+//! Packets wait in the ring while the runner polls other inputs, and polling sockets is especially slow. Inputs that
+//! have been quiet are therefore polled less often.
 
 use crate::clock::Nanos;
 
-/// Idle time between two polls of the sockets.
+/// Interval between socket polls while the runner is idle.
 const POLL_NS: Nanos = 3_000;
-/// The same while the sockets are quiet. Their first bytes wait this long, or for the agent's own interval if packets come more often.
+/// Interval between socket polls while the sockets are quiet. This bounds the delay for their first bytes, unless
+/// packets keep the runner busy, in which case the agent's own interval applies.
 const POLL_QUIET_NS: Nanos = 20_000;
 /// Time without work after which an input counts as quiet.
 const QUIET_NS: Nanos = 1_000_000_000;
-/// Looks at the rings between two idle rounds while all else is quiet: about a microsecond. Five times as many gain nothing.
-pub(super) const RING_LOOKS: u32 = 40;
+/// Number of ring checks between idle rounds while all other inputs are quiet. This takes about a microsecond, and five
+/// times as many is no faster.
+pub(super) const RING_CHECKS: u32 = 40;
 
-/// Of one runner.
+/// The polling state of one runner.
 #[derive(Debug, Default)]
 pub(super) struct Polling {
-    /// When the last round began that found work or polled the sockets.
+    /// Start time of the last round that found work or polled the sockets.
     last_ns: Nanos,
     sockets_quiet_ns: Nanos,
-    /// When the stages count as quiet, which work from other threads and from timers postpones.
+    /// Time at which the non-source agents count as quiet. Work from other threads or timers pushes it back.
     stages_quiet_ns: Nanos,
 }
 
 impl Polling {
-    /// Whether the round that begins now polls the sockets. `busy`: the last round found work.
+    /// Returns whether this round should poll the sockets. `busy` is whether the previous round found work.
     #[inline]
     pub fn polls_sockets(&mut self, now: Nanos, busy: bool) -> bool {
         let interval = if now < self.sockets_quiet_ns { POLL_NS } else { POLL_QUIET_NS };
@@ -36,7 +38,7 @@ impl Polling {
         is_due && !busy
     }
 
-    /// Whether only the rings have brought work lately.
+    /// Returns whether all recent work has come from the rings.
     #[inline]
     pub fn are_others_quiet(&self, now: Nanos) -> bool {
         now >= self.sockets_quiet_ns.max(self.stages_quiet_ns)
@@ -46,7 +48,7 @@ impl Polling {
         self.sockets_quiet_ns = now + QUIET_NS;
     }
 
-    /// Notes work that no source of this runner has brought.
+    /// Records work that did not come from one of this runner's sources.
     pub fn stage_had_work(&mut self, now: Nanos) {
         self.stages_quiet_ns = now + QUIET_NS;
     }
@@ -56,7 +58,7 @@ impl Polling {
 mod tests {
     use super::*;
 
-    /// The number of polls in the idle rounds of 60 µs.
+    /// Returns the number of socket polls during 60 µs of idle rounds.
     fn polls(polling: &mut Polling, from: Nanos) -> usize {
         assert!(!polling.polls_sockets(from, true));
         (1..=600).filter(|round| polling.polls_sockets(from + round * 100, false)).count()
@@ -71,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn work_of_a_socket_or_a_stage_ends_the_quiet_for_a_second() {
+    fn socket_or_stage_work_resets_the_quiet_timer() {
         for had_work in [Polling::socket_had_work, Polling::stage_had_work] {
             let mut polling = Polling::default();
             assert!(polling.are_others_quiet(5));

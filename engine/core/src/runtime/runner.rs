@@ -1,8 +1,8 @@
-//! A pinned thread that steps its agents, in the given order, until it is stopped.
+//! A runner is a pinned thread that steps its agents in order until shutdown.
 //!
-//! Agents that share a runner are stepped one after another in path order and in bursts small enough that what one wrote
-//! is still in L1 when the next reads it. Only the runner blocks: on one epoll set of its agents' descriptors and its
-//! wake-up eventfd, until the earliest deadline.
+//! Agents on the same runner run in pipeline order, in bursts small enough that one agent's output is still in L1 when
+//! the next reads it. Agents never block. The runner blocks on a single epoll set, containing its agents' descriptors
+//! and its wakeup eventfd, until the earliest deadline.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use rustix::event::epoll;
 
 use super::agent::{Agent, Blocking, Cycle};
 use super::idle::{IdleStrategy, SPIN_NS, SPINS, YIELDS};
-use super::polling::{Polling, RING_LOOKS};
+use super::polling::{Polling, RING_CHECKS};
 use super::threads::{self, ThreadWork};
 use super::waker::Waker;
 use crate::clock::{Clock, Nanos};
@@ -23,13 +23,13 @@ const LOG_TARGET: &str = "eventstream::runtime::runner";
 
 /// How often counters and gauges are published while there is work.
 const HOUSEKEEPING_NS: Nanos = 1_000_000;
-/// The longest a runner blocks: gauges of an idle engine are at most this old.
+/// Maximum time that a runner blocks, which bounds the age of an idle engine's gauges.
 const BLOCK_MAX_NS: Nanos = 100_000_000;
 
-/// What a runner is made of.
+/// The configuration and agents of a runner.
 pub struct RunnerSpec {
     pub name: String,
-    /// Core to be pinned to.
+    /// The CPU to pin the thread to.
     pub cpu: Option<u32>,
     pub idle: IdleStrategy,
     pub agents: Vec<Box<dyn Agent>>,
@@ -38,7 +38,7 @@ pub struct RunnerSpec {
     pub shutdown: Shutdown,
 }
 
-/// Ends all runners that share it.
+/// A shutdown signal for all runners that share it.
 #[derive(Clone, Debug, Default)]
 pub struct Shutdown(Arc<AtomicBool>);
 
@@ -52,32 +52,35 @@ impl Shutdown {
     }
 }
 
-/// How much of a runner's time goes into rounds that find work. Written by its thread, read by anybody.
+/// The time that a runner spends in rounds that find work. The runner's thread writes it, and any thread can read it.
 #[derive(Debug)]
 pub struct RunnerLoad {
     started_ns: Nanos,
-    /// Zero as long as the thread runs.
+    /// The thread's exit time, or zero while it is running.
     ended_ns: AtomicU64,
     busy_ns: AtomicU64,
 }
 
 impl RunnerLoad {
-    /// Time from the thread's start to `now` or to its end, and the busy part of it as last published, about a millisecond
-    /// ago or before the thread blocked. By the engine's clock: what interrupted the thread is in it.
+    /// Returns the thread's elapsed time and busy time, in nanoseconds.
+    ///
+    /// Elapsed time runs until `now`, or until the thread exited. Busy time is published about once per millisecond and
+    /// before blocking. Both use the engine's clock, so they include time when the thread was preempted.
     pub fn get(&self, now: Nanos) -> (Nanos, Nanos) {
-        // Relaxed: figures for a report, that order nothing.
+        // Relaxed: these values are only used for reporting.
         let ended = self.ended_ns.load(Ordering::Relaxed);
         let elapsed = if ended == 0 { now } else { ended }.saturating_sub(self.started_ns);
         (elapsed, self.busy_ns.load(Ordering::Relaxed).min(elapsed))
     }
 }
 
-/// A running runner.
+/// A handle to a running runner thread.
 pub struct RunnerHandle {
     pub name: String,
     thread: JoinHandle<()>,
     waker: Waker,
-    /// Rounds of housekeeping done: two more than at some moment mean that everything counted by then is published.
+    /// Number of completed housekeeping rounds. Once this has advanced by two, all earlier counter updates have been
+    /// published.
     rounds: Arc<AtomicU64>,
     load: Arc<RunnerLoad>,
     pub pinned: Result<Option<u32>, String>,
@@ -92,7 +95,8 @@ impl RunnerHandle {
         self.rounds.load(Ordering::Acquire)
     }
 
-    /// The count behind [`housekeeping_rounds`](Self::housekeeping_rounds), for those without the handle.
+    /// Returns the shared counter behind [`housekeeping_rounds`](Self::housekeeping_rounds), for use without the
+    /// handle.
     pub fn rounds(&self) -> Arc<AtomicU64> {
         self.rounds.clone()
     }
@@ -105,16 +109,16 @@ impl RunnerHandle {
         self.thread.is_finished()
     }
 
-    /// Waits for the thread's end; false if it panicked.
+    /// Waits for the thread to exit. Returns `false` if it panicked.
     pub fn join(self) -> bool {
         self.thread.join().is_ok()
     }
 }
 
 impl RunnerSpec {
-    /// Starts the thread. Returns once it is pinned, or has failed to be.
+    /// Spawns the runner's thread, and waits until pinning has succeeded or failed.
     pub fn spawn(mut self) -> io::Result<RunnerHandle> {
-        // A stable sort: rings come first, then the other sources, and each part keeps its path order.
+        // Put rings first, then other sources. The sort is stable, so each group stays in pipeline order.
         self.agents.sort_by_key(|agent| (!agent.is_source(), agent.is_source() && !agent.asks_memory()));
         let sources = self.agents.iter().take_while(|agent| agent.is_source()).count();
         let rings = self.agents[..sources].iter().take_while(|agent| agent.asks_memory()).count();
@@ -127,12 +131,12 @@ impl RunnerSpec {
         let poll = EpollSet::new(&self.waker, &self.agents)?;
         let started_ns = self.clock.now();
         let load = Arc::new(RunnerLoad { started_ns, ended_ns: AtomicU64::new(0), busy_ns: AtomicU64::new(0) });
-        let (counted, told) = (rounds.clone(), load.clone());
+        let (runner_rounds, runner_load) = (rounds.clone(), load.clone());
         let runner = Runner {
             spec: self,
             poll,
-            rounds: counted,
-            load: told,
+            rounds: runner_rounds,
+            load: runner_load,
             busy_ns: 0,
             idle_rounds: 0,
             idle_since: 0,
@@ -141,16 +145,17 @@ impl RunnerSpec {
             prefers_rings,
             polling: Polling::default(),
         };
-        // The kernel keeps 15 bytes of a thread's name.
+        // The kernel truncates thread names to 15 bytes.
         let thread = std::thread::Builder::new().name(name.chars().take(15).collect()).spawn(move || {
             let pinned = pin(runner.spec.cpu);
-            go_first();
+            raise_priority();
             threads::begin(work);
-            // Only now: the engine must not say that it is ready while a thread has all its rights.
+            // Report only after dropping privileges, so that the engine is not ready while a thread is still
+            // privileged.
             let _ = report.send(pinned);
             runner.run();
         })?;
-        let pinned = pinned.recv().unwrap_or_else(|_| Err("the thread ended before it was pinned".into()));
+        let pinned = pinned.recv().unwrap_or_else(|_| Err("the thread exited before it was pinned".into()));
         Ok(RunnerHandle { name, thread, waker, rounds, load, pinned })
     }
 }
@@ -164,17 +169,17 @@ fn pin(cpu: Option<u32>) -> Result<Option<u32>, String> {
         .map_err(|error| format!("cannot pin the thread to CPU {cpu}: {error}"))
 }
 
-/// How much the data threads are preferred on their cores, as `nice` has it.
+/// The nice value of data threads.
 const NICENESS: i32 = -10;
 
-/// Raises the thread's priority over ordinary work on the same core: an rx ring holds some milliseconds of packets, which is as long as
-/// another thread's time slice. Without the right to do so the thread keeps ordinary priority.
-fn go_first() {
-    // Pid 0 means the calling thread to Linux, whatever POSIX says of processes (setpriority(2)).
+/// Raises the thread's priority above other work on its core. An rx ring only holds a few milliseconds of packets,
+/// which is about one time slice. Does nothing if the process lacks the privilege.
+fn raise_priority() {
+    // On Linux, pid 0 refers to the calling thread, although POSIX specifies the process; see setpriority(2).
     let _ = rustix::process::setpriority_process(None, NICENESS);
 }
 
-/// Owned by the runner's thread.
+/// The epoll set on which a runner blocks.
 struct EpollSet(std::os::fd::OwnedFd);
 
 impl EpollSet {
@@ -190,12 +195,13 @@ impl EpollSet {
         Ok(Self(set))
     }
 
-    /// Blocks until a descriptor is ready or `timeout` is over. Which one does not matter: every agent is stepped anyway.
+    /// Blocks until a descriptor is ready or `timeout` expires. The events are ignored, because every agent is stepped
+    /// afterwards.
     fn wait(&self, timeout: Duration) {
         let mut events = [epoll::Event { flags: epoll::EventFlags::empty(), data: epoll::EventData::new_u64(0) }; 4];
         let timeout =
             rustix::event::Timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: i64::from(timeout.subsec_nanos()) };
-        // EINTR and spurious returns only mean another idle round.
+        // EINTR and spurious wakeups only cause an extra idle round.
         let _ = epoll::wait(&self.0, &mut events[..], Some(&timeout));
     }
 }
@@ -205,16 +211,16 @@ struct Runner {
     poll: EpollSet,
     rounds: Arc<AtomicU64>,
     load: Arc<RunnerLoad>,
-    /// Spent in rounds that found work, from one reading of the clock to the next.
+    /// Total duration of the rounds that found work, in nanoseconds.
     busy_ns: Nanos,
     idle_rounds: u32,
-    /// When the first of them began.
+    /// Start time of the current run of idle rounds.
     idle_since: Nanos,
-    /// How many of the agents, at the front, are sources.
+    /// Number of sources at the front of the agent list.
     sources: usize,
-    /// How many of the sources, at the front, [ask memory](Agent::asks_memory).
+    /// Number of [memory-polled sources](Agent::asks_memory) at the front of the agent list.
     rings: usize,
-    /// Whether `polling` decides what an idle runner looks at.
+    /// Whether `polling` controls which inputs are polled while idle.
     prefers_rings: bool,
     polling: Polling,
 }
@@ -250,8 +256,8 @@ impl Runner {
         self.load.ended_ns.store(now, Ordering::Relaxed);
     }
 
-    /// One round, depth first: the agents behind the sources are stepped after each source that brought something, so
-    /// that one burst is through before the next comes in and queues stay short. They are stepped once in any case.
+    /// Runs one round, depth first. Downstream agents run after each source that produced events, so each burst is
+    /// processed before the next arrives and queues stay short. Downstream agents run at least once per round.
     #[inline]
     fn step(&mut self, now: Nanos, busy: bool) -> usize {
         let mut cycle = Cycle { now, busy };
@@ -287,7 +293,7 @@ impl Runner {
             has_new_descriptors |= agent.has_new_descriptors();
         }
         if has_new_descriptors {
-            // Without a new set the runner still finds its work, a tenth of a second later.
+            // Even with the old set, the runner finds the work when its 100 ms timeout expires.
             match EpollSet::new(&self.spec.waker, &self.spec.agents) {
                 Ok(set) => self.poll = set,
                 Err(error) => {
@@ -321,9 +327,9 @@ impl Runner {
         }
     }
 
-    /// Spins until a ring has input, for at most [`RING_LOOKS`].
+    /// Spins until a ring has input, for at most [`RING_CHECKS`] iterations.
     fn watch_rings(&self) {
-        for _ in 0..RING_LOOKS {
+        for _ in 0..RING_CHECKS {
             if self.spec.agents[..self.rings].iter().any(|ring| ring.has_input()) {
                 return;
             }
@@ -335,7 +341,7 @@ impl Runner {
     fn block(&mut self) {
         self.spec.waker.park();
         let now = self.spec.clock.now();
-        // Whatever was published before the flag was seen is found here.
+        // Pick up any work that was published before producers could see the parked flag.
         if self.step(now, false) > 0 {
             self.spec.waker.unpark();
             self.idle_rounds = 0;

@@ -1,20 +1,20 @@
-//! The engine's state. The data path reads it with one relaxed load.
+//! The engine's run state, which the data path reads with one relaxed load.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// What the engine does with new events.
+/// The engine's run state, which determines how it handles new events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum State {
     Running = 0,
-    /// Takes in nothing new; events in flight finish.
+    /// No new events are accepted. Events in flight are completed.
     Paused = 1,
-    /// Takes in nothing new, finishes events in flight, then the engine ends.
+    /// No new events are accepted. The engine shuts down once the events in flight have completed.
     Draining = 2,
-    /// Datagram events of batch and low priority go to the dead letter queue.
+    /// Datagram events with batch or low priority are shed to the dead letter queue.
     Dropping = 3,
-    /// All datagram events but critical ones go to the dead letter queue.
+    /// All non-critical datagram events are shed to the dead letter queue.
     Emergency = 4,
 }
 
@@ -31,7 +31,7 @@ impl State {
         }
     }
 
-    /// Whether ingest takes in new events.
+    /// Returns whether ingest agents accept new events in this state.
     #[inline]
     pub const fn takes_in(self) -> bool {
         !matches!(self, Self::Paused | Self::Draining)
@@ -49,7 +49,7 @@ impl StateCell {
 
     #[inline]
     pub fn get(&self) -> State {
-        // Relaxed: a state change publishes no other data, and a duty cycle more under the old state does no harm.
+        // Relaxed: a state change publishes no other data, and one more duty cycle in the old state is harmless.
         match self.0.load(Ordering::Relaxed) {
             0 => State::Running,
             1 => State::Paused,

@@ -1,19 +1,22 @@
-//! Lets a program limit the rights of the engine's threads.
+//! Lets an application drop the privileges of the engine's threads.
 //!
-//! Linux keeps capabilities and system call filters for each thread, and no thread can give up those of another. So a program says
-//! [once](limit_each) what its threads are to give up, and each thread of the engine [does it](begin) when it has got its CPU and priority,
-//! and before it reads anything. In a program that says nothing, threads keep the rights of the one that started them.
+//! Linux capabilities and seccomp filters are per thread, and a thread can only drop its own. The application
+//! [registers a hook](limit_each) once. Each engine thread [calls the hook](begin) after setting its CPU affinity and
+//! priority, and before reading any input. Without a hook, threads inherit the privileges of the thread that spawned
+//! them.
 
 use std::sync::OnceLock;
 
-/// What a thread may need rights for while the engine runs.
+/// The kind of work that a thread does, which determines the privileges that it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ThreadWork {
-    /// It works with what is open: the data threads, and others that read what clients send.
+    /// Only uses descriptors that are already open. This covers the data threads and other threads that read client
+    /// input.
     Data,
-    /// It also opens files of the engine.
+    /// Also opens the engine's files.
     Files,
-    /// It also opens ports, and sockets and programs on interfaces. All other threads hand such work to this one.
+    /// Also binds ports, and attaches sockets and XDP programs to interfaces. Other threads delegate such work to this
+    /// thread.
     Control,
 }
 
@@ -21,12 +24,13 @@ type Limit = Box<dyn Fn(ThreadWork) + Send + Sync>;
 
 static LIMIT: OnceLock<Limit> = OnceLock::new();
 
-/// Has all threads that the engine starts from now on, in the whole process, call this before their work. Only the first call counts.
+/// Registers a process-wide hook that every engine thread started afterwards calls before doing any work. Only the
+/// first call has an effect.
 pub fn limit_each(limit: impl Fn(ThreadWork) + Send + Sync + 'static) {
     let _ = LIMIT.set(Box::new(limit));
 }
 
-/// Limits the calling thread.
+/// Runs the registered hook, if any, on the calling thread.
 pub fn begin(work: ThreadWork) {
     if let Some(limit) = LIMIT.get() {
         limit(work);

@@ -1,7 +1,9 @@
-//! Waking a blocked runner: an eventfd behind a flag, so that a running one costs its producers one load a batch.
+//! Wakes a blocked runner through an eventfd. A flag guards the eventfd, so waking a runner that is already running
+//! costs one load per batch.
 //!
-//! The consumer sets the flag, fences, looks at its inputs once more and only then blocks. A producer publishes, fences,
-//! and reads the flag. Whichever comes second sees the other's write (Dekker), so no publication is slept through.
+//! The consumer sets the flag, issues a fence, and checks its inputs again before blocking. A producer publishes,
+//! issues a fence, and reads the flag. As in Dekker's algorithm, at least one side sees the other's write, so no wakeup
+//! is lost.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -11,16 +13,17 @@ use rustix::event::{EventfdFlags, eventfd};
 
 use crate::sync::{AtomicBool, Ordering, fence};
 
-/// Whether the runner is about to block, or has; what the models check without a kernel.
+/// Whether the runner is blocked or about to block. This is a separate type so that loom can check it without an
+/// eventfd.
 #[derive(Default)]
 pub(super) struct Parked(AtomicBool);
 
 impl Parked {
-    /// By the runner, before it looks at its inputs once more.
+    /// Marks the runner as parked. The runner calls this before its final check of its inputs.
     #[inline]
     pub(super) fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
-        // SeqCst fence: paired with the one in `must_be_woken`.
+        // SeqCst fence: pairs with the fence in `must_be_woken`.
         fence(Ordering::SeqCst);
     }
 
@@ -30,39 +33,41 @@ impl Parked {
         self.0.store(false, Ordering::Relaxed);
     }
 
-    /// Called by a producer after it has published. Returns true to one of the producers that find the runner parked. The others can rely on
-    /// it, because the runner passes the fence in `set` again before it blocks again.
+    /// Returns whether the calling producer must wake the runner. Call this after publishing.
+    ///
+    /// If several producers find the runner parked, only one gets `true`. That is sufficient, because the runner passes
+    /// the fence in `set` before it blocks again.
     #[inline]
     pub(super) fn must_be_woken(&self) -> bool {
-        // SeqCst fence: paired with the one in `set`; orders our publication before the read of the flag.
+        // SeqCst fence: pairs with the fence in `set`, and orders the publication before the load of the flag.
         fence(Ordering::SeqCst);
-        // Relaxed: the fences order everything that matters.
-        self.0.load(Ordering::Relaxed) && self.is_mine_to_wake()
+        // Relaxed: the fences provide the ordering.
+        self.0.load(Ordering::Relaxed) && self.claim_wakeup()
     }
 
-    /// Picks one of several that find the runner parked.
+    /// Clears the flag. Returns `true` for exactly one of the producers that found it set.
     #[cold]
-    fn is_mine_to_wake(&self) -> bool {
+    fn claim_wakeup(&self) -> bool {
         self.0.swap(false, Ordering::Relaxed)
     }
 }
 
-struct Shared {
+struct WakerState {
     parked: Parked,
     descriptor: OwnedFd,
 }
 
-/// Held by a runner and by everyone who feeds its agents.
+/// A handle for waking a runner, shared by the runner and by all producers that feed its agents.
 #[derive(Clone)]
-pub struct Waker(Arc<Shared>);
+pub struct Waker(Arc<WakerState>);
 
 impl Waker {
     pub fn new() -> io::Result<Self> {
         let descriptor = eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)?;
-        Ok(Self(Arc::new(Shared { parked: Parked::default(), descriptor })))
+        Ok(Self(Arc::new(WakerState { parked: Parked::default(), descriptor })))
     }
 
-    /// To be called after publishing. Enters the kernel only when the runner is about to block or has.
+    /// Wakes the runner. Call this after publishing. Only makes a system call if the runner is parked.
     #[inline]
     pub fn wake(&self) {
         if self.0.parked.must_be_woken() {
@@ -72,24 +77,25 @@ impl Waker {
 
     #[cold]
     fn wake_parked(&self) {
-        // A full counter (EAGAIN) means that a wake-up is pending already.
+        // EAGAIN means that the counter is full, so a wakeup is already pending.
         let _ = rustix::io::write(&self.0.descriptor, &1u64.to_ne_bytes());
     }
 
-    /// Announces that the runner will block; it must look at its inputs once more before it does.
+    /// Marks the runner as about to block. The runner must check its inputs again before blocking.
     pub fn park(&self) {
         self.0.parked.set();
     }
 
-    /// Back from blocking, or not blocking after all.
+    /// Marks the runner as running and clears any pending wakeup. Call this after `park`, whether or not the runner
+    /// blocked.
     pub fn unpark(&self) {
         self.0.parked.clear();
         let mut count = [0; 8];
-        // EAGAIN: no wake-up was pending.
+        // EAGAIN means that no wakeup was pending.
         let _ = rustix::io::read(&self.0.descriptor, &mut count);
     }
 
-    /// Readable once a producer has woken the runner.
+    /// Returns the eventfd, which becomes readable when a producer wakes the runner.
     pub fn descriptor(&self) -> BorrowedFd<'_> {
         self.0.descriptor.as_fd()
     }

@@ -1,13 +1,13 @@
-//! What the lock-free parts are made of: the standard library's atomics and cells, or those of a tool that checks them.
+//! Atomics and cells for the lock-free code, taken from either the standard library or a model checker.
 //!
 //! `cargo xtask verify models` builds this crate with one of these cfgs, which `build.rs` derives from features:
 //!
-//! - `--cfg loom_model`: loom's, which go through every interleaving, and every value a weak ordering lets a load see.
-//! - `--cfg shuttle_model`: shuttle's, which try random schedules of what is too large for loom.
-//! - `--cfg mutate_orderings`, on top of loom: one ordering, chosen at run time, is weakened (see `mutation.rs`).
+//! - `--cfg loom_model`: uses loom, which explores every interleaving and every value that a weak ordering allows a
+//!   load to see.
+//! - `--cfg shuttle_model`: uses shuttle, which tries random schedules for scenarios that are too large for loom.
+//! - `--cfg mutate_orderings`: uses loom, and weakens one ordering that is chosen at run time (see `mutation.rs`).
 //!
-//! Without them everything here is the standard library's own type under its own name: nothing is left of it in the
-//! machine code.
+//! Normal builds use the standard library's types, with no overhead.
 
 #[cfg(mutate_orderings)]
 mod mutation;
@@ -29,7 +29,8 @@ pub(crate) use mutation::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, fence};
 
 pub(crate) use std::sync::atomic::Ordering;
 
-/// A cell whose accesses loom can check. The closure form is loom's; otherwise it compiles to the bare pointer.
+/// A cell whose accesses loom can check. It uses loom's closure-based API, which compiles to a raw pointer access in
+/// normal builds.
 #[cfg(loom_model)]
 pub(crate) use loom::cell::UnsafeCell;
 

@@ -1,10 +1,11 @@
-//! Atomics of which one operation, chosen at run time, is weaker than its source says: the test of the models.
+//! Mutation testing for the loom models. These atomics weaken the ordering of one operation, chosen at run time.
 //!
-//! A place is a call in the source, as `file:line:column`, found by `#[track_caller]`: the structures themselves do not
-//! know that they are tested. `cargo xtask mutate-orderings` drives this by two variables of the environment:
+//! A call site is identified as `file:line:column` through `#[track_caller]`, so the code under test needs no changes.
+//! `cargo xtask mutate-orderings` controls this with two environment variables:
 //!
-//! - `ORDERINGS_LIST=FILE`: each place that asks for more than `Relaxed` is written there once it is reached.
-//! - `ORDERINGS_WEAKEN=PLACE=ORDERING`: that place gets this ordering instead. A fence made `Relaxed` is none.
+//! - `ORDERINGS_LIST=FILE`: appends each call site with an ordering stronger than `Relaxed` to the file when it is
+//!   first reached.
+//! - `ORDERINGS_WEAKEN=PLACE=ORDERING`: uses this ordering at that call site. A fence weakened to `Relaxed` is removed.
 
 use std::collections::HashSet;
 use std::io::Write;
@@ -14,7 +15,7 @@ use std::sync::{Mutex, OnceLock};
 use super::Ordering;
 use super::atomic;
 
-/// The ordering for a call at `place`. A failed exchange has a place of its own, if it asks for anything.
+/// Returns the ordering to use at a call site. The failure ordering of a compare-exchange counts as a separate site.
 fn ordering_at(place: &Location<'_>, operation: &str, written: Ordering) -> Ordering {
     if written == Ordering::Relaxed {
         return written;
@@ -33,13 +34,13 @@ fn ordering_at(place: &Location<'_>, operation: &str, written: Ordering) -> Orde
 
 fn weakened() -> Option<(String, Ordering)> {
     let text = std::env::var("ORDERINGS_WEAKEN").ok()?;
-    let (place, ordering) = text.split_once('=').expect("ORDERINGS_WEAKEN is PLACE=ORDERING");
+    let (place, ordering) = text.split_once('=').expect("ORDERINGS_WEAKEN must be PLACE=ORDERING");
     let ordering = match ordering {
         "Relaxed" => Ordering::Relaxed,
         "Acquire" => Ordering::Acquire,
         "Release" => Ordering::Release,
         "AcqRel" => Ordering::AcqRel,
-        other => panic!("ORDERINGS_WEAKEN knows no ordering {other}"),
+        other => panic!("unknown ordering in ORDERINGS_WEAKEN: {other}"),
     };
     Some((place.to_owned(), ordering))
 }
@@ -49,7 +50,7 @@ fn list(file: &str, line: String) {
     let mut listed = LISTED.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
     if listed.get_or_insert_default().insert(line.clone()) {
         let file = std::fs::OpenOptions::new().create(true).append(true).open(file);
-        file.and_then(|mut file| writeln!(file, "{line}")).expect("ORDERINGS_LIST can be written");
+        file.and_then(|mut file| writeln!(file, "{line}")).expect("cannot write to the ORDERINGS_LIST file");
     }
 }
 
@@ -66,7 +67,7 @@ macro_rules! atomics {
         #[derive(Debug, Default)]
         pub(crate) struct $name(atomic::$name);
 
-        #[allow(dead_code)] // each has the operations of all
+        #[allow(dead_code)] // not every atomic type uses every operation
         impl $name {
             pub(crate) fn new(value: $value) -> Self {
                 Self(atomic::$name::new(value))

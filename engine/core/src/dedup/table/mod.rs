@@ -1,49 +1,50 @@
-//! The shared part of deduplication: buckets, cells, and every read and write of them that crosses threads.
+//! The shared deduplication table: buckets, cells, and all cross-thread access to them.
 //!
 //! # Entries
-//! An entry is a cell that a bucket leads to. A claimer writes the entry into a cell of its own arena and then puts a
-//! word for it into the bucket by one compare-and-swap; a plain store if it is the table's only claimer. A bucket is a ring of `SLOTS` words in one cache line; words
-//! are placed strictly in turn, so all claimers that would insert at the same moment compete for the same slot, and
-//! one that loses has something new to read. That is what keeps one id from getting in twice: there is no free choice
-//! of a slot, hence no two places for it.
 //!
-//! A word that is replaced while its entry is still remembered becomes `next` of the replacing cell, and the new word
-//! says so (`OVERFLOW`). Most buckets never need it: with 20 bytes of words per cell, 3.2 entries share 8 slots on
-//! average, and a claim touches one cache line of the bucket and none of any cell but its own.
+//! An entry is a cell that is reachable from a bucket. A claimer writes the entry to a cell in its own arena, and then
+//! inserts a word that points to it with one compare-and-swap, or with a plain store if it is the only claimer. A
+//! bucket is a ring of `SLOTS` words in one cache line. Slots are filled in strict rotation, so concurrent claimers
+//! compete for the same slot, and the loser must reread the bucket. An id can therefore never be inserted twice.
 //!
-//! # Forgetting
-//! Each arena publishes a floor: what was claimed before it is forgotten. It lets a claimer see from a word alone,
-//! without touching its cell, that the entry is gone. Entries behind a forgotten one (`next`) were inserted before it
-//! and are forgotten with it. Ages differ between claimers by what their clocks differ, hence `slack`: an id counts
-//! as expired after `window`, but nothing is cut off before `window + slack`.
-//! A pending entry is kept where it is: its claimer passes over its cell, and over a cell through which it is reached,
-//! until a new word in that slot leads to it directly.
+//! If a replaced word's entry is still live, the word is stored in the new cell's `next` field, and the new word has
+//! `OVERFLOW` set. This is rare. With 20 bytes of bucket words per cell, 3.2 entries share 8 slots on average, so a
+//! typical claim touches only the bucket's cache line and its own cell.
+//!
+//! # Expiry
+//!
+//! Each arena publishes a floor, and all entries claimed before the floor have expired. A claimer can therefore tell
+//! that an entry is gone from the word alone, without reading the cell. Entries chained through `next` are older, so
+//! they expire with the entry that links to them. Claimers' clocks differ slightly, so an id counts as expired after
+//! `window`, but is not unlinked until `window + slack`. A pending entry never moves. Its owner skips its cell, and
+//! also skips any cell that links to it until a new word in that slot points to it directly.
 //!
 //! # Memory
-//! 32 bytes a cell and 20 of bucket: 52 bytes per id of capacity, all of it allocated and touched by `new`.
+//!
+//! Each id of capacity takes 52 bytes: 32 for the cell and 20 for bucket words. `new` allocates and touches all of it.
 
-mod glance;
+mod scan;
 
 use std::sync::Arc;
 
 use crossbeam_utils::CachePadded;
 
-pub(super) use glance::{Glance, Sole};
+pub(super) use scan::{BucketScan, SoleWriter};
 
-use super::bucket::{Bucket, View};
+use super::bucket::{Bucket, BucketSnapshot};
 use super::cell::Cell;
 use super::claimer::Claimer;
 use super::id::{EventId, Seed};
-use super::layout::{CELL_BITS, Floor, Meta, Position, SLOTS, State, Verdict, Word, ticks_ceil};
+use super::layout::{CELL_BITS, Floor, Liveness, Meta, Position, SLOTS, State, Word, ticks_ceil};
 use super::types::{ClaimState, ClaimToken, DedupConfig, DedupError, DedupStats, PendingClaim, Settled, claim_state};
 use crate::memory::{Slab, prefetch};
 use crate::sync::{AtomicU64, Ordering};
 
-/// More entries than this behind one word mean that something other than chance fills a bucket; a walk ends there
-/// rather than hold up its thread. With a keyed hash even eight are not met in the life of a table.
+/// Maximum length of an overflow chain to traverse, so that a pathological bucket cannot stall a thread. With a keyed
+/// hash, even a chain of eight is not expected in a table's lifetime.
 const CHAIN_MAX: u32 = 256;
 
-/// One claimer's published numbers; written by that claimer alone.
+/// The floor and statistics that one claimer publishes. Only that claimer writes them.
 pub(super) struct Arena {
     pub(super) floor: AtomicU64,
     pub(super) occupied: AtomicU64,
@@ -53,13 +54,13 @@ pub(super) struct Arena {
     pub(super) effective_window_ns: AtomicU64,
 }
 
-/// The table, shared by its claimers and by threads that look ids up.
+/// The deduplication table, shared by its claimers and by threads that look up ids.
 pub struct DedupTable {
     buckets: Slab<Bucket>,
     cells: Slab<Cell>,
     pub(super) arenas: Box<[CachePadded<Arena>]>,
     pub(super) arena_len: u32,
-    /// [`inverse`] of it.
+    /// The [`inverse`] of `arena_len`.
     arena_inverse: u64,
     seed: Seed,
     window_ns: u64,
@@ -68,7 +69,7 @@ pub struct DedupTable {
 }
 
 impl DedupTable {
-    /// Allocates everything, and makes the claimers, one for each thread that will claim.
+    /// Allocates the table and creates one claimer for each claiming thread.
     pub fn new(config: DedupConfig) -> Result<(Arc<Self>, Vec<Claimer>), DedupError> {
         let DedupConfig { capacity, window_ns, claimers } = config;
         if capacity == 0 || window_ns == 0 || claimers == 0 {
@@ -79,7 +80,7 @@ impl DedupTable {
         if cells > 1 << CELL_BITS {
             return Err(DedupError::TooLarge);
         }
-        // One bucket in the models: that is where threads meet.
+        // The loom models use a single bucket to force contention.
         let buckets = if cfg!(loom_model) { 1 } else { Self::bucket_count(cells) };
         let arena = || Arena {
             floor: AtomicU64::new(Floor::new(Position::START, false).0),
@@ -100,18 +101,19 @@ impl DedupTable {
             window_ticks: ticks_ceil(window_ns),
             surely_ticks: ticks_ceil(window_ns.saturating_add(window_ns / 64)),
         });
-        let sole = || (claimers == 1).then(Sole::new);
+        let sole = || (claimers == 1).then(SoleWriter::new);
         let claimers = (0..claimers as u32).map(|arena| Claimer::new(Arc::clone(&table), arena, sole())).collect();
         Ok((table, claimers))
     }
 
-    /// Two and a half words a cell. A claim must look for the cells of words that have overflow: in a full table 44 of 100 do
-    /// at 1.5 words a cell, 17 at two and 7 at two and a half, of which the floor settles four.
+    /// Returns the number of buckets, at 2.5 words per cell. A claim must check the cells of words with overflow
+    /// chains. In a full table, that affects 44 % of claims at 1.5 words per cell, 17 % at 2, and 7 % at 2.5. The floor
+    /// resolves 4 of those 7 percentage points without reading a cell.
     const fn bucket_count(cells: usize) -> usize {
         (cells * 5).div_ceil(2 * SLOTS)
     }
 
-    /// Memory of a table for `capacity` ids.
+    /// Returns the size of a table for `capacity` ids, in bytes.
     pub const fn bytes(capacity: usize) -> usize {
         Slab::<Bucket>::bytes(Self::bucket_count(capacity)) + Slab::<Cell>::bytes(capacity)
     }
@@ -120,13 +122,13 @@ impl DedupTable {
         self.window_ns
     }
 
-    /// What is remembered of an id. Wait-free.
+    /// Returns the state of an id, or `None` if it is not in the table. Wait-free.
     pub fn lookup(&self, id: EventId, now_ns: u64) -> Option<ClaimState> {
         self.find(id, now_ns).map(|(_, meta)| claim_state(meta))
     }
 
-    /// The outcome of another claim that was pending when this thread met it; `None` while it is pending. Its id need not be remembered
-    /// any more.
+    /// Returns the outcome of a previously pending claim, or `None` if it is still pending. This works even after the
+    /// id has expired.
     pub fn settled(&self, claim: PendingClaim) -> Option<Settled> {
         let word = claim.word();
         let Some(entry) = self.cell_of(word).read(word.lap()) else { return Some(Settled::Forgotten) };
@@ -139,49 +141,51 @@ impl DedupTable {
         }
     }
 
-    /// The event is durable, or handled if it is of no logged class.
+    /// Marks a claim as done. Call this once the event is durable or, if its class is not logged, once it has been
+    /// handled.
     pub fn finish(&self, token: ClaimToken) {
         self.settle(token, State::Done);
     }
 
-    /// The same for the events of a burst.
+    /// Marks a batch of claims as done.
     #[inline(never)]
     pub fn finish_all(&self, tokens: impl Iterator<Item = ClaimToken>) {
         tokens.for_each(|token| self.settle(token, State::Done));
     }
 
-    /// The event is in the dead letter queue.
+    /// Marks a claim as dead-lettered.
     pub fn dead_letter(&self, token: ClaimToken) {
         self.settle(token, State::DeadLettered);
     }
 
-    /// The event is lost: a resend is taken as new.
+    /// Releases the claim of a lost event, so that a resend is treated as new.
     pub fn release(&self, token: ClaimToken) {
         self.settle(token, State::Released);
     }
 
-    /// For the replay of a dead letter: takes its claim up again. One of any number that try gets the token.
+    /// Reacquires a dead-lettered claim for a replay. If several threads race, exactly one gets the token.
     pub fn retake_dead_lettered(&self, id: EventId, now_ns: u64) -> Option<ClaimToken> {
         let (word, meta) = self.find(id, now_ns)?;
-        let retaken = meta.state() == State::DeadLettered && self.cell_of(word).move_on(meta, State::Pending);
+        let retaken = meta.state() == State::DeadLettered && self.cell_of(word).transition(meta, State::Pending);
         retaken.then(|| ClaimToken::new(word.cell(), word.lap()))
     }
 
-    /// For a dead letter that is purged or evicted: a resend is taken as new. False if the claim is not dead-lettered.
+    /// Releases the claim of a purged or evicted dead letter, so that a resend is treated as new. Returns `false` if
+    /// the claim is not dead-lettered.
     pub fn release_dead_lettered(&self, id: EventId, now_ns: u64) -> bool {
         self.find(id, now_ns).is_some_and(|(word, meta)| {
-            meta.state() == State::DeadLettered && self.cell_of(word).move_on(meta, State::Released)
+            meta.state() == State::DeadLettered && self.cell_of(word).transition(meta, State::Released)
         })
     }
 
-    /// Shows every id remembered at `now_ns`, with the time of its claim, while claims go on: one claimed or settled
-    /// meanwhile may be shown in its old state, its new one, or not at all.
+    /// Calls `show` with every id that is live at `now_ns`, its state and its claim time. An id that is claimed or
+    /// completed concurrently may be reported in either state, or not at all.
     pub fn visit(&self, now_ns: u64, mut show: impl FnMut(EventId, ClaimState, u64)) {
         for cell in self.cells.iter() {
             let Some(entry) = cell.read(cell.meta().lap()) else {
                 continue;
             };
-            // A cell by itself may be one that is being linked, or that lost and never was: the bucket decides.
+            // A cell may be in the middle of an insertion or may have lost a race, so confirm it through its bucket.
             if self.remembers(entry.meta, now_ns) && self.find(entry.id, now_ns).is_some_and(|(_, m)| m == entry.meta) {
                 show(entry.id, claim_state(entry.meta), entry.meta.time_ns(now_ns));
             }
@@ -196,7 +200,7 @@ impl DedupTable {
             ..DedupStats::default()
         };
         for arena in &self.arenas {
-            // Relaxed: numbers for people, each by itself.
+            // Relaxed: these are independent statistics.
             stats.occupied += arena.occupied.load(Ordering::Relaxed);
             stats.evicted_early += arena.evicted_early.load(Ordering::Relaxed);
             stats.unremembered += arena.unremembered.load(Ordering::Relaxed);
@@ -207,11 +211,11 @@ impl DedupTable {
         stats
     }
 
-    /// An id's bucket, and the fingerprint that tells its word from others there.
+    /// Returns an id's bucket index and its fingerprint probe.
     #[inline]
-    pub(super) fn aim(&self, id: EventId) -> (u32, u64) {
+    pub(super) fn locate(&self, id: EventId) -> (u32, u64) {
         let hash = self.seed.hash(id);
-        // The high bits of the hash, scaled to any number of buckets; the fingerprint is made of the low ones.
+        // Scale the high bits of the hash to the bucket count. The low bits form the fingerprint.
         let bucket = (u128::from(hash) * self.buckets.len() as u128) >> 64;
         (bucket as u32, Word::probe(hash))
     }
@@ -221,13 +225,13 @@ impl DedupTable {
         &self.buckets[number as usize]
     }
 
-    /// Fetches the cells that a claim has to read, and says whether there are any: not those of entries which the floor alone
-    /// tells to be forgotten, as are the ones behind them.
+    /// Prefetches the cells that a claim must read, and returns whether there are any. Skips entries that the floor
+    /// shows to be expired, along with their chains.
     #[inline(never)]
     pub(super) fn fetch_cells(&self, bucket: &Bucket, probe: u64) -> bool {
         let mut any = false;
         for word in &bucket.collect(probe).words {
-            if (word.matches(probe) || word.has_overflow()) && self.judge(*word) != Verdict::Dead {
+            if (word.matches(probe) || word.has_overflow()) && self.liveness(*word) != Liveness::Dead {
                 prefetch(self.cell_of(*word));
                 any = true;
             }
@@ -235,7 +239,7 @@ impl DedupTable {
         any
     }
 
-    /// An arena's cells are numbered one behind the other, and the arenas too.
+    /// Returns a cell by its table-wide number. Cells are numbered consecutively, one arena after another.
     #[inline]
     pub(super) fn cell(&self, number: u32) -> &Cell {
         &self.cells[number as usize]
@@ -246,60 +250,60 @@ impl DedupTable {
         self.cell(word.cell())
     }
 
-    /// Whether the entry may still be remembered; if not, neither is any behind it.
+    /// Returns whether the entry may still be live. If it is not, neither is any entry chained to it.
     #[inline]
     pub(super) fn may_be_live(&self, word: Word) -> bool {
         if word.is_empty() {
             return false;
         }
-        match self.judge(word) {
-            Verdict::Live => true,
-            Verdict::Dead => false,
-            Verdict::Look => self.cell_of(word).meta().lap() == word.lap(),
+        match self.liveness(word) {
+            Liveness::Live => true,
+            Liveness::Dead => false,
+            Liveness::Unknown => self.cell_of(word).meta().lap() == word.lap(),
         }
     }
 
     #[inline]
-    fn judge(&self, word: Word) -> Verdict {
+    fn liveness(&self, word: Word) -> Liveness {
         let number = word.cell();
         let arena = divide(number, self.arena_inverse);
         let index = number - arena * self.arena_len;
-        // Relaxed: what is before the floor is so for good, and an older floor only says less.
+        // Relaxed: the floor only advances, so a stale value is conservative.
         let floor = self.arenas[arena as usize].floor.load(Ordering::Relaxed);
-        Floor(floor).judge(word.lap(), index)
+        Floor(floor).liveness(word.lap(), index)
     }
 
-    /// Whether an id in this state answers a claim.
+    /// Returns whether an entry with this metadata makes a new claim a duplicate.
     #[inline]
     fn remembers(&self, meta: Meta, now_ns: u64) -> bool {
         match meta.state() {
-            // However old: two copies must not be under way at once.
+            // Pending entries never expire, because two copies must not be in flight at once.
             State::Pending => true,
             State::Done | State::DeadLettered => !self.expired(meta, now_ns),
             State::Free | State::Released => false,
         }
     }
 
-    /// Whether every thread's clock agrees that the window is over.
+    /// Returns whether the entry has expired on every thread's clock, allowing for skew.
     #[inline]
     pub(super) fn surely_expired(&self, meta: Meta, now_ns: u64) -> bool {
         meta.is_older(now_ns, self.surely_ticks)
     }
 
-    /// Whether the window is over by this clock.
+    /// Returns whether the entry has expired at `now_ns`.
     #[inline]
     pub(super) fn expired(&self, meta: Meta, now_ns: u64) -> bool {
         meta.is_older(now_ns, self.window_ticks)
     }
 
     fn find(&self, id: EventId, now_ns: u64) -> Option<(Word, Meta)> {
-        let (bucket, probe) = self.aim(id);
+        let (bucket, probe) = self.locate(id);
         self.resolve(&self.bucket(bucket).collect(probe), id, probe, now_ns)
     }
 
-    /// The remembered entry for `id` among those a view leads to. An entry never moves from one slot's chain to
-    /// another, so one reading of each slot misses none that was there before.
-    pub(super) fn resolve(&self, view: &View, id: EventId, probe: u64, now_ns: u64) -> Option<(Word, Meta)> {
+    /// Finds the live entry for `id` among those reachable from `view`. Entries never move between slots' chains, so
+    /// reading each slot once finds every entry that was already present.
+    pub(super) fn resolve(&self, view: &BucketSnapshot, id: EventId, probe: u64, now_ns: u64) -> Option<(Word, Meta)> {
         let check = |word: Word| {
             let entry = self.cell_of(word).read(word.lap())?;
             (entry.id == id && self.remembers(entry.meta, now_ns)).then_some((word, entry.meta))
@@ -320,7 +324,7 @@ impl DedupTable {
         None
     }
 
-    /// The words behind a word, newest first, as far as they may be remembered.
+    /// Iterates over the overflow chain of `word`, newest first, and stops at the first expired entry.
     fn chain(&self, mut word: Word) -> impl Iterator<Item = Word> {
         let mut left = CHAIN_MAX;
         std::iter::from_fn(move || {
@@ -333,7 +337,7 @@ impl DedupTable {
         })
     }
 
-    /// Among the entries from `next` on: whether one is pending, and how many a claimer would still answer for.
+    /// Walks the chain that starts at `next`. Returns whether any entry is pending, and the number of live entries.
     pub(super) fn behind(&self, next: Word, now_ns: u64) -> (bool, u64) {
         let (mut pending, mut remembered) = (false, 0);
         if !self.may_be_live(next) {
@@ -348,47 +352,49 @@ impl DedupTable {
         (pending, remembered)
     }
 
-    /// What a word that takes the place of `replaced` must lead to: the first entry from there on that is remembered
-    /// or may be. Also how many were passed that a claimer would still answer for.
+    /// Returns the `next` link for an entry that replaces `replaced`: the first entry in the chain that may still be
+    /// live. Also returns the number of unexpired entries that were skipped.
     ///
-    /// Entries before the floor that are not pending are left out, though their cells may not be reused yet: cells
-    /// passed over because they lead to a pending one would otherwise hang one before the other, one more each lap.
+    /// Non-pending entries before the floor are skipped even if their cells have not been reused. Otherwise, cells that
+    /// are kept because they link to a pending entry would lengthen the chain by one on every lap.
     #[inline]
-    pub(super) fn keep(&self, replaced: Word, now_ns: u64) -> (Word, u64) {
+    pub(super) fn overflow_link(&self, replaced: Word, now_ns: u64) -> (Word, u64) {
         if replaced.is_empty() {
             return (Word::EMPTY, 0);
         }
-        match self.judge(replaced) {
-            Verdict::Live => (replaced, 0),
-            Verdict::Dead => (Word::EMPTY, 0),
-            Verdict::Look => self.keep_looking(replaced, now_ns),
+        match self.liveness(replaced) {
+            Liveness::Live => (replaced, 0),
+            Liveness::Dead => (Word::EMPTY, 0),
+            Liveness::Unknown => self.overflow_link_slow(replaced, now_ns),
         }
     }
 
     #[cold]
-    fn keep_looking(&self, replaced: Word, now_ns: u64) -> (Word, u64) {
-        let mut left_out = 0;
+    fn overflow_link_slow(&self, replaced: Word, now_ns: u64) -> (Word, u64) {
+        let mut unlinked = 0;
         for word in std::iter::once(replaced).chain(self.chain(replaced)) {
             let Some(entry) = self.cell_of(word).read(word.lap()) else {
                 break;
             };
-            if entry.meta.state() == State::Pending || self.judge(word) == Verdict::Live {
-                return (word, left_out);
+            if entry.meta.state() == State::Pending || self.liveness(word) == Liveness::Live {
+                return (word, unlinked);
             }
-            left_out += u64::from(self.remembers(entry.meta, now_ns));
+            unlinked += u64::from(self.remembers(entry.meta, now_ns));
         }
-        (Word::EMPTY, left_out)
+        (Word::EMPTY, unlinked)
     }
 
-    /// For the owner of a cell: whether its bucket still leads to the entry in it. No to yes is impossible: a new
-    /// word leads only to what the word it replaces led to. A bucket that changes under the walk counts as yes.
+    /// Returns whether a cell's entry is still reachable from its bucket. Only the cell's owner calls this.
+    ///
+    /// An unreachable entry never becomes reachable again, because a new word only links to entries that the replaced
+    /// word linked to. Returns `true` if the bucket changes during the traversal.
     #[cold]
     pub(super) fn reachable(&self, cell: u32, entry: &Cell) -> bool {
         let lap = entry.meta().lap();
         let Some(id) = entry.read(lap).map(|entry| entry.id) else {
             return false;
         };
-        let (bucket, probe) = self.aim(id);
+        let (bucket, probe) = self.locate(id);
         let bucket = self.bucket(bucket);
         let view = bucket.collect(probe);
         let leads_here = |word: Word| !word.is_empty() && word.cell() == cell && word.lap() == lap;
@@ -404,13 +410,14 @@ impl DedupTable {
     }
 }
 
-/// What [`divide`] needs to divide by `divisor`.
+/// Returns the fixed-point reciprocal that [`divide`] uses to divide by `divisor`.
 const fn inverse(divisor: u32) -> u64 {
     (1 << 63) / divisor as u64 + 1
 }
 
-/// A cell number divided by a multiplication: a division would take longer than the rest of a look at a word. The inverse is too large by
-/// less than one in 2^63, which changes no quotient where dividend times divisor is less than that; both are below 2^31 here.
+/// Divides a cell number by multiplying with a reciprocal, because a hardware division would cost more than the rest of
+/// the word check. The reciprocal's error is below 2^-63, so the result is exact if dividend × divisor < 2^63. Both are
+/// below 2^31 here.
 #[inline]
 fn divide(dividend: u32, inverse: u64) -> u32 {
     ((u128::from(dividend) * u128::from(inverse)) >> 63) as u32

@@ -1,32 +1,33 @@
-//! A second parser, written to be obviously right and not fast: a byte at a time, every sum in 64 bits, each check in
-//! the order in which the wire format tells the fields. The property tests and the fuzzer hold the real one against it.
+//! A reference parser, written for clarity rather than speed. It reads one byte at a time, uses 64-bit arithmetic, and
+//! checks the fields in wire order. The property tests and the fuzzer compare the real parser against it.
 
-/// What a parser of a listener is set to.
+/// A listener's parser settings.
 pub struct Rules {
     pub frame_bytes: u64,
     pub topic_bytes: u64,
-    /// Over UDP the protocol's own topics are refused.
+    /// Whether the transport is UDP, which rejects control topics.
     pub udp: bool,
     pub max_priority: u8,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// Of the byte after the length field.
+    /// Offset of the byte after the length field.
     pub offset: u64,
     pub length: u64,
     pub topic: Vec<u8>,
     pub head: u8,
 }
 
-/// Name of the reason, and where.
+/// The name of a rejection reason, and its byte offset.
 pub type Refusal = (&'static str, u64);
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
     Frame(Frame),
     Control(Frame),
-    /// How many bytes tell more, how many are the whole frame, and whether it is known to be one of the protocol's own.
+    /// A partial frame: the bytes needed for the next check, the total frame size, and whether it is known to be a
+    /// control frame.
     Incomplete(u64, u64, bool),
 }
 
@@ -35,7 +36,7 @@ fn number(bytes: &[u8]) -> u64 {
 }
 
 impl Rules {
-    /// What `bytes` begin with.
+    /// Parses the first frame in `bytes`.
     pub fn step(&self, bytes: &[u8]) -> Result<Step, Refusal> {
         let Some(length) = self.length(bytes)? else {
             return Ok(Step::Incomplete(4, 4, false));
@@ -52,7 +53,7 @@ impl Rules {
         }
     }
 
-    /// The length field, if it is there.
+    /// Validates and returns the length field, or returns `None` if it is incomplete.
     fn length(&self, bytes: &[u8]) -> Result<Option<u64>, Refusal> {
         if bytes.len() < 4 {
             return Ok(None);
@@ -67,8 +68,8 @@ impl Rules {
         Ok(Some(length))
     }
 
-    /// Judges what is there of a frame's `length` bytes: how many of them the next judgement needs, whether the frame is
-    /// one of the protocol's own, and its topic.
+    /// Validates the received part of a `length`-byte body. Returns the number of bytes needed for the next check,
+    /// whether it is a control frame, and its topic.
     fn look<'a>(&self, there: &'a [u8], length: u64) -> Result<(u64, bool, Option<&'a [u8]>), Refusal> {
         if there.is_empty() {
             return Ok((1, false, None));
@@ -111,7 +112,7 @@ impl Rules {
         Ok((length, control, Some(topic)))
     }
 
-    /// All frames of a datagram, or why it is refused.
+    /// Returns all frames in a datagram, or the reason for rejecting it.
     pub fn datagram(&self, bytes: &[u8]) -> Result<Vec<Frame>, Refusal> {
         if bytes.is_empty() {
             return Err(("empty_datagram", 0));
@@ -126,7 +127,9 @@ impl Rules {
             if (rest.len() as u64) < 4 + length {
                 return Err(("length_beyond", start));
             }
-            let Step::Frame(frame) = self.step(rest).map_err(within)? else { panic!("{rest:?} is whole") };
+            let Step::Frame(frame) = self.step(rest).map_err(within)? else {
+                panic!("expected a complete frame: {rest:?}")
+            };
             let next = start + 4 + frame.length;
             frames.push(Frame { offset: start + 4, ..frame });
             start = next;
@@ -135,7 +138,7 @@ impl Rules {
     }
 }
 
-/// The first thing wrong with a topic: of the encoding, then of the bytes, then of the levels.
+/// Returns the first error in a topic. Checks the encoding first, then NUL bytes, then wildcard levels.
 pub fn fault(topic: &[u8]) -> Option<(&'static str, u64)> {
     let mut at = 0;
     while at < topic.len() {

@@ -1,4 +1,4 @@
-//! Reads what events point to.
+//! Read access to the frames that events point to.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,22 +11,26 @@ use crate::memory::pool::{FramePool, PoolShared};
 use crate::memory::region::Extent;
 use crate::sync::Ordering;
 
-/// All frame pools of the engine, to read and release events with. Cheap to clone.
+/// A handle to all of the engine's frame pools, used to read and release events. Cheap to clone.
 #[derive(Clone)]
 pub struct Frames(Arc<Pools>);
 
 struct Pools {
-    /// The memory of each of `shared`, and none for other numbers: finding an event's bytes takes one load and no check of the number.
+    /// Each pool's memory, indexed by pool number. Unused entries are empty, so a lookup is one load with no bounds
+    /// check.
     extents: [Extent; 1 << u8::BITS],
     shared: Box<[Arc<PoolShared>]>,
 }
 
 impl Frames {
+    /// Creates a handle to `pools`.
+    ///
     /// # Panics
-    /// When pool `i` is not at place `i`: the topology numbers them.
+    ///
+    /// Panics if a pool's index differs from its position in `pools`. The topology assigns the indices.
     pub fn new(pools: &[&FramePool]) -> Self {
         for (place, pool) in pools.iter().enumerate() {
-            assert!(usize::from(pool.index()) == place, "pool {} at place {place}", pool.index());
+            assert!(usize::from(pool.index()) == place, "pool {} is at position {place}", pool.index());
         }
         let shared: Box<[_]> = pools.iter().map(|pool| pool.shared()).collect();
         let extents = std::array::from_fn(|pool| shared.get(pool).map_or(Extent::NONE, |pool| pool.region.extent()));
@@ -38,43 +42,45 @@ impl Frames {
         &self.0.shared[usize::from(pool)]
     }
 
-    /// The frame's bytes after its length field.
+    /// Returns the frame's bytes, excluding the length field.
     #[inline]
     pub fn bytes<'a>(&'a self, event: &'a Event) -> &'a [u8] {
         let extent = &self.0.extents[usize::from(event.pool())];
         let (position, length) = (event.position() as usize, event.length as usize);
-        // Events are made inside their slot; this guards against an event of another `Frames`.
+        // An event always lies within its slot, so this only catches an event from a different `Frames`.
         assert!(position + length <= extent.bytes(), "event outside its region");
-        // SAFETY: `shared` keeps the region mapped. The event holds a reference on its slot, so the owner does not reuse it while
-        // `event` is borrowed, and writes to an open slot only behind its sealed bytes, where no event lies.
+        // SAFETY: `shared` keeps the region mapped. The event holds a reference to its slot, so the owner cannot reuse
+        // the slot while `event` is borrowed. In an open slot, the owner only writes after the sealed bytes, where
+        // there are no events.
         unsafe { extent.slice(position, length) }
     }
 
-    /// When the event's bytes arrived.
+    /// Returns the event's arrival time.
     #[inline]
     pub fn arrival_ns(&self, event: &Event) -> Nanos {
         let pool = self.pool(event.pool());
         let arrival = pool.states[(event.position() >> pool.slot_shift) as usize].arrival_ns.with(|arrival_ns| {
-            // SAFETY: written before the slot's first event was published, and not again before the last is released.
+            // SAFETY: the owner writes this before publishing the slot's first event, and not again until the last is
+            // released.
             unsafe { *arrival_ns }
         });
         arrival + u64::from(event.arrival_delta_ns)
     }
 
-    /// The event as an [`ArrivalBatch`] of its own.
+    /// Returns an [`ArrivalBatch`] that contains only this event.
     #[inline]
     pub fn run_of_one(&self, event: &Event) -> ArrivalBatch {
         let waited_ns = self.pool(event.pool()).waited_ns(event.arrival_delta_ns);
         ArrivalBatch { arrived_ns: self.arrival_ns(event), waited_ns, count: 1 }
     }
 
-    /// The frame in its parts.
+    /// Returns a view of the event's frame.
     #[inline]
     pub fn view<'a>(&'a self, event: &'a Event) -> FrameView<'a> {
         FrameView::new(self.bytes(event), event.shape())
     }
 
-    /// The slot that the event lies in, to tell whether its neighbours are there too.
+    /// Returns the event's slot, which can be used to test whether other events share it.
     #[inline]
     pub fn slot(&self, event: &Event) -> EventSlot {
         let pool = self.pool(event.pool());
@@ -82,13 +88,13 @@ impl Frames {
         EventSlot { place: event.place & mask, mask, reliable: pool.reliable }
     }
 
-    /// Who sent it.
+    /// Returns the sender's address.
     pub fn peer(&self, event: &Event) -> SocketAddr {
         let pool = self.pool(event.pool());
-        // Relaxed: set before the first event of the pool was made.
+        // Relaxed: the flag is set before the pool creates its first event.
         if pool.peer_per_event.load(Ordering::Relaxed) {
             let start = (event.position() as usize).saturating_sub(BYTES_BEFORE_COPY);
-            // SAFETY: as in `bytes`; the peer lies before the event in the same slot (`EventMaker::make` checks it).
+            // SAFETY: as in `bytes`. `EventMaker::make` checks that the peer prefix is in the same slot as the event.
             let bytes = unsafe { pool.region.slice(start, Peer::BYTES) };
             return bytes.first_chunk().map_or(Peer::NONE, Peer::from_bytes).socket_address();
         }
@@ -99,15 +105,16 @@ impl Frames {
         peer.socket_address()
     }
 
-    /// What stands in the place of the frame's length field. Once the length is known the field is its owner's: over TCP
-    /// it holds the low half of the frame's number among those of its connection that ask for an acknowledgement.
+    /// Returns the value stored in the frame's length field, which the ingest agent reuses after parsing. For TCP, this
+    /// is the low 32 bits of the frame's ordinal among the frames on its connection that request an ack.
     #[inline]
     pub fn ordinal(&self, event: &Event) -> u32 {
         let pool = self.pool(event.pool());
         if event.position() & ((1 << pool.slot_shift) - 1) < LENGTH_BYTES as u32 {
-            return 0; // no frame of the wire begins like that
+            return 0; // a wire frame always has a length field before it
         }
-        // SAFETY: as in `bytes`; the field lies before the event in the same slot, as just checked, hence in its sealed bytes.
+        // SAFETY: as in `bytes`. The check above shows that the field precedes the event in the same slot, so it is
+        // within the sealed bytes.
         let bytes = unsafe { pool.region.slice(event.position() as usize - LENGTH_BYTES, LENGTH_BYTES) };
         bytes.first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes))
     }
@@ -116,24 +123,25 @@ impl Frames {
         self.0.shared.len()
     }
 
-    /// Slots of a pool.
+    /// Returns the number of slots in a pool.
     pub fn slots(&self, pool: u8) -> usize {
         self.pool(pool).states.len()
     }
 }
 
-/// A slot that events lie in. Neighbours in a queue mostly share it, and with it what is known of its pool.
+/// Identifies the slot that contains an event. Adjacent events in a queue usually share a slot, so this also caches
+/// pool properties.
 #[derive(Clone, Copy, Debug)]
 pub struct EventSlot {
-    /// What the places of its events have in common: the pool, and the slot's position.
+    /// The bits of `Event::place` that all events in the slot share: the pool index and the slot's offset.
     place: u64,
-    /// The bits of a place that say this. Zero if it is no slot.
+    /// Mask that selects those bits from an event's `place`. Zero for [`NONE`](Self::NONE).
     mask: u64,
     reliable: bool,
 }
 
 impl EventSlot {
-    /// No event lies in it.
+    /// A slot that matches no event.
     pub const NONE: Self = Self { place: 1, mask: 0, reliable: false };
 
     #[inline]
@@ -141,7 +149,7 @@ impl EventSlot {
         self.distance(event) == 0
     }
 
-    /// Zero if the event lies in it.
+    /// Returns zero if the event is in this slot, and nonzero otherwise.
     #[inline(always)]
     pub(super) fn distance(&self, event: &Event) -> u64 {
         event.place & self.mask ^ self.place
@@ -152,7 +160,7 @@ impl EventSlot {
         self.mask == 0
     }
 
-    /// Tells it from every other slot of all pools.
+    /// Returns a key that uniquely identifies the slot across all pools.
     #[inline]
     pub fn key(&self) -> u64 {
         u64::from(self.pool()) << 32 | u64::from(self.start())
@@ -173,30 +181,31 @@ impl EventSlot {
         !self.is_none() && self.pool() == pool
     }
 
-    /// Whether its events' source can be made to wait.
+    /// Returns whether backpressure can be applied to the source of the slot's events.
     #[inline]
     pub fn is_reliable(&self) -> bool {
         self.reliable
     }
 }
 
-/// Follows events of one pool from slot to slot, for a limited number of slots. It does not branch where the slot changes, because nothing
-/// predicts how many events of a packet go to one worker.
+/// Counts slot changes in a sequence of events from one pool, up to a limit. The count is branchless, because the
+/// number of events per packet that go to one worker is unpredictable.
 pub struct SlotCounter {
     first: EventSlot,
-    /// Of the last event.
+    /// The `place` of the most recent event.
     place: u64,
     left: i64,
 }
 
 impl SlotCounter {
-    /// Begins in `first`, and allows `most` further slots.
+    /// Starts at slot `first`, and allows up to `most` more slots.
     #[inline(always)]
     pub fn new(first: EventSlot, most: u32) -> Self {
         Self { first, place: first.place, left: most.into() }
     }
 
-    /// Goes on to the event's slot, unless that is one too many or of another pool.
+    /// Advances to the event's slot. Returns `false` if that would exceed the limit, or if the event is from another
+    /// pool.
     #[inline(always)]
     pub fn admits(&mut self, event: &Event) -> bool {
         let difference = (event.place ^ self.place) & self.first.mask;
@@ -208,7 +217,7 @@ impl SlotCounter {
         true
     }
 
-    /// The slot of the last event, and how many further ones are allowed.
+    /// Returns the last event's slot and the number of additional slots still allowed.
     #[inline(always)]
     pub fn end(self) -> (EventSlot, u32) {
         (EventSlot { place: self.place & self.first.mask, ..self.first }, self.left as u32)

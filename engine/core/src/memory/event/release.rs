@@ -1,20 +1,20 @@
-//! Ends events. Those of one slot that arrived together give up their references in one atomic operation.
+//! Releases events. Events that arrived together in one slot are released with a single atomic operation.
 
 use super::{Event, EventSlot, Frames};
 use crate::clock::Nanos;
 
-/// Events of one slot that arrived together.
+/// A group of events that share a slot and an arrival time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ArrivalBatch {
     pub arrived_ns: Nanos,
-    /// Time between the kernel's stamp and that; zero if unknown.
+    /// Time from the kernel's receive timestamp to `arrived_ns`, in nanoseconds. Zero if unknown.
     pub waited_ns: u32,
     pub count: u32,
 }
 
 impl Frames {
-    /// Releases events, and calls `ended` with each batch of them that arrived together. Unlike a [`Releaser`] it keeps nothing between
-    /// calls, and so has its state in registers.
+    /// Releases events, and calls `ended` for each [`ArrivalBatch`]. Unlike a [`Releaser`], this keeps no state between
+    /// calls, so its state stays in registers.
     #[inline(always)]
     pub fn release_all(&self, mut events: impl Iterator<Item = Event>, mut ended: impl FnMut(ArrivalBatch)) {
         let Some(first) = events.next() else { return };
@@ -23,23 +23,23 @@ impl Frames {
         for event in events {
             if slot.distance(&event) | u64::from(event.arrival_delta_ns ^ arrival_delta_ns) != 0 {
                 std::hint::cold_path();
-                self.give_up(slot, arrival_delta_ns, count, &mut ended);
+                self.drop_references(slot, arrival_delta_ns, count, &mut ended);
                 (slot, arrival_delta_ns, count) = (self.slot(&event), event.arrival_delta_ns, 0);
             }
             event.reference.end();
             count += 1;
         }
-        self.give_up(slot, arrival_delta_ns, count, ended);
+        self.drop_references(slot, arrival_delta_ns, count, ended);
     }
 
-    /// Gives up the references of `count` events that have ended.
+    /// Drops the slot references of `count` completed events.
     #[inline(always)]
-    fn give_up(&self, slot: EventSlot, arrival_delta_ns: u32, count: u32, ended: impl FnOnce(ArrivalBatch)) {
+    fn drop_references(&self, slot: EventSlot, arrival_delta_ns: u32, count: u32, ended: impl FnOnce(ArrivalBatch)) {
         let pool = self.pool(slot.pool());
         let slot = slot.start() >> pool.slot_shift;
         let arrival = pool.states[slot as usize].arrival_ns.with(|arrival_ns| {
-            // SAFETY: written before the slot's first event was published, and not again before the last reference is given up, which
-            // these are not yet.
+            // SAFETY: the owner writes this before publishing the slot's first event, and not again until the last
+            // reference is dropped. This call still holds `count` references.
             unsafe { *arrival_ns }
         });
         let waited_ns = pool.waited_ns(arrival_delta_ns);
@@ -48,7 +48,7 @@ impl Frames {
     }
 }
 
-/// Releases events. It gives up the references of events that arrived together at once.
+/// Releases events, batching the reference count updates of events that arrived together.
 pub struct Releaser {
     frames: Frames,
     /// The slot of the current batch.
@@ -67,7 +67,7 @@ impl Releaser {
         self.release_timed(event, |_| {});
     }
 
-    /// Releases an event, and calls `ended` with each batch of events that arrived together, once it is whole.
+    /// Releases an event. If it starts a new [`ArrivalBatch`], calls `ended` with the previous batch.
     #[inline(always)]
     pub fn release_timed(&mut self, event: Event, ended: impl FnOnce(ArrivalBatch)) {
         if !self.slot.has(&event) || event.arrival_delta_ns != self.arrival_delta_ns {
@@ -80,18 +80,18 @@ impl Releaser {
         self.count += 1;
     }
 
-    /// Gives up the gathered references. Call it after each burst.
+    /// Drops the accumulated references. Call this after each burst.
     #[inline]
     pub fn flush(&mut self) {
         self.flush_timed(|_| {});
     }
 
-    /// The same, and calls `ended` with the last batch.
+    /// Like [`flush`](Self::flush), but also calls `ended` with the final batch.
     #[inline(always)]
     pub fn flush_timed(&mut self, ended: impl FnOnce(ArrivalBatch)) {
         let count = std::mem::take(&mut self.count);
         if count > 0 {
-            self.frames.give_up(self.slot, self.arrival_delta_ns, count, ended);
+            self.frames.drop_references(self.slot, self.arrival_delta_ns, count, ended);
         }
     }
 }

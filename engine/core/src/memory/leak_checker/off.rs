@@ -1,4 +1,4 @@
-//! The leak checker of release builds: empty types whose methods do nothing.
+//! No-op leak checker for release builds.
 
 use std::fmt;
 
@@ -54,7 +54,7 @@ impl LeakChecker {
 #[derive(Debug)]
 pub(super) struct SlotReference;
 
-// Tokens and events are no larger for them, and have no drop code.
+// The checker adds no size and no drop glue to tokens and events.
 const _: () =
     assert!(size_of::<(LeakChecker, SlotReference)>() == 0 && !std::mem::needs_drop::<(LeakChecker, SlotReference)>());
 
@@ -63,7 +63,7 @@ impl SlotReference {
     pub(super) fn end(self) {}
 }
 
-/// Empty in release builds.
+/// A leaked slot. This type is uninhabited in release builds.
 #[derive(Clone, Copy, Debug)]
 pub enum LostSlot {}
 

@@ -1,4 +1,4 @@
-//! What debug builds find of slots that were lost, and that they find nothing else.
+//! Tests that debug builds detect leaked slots, with no false positives.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -12,10 +12,10 @@ fn pool(slots: usize) -> (FramePool, Frames) {
     (pool, frames)
 }
 
-/// What is said about it.
+/// Runs `run`, which must panic, and returns the panic message.
 fn failure(run: impl FnOnce()) -> String {
-    let failure = catch_unwind(AssertUnwindSafe(run)).expect_err("a lost slot is noticed");
-    failure.downcast_ref::<String>().expect("it says which").clone()
+    let failure = catch_unwind(AssertUnwindSafe(run)).expect_err("the leak should be detected");
+    failure.downcast_ref::<String>().expect("the panic message is a string").clone()
 }
 
 fn events<const N: usize>(pool: &mut FramePool) -> [Event; N] {
@@ -24,103 +24,103 @@ fn events<const N: usize>(pool: &mut FramePool) -> [Event; N] {
     std::array::from_fn(|_| maker.make(0, 8, Route::default()))
 }
 
-fn assert_says(said: &str, all: &[&str]) {
-    all.iter().for_each(|part| assert!(said.contains(part), "{part:?} is not in {said:?}"));
+fn assert_contains(message: &str, all: &[&str]) {
+    all.iter().for_each(|part| assert!(message.contains(part), "{part:?} is not in {message:?}"));
 }
 
 #[test]
-fn a_dropped_token_fails_where_it_is_dropped() {
+fn dropping_a_token_panics() {
     let (mut pool, _frames) = pool(2);
     pool.gauges().defer_leak_check();
     drop(pool.acquire());
-    assert_eq!(pool.gauges().lost().len(), 1, "asked for, not failed over");
+    assert_eq!(pool.gauges().lost().len(), 1, "a deferred leak is reported without a panic");
 
     let (mut pool, frames) = self::pool(2);
     let acquired = format!("acquired at {}:{}", file!(), line!() + 1);
     let slot = pool.acquire().unwrap();
-    let said = failure(|| drop(slot));
-    assert_says(&said, &["dropped", "pool udp-3, slot 0", &acquired, "neither given back nor used"]);
-    let said = failure(|| {
+    let message = failure(|| drop(slot));
+    assert_contains(&message, &["dropped", "pool udp-3, slot 0", &acquired, "neither returned nor used"]);
+    let message = failure(|| {
         let slot = pool.acquire().unwrap();
         drop(pool.open(slot, 7, Peer::NONE));
     });
-    assert_says(&said, &["dropped", "slot 1", "open with 0 events since 7 ns"]);
-    let said = failure(|| drop((pool, frames)));
-    assert_says(&said, &["never released", "slot 0", "slot 1"]);
+    assert_contains(&message, &["dropped", "slot 1", "open with 0 events since 7 ns"]);
+    let message = failure(|| drop((pool, frames)));
+    assert_contains(&message, &["never released", "slot 0", "slot 1"]);
 }
 
 #[test]
-fn a_dropped_event_fails_where_it_is_dropped() {
+fn dropping_an_event_panics() {
     let (mut pool, frames) = pool(1);
     let [first, second] = events(&mut pool);
     Releaser::new(frames.clone()).release(first);
-    let said = failure(|| drop(second));
-    assert_says(&said, &["dropped", "pool udp-3, slot 0", "sealed with 2 events since 5 ns, 1 references left"]);
+    let message = failure(|| drop(second));
+    assert_contains(&message, &["dropped", "pool udp-3, slot 0", "sealed with 2 events since 5 ns, 1 references left"]);
     pool.gauges().defer_leak_check();
 }
 
-/// A value that is kept for ever, or forgotten, is never dropped.
+/// A value that is held forever or forgotten is never dropped, so it is reported when the pool is dropped.
 #[test]
-fn a_kept_token_is_named_at_the_end() {
+fn a_held_token_is_reported_on_pool_drop() {
     let (mut pool, frames) = pool(3);
     pool.acquire().map(|slot| pool.into_kernel(slot)).unwrap();
     let _kept = pool.acquire().unwrap();
     let _kept_too = pool.from_kernel(0).unwrap();
-    let said = failure(|| drop((pool, frames)));
-    assert_says(&said, &["slot 0", "slot 1", "neither given back nor used"]);
-    assert!(!said.contains("slot 2"), "{said}");
+    let message = failure(|| drop((pool, frames)));
+    assert_contains(&message, &["slot 0", "slot 1", "neither returned nor used"]);
+    assert!(!message.contains("slot 2"), "{message}");
 }
 
 #[test]
-fn a_kept_event_is_named_at_the_end() {
+fn a_held_event_is_reported_on_pool_drop() {
     let (mut pool, frames) = pool(2);
     let [_kept, ended] = events(&mut pool);
     let [ended_too] = events(&mut pool);
     let mut releaser = Releaser::new(frames.clone());
     releaser.release(ended);
     releaser.release(ended_too);
-    let said = failure(|| drop((pool, frames, releaser)));
-    assert_says(&said, &["slot 0", "sealed with 2 events since 5 ns, 1 references left, held by 1 events"]);
-    assert!(!said.contains("slot 1"), "{said}");
+    let message = failure(|| drop((pool, frames, releaser)));
+    assert_contains(&message, &["slot 0", "sealed with 2 events since 5 ns, 1 references left, held by 1 events"]);
+    assert!(!message.contains("slot 1"), "{message}");
 }
 
 #[test]
-fn a_kept_open_slot_is_named_at_the_end() {
+fn a_held_open_slot_is_reported_on_pool_drop() {
     let (mut pool, frames) = pool(1);
     let slot = pool.acquire().unwrap();
     let mut kept = pool.open(slot, 7, Peer::NONE);
     let event = pool.seal_part(&mut kept, 8, 1).make(0, 8, Route::default());
     Releaser::new(frames.clone()).release(event);
-    let said = failure(|| drop((pool, frames)));
-    assert_says(&said, &["slot 0", "open with 1 events since 7 ns, 1 references left"]);
+    let message = failure(|| drop((pool, frames)));
+    assert_contains(&message, &["slot 0", "open with 1 events since 7 ns, 1 references left"]);
 }
 
 #[test]
-fn a_leaked_reference_is_named_at_the_end() {
+fn a_leaked_reference_is_reported_on_pool_drop() {
     let (mut pool, frames) = pool(1);
     let slot = pool.acquire().unwrap();
     let mut maker = pool.seal(slot, 2, 5, Peer::NONE);
     let event = maker.make(0, 8, Route::default());
     std::mem::forget(maker);
     Releaser::new(frames.clone()).release(event);
-    assert!(pool.gauges().lost().is_empty(), "while the pool is in use its values are what is known");
-    let said = failure(|| drop((pool, frames)));
-    assert_says(&said, &["slot 0", "1 references left, held by 0 events"]);
+    assert!(pool.gauges().lost().is_empty(), "only tokens and events are tracked while the pool is in use");
+    let message = failure(|| drop((pool, frames)));
+    assert_contains(&message, &["slot 0", "1 references left, held by 0 events"]);
 }
 
 #[test]
-fn a_slot_that_misses_its_way_back_is_named_at_the_end() {
+fn a_slot_missing_from_the_return_stack_is_reported() {
     let (mut pool, frames) = pool(1);
     let [event] = events(&mut pool);
     Releaser::new(frames.clone()).release(event);
     pool.shared.returned.store(NONE, Ordering::Relaxed);
-    let said = failure(|| drop((pool, frames)));
-    assert_says(&said, &["slot 0", "all released, but the slot did not return"]);
+    let message = failure(|| drop((pool, frames)));
+    assert_contains(&message, &["slot 0", "all released, but the slot did not return"]);
 }
 
-/// Slots are free, with the kernel, and on their way back from another thread when the pool ends.
+/// No leak is reported if every slot is free, owned by the kernel, or on the return stack when the pool is dropped.
 #[test]
-fn nothing_is_lost_where_every_slot_is_somewhere() {
+fn no_leak_is_reported_when_all_slots_are_accounted_for() {
     let (mut pool, frames) = pool(8);
     let gauges = pool.gauges();
     let slots: Vec<Slot> = (0..4).map(|_| pool.acquire().unwrap()).collect();
@@ -132,7 +132,7 @@ fn nothing_is_lost_where_every_slot_is_somewhere() {
     let slot = pool.acquire().unwrap();
     let mut open = pool.open(slot, 6, Peer::NONE);
     let streamed = pool.seal_part(&mut open, 8, 1).make(0, 8, Route::default());
-    assert_eq!(gauges.lost().len(), 2, "on their way");
+    assert_eq!(gauges.lost().len(), 2, "two slots are in flight");
     let release = |events: Vec<Event>| {
         let mut releaser = Releaser::new(frames.clone());
         std::thread::spawn(move || events.into_iter().for_each(|event| releaser.release(event))).join().unwrap();

@@ -72,7 +72,7 @@ fn only_frames_that_the_kernel_had_are_accepted_back() {
     assert!(pool.from_kernel(u64::MAX).is_none());
     assert!(pool.from_kernel(u64::from(1 - index) * 256).is_none());
     let slot = pool.from_kernel(u64::from(index) * 256 + 77).unwrap();
-    assert!(pool.from_kernel(u64::from(index) * 256).is_none(), "told twice");
+    assert!(pool.from_kernel(u64::from(index) * 256).is_none(), "the same slot was returned twice");
     pool.give_back(slot);
 }
 
@@ -94,79 +94,79 @@ fn an_open_slot_stays_until_closed() {
     assert_eq!(pool.reclaim(), 1);
 }
 
-/// Where a slot is, as far as the owner can know.
+/// The expected state of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum Ownership {
     Pool,
     Kernel,
     Held,
-    /// With this many events that have not ended.
+    /// The slot has this many unreleased events.
     Events(u32),
 }
 
 proptest! {
-    /// Slots go from place to place as the calls say, and the three levels add up to the slots.
+    /// Slot states match a reference model, and the three gauges add up to the number of slots.
     #[test]
     fn agrees_with_an_oracle(steps in prop::collection::vec((0u8..7, 0usize..8, 1u32..4), 0..300)) {
         const SLOTS: usize = 4;
         let mut pool = pool(SLOTS);
         let gauges = pool.gauges();
-        gauges.defer_leak_check(); // a step that fails leaves slots out, and is what to hear of
+        gauges.defer_leak_check(); // a failing step leaks slots; report that failure instead of the leak
         let frames = Frames::new(&[&pool]);
         let mut releaser = Releaser::new(frames.clone());
-        let mut places = [Place::Pool; SLOTS];
+        let mut places = [Ownership::Pool; SLOTS];
         let (mut held, mut events) = (Vec::new(), Vec::new());
         for (step, which, count) in steps {
             match step {
                 0 | 1 => match pool.acquire() {
                     Some(slot) => {
-                        prop_assert_eq!(places[slot.index() as usize], Place::Pool);
-                        places[slot.index() as usize] = Place::Held;
+                        prop_assert_eq!(places[slot.index() as usize], Ownership::Pool);
+                        places[slot.index() as usize] = Ownership::Held;
                         held.push(slot);
                     }
-                    None => prop_assert!(!places.contains(&Place::Pool)),
+                    None => prop_assert!(!places.contains(&Ownership::Pool)),
                 },
                 2 if !held.is_empty() => {
                     let slot = held.swap_remove(which % held.len());
-                    places[slot.index() as usize] = Place::Pool;
+                    places[slot.index() as usize] = Ownership::Pool;
                     pool.give_back(slot);
                 }
                 3 if !held.is_empty() => {
                     let slot = held.swap_remove(which % held.len());
-                    places[slot.index() as usize] = Place::Kernel;
+                    places[slot.index() as usize] = Ownership::Kernel;
                     pool.into_kernel(slot);
                 }
                 4 => {
                     let index = which % SLOTS;
                     let back = pool.from_kernel(index as u64 * 256 + u64::from(count));
-                    prop_assert_eq!(back.is_some(), places[index] == Place::Kernel);
+                    prop_assert_eq!(back.is_some(), places[index] == Ownership::Kernel);
                     if let Some(slot) = back {
-                        places[index] = Place::Held;
+                        places[index] = Ownership::Held;
                         held.push(slot);
                     }
                 }
                 5 if !held.is_empty() => {
                     let slot = held.swap_remove(which % held.len());
-                    places[slot.index() as usize] = Place::Events(count);
+                    places[slot.index() as usize] = Ownership::Events(count);
                     let mut maker = pool.seal(slot, count, 0, Peer::NONE);
                     events.extend((0..count).map(|_| maker.make(0, 8, Route::default())));
                 }
                 6 if !events.is_empty() => {
                     let event = events.swap_remove(which % events.len());
                     let place = &mut places[frames.slot(&event).key() as usize / 256];
-                    let Place::Events(left) = *place else { panic!("an event of a slot in {place:?}") };
-                    *place = if left == 1 { Place::Pool } else { Place::Events(left - 1) };
+                    let Ownership::Events(left) = *place else { panic!("an event of a slot in {place:?}") };
+                    *place = if left == 1 { Ownership::Pool } else { Ownership::Events(left - 1) };
                     releaser.release(event);
                     releaser.flush();
                 }
                 _ => {
                     pool.reclaim();
-                    let free = places.iter().filter(|place| **place == Place::Pool).count();
+                    let free = places.iter().filter(|place| **place == Ownership::Pool).count();
                     prop_assert_eq!(pool.free(), free);
                 }
             }
             pool.publish_gauges();
-            let kernel = places.iter().filter(|place| **place == Place::Kernel).count();
+            let kernel = places.iter().filter(|place| **place == Ownership::Kernel).count();
             prop_assert_eq!(pool.kernel(), kernel);
         }
         events.into_iter().for_each(|event| releaser.release(event));

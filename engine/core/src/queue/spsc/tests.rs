@@ -1,9 +1,9 @@
-//! Both ends of a ring on one thread.
+//! Single-threaded tests of the ring.
 
 use super::*;
 
 #[test]
-fn values_appear_at_publish_and_leave_room_at_release() {
+fn publish_exposes_values_and_release_frees_cells() {
     let (mut producer, mut consumer) = ring::<u32>(2);
     producer.push(1).unwrap();
     assert_eq!(consumer.available(8), 0);
@@ -22,7 +22,7 @@ fn values_appear_at_publish_and_leave_room_at_release() {
 }
 
 #[test]
-fn a_batch_is_cut_to_the_room_there_is_and_goes_round_the_end() {
+fn a_batch_is_truncated_to_fit_and_wraps_around() {
     let (mut producer, mut consumer) = ring::<usize>(4);
     assert_eq!(producer.push_each(3, |index| index), 3);
     producer.publish();

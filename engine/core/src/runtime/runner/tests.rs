@@ -1,4 +1,4 @@
-//! Runners with agents that do what the test says.
+//! Runner tests that use scripted agents.
 
 use super::*;
 
@@ -24,14 +24,14 @@ impl Agent for Counting {
     fn housekeeping(&mut self, _now: Nanos) {}
 }
 
-/// What a runner did in the rounds of its first millisecond.
+/// Counts of a runner's activity during its first millisecond.
 #[derive(Default)]
 struct Tally {
     rounds: AtomicU64,
-    /// Rounds in which the socket was to ask the kernel.
+    /// Number of rounds in which the socket agent would have made a system call.
     polls: AtomicU64,
-    /// Looks at the ring between rounds.
-    looks: AtomicU64,
+    /// Number of ring checks between rounds.
+    ring_checks: AtomicU64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -41,7 +41,7 @@ enum Part {
     Stage,
 }
 
-/// Finds work in one round. The socket's cycle takes a microsecond.
+/// An agent that finds work in at most one round. The socket agent's duty cycle takes one microsecond.
 struct Scripted {
     part: Part,
     works_at: Option<Nanos>,
@@ -73,7 +73,7 @@ impl Agent for Scripted {
     }
 
     fn has_input(&self) -> bool {
-        self.tally.looks.fetch_add(1, Ordering::Relaxed);
+        self.tally.ring_checks.fetch_add(1, Ordering::Relaxed);
         false
     }
 
@@ -84,7 +84,8 @@ impl Agent for Scripted {
     }
 }
 
-/// Runs 1001 rounds, with work for one part in the second. Returns the polls of the socket, and the rounds followed by looks at the ring.
+/// Runs 1001 rounds, in which `works` finds work in the second round. Returns the number of socket polls, and the
+/// number of rounds followed by ring checks.
 fn polls_and_watches(idle: IdleStrategy, parts: &[Part], works: Option<Part>) -> (u64, u64) {
     let (tally, time, shutdown) = (Arc::<Tally>::default(), Arc::<AtomicU64>::default(), Shutdown::default());
     let agents = parts.iter().map(|&part| -> Box<dyn Agent> {
@@ -95,7 +96,7 @@ fn polls_and_watches(idle: IdleStrategy, parts: &[Part], works: Option<Part>) ->
     let spec = RunnerSpec { name: "test".into(), cpu: None, idle, agents, waker, clock, shutdown };
     assert!(spec.spawn().unwrap().join());
     assert_eq!(tally.rounds.load(Ordering::Relaxed), 1_001);
-    (tally.polls.load(Ordering::Relaxed), tally.looks.load(Ordering::Relaxed) / u64::from(RING_LOOKS))
+    (tally.polls.load(Ordering::Relaxed), tally.ring_checks.load(Ordering::Relaxed) / u64::from(RING_CHECKS))
 }
 
 const ALL: [Part; 3] = [Part::Stage, Part::Socket, Part::Ring];
@@ -116,12 +117,12 @@ fn other_runners_poll_their_sockets_in_each_idle_round() {
 }
 
 #[test]
-fn work_of_a_ring_spares_the_poll_of_its_own_round_too() {
+fn ring_work_also_skips_the_socket_poll_in_the_same_round() {
     assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, Some(Part::Socket)), (1_000, 0));
     assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, Some(Part::Ring)), (999, 0));
 }
 
-/// Takes long to find nothing, and ends its runner when that is about to block.
+/// An agent with slow idle cycles, which requests shutdown when its runner is about to block.
 struct Slow(Arc<AtomicU64>, Shutdown);
 
 impl Agent for Slow {
@@ -143,13 +144,13 @@ impl Agent for Slow {
 }
 
 #[test]
-fn a_runner_with_long_rounds_spins_few_of_them() {
+fn slow_rounds_cut_spinning_short() {
     let (time, shutdown) = (Arc::new(AtomicU64::new(0)), Shutdown::default());
     let agents: Vec<Box<dyn Agent>> = vec![Box::new(Slow(time.clone(), shutdown.clone()))];
     let (idle, waker, clock) = (IdleStrategy::Backoff, Waker::new().unwrap(), Clock::manual(time.clone()));
     let spec = RunnerSpec { name: "test".into(), cpu: None, idle, agents, waker, clock, shutdown };
     assert!(spec.spawn().unwrap().join());
-    // Two spins, the look before it blocks, and the round in which it ends.
+    // Two spins, the check before blocking, and the final round.
     assert_eq!(time.load(Ordering::Relaxed) / HOUSEKEEPING_NS, 4);
 }
 
@@ -181,5 +182,5 @@ fn an_idle_runner_blocks_and_a_wake_up_steps_it() {
     assert!(handle.join());
     let (elapsed, busy) = load.get(0);
     assert!(busy > 0 && busy < elapsed, "{busy} of {elapsed}");
-    assert_eq!(load.get(Nanos::MAX), (elapsed, busy), "it ran until its end and no longer");
+    assert_eq!(load.get(Nanos::MAX), (elapsed, busy), "elapsed time stops when the thread exits");
 }

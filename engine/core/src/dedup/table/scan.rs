@@ -1,81 +1,82 @@
-//! A look at a bucket: whether it may hold an id, and where the next word goes. The hottest lines of a claim.
+//! Scans a bucket for a possible match and for the next slot to write. This is the hottest code in a claim.
 
 use super::super::bucket::Bucket;
 use super::super::layout::{SLOTS, Word};
 
-/// The only right to insert that a table of one claimer gives out: its holder alone changes the words of the buckets.
-/// Belongs to the table it was made with, and is kept beside it.
-pub(in super::super) struct Sole(());
+/// Proof of exclusive write access to a table's buckets, issued only if the table has a single claimer. It is valid
+/// only for the table that created it, and is stored alongside that table.
+pub(in super::super) struct SoleWriter(());
 
-impl Sole {
-    /// For the table's only claimer.
+impl SoleWriter {
+    /// Creates the token for a table's only claimer.
     pub(super) fn new() -> Self {
         Self(())
     }
 }
 
-/// What a look at a bucket tells without its words.
+/// The result of scanning a bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in super::super) struct Glance {
-    /// Whether any cell must be looked into to tell that the id is not there: a fingerprint agrees, or older entries hang
-    /// behind a word.
+pub(in super::super) struct BucketScan {
+    /// Whether cells must be read to rule out the id, because a fingerprint matches or a word has an overflow chain.
     pub(in super::super) needs_cells: bool,
-    /// The slot of the oldest word: where the next one goes.
+    /// Index of the oldest word, which the next insertion replaces.
     pub(in super::super) oldest: usize,
 }
 
-impl Glance {
-    /// Looks at words that were read.
+impl BucketScan {
+    /// Scans words that have already been loaded.
     #[inline(always)]
     pub(in super::super) fn of(words: &[Word; SLOTS], probe: u64) -> Self {
         #[cfg(all(target_arch = "x86_64", not(any(loom_model, shuttle_model))))]
         {
             // SAFETY: SSE2 is part of x86_64.
-            unsafe { sse2::glance(words, probe) }
+            unsafe { sse2::scan(words, probe) }
         }
         #[cfg(not(all(target_arch = "x86_64", not(any(loom_model, shuttle_model)))))]
         {
-            Self::one_by_one(words, probe)
+            Self::scalar(words, probe)
         }
     }
 
-    /// Looks at a bucket that only this thread writes.
+    /// Scans a bucket that only this thread writes.
     #[inline(always)]
-    pub(in super::super) fn alone(bucket: &Bucket, probe: u64, sole: &Sole) -> Self {
-        Self::of(&words_alone(bucket, sole), probe)
+    pub(in super::super) fn exclusive(bucket: &Bucket, probe: u64, sole: &SoleWriter) -> Self {
+        Self::of(&words_exclusive(bucket, sole), probe)
     }
 
-    /// The same without vector instructions. It only counts turns and gathers bits: which words agree is asked when any does.
+    /// Scalar version of the scan. It only counts turn bits and combines flags, and leaves finding the matching words
+    /// to the caller.
     #[cfg(any(test, not(target_arch = "x86_64"), loom_model, shuttle_model))]
     #[inline(always)]
-    fn one_by_one(words: &[Word; SLOTS], probe: u64) -> Self {
+    fn scalar(words: &[Word; SLOTS], probe: u64) -> Self {
         let needs_cells = words.iter().fold(false, |needs, word| needs | word.matches(probe) | word.has_overflow());
         let turns = words.iter().map(|word| usize::from(word.turn())).sum::<usize>();
-        // The slots before the oldest agree with the first one, as they have been written in the current turn. If all
-        // agree, it is the first.
+        // Slots before the oldest one were written in the current turn, so their turn bits equal slot 0's. If all turn
+        // bits are equal, slot 0 is the oldest.
         let current = if words[0].turn() { turns } else { SLOTS - turns };
         Self { needs_cells, oldest: current % SLOTS }
     }
 }
 
-/// The words as plain memory, which vector instructions read at once.
+/// Reads the words non-atomically, so that they can be loaded with vector instructions.
 #[cfg(all(target_arch = "x86_64", not(any(loom_model, shuttle_model))))]
 #[inline(always)]
-fn words_alone(bucket: &Bucket, _: &Sole) -> [Word; SLOTS] {
+fn words_exclusive(bucket: &Bucket, _: &SoleWriter) -> [Word; SLOTS] {
     let words = std::ptr::from_ref(bucket.words()).cast::<[Word; SLOTS]>();
-    // SAFETY: an `AtomicU64` is laid out as a `u64`, and so is a `Word`. Words are written through `Bucket::insert`, by claimers of a
-    // table that has several, and through `Bucket::replace`, which needs the table's `Sole` to itself while it is borrowed here: no
-    // write is concurrent.
+    // SAFETY: `AtomicU64` and `Word` both have the layout of `u64`. There are no concurrent writes: `Bucket::insert` is
+    // only used on tables with multiple claimers, and `Bucket::replace` needs a mutable borrow of the table's
+    // `SoleWriter`, which is borrowed here.
     unsafe { words.read() }
 }
 
 #[cfg(not(all(target_arch = "x86_64", not(any(loom_model, shuttle_model)))))]
 #[inline(always)]
-fn words_alone(bucket: &Bucket, _: &Sole) -> [Word; SLOTS] {
+fn words_exclusive(bucket: &Bucket, _: &SoleWriter) -> [Word; SLOTS] {
     std::array::from_fn(|slot| bucket.word(slot))
 }
 
-/// The fingerprint, the overflow bit and the turn all lie in a word's upper half, so that four words fit a register.
+/// SSE2 bucket scan. The fingerprint, overflow bit and turn bit are all in a word's upper half, so one register holds
+/// four words.
 #[cfg(all(target_arch = "x86_64", not(any(loom_model, shuttle_model))))]
 mod sse2 {
     use std::arch::x86_64::{
@@ -84,13 +85,13 @@ mod sse2 {
     };
 
     use super::super::super::layout::{OVERFLOW, PROBED, SLOTS, TURN, Word};
-    use super::Glance;
+    use super::BucketScan;
 
     const _: () = assert!(SLOTS == 8 && PROBED as u32 == 0 && TURN == 1 << 63 && OVERFLOW << 1 == TURN);
 
     #[target_feature(enable = "sse2")]
     #[inline]
-    pub(super) fn glance(words: &[Word; SLOTS], probe: u64) -> Glance {
+    pub(super) fn scan(words: &[Word; SLOTS], probe: u64) -> BucketScan {
         let (front, back) = (upper(&words[..4]), upper(&words[4..]));
         let probed = _mm_set1_epi32((PROBED >> 32) as i32);
         let wanted = _mm_set1_epi32((probe >> 32) as i32);
@@ -98,13 +99,13 @@ mod sse2 {
         let overflowing = _mm_slli_epi32::<1>(_mm_or_si128(front, back));
         let needing = _mm_or_si128(_mm_or_si128(agreeing(front), agreeing(back)), overflowing);
         let turns = top_bits(front) | top_bits(back) << 4;
-        // The oldest is the first slot whose turn is not that of slot 0.
+        // The oldest slot is the first one whose turn bit differs from slot 0's.
         let other = if turns & 1 == 0 { turns } else { !turns };
         let oldest = (other | 1 << SLOTS).trailing_zeros() as usize % SLOTS;
-        Glance { needs_cells: top_bits(needing) != 0, oldest }
+        BucketScan { needs_cells: top_bits(needing) != 0, oldest }
     }
 
-    /// The upper halves of four words.
+    /// Packs the upper halves of four words into one register.
     #[target_feature(enable = "sse2")]
     #[inline]
     fn upper(words: &[Word]) -> __m128i {
@@ -127,9 +128,9 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Words as they come to lie in a bucket: each slot in turn.
+        /// The vector and scalar scans agree on a bucket whose slots are filled in rotation.
         #[test]
-        fn both_ways_of_looking_see_the_same(
+        fn vector_and_scalar_scans_agree(
             bits in proptest::array::uniform8(any::<u64>()),
             written in 0usize..24,
             overflowing in proptest::option::weighted(0.2, 0usize..8),
@@ -138,7 +139,7 @@ mod tests {
         ) {
             let probe = Word::probe(hash);
             let bucket = Bucket::default();
-            let mut sole = Sole::new();
+            let mut sole = SoleWriter::new();
             for count in 0..written {
                 let slot = count % SLOTS;
                 let mut word = Word(bits[slot] & !(OVERFLOW | TURN));
@@ -146,14 +147,14 @@ mod tests {
                     word = Word(word.0 & !PROBED | probe);
                 }
                 let word = word.in_place_of(bucket.word(slot), overflowing == Some(slot));
-                prop_assert_eq!(Glance::alone(&bucket, probe, &sole).oldest, slot);
+                prop_assert_eq!(BucketScan::exclusive(&bucket, probe, &sole).oldest, slot);
                 bucket.replace(slot, word, &mut sole);
             }
             let there = |slot: Option<usize>| slot.is_some_and(|slot| slot < written);
-            let glance = Glance::alone(&bucket, probe, &sole);
-            prop_assert_eq!(glance, bucket.collect(probe).glance);
-            prop_assert_eq!(glance, Glance::one_by_one(&words_alone(&bucket, &sole), probe));
-            prop_assert!(glance.needs_cells || !there(overflowing) && !there(agreeing));
+            let scan = BucketScan::exclusive(&bucket, probe, &sole);
+            prop_assert_eq!(scan, bucket.collect(probe).scan);
+            prop_assert_eq!(scan, BucketScan::scalar(&words_exclusive(&bucket, &sole), probe));
+            prop_assert!(scan.needs_cells || !there(overflowing) && !there(agreeing));
         }
     }
 }
