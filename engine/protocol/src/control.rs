@@ -1,4 +1,4 @@
-//! Topics of control frames: requests from clients, and responses and notices from the engine.
+//! Control frame topics, for client requests and for the engine's responses and notifications.
 
 /// Prefix of all control topics.
 pub const PREFIX: &str = "$esc/";
@@ -25,11 +25,11 @@ pub const OK: &str = "$esc/ok";
 pub const ERROR: &str = "$esc/error";
 /// Acks for published events.
 pub const ACK: &str = "$esc/ack";
-/// Notice that events are no longer in the log.
+/// Notification that some events are no longer in the log.
 pub const GAP: &str = "$esc/gap";
-/// Notice that live events were dropped because the subscriber was too slow.
+/// Notification that live events were dropped because the subscriber was too slow.
 pub const DROPPED: &str = "$esc/dropped";
-/// Notice that the engine is alive, sent once a second to clients that announced `heartbeat`.
+/// Heartbeat, sent once per second to clients that negotiated the `heartbeat` feature.
 pub const HEARTBEAT: &str = "$esc/heartbeat";
-/// Notice that another client has taken over the durable subscription.
+/// Notification that another client has taken over the durable subscription.
 pub const TAKEN_OVER: &str = "$esc/taken_over";

@@ -2,8 +2,10 @@
 
 use std::fmt;
 
-/// A filter as MQTT has them: levels between slashes, `+` for any one level, `#` at the end for any number of them, none
-/// included. A wildcard at the first level does not match topics that begin with `$`.
+/// An MQTT-style topic filter.
+///
+/// Levels are separated by slashes. `+` matches exactly one level, and a trailing `#` matches zero or more levels. A
+/// wildcard in the first level does not match topics that start with `$`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TopicFilter(Box<str>);
 
@@ -21,21 +23,21 @@ impl serde::Serialize for TopicFilter {
 }
 
 impl TopicFilter {
-    /// Parses a filter. The error names the rule that it breaks.
+    /// Parses a filter. On failure, returns a description of the violated rule.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         if text.is_empty() {
             return Err("a filter must not be empty");
         }
         if text.len() > usize::from(u16::MAX) || text.contains('\0') {
-            return Err("a filter has at most 65535 bytes and no NUL");
+            return Err("a filter must be at most 65535 bytes long and must not contain NUL");
         }
         let mut levels = text.split('/').peekable();
         while let Some(level) = levels.next() {
             if level.contains('#') && (level != "#" || levels.peek().is_some()) {
-                return Err("`#` is a level of its own, and the last");
+                return Err("`#` must be an entire level, and must be the last level");
             }
             if level.contains('+') && level != "+" {
-                return Err("`+` is a level of its own");
+                return Err("`+` must be an entire level");
             }
         }
         Ok(Self(text.into()))
@@ -67,7 +69,7 @@ impl TopicFilter {
         self.0.starts_with(['+', '#'])
     }
 
-    /// Whether every topic that the other filter matches is matched by this one.
+    /// Returns whether this filter matches every topic that `other` matches.
     pub fn covers(&self, other: &Self) -> bool {
         if self.begins_with_wildcard() && other.0.starts_with('$') {
             return false;
@@ -83,7 +85,7 @@ impl TopicFilter {
         }
     }
 
-    /// The filter for the topics that both match; `None` where there are none.
+    /// Returns a filter for the topics that both filters match, or `None` if there are no such topics.
     pub fn intersection(&self, other: &Self) -> Option<Self> {
         let (mut ours, mut theirs) = (self.0.split('/'), other.0.split('/'));
         let mut levels = Vec::new();
@@ -174,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_covers_what_is_narrower() {
+    fn a_filter_covers_narrower_filters() {
         let covers =
             |one: &str, other: &str| TopicFilter::parse(one).unwrap().covers(&TopicFilter::parse(other).unwrap());
         for (one, other) in [("#", "a/+"), ("a/#", "a"), ("a/#", "a/+/b/#"), ("+/b", "a/b"), ("$x/#", "$x/+")] {
@@ -187,7 +189,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn filters_are_compared_as_they_match(
+        fn covers_and_intersection_agree_with_matching(
             filters in prop::array::uniform2("([ab+]|\\$s)(/[ab+]?){0,3}(/#)?|#"),
             topics in prop::collection::vec("([ab]|\\$s)(/[ab]?){0,3}", 1..30),
         ) {

@@ -1,4 +1,6 @@
-//! Constants and types of the wire protocol, shared by the engine and the Rust client. `docs/protocol.md` is the reference.
+//! Constants and types of the wire protocol, shared by the engine and the Rust client.
+//!
+//! See `docs/protocol.md` for the specification.
 #![forbid(unsafe_code)]
 #![deny(missing_docs)]
 
@@ -16,7 +18,7 @@ pub const VERSION: u32 = 1;
 
 /// Size of a frame's length field.
 pub const LENGTH_BYTES: usize = 4;
-/// Size of the flags and the topic length, which follow the length field in every frame.
+/// Size of the flags and topic length fields, which follow the length field in every frame.
 pub const HEADER_BYTES: usize = 3;
 /// Largest frame that an engine can be configured to accept.
 pub const FRAME_BYTES_MAX: u32 = 16 << 20;
@@ -38,5 +40,5 @@ pub const PRIORITY_MASK: u8 = 0x07;
 pub const RESERVED_PREFIX: &[u8] = control::PREFIX.as_bytes();
 /// Name of the log stream for topics that no configured stream matches.
 pub const DEFAULT_STREAM: &str = "default";
-/// Prefix of access tokens. It lets people and secret scanners tell a token from its hash.
+/// Prefix of access tokens, which lets people and secret scanners distinguish a token from its hash.
 pub const TOKEN_PREFIX: &str = "esc_";

@@ -1,20 +1,21 @@
-//! Priorities and classes of events.
+//! Event priorities and classes.
 
 use crate::PRIORITY_MASK;
 
-/// Priority of an event. Low priorities are shed first. It also selects the class of a topic that is not configured.
+/// The priority of an event. Lower priorities are shed first. The priority also selects the class if the topic is not
+/// configured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Priority {
-    /// Batch class by default. Shed in the states `dropping` and `emergency`.
+    /// Uses the batch class by default. Shed in the `dropping` and `emergency` states.
     Batch = 0,
-    /// Transactional class by default. Shed in the states `dropping` and `emergency`.
+    /// Uses the transactional class by default. Shed in the `dropping` and `emergency` states.
     Low = 1,
-    /// Transactional class by default. Shed in the state `emergency`.
+    /// Uses the transactional class by default. Shed in the `emergency` state.
     Medium = 2,
-    /// Realtime class by default. Shed in the state `emergency`.
+    /// Uses the realtime class by default. Shed in the `emergency` state.
     High = 3,
-    /// Realtime class by default. Not shed in any state.
+    /// Uses the realtime class by default. Not shed in any overload state.
     Critical = 4,
 }
 
@@ -56,15 +57,15 @@ impl Priority {
     }
 }
 
-/// Class of an event, which determines how the engine processes it.
+/// The class of an event, which determines how the engine processes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Class {
-    /// Never logged and never retried.
+    /// Events are never logged or retried.
     Realtime = 0,
-    /// Logged, and retried if the handler asks for it.
+    /// Events are logged, and are retried if the handler requests it.
     Transactional = 1,
-    /// Logged, and optionally handled in windows.
+    /// Events are logged, and can be handled in windows.
     Batch = 2,
 }
 

@@ -1,23 +1,23 @@
-//! Statuses in acks.
+//! Ack status codes.
 
 use std::borrow::Cow;
 
-/// Bit in a status byte: the event is a duplicate, and the status is that of its first copy.
+/// Status flag that marks the event as a duplicate. The remaining bits hold the original event's status.
 pub const STATUS_DUPLICATE: u8 = 0x80;
 
 /// The outcome of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Status {
-    /// It is in the event log, and synced.
+    /// The event has been written to the event log and synced to disk.
     Durable = 1,
-    /// It is in the event log, whose sync policy is `never`.
+    /// The event has been written to the event log but not synced, because the sync policy is `never`.
     Written = 2,
-    /// Its handler has returned; it is not logged.
+    /// The handler has processed the event, which is not logged.
     Processed = 3,
-    /// It is in the dead letter queue.
+    /// The event is in the dead letter queue.
     DeadLettered = 4,
-    /// It is lost, and may be published again.
+    /// The event was lost, and can be published again.
     Lost = 5,
 }
 
@@ -25,7 +25,7 @@ impl Status {
     /// All statuses, in the order of their codes.
     pub const ALL: [Self; 5] = [Self::Durable, Self::Written, Self::Processed, Self::DeadLettered, Self::Lost];
 
-    /// Returns the status with this code, or `None` if this version does not know it.
+    /// Returns the status with this code, or `None` if the code is unknown.
     pub fn from_wire(number: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|status| *status as u8 == number)
     }
@@ -55,7 +55,7 @@ impl Status {
         }
     }
 
-    /// Returns the name of a reason code, or its number if this version does not know it. Code 0 means no reason.
+    /// Returns the name of a reason code, or its number if the code is unknown. Returns `None` for code 0.
     pub fn reason(self, code: u8) -> Option<Cow<'static, str>> {
         let known = usize::from(code).checked_sub(1)?;
         let newer = || Cow::Owned(format!("reason {code}"));
