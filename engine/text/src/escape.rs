@@ -1,9 +1,9 @@
-//! Escapes text from senders and clients, so that it cannot control a terminal, forge a line or reorder what is displayed.
+//! Escapes untrusted text so that it cannot control a terminal, forge a log line or reorder the displayed text.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-/// Control characters, line separators and bidirectional overrides.
+/// Returns whether `c` is a control character, line separator or bidirectional override.
 fn is_unsafe(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
@@ -23,7 +23,7 @@ pub fn escaped(bytes: &[u8]) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-/// Escapes the unsafe characters that JSON allows inside strings. The result is JSON with the same value.
+/// Escapes the unsafe characters that JSON allows inside strings, without changing the JSON value.
 pub fn escaped_json(json: String) -> String {
     let is_left_raw = |c: char| c >= '\x7f' && is_unsafe(c);
     if json.bytes().all(|byte| byte < 0x7f) {
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_a_terminal_acts_on_is_escaped() {
+    fn only_unsafe_characters_are_escaped() {
         let plain = "grün \"C:\\dir\" नमस्ते 👩‍💻";
         assert_eq!(escaped(plain.as_bytes()), plain);
         assert_eq!(escaped(b"a\x1b[2J\r\n\x7f\xc2\x9b\xe2\x80\xae\x9b"), r"a\u{1b}[2J\r\n\u{7f}\u{9b}\u{202e}\x9b");

@@ -1,8 +1,9 @@
-//! The `Host` header of HTTP, which servers on loopback check against DNS rebinding: a web page can point its own name at 127.0.0.1.
+//! Checks the HTTP `Host` header. This protects loopback servers from DNS rebinding, in which a web page points its own
+//! domain at 127.0.0.1.
 
 use std::net::IpAddr;
 
-/// Returns the name or address in a `Host` header, without port and brackets.
+/// Returns the name or address in a `Host` header, without the port or brackets.
 pub fn name_in(host: &str) -> &str {
     match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next().unwrap_or_default(),
@@ -10,10 +11,10 @@ pub fn name_in(host: &str) -> &str {
     }
 }
 
-/// Returns whether a `Host` header has a name that DNS cannot redirect: `localhost` or an IP address.
+/// Returns whether a `Host` header is safe from DNS rebinding, because it is `localhost` or an IP address.
 pub fn is_local(host: &str) -> bool {
     let name = name_in(host);
-    // HTTP/1.0 needs no host, and no browser speaks it.
+    // An empty host is allowed: HTTP/1.0 does not require one, and browsers always send it.
     host.is_empty() || name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-/// Longest delay that a server can request, so that one wrong header does not stop a client for days.
+/// Maximum delay that a server can request, so that one bad header cannot stall a client for days.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
 /// Parses a `Retry-After` header, which holds seconds or a date (RFC 9110, section 10.2.3).
@@ -13,7 +13,7 @@ pub fn retry_after(value: &str) -> Option<Duration> {
     value.parse().ok().map(Duration::from_secs).or_else(until_date).map(|delay| delay.min(RETRY_AFTER_MAX))
 }
 
-/// Returns a URL without its user name and password, for messages.
+/// Removes the user name and password from a URL, so that it can be shown in messages.
 pub fn without_credentials(url: &str) -> String {
     match (url.split_once("://"), url.rsplit_once('@')) {
         (Some((scheme, _)), Some((_, host))) => format!("{scheme}://{host}"),

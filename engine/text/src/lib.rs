@@ -1,12 +1,14 @@
-//! Text files as people, Windows and spreadsheets save them: the one place that turns their bytes into text.
+//! Decodes text files, including those saved by Windows tools and spreadsheets.
 //!
-//! - **Byte-order marks** name UTF-8 or UTF-16, and belong to no line. Without one, a NUL beside each of the first two letters means
-//!   UTF-16, as the specifications of JSON and YAML have it.
+//! - **Byte-order marks** select UTF-8 or UTF-16, and are not part of the first line. Without a mark, a NUL next to
+//!   each of the first two characters indicates UTF-16, as in the JSON and YAML specifications.
 //! - **Lines** end with LF or CR LF.
-//! - **Code pages** are never guessed. A caller that has no text without one says where it stands; a user may name the encoding.
+//! - **Code pages** are never guessed. Callers report the position of invalid text, and the user can specify the
+//!   encoding.
 //!
-//! The engine and the gateway also share the [`yaml`] reader, [`units`], the warning about a `*` in a [`topic`], [`escape`] for
-//! terminals, the writer for the [`prometheus`] text format, the [`http`] helpers, and the check of the [`host`] header.
+//! This crate also has helpers that the engine and the gateway share: the [`yaml`] reader, [`units`], a warning about
+//! `*` in a [`topic`], terminal [`escape`] handling, a [`prometheus`] text format writer, [`http`] helpers, and the
+//! [`host`] header check.
 
 pub mod escape;
 pub mod host;
@@ -23,11 +25,11 @@ use std::str::FromStr;
 
 use encoding_rs::{Decoder, DecoderResult, UTF_8, UTF_16BE, UTF_16LE};
 
-/// The longest line that is read whole: the longest payload in base64, and as much again.
+/// Maximum line length, in bytes. This is more than twice the size of the largest payload in base64.
 const LINE_BYTES_MAX: u64 = 64 << 20;
 const READ_BYTES: usize = 64 << 10;
 
-/// An encoding by one of its names on the web, such as `windows-1252`, `utf-16le` or `gbk`.
+/// A character encoding, parsed from a web label such as `windows-1252`, `utf-16le` or `gbk`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Encoding(&'static encoding_rs::Encoding);
 
@@ -38,17 +40,17 @@ impl FromStr for Encoding {
         let found = encoding_rs::Encoding::for_label_no_replacement(name.as_bytes());
         found
             .map(Self)
-            .ok_or_else(|| "no encoding known, such as windows-1252, iso-8859-15, utf-16le or gbk".to_owned())
+            .ok_or_else(|| "unknown encoding; use a name such as windows-1252, iso-8859-15, utf-16le or gbk".to_owned())
     }
 }
 
-/// What the first bytes of a text say of its encoding.
+/// The encoding detected from the first bytes of the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Start {
-    /// With the bytes of the mark.
+    /// The detected encoding, and the length of its byte-order mark.
     Marked(&'static encoding_rs::Encoding, usize),
     Unmarked,
-    /// More bytes are needed to tell.
+    /// More bytes are needed to detect the encoding.
     Short,
 }
 
@@ -59,17 +61,17 @@ fn start_of(bytes: &[u8]) -> Start {
         [0xfe, 0xff, ..] => Start::Marked(UTF_16BE, 2),
         [1..=255, 0, 1..=255, 0, ..] => Start::Marked(UTF_16LE, 0),
         [0, 1..=255, 0, 1..=255, ..] => Start::Marked(UTF_16BE, 0),
-        // A line that is whole must not wait for the next one.
+        // Do not block on more input when a complete line is available.
         [b'\n'] => Start::Unmarked,
         [] | [_] | [0xef, 0xbb] | [1..=255, 0] | [1..=255, 0, 1..=255] | [0, 1..=255] | [0, 1..=255, 0] => Start::Short,
         _ => Start::Unmarked,
     }
 }
 
-/// Bytes that are no text in the encoding that they should have.
+/// An error returned when bytes are not valid in the expected encoding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotText {
-    /// What stands before them.
+    /// The valid text that precedes the error.
     pub before: String,
     pub message: String,
 }
@@ -82,7 +84,7 @@ impl fmt::Display for NotText {
 
 impl std::error::Error for NotText {}
 
-/// Takes a whole file as text.
+/// Decodes an entire file.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
     let (encoding, mark) = match start_of(bytes) {
         Start::Marked(encoding, mark) => (encoding, mark),
@@ -97,29 +99,32 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
     }
     encoding.decode_without_bom_handling_and_without_replacement(bytes).ok_or_else(|| NotText {
         before: String::new(),
-        message: format!("the text begins as {}, but not all of it is", encoding.name()),
+        message: format!(
+            "the text starts as {}, but contains bytes that are invalid in that encoding",
+            encoding.name()
+        ),
     })
 }
 
-/// Says what is wrong with bytes that are not UTF-8, and what to do about it.
+/// Returns an error message for invalid UTF-8, including how to fix it.
 pub fn not_utf8(bytes: &[u8]) -> String {
     let first = bytes.first().copied().unwrap_or_default();
     format!("not UTF-8 text: byte 0x{first:02x} may come from a code page such as windows-1252; save the file as UTF-8")
 }
 
-/// One line, without its end.
+/// A line of text, without its line ending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Line<'l> {
-    /// Counted from 1.
+    /// Line number, starting at 1.
     pub number: u64,
     pub bytes: &'l [u8],
-    /// It goes on behind what is read of it, for longer than anything that can be done with it.
+    /// Whether the line exceeded the maximum length and was truncated.
     pub is_cut: bool,
-    /// A line feed follows. Without one it is the last line.
+    /// Whether the line ends with a line feed. Only the last line or a truncated line does not.
     pub has_end: bool,
 }
 
-/// The lines of a text that is too long to be in memory, or not yet written to its end.
+/// A streaming line reader, for input that is too large for memory or is still being written.
 pub struct Lines<'r> {
     input: Box<dyn BufRead + 'r>,
     line: Vec<u8>,
@@ -127,7 +132,7 @@ pub struct Lines<'r> {
 }
 
 impl Line<'_> {
-    /// Whether the text has carriage returns in place of line feeds, as old Macs wrote them: it is read as one line.
+    /// Returns whether the input uses classic Mac OS line endings (CR only), and was therefore read as a single line.
     pub fn is_old_mac(&self) -> bool {
         self.number == 1 && !self.has_end && self.bytes.contains(&b'\r')
     }
@@ -136,22 +141,23 @@ impl Line<'_> {
         self.bytes.trim_ascii().is_empty()
     }
 
-    /// Refuses a line that was cut because of its length.
+    /// Returns an error if the line was truncated.
     pub fn check_length(&self) -> Result<(), String> {
         if self.is_cut { Err(format!("the line has more than {} bytes", self.bytes.len())) } else { Ok(()) }
     }
 
-    /// The same, and one that is not UTF-8.
+    /// Returns an error if the line was truncated or is not valid UTF-8.
     pub fn check_text(&self) -> Result<(), String> {
         self.check_length()?;
         std::str::from_utf8(self.bytes).map(drop).map_err(|error| {
-            format!("{}, or name its encoding with --encoding", not_utf8(&self.bytes[error.valid_up_to()..]))
+            format!("{}, or specify its encoding with --encoding", not_utf8(&self.bytes[error.valid_up_to()..]))
         })
     }
 }
 
 impl<'r> Lines<'r> {
-    /// `encoding`: what the text is in if it has no mark; otherwise its bytes stay as they are.
+    /// Creates a line reader. `encoding` applies if the input has no byte-order mark. With neither, the bytes are
+    /// passed through unchanged.
     pub fn new(mut input: impl BufRead + 'r, encoding: Option<Encoding>) -> io::Result<Self> {
         let mut head = Vec::new();
         let mut start = start_of(&head);
@@ -174,7 +180,7 @@ impl<'r> Lines<'r> {
         Ok(Self { input, line: Vec::new(), number: 0 })
     }
 
-    /// The next line; `None` behind the last.
+    /// Returns the next line, or `None` at the end of the input.
     pub fn next_line(&mut self) -> io::Result<Option<Line<'_>>> {
         self.line.clear();
         if self.input.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut self.line)? == 0 {
@@ -192,12 +198,12 @@ impl<'r> Lines<'r> {
     }
 }
 
-/// Gives a text of another encoding as UTF-8.
+/// A reader that converts its input to UTF-8.
 struct Transcoder<R> {
     input: R,
     decoder: Decoder,
     name: &'static str,
-    /// Behind a character that is wrong, or the last one.
+    /// Whether decoding is in progress, has failed, or has reached the end of the input.
     state: State,
 }
 
@@ -225,7 +231,10 @@ impl<R: BufRead> Read for Transcoder<R> {
             }
         }
         if self.state == State::Broken {
-            return Err(io::Error::new(ErrorKind::InvalidData, format!("a character that is not {}", self.name)));
+            return Err(io::Error::new(
+                ErrorKind::InvalidData,
+                format!("the input contains a character that is not valid {}", self.name),
+            ));
         }
         Ok(0)
     }
@@ -239,7 +248,7 @@ mod tests {
         text.encode_utf16().flat_map(to_bytes).collect()
     }
 
-    /// The text as it may be saved.
+    /// Returns the text in every supported Unicode encoding, with and without a byte-order mark.
     fn saved(text: &str) -> Vec<Vec<u8>> {
         let marked = format!("\u{feff}{text}");
         let (little, big) = (u16::to_le_bytes, u16::to_be_bytes);
@@ -252,7 +261,7 @@ mod tests {
 
     fn lines(bytes: &[u8], encoding: Option<&str>) -> io::Result<Vec<(u64, String)>> {
         let encoding = encoding.map(|name| name.parse().expect("known"));
-        // Byte by byte, as a slow pipe gives them.
+        // Read one byte at a time, as from a slow pipe.
         let mut lines = Lines::new(BufReader::with_capacity(1, bytes), encoding)?;
         let mut found = Vec::new();
         while let Some(line) = lines.next_line()? {
@@ -265,7 +274,7 @@ mod tests {
     fn every_unicode_form_is_the_same_text() {
         for text in ["", "a", "ab\ncd", "grün: 1\r\n", "{\"topic\": \"ß𝄞\"}\n\n"] {
             for bytes in saved(text) {
-                // Too little to tell without a mark.
+                // Very short UTF-16 input cannot be detected without a byte-order mark.
                 if text.len() > 1 || bytes.len() == text.len() {
                     assert_eq!(decode(&bytes).as_deref(), Ok(text), "{bytes:x?}");
                 }
@@ -287,21 +296,21 @@ mod tests {
     }
 
     #[test]
-    fn a_code_page_is_named_and_not_guessed() {
+    fn a_code_page_must_be_specified() {
         let bytes = b"M\xfcnchen\nab";
         assert_eq!(lines(bytes, Some("windows-1252")).expect("text")[0].1, "München");
-        assert_eq!(lines(bytes, None).expect("bytes")[0].1, "M\u{fffd}nchen", "the bytes are as they were");
+        assert_eq!(lines(bytes, None).expect("bytes")[0].1, "M\u{fffd}nchen", "the bytes are passed through unchanged");
         let refused = decode(bytes).unwrap_err();
         assert_eq!(refused.before, "M");
         assert!(refused.message.contains("0xfc") && refused.message.contains("windows-1252"), "{refused}");
         assert!("ebcdic".parse::<Encoding>().is_err());
-        // A mark is right whatever is said.
+        // A byte-order mark overrides the specified encoding.
         assert_eq!(lines("\u{feff}ü".as_bytes(), Some("gbk")).expect("text")[0].1, "ü");
         assert!(lines(b"\xff\xfea\0\0\xd8b\0", None).unwrap_err().to_string().contains("UTF-16LE"));
     }
 
     #[test]
-    fn a_line_without_end_takes_no_more_memory() {
+    fn an_overlong_line_is_truncated() {
         let long = std::io::repeat(b'x').take(LINE_BYTES_MAX + 5);
         let mut lines = Lines::new(BufReader::new(long.chain(&b"\nnext"[..])), None).expect("reads");
         let first = lines.next_line().expect("reads").expect("a line");

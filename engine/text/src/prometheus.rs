@@ -1,22 +1,22 @@
-//! Writes metrics in Prometheus' text format, version 0.0.4.
+//! Writes metrics in the Prometheus text format, version 0.0.4.
 
 use std::fmt::{Display, Write as _};
 
-/// One metric, appended to a page. A metric without samples is left out.
+/// Appends one metric family to a page. A family without samples is omitted.
 pub struct Family<'a> {
     page: &'a mut String,
     name: &'a str,
-    /// The `HELP` and `TYPE` lines, until the first sample writes them.
+    /// The `HELP` and `TYPE` lines, which are written with the first sample.
     header: Option<String>,
 }
 
 impl<'a> Family<'a> {
-    /// `kind` is the metric's type, such as `counter` or `gauge`.
+    /// Starts a metric family. `kind` is the metric type, such as `counter` or `gauge`.
     pub fn new(page: &'a mut String, name: &'a str, kind: &str, help: &str) -> Self {
         Self { page, name, header: Some(format!("# HELP {name} {help}\n# TYPE {name} {kind}\n")) }
     }
 
-    /// Appends a sample. `labels` are pairs of name and value; the values may be any text.
+    /// Appends a sample. `labels` are (name, value) pairs, and the values are escaped.
     pub fn sample<'l>(&mut self, labels: impl IntoIterator<Item = (&'l str, &'l str)>, value: impl Display) {
         self.page.extend(self.header.take());
         self.page.push_str(self.name);

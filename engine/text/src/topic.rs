@@ -1,4 +1,4 @@
-//! Recognizes other systems' wildcard in topics and topic filters.
+//! Detects the `*` wildcard of other messaging systems in topics and topic filters.
 
 use crate::yaml::shown;
 

@@ -1,8 +1,8 @@
-//! Sizes and durations with units, such as `10GiB` and `7d`. Errors do not repeat the input.
+//! Parses sizes and durations with units, such as `10GiB` and `7d`. Error messages never include the input.
 
 use std::time::Duration;
 
-/// The unit of a setting's plain number.
+/// The unit of a setting that is given as a plain number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unit {
     Bytes,
@@ -12,7 +12,7 @@ pub enum Unit {
 }
 
 impl Unit {
-    /// Returns the unit that a key's suffix stands for, such as `ms`.
+    /// Returns the unit for a key suffix such as `ms`.
     pub fn named(name: &str) -> Option<Self> {
         match name {
             "bytes" => Some(Self::Bytes),
@@ -32,7 +32,7 @@ impl Unit {
             Self::Micros => (1_000, "microseconds"),
         };
         let ns = duration(text)?.as_nanos();
-        // Rounding could give 0, which turns many settings off.
+        // Do not round, because the result could be 0, which disables many settings.
         if !ns.is_multiple_of(unit_ns) {
             return Err(format!("the duration must be a whole number of {name}"));
         }
@@ -47,7 +47,7 @@ pub fn plain(text: &str) -> Option<u64> {
 
 /// Parses a duration such as `250ms`, `1.5h` or `1h30m`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    // The crate reads `5M` as five months, where the user may mean minutes.
+    // `humantime` parses `5M` as five months, but the user may mean minutes.
     let parsed = humantime::parse_duration(text).ok().filter(|_| !text.contains('M'));
     parsed.ok_or_else(|| "write a duration with us, ms, s, m, h, d or w, such as 250ms, 7d or 1h30m".to_owned())
 }

@@ -1,4 +1,4 @@
-//! Guesses the cause of an error from the line that it points at. A hint describes the line, and never quotes it.
+//! Suggests the likely cause of an error, based on the line where it occurred. Hints never quote the line.
 
 use super::tree::Position;
 
@@ -21,7 +21,7 @@ pub(super) fn syntax_hint(text: &str, at: Position) -> String {
     }
 }
 
-/// Returns the likely cause of a wrong value or an unknown key as a suffix for `message`, or an empty string.
+/// Returns the likely cause of an invalid value or unknown key as a suffix for `message`, or an empty string.
 pub fn value_hint(text: &str, at: Position, message: &str) -> String {
     let line = text.lines().nth(at.line as usize - 1).unwrap_or_default();
     let found = |what: &str| message.contains(&format!("found {what}"));
@@ -31,7 +31,7 @@ pub fn value_hint(text: &str, at: Position, message: &str) -> String {
     pasted(line).or_else(|| cause.map(str::to_owned)).map(|cause| format!("; {cause}")).unwrap_or_default()
 }
 
-/// Recognizes characters that come with text from a web page or a word processor.
+/// Detects characters that are typical of text pasted from a web page or word processor.
 fn pasted(line: &str) -> Option<String> {
     if line.starts_with("```") {
         return Some("leave out the code fence".to_owned());
@@ -48,7 +48,7 @@ fn pasted(line: &str) -> Option<String> {
     })
 }
 
-/// Recognizes values that contain YAML's own punctuation.
+/// Detects unquoted values that contain YAML punctuation.
 fn unquoted(line: &str) -> Option<&'static str> {
     let line = syntax_of(line);
     let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
@@ -78,7 +78,7 @@ fn missing_space(line: &str) -> Option<&'static str> {
     syntax_of(line).split(['{', ',']).any(is_glued).then_some("a key needs a space after its colon")
 }
 
-/// Returns a line without the contents of quotes and comments, which cannot be the cause.
+/// Strips quoted text and comments from a line, because they cannot cause the error.
 fn syntax_of(line: &str) -> String {
     let (mut syntax, mut quote) = (String::new(), None);
     for c in line.chars() {

@@ -1,9 +1,10 @@
-//! Reads YAML configuration files into a tree of values with their positions.
+//! Parses YAML configuration files into a tree of values with source positions.
 //!
-//! The tree comes before the typed reading because variables expand in values after parsing, so that their contents cannot change the
-//! file's structure. The engine reads the tree key by key, to report every mistake in one run. The gateway uses [`deserialize`].
+//! Variables are expanded in the parsed tree, so their contents cannot change the file's structure. The engine reads
+//! the tree key by key, so that it can report every error in one run. The gateway uses [`deserialize`].
 //!
-//! **Invariant**: an error never quotes a line of the file, the value of a variable, or text that looks like a credential.
+//! **Invariant**: an error never quotes a line of the file, the value of a variable, or text that looks like a
+//! credential.
 
 mod hint;
 mod parse;

@@ -1,4 +1,4 @@
-//! Builds the tree from text, and words the parser's errors.
+//! Parses text into a tree, and converts parser errors into user-facing messages.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,13 +12,13 @@ use super::hint::syntax_hint;
 use super::tree::{Entry, Error, Node, Position, Text, Value};
 use crate::escape::escaped;
 
-/// Parses one document. An empty one is `Null`. `options` sets the limits and the YAML features that are allowed.
+/// Parses one document. An empty document is `Null`. `options` sets the limits and the allowed YAML features.
 pub fn parse(text: &str, mut options: Options) -> Result<Node<'_>, Error> {
     // A snippet would quote the neighboring lines, which may hold a password.
     options.with_snippet = false;
-    // Keeping comments costs memory, and has a limit of its own.
+    // Retaining comments uses memory and is subject to a separate limit.
     options.emit_comments = false;
-    // Only true and false: `on` and `off` are words that some keys take.
+    // Only accept `true` and `false`, because some keys take `on` and `off` as strings.
     options.strict_booleans = true;
     options.non_finite_float_policy = NonFiniteFloatPolicy::PassThrough;
     let mut document: Node<'_> =
@@ -41,7 +41,7 @@ fn describe(error: &ParserError, text: &str) -> Error {
             BudgetBreach::Documents { .. } => "a second YAML document begins here; a file may hold only one".to_owned(),
             other => format!("too large for a configuration: {other:?}"),
         },
-        // The parser's own messages for these two quote the file.
+        // The parser's messages for these two errors would quote the file.
         ParserError::UnsupportedTag { .. } => "tags are not supported; quote a value that starts with `!`".to_owned(),
         ParserError::DuplicateMappingKey { .. } => "this key is repeated".to_owned(),
         other => escaped(UserMessageFormatter.format_message(other).as_bytes()).into_owned(),
@@ -61,7 +61,7 @@ impl<'de> Deserialize<'de> for Node<'de> {
         let bytes = |count: Option<u64>| count.and_then(|count| u32::try_from(count).ok()).unwrap_or_default();
         let (at, span) = (position(referenced), defined.span());
         let node = Self { at, value, span: (bytes(span.byte_offset()), bytes(span.byte_len())) };
-        // `!http {url: …}` is YAML's other spelling of `http: {url: …}`.
+        // `!http {url: …}` is an alternative syntax for `http: {url: …}`.
         let variant = tag.as_deref().and_then(|tag| tag.strip_prefix('!')).filter(|name| !name.starts_with('!'));
         Ok(match (variant, &node.value) {
             (Some(name), Value::Map(_)) if !name.is_empty() => {
@@ -140,7 +140,7 @@ impl<'de> Visitor<'de> for ValueVisitor {
     }
 }
 
-/// A mapping's key as text, borrowed where it stands unescaped in the document.
+/// A mapping key, borrowed from the document unless it contains escapes.
 struct Key<'a>(Cow<'a, str>);
 
 impl<'de> Deserialize<'de> for Key<'de> {

@@ -1,4 +1,4 @@
-//! The values of a document, and how error messages show them.
+//! The values in a document, and their formatting in error messages.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -20,7 +20,7 @@ impl Position {
     pub const START: Self = Self { line: 1, column: 1 };
 }
 
-/// A mistake in a document.
+/// An error in a document.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
     pub at: Position,
@@ -48,13 +48,13 @@ pub enum Value<'a> {
     Null,
     Boolean(bool),
     Integer(u64),
-    /// Any other number, as it is written.
+    /// Any other number, as written in the document.
     Number(&'a str),
     Text(Text<'a>),
-    /// Text that refers to this environment variable, which is not set.
+    /// A string that refers to an unset environment variable, whose name this holds.
     Unset(Box<str>),
     List(Vec<Node<'a>>),
-    /// Boxed to its exact size: a topic table has a million small ones.
+    /// A mapping. It is a boxed slice to save memory, because a topic table can have a million small mappings.
     Map(Box<[Entry<'a>]>),
 }
 
@@ -67,17 +67,17 @@ pub struct Entry<'a> {
 /// A string value, with its variables expanded.
 pub struct Text<'a> {
     pub(super) value: Cow<'a, str>,
-    /// The text in the file, if it has variables.
+    /// The original unexpanded text, if it contains variables.
     pub(super) template: Option<Box<str>>,
 }
 
 impl<'a> Node<'a> {
-    /// Returns a node that is not part of a parsed text.
+    /// Creates a node that has no source text.
     pub const fn new(at: Position, value: Value<'a>) -> Self {
         Self { at, value, span: (0, 0) }
     }
 
-    /// Returns a scalar as `document` spells it. The parser reports only its value.
+    /// Returns a scalar's source text in `document`. The parser only provides the parsed value.
     pub(super) fn source<'t>(&self, document: &'t str) -> &'t str {
         let (start, length) = (self.span.0 as usize, self.span.1 as usize);
         document.get(start..start + length).unwrap_or_default().trim()
@@ -93,7 +93,7 @@ impl<'a> Node<'a> {
 }
 
 impl Value<'_> {
-    /// Returns `true` or `false`, whether the file or a variable has it.
+    /// Returns the value as a boolean, whether it is a literal or comes from a variable.
     pub fn boolean(&self) -> Option<bool> {
         match self {
             Self::Boolean(value) => Some(*value),
@@ -102,7 +102,7 @@ impl Value<'_> {
         }
     }
 
-    /// Replaces this value where `message` quotes it, if it came from a variable or looks like a credential.
+    /// Redacts this value in `message` if it came from a variable or looks like a credential.
     pub fn masked(&self, message: String) -> String {
         let Self::Text(text) = self else { return message };
         if !text.has_variables() && !may_be_secret(text) {
@@ -110,7 +110,8 @@ impl Value<'_> {
         }
         let safe = self.to_string();
         let message = message.replace(&format!("`{text}`"), &safe).replace(&format!("`{}`", shown(text)), &safe);
-        // A message may also quote a piece of the value. Shorter pieces are the message's own examples, such as `/`.
+        // The message may also quote part of the value. Ignore very short matches, which are the message's own
+        // examples, such as `/`.
         let is_piece = |(index, part): (usize, &str)| index % 2 == 1 && part.len() > 3 && text.contains(part);
         let parts = message.split('`').enumerate().map(|part| if is_piece(part) { HIDDEN } else { part.1 });
         parts.collect::<Vec<_>>().join("`")
@@ -122,7 +123,8 @@ impl<'a> Text<'a> {
         Self { value: value.into(), template: None }
     }
 
-    /// Whether the text is the result of an expansion. It may then stand for a number or a boolean.
+    /// Returns whether the text was produced by variable expansion, in which case it may represent a number or a
+    /// boolean.
     pub const fn has_variables(&self) -> bool {
         self.template.is_some()
     }
@@ -176,7 +178,8 @@ impl fmt::Display for Value<'_> {
     }
 }
 
-/// Returns text of the file for an error message: shortened, with invisible characters escaped, and hidden if it looks like a credential.
+/// Formats text from the file for an error message. Truncates it, escapes invisible characters, and hides it if it
+/// looks like a credential.
 pub fn shown(text: &str) -> String {
     const CHARS_SHOWN: usize = 64;
     if may_be_secret(text) {
@@ -195,7 +198,8 @@ pub fn shown(text: &str) -> String {
     shown
 }
 
-/// Recognizes `user:password@host`, a URL with a query, `password=…` and the like, and the engine's tokens.
+/// Detects likely credentials: `user:password@host`, URLs with a query string, labels such as `password=…`, and the
+/// engine's tokens.
 fn may_be_secret(text: &str) -> bool {
     let lower = text.to_ascii_lowercase();
     let is_labeled = |label: &str| lower.split(label).skip(1).any(|rest| rest.starts_with(['=', ':', ' ']));

@@ -1,6 +1,6 @@
-//! Deserializes a tree into a type, with variables and units.
+//! Deserializes a tree into a Rust type, with support for variables and units.
 //!
-//! A file that is read this way may hold a password under any key, so errors give the position and the key, and never the value.
+//! Any key in such a file may hold a password, so errors include the position and the key but never the value.
 
 use std::fmt;
 
@@ -14,9 +14,9 @@ use super::tree::{Entry, Error, Node, Position, Value};
 use super::variables::{Lookup, expand, unset_message};
 use crate::units::Unit;
 
-/// Reads a document. Returns the value and warnings, or the first error.
+/// Deserializes a document. Returns the value and any warnings, or the first error.
 ///
-/// An integer may have a unit if its key ends with one, as `wait_ms` and `body_bytes` do.
+/// An integer may be written with a unit if its key has a unit suffix, as in `wait_ms` or `body_bytes`.
 pub fn deserialize<T: DeserializeOwned>(text: &str, lookup: Lookup<'_>) -> Result<(T, Vec<Error>), Error> {
     let mut document = parse(text, serde_saphyr::Options::default())?;
     let warnings = expand(&mut document, lookup);
@@ -96,7 +96,7 @@ impl<'r> Reader<'r> {
     }
 
     fn entry(&self, entry: &'r Entry<'r>) -> Self {
-        // A comma or a missing space can turn a piece of a password into a key without a value.
+        // A stray comma or a missing space can turn part of a password into a key without a value.
         let is_name = entry.key.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
         let is_safe = self.fields.contains(&&*entry.key) || (is_name && !matches!(entry.node.value, Value::Null));
         let name = if is_safe { &entry.key } else { "" };
@@ -110,7 +110,7 @@ impl<'r> Reader<'r> {
         }
     }
 
-    /// Deserializes the key of `entry`. Returns it with the reader of its value.
+    /// Deserializes the key of `entry`, and returns it with a reader for the value.
     fn key<'de, S: DeserializeSeed<'de>>(&self, entry: &'r Entry<'r>, seed: S) -> Result<(S::Value, Self), Failure> {
         let value = self.entry(entry);
         let key = seed.deserialize(StrDeserializer::new(&entry.key)).map_err(|error| value.blame(entry.at, error))?;
@@ -256,7 +256,7 @@ impl<'de> de::SeqAccess<'de> for Items<'_> {
 struct Entries<'r> {
     map: Reader<'r>,
     entries: std::slice::Iter<'r, Entry<'r>>,
-    /// The value of the key that was read last.
+    /// Reader for the value of the most recent key.
     value: Reader<'r>,
 }
 

@@ -7,7 +7,7 @@ use super::tree::{Error, Node, Text, Value};
 /// Returns the value of a variable.
 pub type Lookup<'l> = &'l dyn Fn(&str) -> Option<String>;
 
-/// Looks a variable up in the environment of the process.
+/// Looks up a variable in the process environment.
 pub fn environment(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
@@ -17,7 +17,8 @@ pub fn unset_message(name: &str) -> String {
     format!("the environment variable {name} is not set, or is not UTF-8; set it, or write `$${{` for a literal `${{`")
 }
 
-/// Expands all variables. A value that needs an unset one becomes [`Value::Unset`], which is an error only where it is read.
+/// Expands all variables. A value that refers to an unset variable becomes [`Value::Unset`], which is only an error if
+/// it is read.
 ///
 /// Returns a warning for each value with a `${` that is not a variable, such as `${name}` or `${NAME:-default}`.
 pub fn expand(document: &mut Node<'_>, lookup: Lookup<'_>) -> Vec<Error> {
