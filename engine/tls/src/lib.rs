@@ -1,7 +1,7 @@
-//! Loads and checks certificate and key files, for the engine, the gateway and the client.
+//! Loads and validates certificate and key files for the engine, the gateway and the client.
 //!
-//! Files are PEM, in any encoding that Windows tools save. An error says what is wrong with a file and how to fix it; the caller adds the
-//! file's path and its configuration key. Every function here may block on the disk.
+//! Files must be PEM, in any text encoding that Windows tools produce. Errors describe the problem and how to fix it,
+//! and the caller adds the file's path and configuration key. All functions may block on disk I/O.
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "server")]
@@ -19,13 +19,13 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 #[cfg(feature = "server")]
 pub use server::{EXPIRES_SOON, FileError, Identity, check_time};
 
-/// Far above what a chain or a list of CAs takes.
+/// Maximum file size, which is far larger than any certificate chain or CA bundle.
 const FILE_BYTES_MAX: u64 = 16 << 20;
-/// The first byte of DER files: an ASN.1 sequence.
+/// The first byte of a DER file, which is the ASN.1 SEQUENCE tag.
 const DER_SEQUENCE: u8 = 0x30;
 
-/// Returns the cryptography. `ring` needs only a C compiler. rustls calls it deprecated for its lack of post-quantum key exchange, which
-/// the alternative has, at the price of a far longer build with more tools.
+/// Returns the crypto provider. rustls deprecates `ring` because it lacks post-quantum key exchange, but it only needs
+/// a C compiler. The alternative takes much longer to build and needs more tools.
 #[allow(deprecated)]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
@@ -36,31 +36,31 @@ fn read(path: &Path) -> Result<String, String> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
     if read.map_err(|error| format!("cannot be read: {error}"))? as u64 > FILE_BYTES_MAX {
-        return Err(format!("has more than the {FILE_BYTES_MAX} bytes that are read"));
+        return Err(format!("the file is larger than the limit of {FILE_BYTES_MAX} bytes"));
     }
-    // Comments around the PEM sections may be in any code page.
+    // Comments outside the PEM sections may use any code page.
     let decoded = eventstream_text::decode(&bytes);
     let is_binary = decoded.is_err() && bytes.first() == Some(&DER_SEQUENCE);
     let text = decoded.unwrap_or_else(|_| String::from_utf8_lossy(&bytes));
     if is_binary && !text.contains("-----BEGIN") {
-        return Err("is binary (DER or PKCS12), not PEM: convert it with `openssl x509 -inform der`, `openssl pkey -inform der` or \
-                    `openssl pkcs12 -nodes`"
+        return Err("the file is binary (DER or PKCS12), not PEM: convert it with `openssl x509 -inform der`, \
+                    `openssl pkey -inform der` or `openssl pkcs12 -nodes`"
             .to_owned());
     }
-    // Concatenated files have byte-order marks in the middle, and may lack the line break between them.
+    // Concatenated files can have byte-order marks in the middle, and may lack a line break between sections.
     Ok(text.replace('\u{feff}', "").replace("----------BEGIN", "-----\n-----BEGIN"))
 }
 
-/// Reads all certificates in a file. There is at least one.
+/// Reads all certificates in a file. Fails if there are none.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = read(path)?;
     match CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(list) if !list.is_empty() => Ok(list),
         Ok(_) if text.contains("BEGIN PKCS7") => {
-            Err("is a PKCS7 bundle: convert it with `openssl pkcs7 -print_certs`".to_owned())
+            Err("the file is a PKCS7 bundle: convert it with `openssl pkcs7 -print_certs`".to_owned())
         }
-        Ok(_) => Err("has no certificate in PEM form (`-----BEGIN CERTIFICATE-----`)".to_owned()),
-        Err(error) => Err(format!("is not in PEM form: {error}")),
+        Ok(_) => Err("the file has no certificate in PEM form (`-----BEGIN CERTIFICATE-----`)".to_owned()),
+        Err(error) => Err(format!("the file is not in PEM form: {error}")),
     }
 }
 
@@ -68,28 +68,33 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String>
 pub fn authorities(path: &Path) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for authority in certificates(path)? {
-        roots.add(authority).map_err(|error| format!("is not the certificate of an authority: {error}"))?;
+        roots.add(authority).map_err(|error| format!("the file is not a valid CA certificate: {error}"))?;
     }
     Ok(roots)
 }
 
 /// Reads a private key, and checks that its type is supported.
 pub fn key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    const SUPPORTED: &str = "the key's type or size is not supported: use RSA with 2048 to 4096 bits, ECDSA with the named curve P-256 or \
-                             P-384, or Ed25519";
+    const SUPPORTED: &str = "the key's type or size is not supported: use RSA with 2048 to 4096 bits, ECDSA with \
+                             the named curve P-256 or P-384, or Ed25519";
     let text = read(path)?;
     if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
-        return Err("the key has a password, which a service cannot ask for: remove it with `openssl pkey`, and make the file readable \
-                    only for the service"
-            .to_owned());
+        return Err(
+            "the key has a password, which a service cannot prompt for: remove it with `openssl pkey`, and make the \
+             file readable only by the service"
+                .to_owned(),
+        );
     }
     let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
         pem::Error::NoItemsFound if text.contains("BEGIN DSA PRIVATE KEY") => SUPPORTED.to_owned(),
         pem::Error::NoItemsFound if text.contains("BEGIN OPENSSH PRIVATE KEY") => {
-            "is an SSH key: use the key that the certificate was issued for (`-----BEGIN PRIVATE KEY-----`)".to_owned()
+            "the file is an SSH key: use the key that the certificate was issued for (`-----BEGIN PRIVATE KEY-----`)"
+                .to_owned()
         }
-        pem::Error::NoItemsFound => "has no private key in PEM form (`-----BEGIN PRIVATE KEY-----`)".to_owned(),
-        error => format!("is not in PEM form: {error}"),
+        pem::Error::NoItemsFound => {
+            "the file has no private key in PEM form (`-----BEGIN PRIVATE KEY-----`)".to_owned()
+        }
+        error => format!("the file is not in PEM form: {error}"),
     })?;
     provider().key_provider.load_private_key(key.clone_key()).map_err(|_| SUPPORTED.to_owned())?;
     Ok(key)

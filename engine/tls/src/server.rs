@@ -1,4 +1,5 @@
-//! Checks a server's own certificate, so that a reload never replaces a good one by one that clients would refuse.
+//! Validates a server's own certificate, so that a reload never replaces a good certificate with one that clients would
+//! reject.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -8,17 +9,17 @@ use rustls::sign::CertifiedKey;
 
 use crate::{certificates, key, provider};
 
-/// Servers warn of a certificate that expires within this time.
+/// Servers log a warning if their certificate expires within this time.
 pub const EXPIRES_SOON: Duration = Duration::from_secs(14 * 86_400);
 
-/// A certificate that is valid now, with its chain and its key.
+/// A currently valid certificate, with its chain and private key.
 pub struct Identity {
     pub chain: Vec<CertificateDer<'static>>,
     pub key: PrivateKeyDer<'static>,
     pub expires: SystemTime,
 }
 
-/// The file that is unusable, and why.
+/// An error in either the certificate file or the key file.
 #[derive(Debug)]
 pub enum FileError {
     Certificate(String),
@@ -33,7 +34,7 @@ impl Identity {
         match CertifiedKey::from_der(chain.clone(), key.clone_key(), &provider()) {
             Ok(_) => Ok(Self { chain, key, expires }),
             Err(rustls::Error::InconsistentKeys(_)) => Err(FileError::Key(format!(
-                "is not the key of the certificate that comes first in {}",
+                "this is not the key of the certificate at the top of {}",
                 certificate_file.display()
             ))),
             Err(error) => Err(FileError::Certificate(error.to_string())),
@@ -41,7 +42,8 @@ impl Identity {
     }
 }
 
-/// Returns when a certificate expires. One that no client would accept now is an error, so that a reload keeps the old one.
+/// Returns a certificate's expiry time. Fails if the certificate is not currently valid, so that a reload keeps the old
+/// one.
 pub fn check_time(certificate: &CertificateDer<'_>) -> Result<SystemTime, String> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
         .map_err(|error| format!("the first certificate cannot be read: {error}"))?;
@@ -54,7 +56,7 @@ pub fn check_time(certificate: &CertificateDer<'_>) -> Result<SystemTime, String
         return Err(format!("the certificate expired on {}", validity.not_after));
     }
     if now < at(validity.not_before) {
-        return Err(format!("the certificate is valid only from {} on", validity.not_before));
+        return Err(format!("the certificate is not valid until {}", validity.not_before));
     }
     Ok(at(validity.not_after))
 }
