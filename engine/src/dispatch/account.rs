@@ -1,4 +1,4 @@
-//! What a dispatcher knows of a source that it can make wait.
+//! The dispatcher's credit accounting for sources that support backpressure.
 
 use std::sync::Arc;
 
@@ -7,11 +7,11 @@ use super::link::Link;
 use crate::frame::Class;
 use crate::queue::{ClassSet, Feedback, Lane, Progress};
 
-/// A source that waits for credit: a TCP agent.
+/// The account of a source that uses credit-based flow control, such as a TCP agent.
 pub struct SourceAccount {
-    /// The pool whose slots the classes share.
+    /// The source's frame pool, which all classes share.
     pub pool: u8,
-    /// Its pool of slots for large frames.
+    /// The source's pool for large frames.
     pub large: Option<u8>,
     /// A class counts as full once its events hold this many credits.
     pub class_credits: u64,
@@ -19,7 +19,7 @@ pub struct SourceAccount {
 }
 
 impl SourceAccount {
-    /// Adds up a count over its pools.
+    /// Sums `count` over the source's pools.
     #[inline]
     fn sum(&self, count: impl Fn(u8) -> u64) -> u64 {
         count(self.pool) + self.large.map_or(0, count)
@@ -27,11 +27,11 @@ impl SourceAccount {
 }
 
 impl Router {
-    /// How far a source's events have come, and which ways hold their share of its slots or credits.
+    /// Returns a source's dispatch progress, including which lanes have used up their quota of its slots or credits.
     pub(super) fn progress(&self, account: &SourceAccount) -> Progress {
         let settled = account.sum(|pool| self.settled[usize::from(pool)]);
         let mut progress = Progress { dispatched: settled, settled, full: ClassSet::default() };
-        // A shortcut for an idle source: the events of the others wait for this function in every duty cycle.
+        // Fast path for an idle source. This function runs in every duty cycle, so it delays other sources' events.
         if self.links.iter().all(|link| account.sum(|pool| link.pins(pool).into()) == 0) {
             return progress;
         }

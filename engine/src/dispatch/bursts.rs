@@ -1,11 +1,13 @@
-//! Backpressure on datagram sources: a burst waits in the socket buffer or the RX ring instead of being dead-lettered.
+//! Backpressure on datagram sources, which lets a burst wait in the socket buffer or rx ring instead of being
+//! dead-lettered.
 //!
-//! - **Thread**: the dispatcher's. **Out**: each source's [`Backpressure`] signals.
-//! - **Overload**: while a link is half full, the source stops reading the input sockets that feed it. An event that finds no capacity
-//!   is *parked* here, and the dispatcher takes nothing more from its source until the event has moved on. Events do not wait for
-//!   a worker that makes no progress, nor while their source is overloaded.
-//! - **Invariant**: a parked event counts as not yet taken from the ingest queue, and later events of its source and link stay
-//!   behind it. At most one run is parked per source.
+//! - **Thread**: the dispatcher's.
+//! - **Output**: each source's [`Backpressure`] signals.
+//! - **Overload**: while a link is at least half full, the source stops reading the input sockets that feed it. An
+//!   event that does not fit is *parked* here, and the dispatcher stops reading from its source until the event has
+//!   been dispatched. Events are not parked if the worker is stalled or the source is overloaded.
+//! - **Invariant**: a parked event still counts as being in the ingest queue, and later events from the same source to
+//!   the same link never overtake it. At most one run of events is parked per source.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,19 +25,19 @@ use crate::queue::{Backlog, Backpressure, ClassSet, Lane};
 use crate::runtime::State;
 use crate::runtime::clock::Nanos;
 
-/// A burst is over once its source has not waited for this long. It bridges the pauses in which the source refills the link, and
-/// the delay with which kernel drops are read.
+/// A burst ends once its source has been free of backpressure for this long. This covers the pauses while the source
+/// refills the link, and the delay in reading kernel drop counters.
 const BURST_END_NS: Nanos = 100_000_000;
-/// An overload is over once none of its source's events has been dead-lettered for this long.
+/// An overload ends once none of the source's events has been dead-lettered for this long.
 const OVERLOAD_END_NS: Nanos = 1_000_000_000;
 
-/// Time limits of backpressure.
+/// Time limits for backpressure on datagram sources.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BurstLimits {
     /// Maximum time for which parked events may block events of other classes or priorities.
     pub blocking_ns: Nanos,
-    /// Time after the start of a graceful shutdown from which nothing waits. Datagrams that are still in the kernel when the
-    /// shutdown times out would be lost uncounted.
+    /// Time into a graceful shutdown after which backpressure is disabled. Otherwise, datagrams still in the kernel
+    /// when the shutdown times out would be lost without being counted.
     pub drain_ns: Nanos,
 }
 
@@ -48,11 +50,11 @@ struct Source {
     kernel_drops: u64,
     burst_until: Nanos,
     is_overloaded: bool,
-    /// When overload last cost an event or a datagram.
+    /// Time when the overload last caused an event or datagram to be dropped.
     overloaded_at: Nanos,
-    /// Grows while events are parked, and shrinks at the same rate while none are.
+    /// Accumulated blocking time. Increases while events are parked, and decreases at the same rate otherwise.
     blocked_ns: Nanos,
-    /// One bit for each class and each priority that the source has delivered while `blocked_ns` was above zero.
+    /// Bitmaps of the classes and priorities that the source has delivered while `blocked_ns` was nonzero.
     classes: u8,
     priorities: u8,
 }
@@ -62,7 +64,7 @@ impl Source {
         !self.parked.is_empty() || !self.congested.is_empty()
     }
 
-    /// Decides whether the source has a burst or an overload.
+    /// Updates and returns the source's backlog state.
     fn evaluate(&mut self, blocking_max_ns: Nanos, is_drain_due: bool, elapsed_ns: Nanos, now: Nanos) -> Backlog {
         if self.is_waiting() {
             self.burst_until = now + BURST_END_NS;
@@ -93,19 +95,20 @@ impl Source {
     }
 }
 
-/// The datagram sources of one dispatcher that are under backpressure.
+/// Backpressure state for all of a dispatcher's datagram sources.
 #[derive(Default)]
 pub(super) struct Bursts {
     sources: Box<[Source]>,
     limits: BurstLimits,
-    /// Number of parked events of all sources.
+    /// Total number of parked events across all sources.
     pub parked_count: usize,
     parked_gauge: Arc<AtomicU64>,
-    /// Whether any source has `blocked_ns` above zero.
+    /// Whether any source has a nonzero `blocked_ns`.
     was_blocked: bool,
     evaluated_at: Nanos,
     draining_since: Option<Nanos>,
-    /// A stall is reported a little longer than it lasts, so that the control thread does not take its last losses for overload.
+    /// Time until which a stall is reported. This extends slightly past the stall, so that the control thread does not
+    /// mistake its final losses for overload.
     stalled_until: Nanos,
 }
 
@@ -118,14 +121,14 @@ impl Bursts {
         self.sources.iter().any(Source::is_waiting)
     }
 
-    /// Returns whether the source of this event has parked events, which must move first.
+    /// Returns whether the event's source has parked events, which must be dispatched first.
     #[inline]
     pub fn blocks(&self, event: &Event) -> bool {
         self.parked_count > 0
             && self.sources.iter().any(|source| source.pool == event.pool() && !source.parked.is_empty())
     }
 
-    /// Parks an event of a source that [`blocks`](Self::blocks) it, or that [`may_wait`](Self::may_wait).
+    /// Parks an event for which [`blocks`](Self::blocks) or [`may_wait`](Self::may_wait) returned `true`.
     #[cold]
     pub fn park(&mut self, event: Event) {
         if let Some(source) = self.source(event.pool()) {
@@ -134,21 +137,22 @@ impl Bursts {
         }
     }
 
-    /// Returns whether an event for which `link` has no capacity may wait for it.
+    /// Returns whether an event may be parked until `link` has capacity.
     pub fn may_wait(&mut self, event: &Event, link: &Link, now: Nanos) -> bool {
         let Some(source) = self.source(event.pool()).filter(|_| link.is_draining()) else { return false };
         source.overloaded_at = now;
         !source.is_overloaded
     }
 
-    /// Prolongs the overload of a shed event's source: while events are shed, the links show no sign of it.
+    /// Extends the overload of a shed event's source. Shed events never reach the links, so the links cannot reveal the
+    /// overload.
     pub fn note_shed(&mut self, event: &Event, now: Nanos) {
         if let Some(source) = self.source(event.pool()) {
             source.overloaded_at = now;
         }
     }
 
-    /// Records which kinds of events a recently blocked source delivers.
+    /// Records the classes and priorities of the events from a recently blocked source.
     #[inline]
     pub fn observe(&mut self, run: &Peek<'_, Event>, destinations: &Destinations, links: &[Link]) {
         if !self.was_blocked {
@@ -178,13 +182,13 @@ impl Bursts {
     }
 
     pub fn publish_gauge(&self) {
-        // Release: paired with the Acquire of the ledger's reader, as with the counters.
+        // Release: pairs with the ledger's Acquire load, as for the counters.
         self.parked_gauge.store(self.parked_count as u64, Ordering::Release);
     }
 }
 
 impl Dispatcher {
-    /// Applies backpressure to datagram sources, each given by its frame pool.
+    /// Enables backpressure for datagram sources, each identified by its frame pool index.
     pub fn with_backpressure(mut self, sources: Vec<(u8, Arc<Backpressure>)>, limits: BurstLimits) -> Self {
         let source = |(pool, signals)| Source {
             pool,
@@ -204,19 +208,20 @@ impl Dispatcher {
         self
     }
 
-    /// Returns the number of parked events, which the ledger counts as waiting at ingest.
+    /// Returns the gauge of parked events, which the ledger counts as queued at ingest.
     pub fn parked_gauge(&self) -> Arc<AtomicU64> {
         self.router.bursts.parked_gauge.clone()
     }
 }
 
 impl Router {
-    /// Routes parked events again, in order, until one still finds no capacity. Returns the number that moved on.
+    /// Retries each source's parked events in order, stopping at the first that still does not fit. Returns the number
+    /// of events unparked.
     #[cold]
     pub(super) fn retry_parked(&mut self, table: &TopicTable, shedding: Option<Shedding>, now: Nanos) -> usize {
         let before = self.bursts.parked_count;
         for index in 0..self.bursts.sources.len() {
-            // Taken out, so that the first event is not blocked by those behind it.
+            // Detach the queue, so that the first event is not blocked by the events after it.
             let mut rest = std::mem::take(&mut self.bursts.sources[index].parked);
             while let Some(event) = rest.pop_front() {
                 let to = self.routes.of(table, &event);
@@ -231,13 +236,13 @@ impl Router {
         before - self.bursts.parked_count
     }
 
-    /// Tells each source which classes it should stop reading.
+    /// Signals to each source which classes it should stop reading.
     #[inline]
     pub(super) fn publish_congestion(&mut self) {
         let Self { bursts, links, spill, replicated, counters, .. } = self;
         for source in &mut bursts.sources {
             let mut congested = ClassSet::default();
-            // A link that is filled by other sources alone does not count, or these could starve this one.
+            // Ignore links that hold no events from this source, or other sources could starve it.
             for (index, link) in links.iter().enumerate().filter(|(_, link)| link.pins(source.pool) > 0) {
                 let (lane, spill) = match replicated {
                     Some(route) if route.link == index => (Lane::Replicated, &route.spill),

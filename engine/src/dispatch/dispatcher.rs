@@ -1,12 +1,15 @@
-//! The dispatcher: takes events off the ingest queue, decides class and worker, and moves them to the worker's ring.
+//! The dispatcher reads events from the ingest queue, selects a class and worker for each, and pushes them to the
+//! worker's ring.
 //!
-//! - **Thread**: its runner's. **In**: one MPSC queue. **Out**: one ring for each worker, the dead letter link.
-//! - **Overload**: it never blocks. Events that would pin more than the worker's share of a pool's slots are copied to the spill pool
-//!   of their class. When that pool or the worker's ring is full, datagram events [wait](super::bursts), or are dead-lettered with
-//!   `link_full` if they cannot. TCP agents learn which classes hold their share of slots or credits, and read no more events of
-//!   those; events already on their way stay in their slots. For a stalled worker TCP agents do not wait: its
-//!   events are dead-lettered, too.
-//! - **Invariant**: every event taken is dispatched, dead-lettered or lost, and counted as exactly one of them.
+//! - **Thread**: its runner's.
+//! - **Input**: one MPSC queue.
+//! - **Output**: one ring per worker, and the dead letter link.
+//! - **Overload**: the dispatcher never blocks. Events that would exceed the worker's quota of pinned slots are copied
+//!   to their class's spill pool. If that pool or the worker's ring is full, datagram events are
+//!   [parked](super::bursts) if possible, and otherwise dead-lettered with `link_full`. TCP agents stop reading classes
+//!   that have used up their quota of slots or credits, and events already in flight stay in their slots. If a worker
+//!   is stalled, its TCP events are dead-lettered too.
+//! - **Invariant**: every dequeued event is counted exactly once, as dispatched, dead-lettered or lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,40 +38,42 @@ use crate::runtime::agent::{Agent, Blocking, Cycle};
 use crate::runtime::clock::{Clock, Nanos};
 use crate::storage::{DeadLetterSender, Sent};
 
-/// Events a duty cycle takes: at least what a source brings in one of its own (64 datagrams of 23 events), so that on a
-/// shared core the queue in front does not grow from cycle to cycle.
+/// Maximum number of events per duty cycle. This is at least what a source produces in one cycle (64 datagrams of 23
+/// events), so the ingest queue does not keep growing when they share a core.
 const BURST: usize = 2048;
-/// Polling interval while a source waits: a worker on another thread does not wake the dispatcher when it frees capacity.
+/// Polling interval while a source is under backpressure. Workers on other threads do not wake the dispatcher when they
+/// free capacity.
 const WAIT_POLL_NS: Nanos = 1_000_000;
 
-/// What a dispatcher is made of.
+/// The inputs for constructing a [`Dispatcher`].
 pub struct DispatcherSpec {
     pub name: String,
     pub queue: mpsc::Consumer<Event>,
-    /// Grouped by class, in the order of the workers.
+    /// Links to the workers, grouped by class and in worker order.
     pub links: Vec<Link>,
-    /// One for each class.
+    /// Spill pools, indexed by class.
     pub spill: [SpillPool; 3],
     pub frames: Frames,
     pub topics: Arc<TopicTableCell>,
     pub state: StateCell,
     pub dead_letters: DeadLetterSender,
     pub acks: AckSender,
-    /// Classes that ask for deduplication of topics without entry; an entry says so itself.
+    /// Whether unconfigured topics are deduplicated, indexed by class. Configured topics have their own setting.
     pub dedup: [bool; 3],
     pub gaps: Option<GapTable>,
     pub accounts: Vec<SourceAccount>,
     pub clock: Clock,
 }
 
-/// The agent.
+/// The agent that routes events from the ingest queue to workers.
 pub struct Dispatcher {
     name: String,
     queue: mpsc::Consumer<Event>,
-    /// Beside the router: the loop over events then knows that routing does not change it.
+    /// The current topic table. It is stored outside the router so that the compiler can tell that routing does not
+    /// modify it.
     table: Arc<TopicTable>,
     pub(super) router: Router,
-    /// Of the events of one run.
+    /// Destinations of the events in the current run.
     destinations: Destinations,
     sampler: Option<Sampler>,
     stalled_links: Arc<AtomicU64>,
@@ -76,7 +81,7 @@ pub struct Dispatcher {
     now: Nanos,
 }
 
-/// The dispatcher without its queue, which hands it the events one by one.
+/// The dispatcher's routing state, separated from the queue so that both can be borrowed at once.
 pub(super) struct Router {
     pub(super) links: Vec<Link>,
     pub(super) spill: [SpillPool; 3],
@@ -91,12 +96,12 @@ pub(super) struct Router {
     table_version: u64,
     transition: Option<Transition>,
     pub(super) barriers: Option<Box<[u64]>>,
-    /// By class and pool, how many slots one worker may pin. Each worker of a class has a fixed part of what the class may pin, so
-    /// that a stalled worker takes nothing from the others.
+    /// Maximum number of slots that one worker may pin, indexed by class and pool. Each worker gets a fixed share of
+    /// its class's quota, so a stalled worker cannot starve the others.
     pub(super) pin_limits: [Box<[u32]>; 3],
-    /// Per pool: events that have returned their credit.
+    /// Number of events that have returned their credit, indexed by pool.
     pub(super) settled: Box<[u64]>,
-    /// Where events of replicated topics go.
+    /// The route for events on replicated topics.
     pub(super) replicated: Option<Replicated>,
     pub(super) bursts: Bursts,
     pub(super) counters: Counters,
@@ -153,7 +158,7 @@ impl Dispatcher {
         Self { name, queue, table, router, destinations, sampler: None, stalled_links: Arc::default(), now: 0 }
     }
 
-    /// Shows the events to a sampler.
+    /// Attaches a traffic sampler.
     pub fn with_sampler(self, sampler: Sampler) -> Self {
         Self { sampler: Some(sampler), ..self }
     }
@@ -162,12 +167,12 @@ impl Dispatcher {
         &self.router.counters
     }
 
-    /// How long events had waited when they were visible to the workers.
+    /// Returns the latency histograms from event arrival until publication to a worker.
     pub fn spans(&self) -> Spans {
         self.router.waits.spans()
     }
 
-    /// The number of links whose worker has stalled.
+    /// Returns the gauge that counts links with a stalled worker.
     pub fn stalled_links_gauge(&self) -> Arc<AtomicU64> {
         self.stalled_links.clone()
     }
@@ -178,8 +183,8 @@ impl Dispatcher {
 }
 
 impl Router {
-    /// The route while a table change is under way: an event whose route differs follows the old one until everything
-    /// queued there under the old table has ended.
+    /// Routes an event during a topic table change. If its route has changed, the event keeps using the old link until
+    /// all events queued there under the old table have completed.
     #[cold]
     fn route_in_transition(&mut self, event: &Event, new: Destination) -> Destination {
         let Some(transition) = &self.transition else { return new };
@@ -192,7 +197,7 @@ impl Router {
         if follows_old { old } else { new }
     }
 
-    /// Takes a newer table, unless an earlier change is still under way.
+    /// Switches to the latest topic table, unless an earlier change is still in progress.
     #[cold]
     fn change_table(&mut self, current: &mut Arc<TopicTable>) {
         let Some(mut barriers) = self.barriers.take() else { return };
@@ -213,7 +218,7 @@ impl Router {
         if self.transition.as_ref().is_some_and(done)
             && let Some(transition) = self.transition.take()
         {
-            // The control plane holds the last reference of the old table: nothing is freed here.
+            // The control plane still holds a reference to the old table, so this does not deallocate.
             self.barriers = Some(transition.barriers);
         }
     }
@@ -237,8 +242,8 @@ impl Router {
         self.publish_congestion();
     }
 
-    /// Moves a run of events to their workers, one worker after the other: the loop over a worker's events keeps the ring's state in registers.
-    /// Each event is read in place in the queue, and copied once.
+    /// Pushes a run of events to their workers, one worker at a time so that the ring's state stays in registers. Each
+    /// event is read in place and copied once.
     fn dispatch(&mut self, mut events: Picks<'_, Event>, destinations: &Destinations, now: Nanos) {
         while let Some(first) = events.first_index() {
             let at = destinations.get(first).link;
@@ -248,9 +253,10 @@ impl Router {
         }
     }
 
-    /// Moves one event, for a dispatcher that does more than route: it watches for gaps, sheds, replicates, or changes its table.
+    /// Dispatches a single event on the slow path, which is used for gap tracking, load shedding, replication and table
+    /// changes.
     #[inline(never)]
-    fn dispatch_watched(&mut self, event: Event, to: Destination, shedding: Option<Shedding>, now: Nanos) {
+    fn dispatch_slow(&mut self, event: Event, to: Destination, shedding: Option<Shedding>, now: Nanos) {
         if fault::drops(Stage::Dispatcher) {
             return self.releaser.release(event);
         }
@@ -258,7 +264,7 @@ impl Router {
             self.counters.add(Counter::DISPATCHED_REALTIME, 1);
         }
         if let Some(gaps) = &mut self.gaps
-            // Ids made of payloads have no order.
+            // Ids derived from payloads are not sequential.
             && !event.shape().has(FLAG_DEDUP)
             && let Some(id) = self.frames.view(&event).id()
         {
@@ -275,7 +281,7 @@ impl Router {
         }
     }
 
-    /// Sheds or forwards one event. Returns it if it has to wait.
+    /// Sheds or forwards one event. Returns the event if it must be parked.
     #[inline]
     pub(super) fn route(
         &mut self,
@@ -292,7 +298,7 @@ impl Router {
             _ => to,
         };
         match shedding {
-            // Events of a source that waits for credit are never shed.
+            // Events from sources with credit-based flow control are never shed.
             Some(shedding) if shedding.hits(&event) && !self.frames.slot(&event).is_reliable() => {
                 self.bursts.note_shed(&event, now);
                 self.dead_letter(event, self.links[to.link as usize].class(), shedding.reason, now);
@@ -302,27 +308,27 @@ impl Router {
         }
     }
 
-    /// The slow path, for an event for which the link may lack room, or whose slot it may not pin. Returns the event if it has to wait.
+    /// Forwards an event after checking the link's capacity and pin limit. Returns the event if it must be parked.
     #[inline]
     fn forward(&mut self, event: Event, to: Destination, now: Nanos) -> Option<Event> {
         let (link, word) = (to.link as usize, to.word);
         let class = self.links[link].class();
-        // A copy takes the room that its original may take.
+        // A copy keeps the admission priority of its original.
         let priority = AdmissionPriority::of(&self.frames.slot(&event), &event);
         let event = match self.admit(event, class, link, now) {
             Ok(event) => event,
-            Err(event) => return self.find_no_room(event, class, link, now),
+            Err(event) => return self.handle_full_link(event, class, link, now),
         };
         let pushed = self.links[link].push(priority, || event, word);
-        debug_assert!(pushed, "the link has room, or the event would not have been admitted");
+        debug_assert!(pushed, "an admitted event must fit in the link");
         if let Some(transition) = &mut self.transition {
             transition.queued(link, &self.links[link]);
         }
         None
     }
 
-    /// Checks that the link has room for the event and may pin its slot. Returns the event to push: the same, or a copy. Without
-    /// room, the event is returned as the error.
+    /// Checks the link's capacity and pin limit. Returns the event to push, which may be a spill copy, or returns the
+    /// original as an error if there is no capacity.
     #[inline]
     fn admit(&mut self, event: Event, class: Class, link: usize, now: Nanos) -> Result<Event, Event> {
         let slot = self.frames.slot(&event);
@@ -337,7 +343,8 @@ impl Router {
             return Ok(event);
         }
         let limit = self.pin_limits[class as usize][usize::from(slot.pool())];
-        // A quarter more than other events may pin: critical events are rare, and a part of the slots belongs to no class.
+        // Critical events may exceed the limit by a quarter. They are rare, and some slots are not assigned to any
+        // class.
         let limit = if priority == AdmissionPriority::Critical { limit + limit / 4 } else { limit };
         if self.links[link].pins(slot.pool()) < limit {
             self.links[link].pin_slot(&slot);
@@ -351,14 +358,14 @@ impl Router {
         Ok(event)
     }
 
-    /// Replaces an event by a copy in the spill pool, because the worker pins its share of slots. Returns the event itself when it
-    /// stays in its slot, and as the error when there is no room.
+    /// Copies an event to the spill pool because the worker has reached its pin limit. Returns the original if it can
+    /// stay in its slot, or returns it as an error if there is no capacity.
     #[cold]
     fn copy_out(&mut self, event: Event, class: Class, at: usize) -> Result<Event, Event> {
         let link = &self.links[at];
         let waits = self.frames.slot(&event).is_reliable() && !link.is_stalled();
         if waits && !link.has_room(AdmissionPriority::Lossy) {
-            // A copy holds no credit: on the part of the ring that credits are given for it would take another's place.
+            // A copy holds no credit, so it must not use ring capacity that is reserved for events with credits.
             return Ok(event);
         }
         let spill = match &mut self.replicated {
@@ -397,7 +404,7 @@ impl Agent for Dispatcher {
         &self.name
     }
 
-    /// Loads the topic table once: a thread's first load allocates.
+    /// Loads the topic table up front, because a thread's first load allocates.
     fn start(&mut self) {
         drop(self.router.topics.load());
     }
@@ -412,7 +419,7 @@ impl Agent for Dispatcher {
         }
         let table = &**table;
         let shedding = Shedding::of(router.state.get());
-        let watches = shedding.is_some()
+        let needs_slow_path = shedding.is_some()
             || router.gaps.is_some()
             || router.transition.is_some()
             || router.replicated.is_some()
@@ -434,9 +441,8 @@ impl Agent for Dispatcher {
             router.routes.of_run(table, &lane.peek(0..available), destinations);
             router.bursts.observe(&run, destinations, &router.links);
             let events = lane.take_picks(count);
-            if watches {
-                events
-                    .for_each(|(at, event)| router.dispatch_watched(event, destinations.get(at), shedding, cycle.now));
+            if needs_slow_path {
+                events.for_each(|(at, event)| router.dispatch_slow(event, destinations.get(at), shedding, cycle.now));
             } else {
                 router.dispatch(events, destinations, cycle.now);
             }
@@ -465,7 +471,7 @@ impl Agent for Dispatcher {
         router.spill.iter_mut().for_each(SpillPool::housekeeping);
         router.replicated.iter_mut().for_each(|lane| lane.spill.housekeeping());
         let stalled = router.links.iter().filter(|link| link.is_stalled()).count();
-        // Release: as with the counters, a reader of this value sees everything stored before it.
+        // Release: as for the counters, a reader that sees this value also sees all earlier stores.
         self.stalled_links.store(stalled as u64, Ordering::Release);
         if let Some(gaps) = &router.gaps {
             let totals = gaps.totals();

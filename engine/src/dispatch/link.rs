@@ -1,4 +1,4 @@
-//! The dispatcher's end of a worker's ring. It knows which slots and how many credits the worker's events hold.
+//! The dispatcher's end of a worker's ring. Tracks the slots and credits that the worker's events hold.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,18 +13,18 @@ use crate::runtime::clock::Nanos;
 use crate::runtime::waker::Waker;
 use crate::trace::Marker;
 
-/// Maximum time that one step of the clock adds to a wait. An idle dispatcher runs every 100 ms, so after a longer step the process
-/// was suspended, and its workers with it.
+/// Maximum time that one clock step can add to a wait. An idle dispatcher runs every 100 ms, so a longer step means
+/// that the whole process was suspended, including the workers.
 pub(super) const TICK_MAX_NS: Nanos = 200_000_000;
 
-/// How much of a ring an event may use. A higher priority may use positions that are reserved for it.
+/// Determines how much of a ring an event may use. Higher priorities can also use reserved capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AdmissionPriority {
-    /// An event from UDP or XDP: it is dead-lettered if there is no room.
+    /// A UDP or XDP event, which may be dead-lettered if the ring is full.
     Lossy,
-    /// The same with priority critical.
+    /// A UDP or XDP event with critical priority.
     Critical,
-    /// An event of a source that waits for credit.
+    /// An event from a source with credit-based flow control.
     Reliable,
 }
 
@@ -41,35 +41,37 @@ impl AdmissionPriority {
     }
 }
 
-/// What a link is made of.
+/// The inputs for constructing a [`Link`].
 pub struct LinkSpec {
     pub producer: spsc::Producer<Event>,
     pub class: Class,
-    /// Ring positions for [`Reliable`](AdmissionPriority::Reliable) events only.
+    /// Ring capacity reserved for [`Reliable`](AdmissionPriority::Reliable) events.
     pub reserved: u64,
-    /// Further ring positions, for critical and reliable events only.
+    /// Additional ring capacity reserved for critical and reliable events.
     pub reserved_critical: u64,
     /// The worker counts as stalled after this time without progress.
     pub stall_ns: Nanos,
-    /// Wakes the worker's runner; `None` when it is the dispatcher's own.
+    /// Wakes the worker's runner. `None` if the worker is on the dispatcher's runner.
     pub waker: Option<Waker>,
-    /// Set while the worker waits for the event log: then it does not count as stalled. `None` if its class is not logged.
+    /// Set while the worker is waiting for the event log, which does not count as a stall. `None` if the class is not
+    /// logged.
     pub waits: Option<Arc<AtomicBool>>,
 }
 
-/// One link.
+/// The dispatcher's connection to one worker.
 pub struct Link {
     spec: LinkSpec,
-    /// By [`AdmissionPriority`], the number of events on the ring from which on no further one is admitted.
+    /// Ring occupancy at which events are refused, indexed by [`AdmissionPriority`].
     limits: [u64; 3],
     pins: Pins,
     last_consumed: u64,
     last_progress_ns: Nanos,
     stalled: bool,
-    /// Time since the worker last completed an event. Unlike a stall, it includes waiting for the event log.
+    /// Time since the worker last completed an event. Unlike stall detection, this includes time spent waiting for the
+    /// event log.
     idle_ns: Nanos,
     refreshed_ns: Nanos,
-    /// Chooses events to trace.
+    /// Selects the events to trace.
     marker: Option<Box<Marker>>,
 }
 
@@ -106,7 +108,7 @@ impl Link {
         self.spec.producer.occupied() > 0 && !self.is_stuck()
     }
 
-    /// Returns whether the worker has stalled, or has waited as long for the event log.
+    /// Returns whether the worker has made no progress for the stall timeout, even if it is waiting for the event log.
     pub(super) fn is_stuck(&self) -> bool {
         self.idle_ns > self.spec.stall_ns
     }
@@ -121,18 +123,19 @@ impl Link {
         self.pins.count(pool)
     }
 
-    /// The number of events of a pool on the ring that hold a credit.
+    /// Returns the number of events from `pool` in the ring that hold a credit.
     pub fn held(&self, pool: u8) -> u64 {
         self.pins.held(pool, self.sequence())
     }
 
-    /// Whether the ring has room for an event of this priority, as of the last [`refresh`](Self::refresh).
+    /// Returns whether the ring has capacity for an event of this priority, as of the last [`refresh`](Self::refresh).
     #[inline]
     pub fn has_room(&self, priority: AdmissionPriority) -> bool {
         self.spec.producer.occupied() < self.limits[priority as usize]
     }
 
-    /// Whether an event of this slot would pin a further slot: it is not the newest pinned one.
+    /// Returns whether an event in `slot` would pin an additional slot, because `slot` is not the most recently pinned
+    /// one.
     #[inline]
     pub fn is_new_slot(&self, slot: &EventSlot) -> bool {
         self.pins.newest.is_none() || self.pins.newest.key() != slot.key()
@@ -143,8 +146,9 @@ impl Link {
         self.is_new_slot(slot)
     }
 
-    /// Moves an event onto the ring with its topic word. Returns false, without calling `event`, when there is no
-    /// [room](Self::has_room) for its priority. An event of a [new slot](Self::is_new_slot) needs [`pin_slot`](Self::pin_slot) before.
+    /// Pushes an event with its topic word. Returns `false` without calling `event` if there is no
+    /// [capacity](Self::has_room) for its priority. If the event is in a [new slot](Self::is_new_slot), call
+    /// [`pin_slot`](Self::pin_slot) first.
     #[inline(always)]
     pub fn push(&mut self, priority: AdmissionPriority, event: impl FnOnce() -> Event, word: u32) -> bool {
         let limit = self.limits[priority as usize];
@@ -156,14 +160,14 @@ impl Link {
         self.pin_slot(slot);
     }
 
-    /// Notes that the next event pushed is the first one of this slot.
+    /// Records that the next event to be pushed is the first one in `slot`.
     #[inline]
     pub fn pin_slot(&mut self, slot: &EventSlot) {
         self.pins.pin(*slot, self.sequence());
     }
 
-    /// Moves events onto the ring with their topic words, up to the first one that would need reserved room, or more slots of its pool than
-    /// `pin_limits` allows. It also stops at an event of another pool, and at the ring's last cell.
+    /// Pushes events with their topic words. Stops at the first event that would need reserved capacity, exceed
+    /// `pin_limits` or come from a different pool, or when the ring wraps around.
     #[inline]
     pub(super) fn push_picks(
         &mut self,
@@ -188,7 +192,7 @@ impl Link {
         }
     }
 
-    /// Sequence of the next event: for barriers.
+    /// Returns the sequence number of the next event, for use as a barrier.
     pub fn sequence(&self) -> u64 {
         self.spec.producer.sequence()
     }
@@ -197,7 +201,7 @@ impl Link {
         self.last_consumed
     }
 
-    /// Makes what was pushed visible, wakes the worker, and returns the number of events.
+    /// Publishes the pushed events, wakes the worker, and returns the number of events published.
     #[inline]
     pub fn publish(&mut self) -> u64 {
         if let Some(marker) = &mut self.marker {
@@ -212,8 +216,8 @@ impl Link {
         count
     }
 
-    /// Reads how far the worker is, and retires the events that it has consumed. `settle` gets the pool and the number of events whose
-    /// credits return.
+    /// Reads the worker's progress and retires the events that it has consumed. Calls `settle` with each pool and its
+    /// number of returned credits.
     #[inline]
     pub fn refresh(&mut self, now: Nanos, settle: impl FnMut(u8, u64)) {
         let consumed = self.spec.producer.refresh();
@@ -225,7 +229,8 @@ impl Link {
             self.last_progress_ns = now;
             self.stalled = false;
             self.pins.retire(consumed, self.sequence(), settle);
-            // Without the second check `rewind` could read a newer index, and make room for events whose pins are not retired yet.
+            // Without the second check, `rewind` could load a newer index and free capacity whose pins have not been
+            // retired.
             if self.spec.waker.is_none() && consumed == self.sequence() {
                 self.spec.producer.rewind();
             }
@@ -240,7 +245,8 @@ impl Link {
         self.spec.waits.as_ref().is_some_and(|waits| waits.load(Ordering::Relaxed))
     }
 
-    /// The worker has stalled: its events return their credits early, so that senders with events for other workers can go on.
+    /// Marks the worker as stalled and returns its events' credits early, so that senders can continue to reach other
+    /// workers.
     #[cold]
     fn stall(&mut self, settle: impl FnMut(u8, u64)) {
         self.stalled = true;
@@ -248,7 +254,7 @@ impl Link {
     }
 }
 
-/// The loop of [`Link::push_picks`]. A function of its own, which calls no other, so that its values stay in registers.
+/// The inner loop of [`Link::push_picks`]. It is a separate leaf function so that its state stays in registers.
 #[inline(never)]
 fn push_admitted(
     producer: &mut spsc::Producer<Event>,
@@ -274,14 +280,14 @@ mod tests {
 
     const STALL_NS: Nanos = 1000;
 
-    /// A link with its worker's end, and two pools whose events it carries.
+    /// Test fixture: a link, the worker's end of its ring, and two frame pools.
     struct Setup {
         pools: [FramePool; 2],
         frames: Frames,
         link: Link,
         ring: spsc::Consumer<Event>,
         releaser: Releaser,
-        /// What `refresh` has settled so far, by pool.
+        /// Credits returned by `refresh` so far, indexed by pool.
         settled: [u64; 2],
     }
 
@@ -300,7 +306,7 @@ mod tests {
             Self { pools, frames, link, ring, releaser, settled: [0; 2] }
         }
 
-        /// Pushes `count` events of one slot.
+        /// Pushes `count` events that share one slot.
         fn push(&mut self, pool: usize, count: u32) {
             let slot = self.pools[pool].acquire().unwrap();
             let mut maker = self.pools[pool].seal(slot, count, 0, Peer::NONE);
@@ -316,7 +322,8 @@ mod tests {
             self.link.publish();
         }
 
-        /// Offers a run to `push_picks`: for each slot its pool and its number of events. Returns how many events the link took.
+        /// Passes a run of events to `push_picks`, given as (pool, event count) per slot. Returns the number that the
+        /// link accepted.
         fn offer(&mut self, slots: &[(usize, u32)], pin_limit: u32) -> u64 {
             let (mut producer, mut queue) = spsc::ring(RUN);
             for &(pool, count) in slots {
@@ -332,7 +339,7 @@ mod tests {
             self.link.publish()
         }
 
-        /// The worker ends `count` events.
+        /// Completes `count` events, as the worker would.
         fn end(&mut self, count: usize) {
             assert_eq!(self.ring.available(count), count);
             (0..count).for_each(|_| self.releaser.release(self.ring.take().unwrap()));
@@ -358,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_is_pinned_until_its_last_event_has_ended() {
+    fn a_slot_is_pinned_until_its_last_event_completes() {
         let mut setup = Setup::new(64, 0);
         setup.push(0, 3);
         setup.push(0, 1);
@@ -374,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_taken_up_to_a_slot_too_many_another_pool_or_reserved_room() {
+    fn a_run_stops_at_the_pin_limit_a_pool_change_or_reserved_capacity() {
         let mut setup = Setup::new(16, 4);
         assert_eq!((setup.offer(&[(0, 2), (0, 1), (0, 3), (0, 1)], 3), setup.pins()), (6, [3, 0]));
         assert_eq!((setup.offer(&[(0, 1)], 3), setup.offer(&[(1, 1)], 0), setup.pins()), (0, 0, [3, 0]));
@@ -409,18 +416,18 @@ mod tests {
         assert!(!setup.link.is_stalled());
         setup.refresh(11 + STALL_NS);
         assert!(setup.link.is_stalled());
-        assert_eq!(setup.settled, [10, 3], "what it holds is written off");
+        assert_eq!(setup.settled, [10, 3], "the stalled worker's credits are returned early");
         setup.push(0, 2);
         setup.refresh(12 + STALL_NS);
         setup.refresh(13 + STALL_NS);
-        assert_eq!(setup.settled, [12, 3], "also what comes later, once");
+        assert_eq!(setup.settled, [12, 3], "later events also return their credits, exactly once");
         setup.end(7);
         setup.refresh(14 + STALL_NS);
         assert!(!setup.link.is_stalled());
         setup.push(0, 5);
         setup.end(4);
         setup.refresh(15 + STALL_NS);
-        assert_eq!(setup.settled, [12, 3], "what was written off does not settle again");
+        assert_eq!(setup.settled, [12, 3], "credits that were returned early are not returned again");
         setup.end(5);
         setup.refresh(16 + STALL_NS);
         assert_eq!((setup.settled, setup.pins()), ([17, 3], [0, 0]));

@@ -1,5 +1,4 @@
-//! From the ingest queue to the workers: which class an event belongs to, which worker takes it, and what happens when
-//! there is no room.
+//! Routes events from the ingest queue to the workers: selects the class and worker, and handles full queues.
 
 mod account;
 mod bursts;
@@ -27,22 +26,22 @@ pub use spill::SpillPool;
 pub use topic_table::{TopicEntry, TopicTable, TopicTableCell};
 pub use windows::{WindowLimits, WindowProfiles};
 
-/// What the dispatcher writes over an event's topic hash for the worker.
+/// The bit layout of the topic word, which the dispatcher stores in place of an event's topic hash for the worker.
 ///
-/// Bits 0 to 23 are the topic's number: configured topics keep theirs over reloads; the others share
-/// [`UNNAMED_TOPICS`] numbers by hash.
+/// Bits 0 to 23 hold the topic number. Configured topics keep their numbers across reloads. Other topics are hashed
+/// into [`UNNAMED_TOPICS`] shared numbers.
 pub mod topic_word {
-    /// The topic, or its class, asks for deduplication.
+    /// Deduplication is enabled for the topic or its class.
     pub const DEDUP: u32 = 1 << 31;
     /// The topic is configured.
     pub const NAMED: u32 = 1 << 30;
-    /// A retry holds back the topic's later events.
+    /// The topic is strictly ordered, so a retry delays its later events.
     pub const STRICT: u32 = 1 << 29;
-    /// Which of the [windows](super::WindowProfiles) the topic has; zero for none.
+    /// Mask of the topic's [window profile](super::WindowProfiles) number. Zero means no window.
     pub const WINDOW: u32 = 0x1f << 24;
     pub const NUMBER: u32 = (1 << 24) - 1;
 
-    /// What the events of a topic in strict order have in common; `None` for those of others.
+    /// Returns the ordering key of a strictly ordered topic, or `None` for other topics.
     #[inline]
     pub fn strict_key(word: u32) -> Option<u32> {
         (word & STRICT != 0).then_some(word & NUMBER)

@@ -1,16 +1,18 @@
-//! The slots that the events on one worker's ring pin, and the credits that they hold.
+//! Tracks the slots pinned and the credits held by the events in one worker's ring.
 //!
-//! The worker releases a ring position only when it is done with the event, so the ring's consumer index says exactly which slots the
-//! worker still pins. So no counter is shared. The slots of events that are pushed together, at most a [run](super::routes::RUN), are noted
-//! together, and retired when the consumer index has passed these events.
+//! The worker only releases a ring position once it has finished with the event. The ring's consumer index therefore
+//! determines which slots are still pinned, and no shared counter is needed. The slots of events that are pushed
+//! together (at most one [run](super::routes::RUN)) are recorded as a group, and retired once the consumer index has
+//! passed them all.
 //!
-//! Throughout, `pushed` is the sequence of the ring's next event, and `settle` gets a pool and the number of its credits that return.
+//! In this module, `pushed` is the sequence number of the ring's next event, and `settle` is called with a pool and its
+//! number of returned credits.
 
 use std::collections::VecDeque;
 
 use crate::memory::EventSlot;
 
-/// Slots of one pool whose events were pushed one behind the other: sequences `start..end`.
+/// A group of slots from one pool, whose events have the consecutive sequence numbers `start..end`.
 #[derive(Clone, Copy)]
 struct PinnedSlots {
     start: u64,
@@ -20,7 +22,7 @@ struct PinnedSlots {
 }
 
 impl PinnedSlots {
-    /// Takes off the events before `consumed`, and returns their number.
+    /// Removes the events before `consumed`, and returns how many there were.
     fn retire_consumed(&mut self, consumed: u64) -> u64 {
         let start = consumed.clamp(self.start, self.end);
         start - std::mem::replace(&mut self.start, start)
@@ -31,18 +33,18 @@ impl PinnedSlots {
     }
 }
 
-/// What the ring has of one pool.
+/// The ring's usage of one pool.
 #[derive(Clone, Copy, Default)]
-struct Share {
+struct PoolUsage {
     slots: u32,
-    /// Events in pinned slots except the newest.
+    /// Number of events in pinned slots, excluding the newest slot.
     queued: u64,
-    /// Events whose credits were returned early, when the worker stalled.
+    /// Number of events whose credits were returned early because the worker stalled.
     written_off: u64,
 }
 
-impl Share {
-    /// Returns the number of credits that `ended` events give back. Credits that were returned early are not returned twice.
+impl PoolUsage {
+    /// Returns the number of credits freed by `ended` completed events, excluding credits that were returned early.
     fn return_credits(&mut self, ended: u64) -> u64 {
         let already = ended.min(self.written_off);
         self.written_off -= already;
@@ -51,42 +53,43 @@ impl Share {
 }
 
 pub(super) struct Pins {
-    /// The newest pinned slot. Kept apart from the others, because the check for most events needs nothing else.
+    /// The most recently pinned slot. It is stored separately, because most events only need to be compared with it.
     pub newest: EventSlot,
-    /// The events from this sequence on lie in it.
+    /// Sequence number of the first unretired event in the newest slot.
     newest_start: u64,
-    /// The slots pinned before it.
+    /// The earlier pinned slots, oldest first.
     older: VecDeque<PinnedSlots>,
-    /// By pool.
-    shares: Box<[Share]>,
+    /// Usage, indexed by pool.
+    shares: Box<[PoolUsage]>,
 }
 
 impl Pins {
     pub fn new(ring_capacity: usize, pools: usize) -> Self {
-        let (older, shares) = (VecDeque::with_capacity(ring_capacity), vec![Share::default(); pools].into());
+        let (older, shares) = (VecDeque::with_capacity(ring_capacity), vec![PoolUsage::default(); pools].into());
         Self { newest: EventSlot::NONE, newest_start: 0, older, shares }
     }
 
-    /// The number of pinned slots of a pool.
+    /// Returns the number of pinned slots in `pool`.
     #[inline]
     pub fn count(&self, pool: u8) -> u32 {
         self.shares[usize::from(pool)].slots
     }
 
-    /// The number of events of a pool that hold a credit.
+    /// Returns the number of events from `pool` that hold a credit.
     pub fn held(&self, pool: u8, pushed: u64) -> u64 {
         let newest = self.newest(pushed).filter(|slot| slot.pool == pool).map_or(0, |slot| slot.end - slot.start);
-        let Share { queued, written_off, .. } = self.shares[usize::from(pool)];
+        let PoolUsage { queued, written_off, .. } = self.shares[usize::from(pool)];
         queued + newest - written_off
     }
 
-    /// Notes that the next event pushed is the first one of this slot.
+    /// Records that the next event to be pushed is the first one in `slot`.
     #[inline(always)]
     pub fn pin(&mut self, slot: EventSlot, pushed: u64) {
         self.pin_several(slot, 1, pushed);
     }
 
-    /// Notes `count` further slots, of which only `last` has events from `sequence` on. More than one must be of the newest slot's pool.
+    /// Pins `count` more slots. Only `last` may have events at or after `sequence`. If `count` is more than one, the
+    /// slots must be in the same pool as the current newest slot.
     #[inline(always)]
     pub fn pin_several(&mut self, last: EventSlot, count: u32, sequence: u64) {
         if let Some(finished) = self.newest(sequence) {
@@ -107,12 +110,13 @@ impl Pins {
         })
     }
 
-    /// Retires the events before `consumed`, and unpins the slots that have no others.
+    /// Retires the events before `consumed`, and unpins slots that have no remaining events.
     pub fn retire(&mut self, consumed: u64, pushed: u64, mut settle: impl FnMut(u8, u64)) {
-        // The worker has caught up, as it does in each round where it shares the dispatcher's thread: no slot needs a look of its own.
+        // Fast path: the worker has caught up, so everything can be retired at once. This happens in every round if it
+        // shares the dispatcher's thread.
         if consumed == pushed {
             self.write_off(pushed, settle);
-            self.shares.fill(Share::default());
+            self.shares.fill(PoolUsage::default());
             self.older.clear();
             self.newest = EventSlot::NONE;
             return;
@@ -127,7 +131,7 @@ impl Pins {
             share.slots -= slot.count;
             self.older.pop_front();
         }
-        // Clearing makes the queue start over at the front of its buffer, so that it stays in the cache.
+        // Clearing resets the deque to the start of its buffer, which keeps it in the cache.
         self.older.clear();
         let Some(mut newest) = self.newest(pushed) else { return };
         let ended = newest.retire_consumed(consumed);
@@ -135,7 +139,7 @@ impl Pins {
         settle(newest.pool, self.shares[usize::from(newest.pool)].return_credits(ended));
     }
 
-    /// Returns the credits of all events on the ring now.
+    /// Returns the credits of all events in the ring early.
     pub fn write_off(&mut self, pushed: u64, mut settle: impl FnMut(u8, u64)) {
         for pool in 0..self.shares.len() {
             if self.shares[pool].slots > 0 {

@@ -1,4 +1,4 @@
-//! Events of replicated topics at the dispatcher: they go to the cluster, whatever their class.
+//! Dispatches events on replicated topics to the cluster, regardless of their class.
 
 use super::dispatcher::{Dispatcher, Router};
 use super::link::Link;
@@ -9,7 +9,8 @@ use crate::metrics::DeadLetterReason;
 use crate::replication::{NodeLink, Topics};
 use crate::runtime::clock::Nanos;
 
-/// The way to the cluster. It has all that a class has, so that a cluster that stands still takes nothing from events of other topics.
+/// The route to the cluster. It has its own link and spill pool, like a class, so that a stalled cluster does not
+/// affect other topics.
 pub(crate) struct ReplicatedRoute {
     pub topics: Topics,
     pub node: NodeLink,
@@ -17,17 +18,17 @@ pub(crate) struct ReplicatedRoute {
     pub spill: SpillPool,
 }
 
-/// The same at the dispatcher.
+/// The dispatcher's state for a [`ReplicatedRoute`].
 pub(super) struct Replicated {
     pub topics: Topics,
     node: NodeLink,
-    /// The last link, behind those of all classes.
+    /// Index of the route's link, which comes after the links of all classes.
     pub link: usize,
     pub spill: SpillPool,
 }
 
 impl Dispatcher {
-    /// Sends events of replicated topics to the cluster.
+    /// Enables routing of replicated topics to the cluster.
     pub(crate) fn with_replicated(mut self, route: Option<ReplicatedRoute>) -> Self {
         if let Some(ReplicatedRoute { topics, node, link, spill }) = route {
             let router = &mut self.router;
@@ -40,9 +41,9 @@ impl Dispatcher {
 }
 
 impl Router {
-    /// Dead-letters an event whose link is full, or returns it if it may wait.
+    /// Dead-letters an event whose link is full, or returns the event if it can be parked.
     #[cold]
-    pub(super) fn find_no_room(&mut self, event: Event, class: Class, link: usize, now: Nanos) -> Option<Event> {
+    pub(super) fn handle_full_link(&mut self, event: Event, class: Class, link: usize, now: Nanos) -> Option<Event> {
         if self.bursts.may_wait(&event, &self.links[link], now) {
             return Some(event);
         }

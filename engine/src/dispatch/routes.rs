@@ -1,8 +1,10 @@
-//! Decides where events go: class and worker by the topic table, or by priority for topics without entry.
+//! Selects each event's class and worker, using the topic table or, for unconfigured topics, the event's priority.
 //!
-//! - **Thread**: the dispatcher's. It routes a run of events before it moves any: a loop that changes nothing keeps the tables' addresses in
-//!   registers, and its look-ups overlap.
-//! - **Invariant**: under one table, events of one topic and class go to one worker.
+//! - **Thread**: the dispatcher's.
+//! - **Invariant**: for a given table, all events with the same topic and class go to the same worker.
+//!
+//! A whole run of events is routed before any is moved. The read-only loop keeps the table pointers in registers and
+//! lets the lookups overlap.
 
 use super::link::Link;
 use super::topic_table::{Record, TopicTable};
@@ -12,19 +14,19 @@ use crate::memory::{Event, Frames};
 use crate::queue::picks::Picks;
 use crate::queue::spsc::Peek;
 
-/// Events that are routed together.
+/// Maximum number of events that are routed together as one run.
 pub(super) const RUN: usize = Picks::<Event>::MAX;
 
-/// Where an event goes.
+/// The destination of an event.
 #[derive(Clone, Copy)]
 pub(super) struct Destination {
     /// The index of the worker's link.
     pub link: u32,
-    /// The [`topic_word`] that the worker gets.
+    /// The [`topic_word`] to pass to the worker.
     pub word: u32,
 }
 
-/// Where the events of a run go, by their indices.
+/// The destinations of a run of events, indexed by position in the run.
 pub(super) struct Destinations {
     links: [u16; RUN],
     pub words: [u32; RUN],
@@ -39,11 +41,11 @@ impl Destinations {
         Destination { link: self.links[index].into(), word: self.words[index] }
     }
 
-    /// A bit for each event that goes to this link. Bits beyond the run mean nothing.
+    /// Returns a bitmask of the events that go to `link`. Bits past the end of the run are unspecified.
     #[inline(always)]
     pub fn indices_of(&self, link: u32) -> u64 {
-        // The compiler compares with vector instructions; `black_box` keeps it from taking their results apart again. A multiplication
-        // gathers the lowest bits of eight bytes in the highest one.
+        // The comparison is auto-vectorized, and `black_box` stops the compiler from unpacking the results again. The
+        // multiplication gathers the low bits of eight bytes into the top byte.
         let mut equal = [0; RUN];
         equal.iter_mut().zip(&self.links).for_each(|(equal, other)| *equal = u8::from(*other == link as u16));
         let bits = |bytes: &[u8; 8]| u64::from_le_bytes(*bytes).wrapping_mul(0x0102_0408_1020_4080) >> 56;
@@ -59,25 +61,25 @@ impl Destinations {
     }
 }
 
-/// Where events of a topic without entry go.
+/// The route for unconfigured topics of one priority.
 #[derive(Clone, Copy)]
 struct Unnamed {
-    /// First link and number of links of their class.
+    /// The index of the class's first link, and its number of links.
     workers: (usize, usize),
-    /// [`topic_word::DEDUP`] if the class asks for it, and which windows it has.
+    /// The class's [`topic_word::DEDUP`] flag and window profile bits.
     flags: u32,
 }
 
 pub(super) struct Routes {
     frames: Frames,
-    /// By the priority's three bits on the wire.
+    /// Routes for unconfigured topics, indexed by the three priority bits on the wire.
     unnamed: [Unnamed; 8],
-    /// First link and number of links of each class.
+    /// The index of each class's first link, and its number of links.
     pub workers: [(usize, usize); 3],
 }
 
 impl Routes {
-    /// `dedup`, by class, and `window` are for topics without entry.
+    /// Creates the routes. `dedup` (indexed by class) and `window` apply to unconfigured topics.
     pub fn new(links: &[Link], frames: Frames, dedup: [bool; 3], window: u32) -> Self {
         let workers = Class::ALL.map(|class| {
             let first = links.iter().position(|link| link.class() == class).unwrap_or(0);
@@ -91,7 +93,7 @@ impl Routes {
         Self { frames, unnamed, workers }
     }
 
-    /// Where one event goes.
+    /// Returns the destination of a single event.
     #[cold]
     #[inline(never)]
     pub fn of(&self, table: &TopicTable, event: &Event) -> Destination {
@@ -108,7 +110,7 @@ impl Routes {
             destinations.fill(events, |_, event| self.by_priority(event));
             return;
         }
-        // A pass of its own: in the longer one below, few of these loads would be under way at once.
+        // Do these loads in a separate pass. In the longer loop below, few of them would be in flight at once.
         let mut likely = [&Record::NONE; RUN];
         likely.iter_mut().zip(events.contiguous()).for_each(|(likely, event)| *likely = table.likely(event.topic()));
         if table.is_large() {
@@ -134,10 +136,10 @@ impl Routes {
         };
         match record {
             None => self.by_priority(event),
-            Some(record) if table.is_called(record, self.frames.view(event).topic_bytes()) => {
+            Some(record) if table.has_name(record, self.frames.view(event).topic_bytes()) => {
                 self.in_class(event, record.class, record.word)
             }
-            // Another topic has the same hash.
+            // Hash collision with a different topic.
             Some(_) => self.of(table, event),
         }
     }
@@ -145,18 +147,18 @@ impl Routes {
     #[inline(always)]
     fn by_priority(&self, event: &Event) -> Destination {
         let Unnamed { workers, flags } = self.unnamed[usize::from(event.shape().head() & PRIORITY_MASK)];
-        among(workers, event, (event.topic() & (UNNAMED_TOPICS - 1)) | flags)
+        pick_link(workers, event, (event.topic() & (UNNAMED_TOPICS - 1)) | flags)
     }
 
     #[inline(always)]
     fn in_class(&self, event: &Event, class: Class, word: u32) -> Destination {
-        among(self.workers[class as usize], event, word)
+        pick_link(self.workers[class as usize], event, word)
     }
 }
 
-/// Chooses one of `count` links by the high bits of the topic's hash: multiply-shift instead of a division.
+/// Selects one of `count` links from the high bits of the topic hash, using multiply-shift instead of division.
 #[inline(always)]
-fn among((first, count): (usize, usize), event: &Event, word: u32) -> Destination {
+fn pick_link((first, count): (usize, usize), event: &Event, word: u32) -> Destination {
     Destination { link: first as u32 + ((u64::from(event.topic()) * count as u64) >> 32) as u32, word }
 }
 
@@ -171,7 +173,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn the_events_of_a_link_are_found_wherever_they_stand(links in proptest::collection::vec(254u16..258, RUN)) {
+        fn a_links_events_are_found_at_every_position(links in proptest::collection::vec(254u16..258, RUN)) {
             let destinations = Destinations { links: links.clone().try_into().unwrap(), words: [0; RUN] };
             let expected: u64 = links.iter().enumerate().map(|(index, link)| u64::from(*link == 256) << index).sum();
             proptest::prop_assert_eq!((destinations.indices_of(256), destinations.indices_of(0)), (expected, 0));

@@ -1,23 +1,28 @@
-//! Samples events, so that an operator sees which topics and senders the traffic consists of.
+//! Samples events so that operators can see which topics and senders make up the traffic.
 //!
-//! - **Thread**: the dispatcher's. **In**: every event, in runs, before it is dispatched. **Out**: a ring to the control thread.
-//! - **Overload**: when the ring is full, samples are left out, and shares are less exact for a moment.
-//! - **Invariant**: one event in [`interval`](Sampler::interval) is sampled, whatever its source, and stands for that many.
+//! - **Thread**: the dispatcher's.
+//! - **Input**: every run of events, before it is dispatched.
+//! - **Output**: a ring to the control thread.
+//! - **Overload**: samples are dropped while the ring is full, which temporarily reduces accuracy.
+//! - **Invariant**: one in every [`interval`](Sampler::interval) events is sampled, regardless of its source, and
+//!   represents that many events.
 
 use crate::memory::{Event, Frames, Peer};
 use crate::queue::spsc::{self, Peek};
 use crate::runtime::clock::Nanos;
 
-/// How often the interval is set anew, by the number of events since.
+/// How often the sampling interval is recalculated from the recent event count.
 const PERIOD_NS: Nanos = 100_000_000;
-/// Samples in a period. 1,000 a second show a topic with a tenth of the traffic to within a tenth of that.
+/// Target number of samples per period. At 1,000 samples per second, a topic with 10 % of the traffic is measured with
+/// a relative error of 10 %.
 const SAMPLES: u64 = 100;
-/// Room for several periods: the control thread looks as often as `control.evaluate_ms` says.
+/// Capacity of the sample ring. It holds several periods, because the control thread only polls it every
+/// `control.evaluate_ms`.
 const RING: usize = 1024;
-/// Bytes of a topic that a sample has room for.
+/// Maximum number of topic bytes stored in a sample.
 const TOPIC_BYTES: usize = 64;
 
-/// One event, which stands for several.
+/// A sampled event, which represents `events` events.
 #[derive(Clone, Copy, Debug)]
 pub struct TrafficSample {
     pub events: u64,
@@ -27,34 +32,34 @@ pub struct TrafficSample {
 }
 
 impl TrafficSample {
-    /// The topic, or the beginning of a long one.
+    /// Returns the topic, truncated if it is long.
     pub fn topic(&self) -> &[u8] {
         &self.topic[..usize::from(self.topic_length)]
     }
 }
 
-/// Takes the samples of one dispatcher.
+/// Samples the traffic of one dispatcher.
 pub struct Sampler {
     ring: spsc::Producer<TrafficSample>,
     frames: Frames,
-    /// The number of events for which one is sampled.
+    /// Number of events per sample.
     interval: u64,
-    /// Events before the next sample.
+    /// Number of events to skip before the next sample.
     before_next: u64,
-    /// Events and samples of this period.
+    /// Event and sample counts for the current period.
     passed: u64,
     taken: u64,
     period_ends: Nanos,
 }
 
 impl Sampler {
-    /// The sampler, and the control thread's end.
+    /// Creates a sampler, and returns it with the consumer for the control thread.
     pub fn new(frames: Frames) -> (Self, spsc::Consumer<TrafficSample>) {
         let (ring, samples) = spsc::ring(RING);
         (Self { ring, frames, interval: 1, before_next: 0, passed: 0, taken: 0, period_ends: 0 }, samples)
     }
 
-    /// Looks at the next events.
+    /// Counts a run of events and samples any that are due.
     #[inline(always)]
     pub(super) fn look(&mut self, run: &Peek<'_, Event>) {
         let count = run.count_left();
@@ -79,7 +84,8 @@ impl Sampler {
 
     fn take(&mut self, event: &Event) {
         self.taken += 1;
-        // A flood that begins within a period is not looked at one by one until that ends. A million events in it leave room on the ring.
+        // If traffic spikes within a period, increase the interval now instead of sampling every event. Even a million
+        // events then fit in the ring.
         if self.taken >= 2 * SAMPLES && self.taken.is_multiple_of(SAMPLES / 2) {
             self.interval *= 2;
         }
@@ -88,7 +94,7 @@ impl Sampler {
         let mut topic = [0; TOPIC_BYTES];
         topic[..length].copy_from_slice(&name[..length]);
         let peer = self.frames.peer(event).into();
-        // A full ring: the control thread is late, and this sample is left out.
+        // If the ring is full, the control thread has fallen behind, so drop the sample.
         let _ = self.ring.push(TrafficSample { events: self.interval, peer, topic_length: length as u8, topic });
     }
 
@@ -107,7 +113,7 @@ mod tests {
     use super::*;
     use crate::memory::{FramePool, PoolSpec, Region, Releaser, Route};
 
-    /// Events of two topics, nine of the first to one of the second, through a ring as the dispatcher reads it.
+    /// Generates events on two topics in a 9:1 ratio, and passes them through a ring as the dispatcher would.
     struct Traffic {
         pool: FramePool,
         releaser: Releaser,
@@ -129,7 +135,7 @@ mod tests {
                 self.number += 1;
                 let topic = if self.number.is_multiple_of(10) { b"b" } else { b"a" };
                 let mut slot = self.pool.acquire().unwrap();
-                // Head, and a topic of one byte behind its length.
+                // The flags byte, the topic length, and a one-byte topic.
                 self.pool.bytes_mut(&mut slot)[..4].copy_from_slice(&[0, 0, 1, topic[0]]);
                 let shape = crate::frame::Shape::from_header([0, 0, 1]);
                 let peer = "10.0.0.9:7".parse::<std::net::SocketAddr>().unwrap().into();
@@ -162,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_of_a_flood_stand_for_all_of_it() {
+    fn samples_of_a_flood_are_representative() {
         let (mut traffic, frames) = Traffic::new();
         let (mut sampler, mut samples) = Sampler::new(frames);
         let (mut sampled, mut of_b, mut number) = (0, 0, 0);

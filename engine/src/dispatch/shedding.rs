@@ -1,11 +1,11 @@
-//! Which events a state of the engine sends to the dead letter queue instead of to a worker.
+//! Load shedding: which events each overload state sends to the dead letter queue instead of a worker.
 
 use crate::frame::Priority;
 use crate::memory::Event;
 use crate::metrics::DeadLetterReason;
 use crate::runtime::State;
 
-/// What a state sheds.
+/// The load shedding rule of an overload state.
 #[derive(Clone, Copy)]
 pub(super) struct Shedding {
     below: Priority,

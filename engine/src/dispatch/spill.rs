@@ -2,7 +2,7 @@
 
 use crate::memory::{BYTES_BEFORE_COPY, Event, FramePool, Frames, OpenSlot, Peer, Route, Slot};
 
-/// A bounded pool for copied events, packed one behind the other. Owned by the agent that copies.
+/// A bounded pool of densely packed event copies, owned by the agent that makes them.
 pub struct SpillPool {
     pool: FramePool,
     open: Option<OpenSlot>,
@@ -10,7 +10,7 @@ pub struct SpillPool {
 
 impl SpillPool {
     pub fn new(pool: FramePool) -> Self {
-        // Neighbours in a spill slot come from different senders.
+        // Events in the same spill slot can come from different senders.
         pool.keep_peer_per_event();
         Self { pool, open: None }
     }
@@ -19,7 +19,7 @@ impl SpillPool {
         &self.pool
     }
 
-    /// Whether an event is small enough to be copied.
+    /// Returns whether an event is small enough to be copied.
     pub fn can_hold(&self, event: &Event) -> bool {
         Peer::BYTES + event.length() as usize <= self.pool.slot_bytes()
     }
@@ -28,7 +28,8 @@ impl SpillPool {
         self.pool.free() < self.pool.slots() / 2
     }
 
-    /// Copies `event`; `None` when there is no room or it is larger than a slot. The original stays the caller's.
+    /// Copies `event`, or returns `None` if the pool is full or the event is larger than a slot. The caller keeps the
+    /// original.
     pub fn copy(&mut self, event: &Event, frames: &Frames) -> Option<Event> {
         let length = BYTES_BEFORE_COPY + event.length() as usize;
         let arrival = frames.arrival_ns(event);
@@ -36,7 +37,8 @@ impl SpillPool {
             return None;
         }
         let too_small = |open: &OpenSlot, pool: &FramePool| open.sealed() + length > pool.slot_bytes();
-        // The delta to the slot's first arrival has 32 bits: an event from before it, or 4 s after it, needs a slot of its own.
+        // The arrival delta is a `u32`, so an event that arrived before the slot's first event, or over 4 s after it,
+        // needs a new slot.
         let other_time = |open: &OpenSlot, pool: &FramePool| {
             arrival.checked_sub(pool.arrival_ns(open)).is_none_or(|delta| delta > u64::from(u32::MAX))
         };
@@ -64,7 +66,7 @@ impl SpillPool {
         Some(maker.make(offset, event.length(), route))
     }
 
-    /// Closes the current slot: it returns to the pool once its events have ended.
+    /// Closes the current slot, which returns to the pool once its events have been released.
     pub fn close(&mut self) {
         if let Some(open) = self.open.take() {
             self.pool.close(open);
@@ -72,7 +74,7 @@ impl SpillPool {
     }
 
     pub fn housekeeping(&mut self) {
-        // A slot that waits for further copies while all of its own have ended would count as in flight for ever.
+        // Close an open slot whose events have all been released, or it would count as in flight indefinitely.
         if self.open.as_ref().is_some_and(|open| self.pool.is_idle(open)) {
             self.close();
         }

@@ -1,11 +1,12 @@
-//! The topic table: an immutable index from topic to class, read without locks and swapped whole.
+//! The topic table is an immutable map from topic to class. It is read without locks and replaced atomically.
 //!
-//! A look-up touches one cache line, a bucket of two records, and seldom a second one: of a large table each line is a miss.
-//! The topic's bytes are asked for only when a record's hash matches: topics that are not configured, the common case in a
-//! flood, cost no comparison. A match is confirmed by comparing bytes, so two topics are never one because their hashes are.
+//! A lookup usually touches one cache line, which holds a bucket of two records. This matters because every line of a
+//! large table is a cache miss. The topic's bytes are only read if a record's hash matches, so unconfigured topics (the
+//! common case in a flood) need no comparison. Every match is confirmed by comparing bytes, so hash collisions never
+//! merge topics.
 //!
-//! With 100,000 topics each look-up waits for one line from the third-level cache, so the dispatcher fetches ahead. Hashes and records
-//! in tables of their own (two lines an event), a fuller table and huge pages were all slower or no faster.
+//! With 100,000 topics, each lookup waits for one line from the L3 cache, so the dispatcher prefetches buckets.
+//! Separate hash and record arrays (two lines per event), a higher load factor and huge pages are no faster.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,22 +25,22 @@ pub struct TopicEntry {
     pub name: String,
     pub class: Class,
     pub dedup: bool,
-    /// A retry holds back the topic's later events.
+    /// Whether the topic is strictly ordered, so that a retry delays its later events.
     pub strict: bool,
-    /// Its events are handled in windows; of batch topics only.
+    /// The limits for handling the topic's events in windows. Only applies to batch topics.
     pub window: Option<WindowLimits>,
 }
 
-/// What is known of a topic, on half a cache line.
+/// The table entry for one topic, which takes half a cache line.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub(super) struct Record {
     pub hash: u32,
-    /// [`topic_word`] with the flags, of which one is always set: zero is an empty place.
+    /// The [`topic_word`]. The `NAMED` flag is always set, so zero marks an empty record.
     pub word: u32,
     length: u16,
     pub class: Class,
-    /// The name; of one that is too long, its first [`START_BYTES`] and where the rest of it begins.
+    /// The topic name. For a longer name, holds the first [`START_BYTES`] bytes and the offset of the rest in `tails`.
     name: [u8; NAME_BYTES],
 }
 
@@ -51,17 +52,18 @@ impl Record {
     }
 }
 
-/// Bytes of a name that is whole in its record; longer ones cost another line.
+/// Maximum length of a name that is stored inline, in bytes. Longer names cost an extra cache line.
 const NAME_BYTES: usize = 21;
 const START_BYTES: usize = NAME_BYTES - size_of::<u32>();
 
-/// Records that lie on a line. The second is used when the first is; both, and the next bucket is tried.
+/// Two records in one cache line. They are filled in order, and a full bucket overflows into the next one.
 #[repr(align(64))]
 #[derive(Clone, Copy)]
 struct Bucket([Record; BUCKET]);
 
 impl Bucket {
-    /// The first record if it has the hash, or else the second. Chosen, not branched on: nothing could predict which it is.
+    /// Returns the first record if its hash matches, and otherwise the second. This is branchless because the result is
+    /// unpredictable.
     #[inline(always)]
     fn pick(&self, hash: u32) -> &Record {
         &self.0[usize::from(self.0[0].hash != hash)]
@@ -72,33 +74,33 @@ const BUCKET: usize = 2;
 
 const _: () = assert!(size_of::<Bucket>() == CACHE_LINE_BYTES && topic_word::NAMED != 0);
 
-/// What the table knows of a topic.
+/// The result of a topic lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct TopicMatch {
     pub class: Class,
-    /// The [`topic_word`] that the worker gets with each event.
+    /// The [`topic_word`] that is passed to the worker with each event.
     pub word: u32,
 }
 
-/// Entries from which a table no longer stays in the second-level cache beside everything else there: buckets are then asked
-/// for ahead.
+/// Number of entries at which a table no longer stays in the L2 cache, so its buckets are prefetched.
 const LARGE: usize = 4096;
 
-/// One snapshot.
+/// An immutable snapshot of the configured topics.
 pub struct TopicTable {
-    /// At most a quarter full.
+    /// The hash buckets, with a load factor of at most 25 %.
     buckets: Slab<Bucket>,
     len: usize,
-    /// Of names that are longer than a record has room for, the rest.
+    /// The remainders of names that are too long to store inline.
     tails: Box<[u8]>,
 }
 
 impl TopicTable {
-    /// About the lines that a core can have on their way.
-    #[deprecated(note = "the dispatcher fetches buckets a run of events ahead")]
+    /// Approximate number of cache misses that a core can have in flight.
+    #[deprecated(note = "the dispatcher now prefetches buckets one run of events ahead")]
     pub const FETCHED_AHEAD: usize = 16;
 
-    /// Builds a table; `parser` gives the process's topic hash, `numbers` the topics' lasting numbers.
+    /// Builds a table. `parser` provides the process's topic hash, and `numbers` holds the topic numbers that persist
+    /// across reloads.
     fn build(
         entries: &[TopicEntry],
         parser: &Parser,
@@ -144,12 +146,13 @@ impl TopicTable {
         }
     }
 
-    /// Memory of a table of `len` topics, without long names that do not fit into their records.
+    /// Returns the size of a table with `len` topics in bytes, excluding the overflow of long names.
     pub const fn bytes(len: usize) -> usize {
         Slab::<Bucket>::bytes(Self::bucket_count(len))
     }
 
-    /// Room for four times the records: one in thirty then lies outside its first bucket, which costs a mispredicted branch and a line.
+    /// Returns a bucket count with four times the capacity needed. About one record in thirty then overflows its first
+    /// bucket, which costs a mispredicted branch and a cache line.
     const fn bucket_count(len: usize) -> usize {
         if len < 4 { 8 } else { 2 * len }
     }
@@ -162,13 +165,13 @@ impl TopicTable {
         self.len == 0
     }
 
-    /// Whether it pays to [`fetch`](Self::fetch) what is looked up.
+    /// Returns whether the table is large enough to benefit from [`fetch`](Self::fetch).
     pub fn is_large(&self) -> bool {
         self.len >= LARGE
     }
 
-    /// The bucket in which a hash is looked for first. Multiply-shift instead of a mask: the number of buckets need not be a
-    /// power of two.
+    /// Returns the first bucket to probe for a hash. Uses multiply-shift, so the bucket count need not be a power of
+    /// two.
     #[inline(always)]
     fn place(&self, hash: u32) -> usize {
         ((u64::from(hash) * self.buckets.len() as u64) >> 32) as usize
@@ -178,7 +181,7 @@ impl TopicTable {
         if place + 1 < self.buckets.len() { place + 1 } else { 0 }
     }
 
-    /// Asks the cache for what the look-ups of these hashes touch, so that they do not wait for one another.
+    /// Prefetches the buckets for these hashes, so that their cache misses overlap.
     #[inline]
     pub fn fetch(&self, hashes: impl Iterator<Item = u32>) {
         for hash in hashes {
@@ -186,23 +189,25 @@ impl TopicTable {
         }
     }
 
-    /// What the table knows of the topic. `topic` is asked for the bytes only when a hash matches.
+    /// Looks up a topic. `topic` is only called if a record's hash matches.
     #[inline]
-    pub fn find<'a>(&self, hash: u32, topic: impl Fn() -> &'a [u8]) -> Option<Found> {
+    pub fn find<'a>(&self, hash: u32, topic: impl Fn() -> &'a [u8]) -> Option<TopicMatch> {
         let (before, after) = self.buckets.split_at(self.place(hash));
         let mut records =
             after.iter().chain(before).flat_map(|bucket| &bucket.0).take_while(|record| !record.is_empty());
-        let record = records.find(|record| record.hash == hash && self.is_called(record, topic()))?;
-        Some(Found { class: record.class, word: record.word })
+        let record = records.find(|record| record.hash == hash && self.has_name(record, topic()))?;
+        Some(TopicMatch { class: record.class, word: record.word })
     }
 
-    /// The record that a topic with this hash most likely has. Without a branch, so that many of these loads are under way at once.
+    /// Returns the record that most likely matches this hash. This is branchless, so that many loads can be in flight
+    /// at once.
     #[inline(always)]
     pub(super) fn likely(&self, hash: u32) -> &Record {
         self.buckets[self.place(hash)].pick(hash)
     }
 
-    /// The first record with this hash, which nearly always is the topic's. For the hash zero it may be an empty one, which has no topic's name.
+    /// Returns the first record with this hash, which is almost always the topic's. For hash zero this may be an empty
+    /// record, which matches no name.
     #[inline(always)]
     pub(super) fn first_with(&self, hash: u32) -> Option<&Record> {
         let mut at = self.place(hash);
@@ -219,9 +224,9 @@ impl TopicTable {
         }
     }
 
-    /// Compares names by words that overlap, so that no function is called for a few bytes.
+    /// Returns whether the record has this name. Compares overlapping words to avoid calling `memcmp` for short names.
     #[inline(always)]
-    pub(super) fn is_called(&self, record: &Record, name: &[u8]) -> bool {
+    pub(super) fn has_name(&self, record: &Record, name: &[u8]) -> bool {
         let length = name.len();
         length == usize::from(record.length)
             && match length {
@@ -230,14 +235,14 @@ impl TopicTable {
                 4..8 => have_same_ends::<4>(&record.name[..length], name),
                 1..4 => [0, length / 2, length - 1].iter().all(|at| record.name[*at] == name[*at]),
                 0 => false,
-                _ => self.is_called_long(record, name),
+                _ => self.has_long_name(record, name),
             }
     }
 
-    /// The name is longer than a record has room for, and as long as the record's.
+    /// Compares a name that is too long to store inline. The caller has checked that the lengths match.
     #[cold]
     #[inline(never)]
-    fn is_called_long(&self, record: &Record, name: &[u8]) -> bool {
+    fn has_long_name(&self, record: &Record, name: &[u8]) -> bool {
         let (start, at) = record.name.split_at(START_BYTES);
         let (name_start, rest) = name.split_at(START_BYTES);
         let at = at.try_into().map_or(0, u32::from_ne_bytes) as usize;
@@ -245,29 +250,29 @@ impl TopicTable {
     }
 }
 
-/// Whether the first and the last `N` bytes of two names are the same.
+/// Returns whether two names have the same first and last `N` bytes.
 #[inline(always)]
 fn have_same_ends<const N: usize>(one: &[u8], other: &[u8]) -> bool {
     let last = one.len() - N;
     one[..N] == other[..N] && one[last..][..N] == other[last..][..N]
 }
 
-/// The newest snapshot for the dispatchers. The control plane keeps old ones until no dispatcher reads them.
+/// Holds the current topic table for the dispatchers. The control plane keeps old tables until no dispatcher uses them.
 pub struct TopicTableCell {
     version: AtomicU64,
     windows: Arc<WindowProfiles>,
-    /// Of topics without entry.
+    /// Window limits for unconfigured batch topics.
     unnamed_window: Option<WindowLimits>,
     current: ArcSwap<TopicTable>,
-    control: std::sync::Mutex<Published>,
+    control: std::sync::Mutex<ControlState>,
 }
 
-/// The control plane's side; the data path never takes the lock around it.
-struct Published {
+/// State owned by the control plane. The data path never takes its lock.
+struct ControlState {
     parser: Parser,
     numbers: HashMap<String, u32>,
-    /// Every snapshot a dispatcher may still hold. Kept here so that the last reference is dropped, and its memory freed, on
-    /// the control plane's thread.
+    /// Every table that a dispatcher may still be using. Keeping a reference here ensures that tables are freed on the
+    /// control thread.
     snapshots: Vec<Arc<TopicTable>>,
 }
 
@@ -276,12 +281,12 @@ impl TopicTableCell {
         Self::with_windows(entries, None, parser)
     }
 
-    /// With windows of this size for batch topics without entry.
+    /// Like [`new`](Self::new), but with window limits for unconfigured batch topics.
     pub fn with_windows(entries: &[TopicEntry], unnamed_window: Option<WindowLimits>, parser: Parser) -> Arc<Self> {
         let (mut numbers, windows) = (HashMap::new(), WindowProfiles::default());
         let assigned = windows.assign(wanted(unnamed_window, entries));
         let table = Arc::new(TopicTable::build(entries, &parser, &mut numbers, &assigned));
-        let control = Published { parser, numbers, snapshots: vec![table.clone()] };
+        let control = ControlState { parser, numbers, snapshots: vec![table.clone()] };
         Arc::new(Self {
             version: AtomicU64::new(0),
             windows: Arc::new(windows),
@@ -291,33 +296,34 @@ impl TopicTableCell {
         })
     }
 
-    /// Swaps in a new table; returns its number of topics. Control plane only.
+    /// Replaces the table and returns its number of topics. Only the control plane may call this.
     pub fn publish(&self, entries: &[TopicEntry]) -> usize {
         let mut control = self.control.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let Published { parser, numbers, snapshots } = &mut *control;
+        let ControlState { parser, numbers, snapshots } = &mut *control;
         let assigned = self.windows.assign(wanted(self.unnamed_window, entries));
         let table = Arc::new(TopicTable::build(entries, parser, numbers, &assigned));
         let count = table.len();
         snapshots.push(table.clone());
         self.current.store(table);
-        // Release: paired with the Acquire in `newer_than`.
+        // Release: pairs with the Acquire in `newer_than`.
         self.version.fetch_add(1, Ordering::Release);
         count
     }
 
-    /// What topic words say of windows.
+    /// Returns the window profiles that topic words refer to.
     pub fn windows(&self) -> &Arc<WindowProfiles> {
         &self.windows
     }
 
-    /// What the topic words of batch topics without entry say of them.
+    /// Returns the window bits of the topic word for unconfigured batch topics.
     pub(super) fn unnamed_window(&self) -> u32 {
         let wanted = self.unnamed_window;
-        // It is in force as long as it is wanted, and is found again.
+        // These limits are requested on every reload, so they always have a profile.
         wanted.and_then(|limits| self.windows.place_of(limits)).unwrap_or(0)
     }
 
-    /// Frees snapshots that no dispatcher holds any more; returns how many are left. Control plane only.
+    /// Frees the tables that no dispatcher uses, and returns the number that remain. Only the control plane may call
+    /// this.
     pub fn retire(&self) -> usize {
         let mut control = self.control.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let current = self.current.load_full();
@@ -326,17 +332,19 @@ impl TopicTableCell {
     }
 
     pub fn load(&self) -> (u64, Arc<TopicTable>) {
-        // The version first: a table newer than its version is only looked for once more.
+        // Load the version first. If the table is newer than the version, the only cost is one extra reload.
         let version = self.version.load(Ordering::Acquire);
         (version, self.current.load_full())
     }
 
-    /// The class that a dispatcher would give to an event of this topic and shape. For rare use: the first call of a thread allocates.
+    /// Returns the class that a dispatcher would assign to an event with this topic and shape. Not for the hot path,
+    /// because a thread's first call allocates.
     pub fn class_of(&self, hash: u32, shape: Shape, topic: &[u8]) -> Class {
         self.current.load().find(hash, || topic).map_or_else(|| shape.priority().class(), |found| found.class)
     }
 
-    /// Whether there is a newer table than that of `version`: one load a duty cycle.
+    /// Returns whether a table newer than `version` has been published. This is a single load, done once per duty
+    /// cycle.
     #[inline]
     pub fn newer_than(&self, version: u64) -> bool {
         self.version.load(Ordering::Acquire) != version
@@ -362,7 +370,7 @@ mod tests {
     }
 
     fn word_of(table: &TopicTable, name: &str) -> u32 {
-        table.find(parser().topic_hash(name.as_bytes()), || name.as_bytes()).expect("its topic").word
+        table.find(parser().topic_hash(name.as_bytes()), || name.as_bytes()).expect("the topic is in the table").word
     }
 
     #[test]
@@ -406,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn topics_of_one_hash_are_found_in_whatever_bucket_and_behind_the_last() {
+    fn colliding_topics_are_found_across_buckets_and_wraparound() {
         let mut table = TopicTable::build(&[], &parser(), &mut HashMap::new(), &HashMap::new());
         let names = *b"abcde";
         for (number, first) in (1..).zip(names) {
@@ -420,7 +428,7 @@ mod tests {
             assert_eq!(found.map(|found| found.word & topic_word::NUMBER), Some(number));
         }
         assert_eq!(table.find(u32::MAX, || b"f"), None);
-        assert_eq!(table.find(0, || b"a"), None, "an empty place has no hash, and zero is none");
+        assert_eq!(table.find(0, || b"a"), None, "hash zero must not match an empty record");
     }
 
     #[test]
@@ -431,8 +439,8 @@ mod tests {
         let (_, table) = TopicTableCell::new(&named, parser()).load();
         for (index, entry) in named.iter().enumerate() {
             let word = word_of(&table, &entry.name);
-            let told = [topic_word::DEDUP, topic_word::STRICT, topic_word::NAMED].map(|flag| word & flag != 0);
-            assert_eq!(told, [entry.dedup, entry.strict, true]);
+            let actual = [topic_word::DEDUP, topic_word::STRICT, topic_word::NAMED].map(|flag| word & flag != 0);
+            assert_eq!(actual, [entry.dedup, entry.strict, true]);
             assert_eq!(topic_word::strict_key(word), entry.strict.then_some(index as u32));
         }
     }
@@ -444,11 +452,11 @@ mod tests {
         let entries =
             [windowed("a", Class::Batch, 10), windowed("b", Class::Transactional, 10), entry("c", Class::Batch)];
         let cell = TopicTableCell::with_windows(&entries, limits(20), parser());
-        let told = |cell: &TopicTableCell, name| cell.windows().limits(word_of(&cell.load().1, name));
-        assert_eq!(["a", "b", "c"].map(|name| told(&cell, name)), [limits(10), None, None]);
+        let actual = |cell: &TopicTableCell, name| cell.windows().limits(word_of(&cell.load().1, name));
+        assert_eq!(["a", "b", "c"].map(|name| actual(&cell, name)), [limits(10), None, None]);
         assert_eq!(cell.windows().limits(cell.unnamed_window()), limits(20));
         cell.publish(&[windowed("d", Class::Batch, 30), windowed("a", Class::Batch, 20)]);
-        assert_eq!(["d", "a"].map(|name| told(&cell, name)), [limits(30), limits(20)]);
+        assert_eq!(["d", "a"].map(|name| actual(&cell, name)), [limits(30), limits(20)]);
         assert_eq!(cell.windows().limits(cell.unnamed_window()), limits(20));
     }
 
@@ -461,7 +469,7 @@ mod tests {
         let (_, new) = cell.load();
         let found = new.find(parser().topic_hash(b"b"), || b"b").unwrap();
         assert_eq!((found.word & topic_word::NUMBER, found.class), (1, Class::Realtime));
-        assert_eq!(cell.retire(), 2, "a dispatcher holds the old one");
+        assert_eq!(cell.retire(), 2, "a dispatcher still holds the old table");
         drop(old);
         assert_eq!(cell.retire(), 1);
     }

@@ -1,23 +1,23 @@
-//! The transition from one topic table to the next, in which each topic keeps its order.
+//! Preserves per-topic ordering while the dispatcher switches to a new topic table.
 
 use std::sync::Arc;
 
 use super::link::Link;
 use super::topic_table::TopicTable;
 
-/// Routing under the table before last, until what it queued has ended.
+/// Keeps the previous table's routes in effect until the events queued under it have completed.
 pub(super) struct Transition {
     pub(super) previous: Arc<TopicTable>,
-    /// Per link: sequence up to which events were queued under the old table.
+    /// For each link, the sequence number up to which events were queued under the old table.
     pub(super) barriers: Box<[u64]>,
-    /// Whether the current event takes the old route. It raises the barrier only once it is queued, because the transition must not
-    /// wait for an event that was shed or found no room.
+    /// Whether the current event uses the old route. The barrier only advances once the event is queued, because the
+    /// transition must not wait for an event that was shed or did not fit.
     pub(super) follows_old: bool,
 }
 
 impl Transition {
-    /// Whether what was queued on a link under the old table has ended. Once true it stays true, because from then on
-    /// nothing follows the old route there.
+    /// Returns whether all events queued on a link under the old table have completed. This stays true, because no
+    /// later event uses the old route to that link.
     pub(super) fn has_ended(&self, index: usize, link: &Link) -> bool {
         link.consumed() >= self.barriers[index]
     }

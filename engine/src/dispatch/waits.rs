@@ -1,14 +1,14 @@
-//! Measures how long events had waited when the dispatcher made them visible to the workers.
+//! Measures the latency from an event's arrival until the dispatcher publishes it to a worker.
 
 use crate::metrics::{Histogram, Span, Spans};
 use crate::runtime::clock::{Clock, Nanos};
 
-/// Times the first event of each burst, which has waited longest. The others mostly arrived in the same batch, so timing them would
-/// cost more and add nothing.
+/// Times the first event of each burst, which has waited the longest. The others usually arrived in the same batch, so
+/// timing them would add cost but no information.
 pub(super) struct Waits {
     clock: Clock,
     consumed_to_dispatched: Histogram,
-    /// When the burst's first event had arrived.
+    /// Arrival time of the burst's first event.
     first: Option<Nanos>,
 }
 
@@ -26,12 +26,12 @@ impl Waits {
         self.first.is_some()
     }
 
-    /// Notes when the first event of the burst arrived.
+    /// Records the arrival time of the burst's first event.
     pub(super) fn begin(&mut self, arrived: Nanos) {
         self.first = Some(arrived);
     }
 
-    /// Records the wait, now that the burst is visible.
+    /// Records the latency. Call this after publishing the burst.
     pub(super) fn publish(&mut self) {
         if let Some(arrived) = self.first.take() {
             self.consumed_to_dispatched.record(self.clock.now().saturating_sub(arrived), 1);
@@ -47,7 +47,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     #[test]
-    fn a_burst_is_timed_once_when_it_ends() {
+    fn a_burst_is_timed_once_on_publish() {
         let time = Arc::new(AtomicU64::new(100));
         let mut waits = Waits::new(Clock::manual(time.clone()));
         waits.publish();

@@ -1,4 +1,4 @@
-//! How large the windows of batch topics get: a few sets of limits that topic words name by number.
+//! Window limits for batch topics. Topic words refer to a small set of limit profiles by number.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use super::topic_word;
 use crate::runtime::clock::Nanos;
 
-/// When a window closes: whichever comes first.
+/// The limits of a window, which closes as soon as it reaches any of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct WindowLimits {
     pub max_events: u32,
-    /// Of the events' frames.
+    /// Maximum total size of the events' frames, in bytes.
     pub max_bytes: u32,
-    /// From its first event on.
+    /// Maximum time from the window's first event, in nanoseconds.
     pub max_ns: Nanos,
 }
 
@@ -23,29 +23,29 @@ struct Profile {
     max_ns: AtomicU64,
 }
 
-/// The limits in force. Written by the control plane when it publishes a topic table; an event that is on its way under the
-/// table before may meet the next one's limits, which only means that its window closes sooner or later.
+/// The active window limits, which the control plane updates when it publishes a topic table. An event routed under the
+/// previous table may see the new limits, which only makes its window close earlier or later.
 #[derive(Default)]
 pub struct WindowProfiles([Profile; Self::COUNT]);
 
 impl WindowProfiles {
-    /// Different windows that there may be at one time, the class's own among them.
+    /// Maximum number of distinct window limits at one time, including the class default.
     pub const COUNT: usize = 31;
 
-    /// What the topic's word says; `None` if its events are handled one by one.
+    /// Returns the window limits for a topic word, or `None` if the topic's events are handled individually.
     #[inline]
     pub fn limits(&self, word: u32) -> Option<WindowLimits> {
         let number = (word & topic_word::WINDOW) >> topic_word::WINDOW.trailing_zeros();
         self.0.get((number as usize).wrapping_sub(1)).map(Profile::get)
     }
 
-    /// The place in a topic word of limits that are in force.
+    /// Returns the topic word bits of the active profile with these limits.
     pub(super) fn place_of(&self, limits: WindowLimits) -> Option<u32> {
         self.0.iter().position(|profile| profile.get() == limits).map(flag)
     }
 
-    /// Gives each of the wanted limits its place in a topic word: those that are in force keep theirs. Beyond
-    /// [`COUNT`](Self::COUNT) different ones, which validated configuration does not have, the rest gets none.
+    /// Assigns a profile to each of the `wanted` limits, and returns their topic word bits. Active limits keep their
+    /// profile. At most [`COUNT`](Self::COUNT) distinct limits are assigned, which configuration validation enforces.
     pub(super) fn assign(&self, wanted: impl Iterator<Item = WindowLimits>) -> HashMap<WindowLimits, u32> {
         let mut missing: Vec<WindowLimits> = Vec::new();
         let mut assigned = HashMap::new();
@@ -72,7 +72,7 @@ fn flag(index: usize) -> u32 {
 }
 
 impl Profile {
-    // Relaxed, all of it: each limit is good by itself, and they order nothing.
+    // Relaxed (all accesses): the limits are independent, and publish no other data.
     fn get(&self) -> WindowLimits {
         WindowLimits {
             max_events: self.max_events.load(Ordering::Relaxed),
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_keep_their_place_as_long_as_they_are_wanted() {
+    fn limits_keep_their_profile_while_in_use() {
         let profiles = WindowProfiles::default();
         let first = profiles.assign([10, 20, 10, 30].map(limits).into_iter());
         assert_eq!(first.len(), 3);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_a_place_for_as_many_as_allowed_whatever_there_was_before() {
+    fn all_profiles_are_available_after_any_reload() {
         let profiles = WindowProfiles::default();
         let count = WindowProfiles::COUNT as u32;
         for start in [2, 2 + count / 2, 200] {
@@ -121,6 +121,10 @@ mod tests {
             assert_eq!((assigned.len(), flags.len()), (count as usize, count as usize));
             assert!(assigned.iter().all(|(limits, flag)| profiles.limits(*flag) == Some(*limits)));
         }
-        assert_eq!(profiles.assign((2..3 + count).map(limits)).len(), count as usize, "one too many");
+        assert_eq!(
+            profiles.assign((2..3 + count).map(limits)).len(),
+            count as usize,
+            "the extra limits get no profile"
+        );
     }
 }
