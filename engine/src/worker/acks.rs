@@ -1,7 +1,7 @@
-//! A worker's acknowledgements, and the duplicates that wait for theirs.
+//! Sends a worker's acknowledgements, and holds the duplicates that are waiting for theirs.
 //!
-//! A duplicate gets its acknowledgement once its first copy has ended, perhaps at another worker. There is room for as many duplicates as
-//! there may be outstanding acknowledgements, so each gets one.
+//! A duplicate is acknowledged after the original event has completed, possibly on another worker. The queue can hold
+//! as many duplicates as there can be outstanding acks, so no ack is ever dropped.
 
 use std::collections::VecDeque;
 
@@ -11,36 +11,36 @@ use crate::memory::{Event, Frames};
 use crate::runtime::clock::Nanos;
 use crate::storage::StreamAnswers;
 
-/// Waiting duplicates looked at in one duty cycle.
-const LOOKS: usize = 64;
-/// Interval between looks at waiting duplicates: a worker is not woken when another one settles a claim.
+/// Maximum number of waiting duplicates to check per duty cycle.
+const POLL_BATCH: usize = 64;
+/// Polling interval for waiting duplicates. A worker is not woken when another worker completes a claim.
 const RETRY_NS: Nanos = 1_000_000;
 
-/// The state of a duplicate's first copy.
+/// The state of the original event that a duplicate matched.
 #[derive(Clone, Copy)]
-pub(super) enum First {
+pub(super) enum Original {
     Processed,
     DeadLettered,
-    UnderWay(PendingClaim),
+    InFlight(PendingClaim),
 }
 
-impl First {
-    /// By the answer to the duplicate's claim; `None` if the claim was won, because then the event is the first copy.
+impl Original {
+    /// Converts the result of a claim. Returns `None` if the claim was won, because the event is then the original.
     pub(super) fn of(claim: &Claim) -> Option<Self> {
         match claim {
             Claim::Won(_) => None,
-            Claim::Pending(claim) => Some(Self::UnderWay(*claim)),
+            Claim::Pending(claim) => Some(Self::InFlight(*claim)),
             Claim::Done => Some(Self::Processed),
             Claim::DeadLettered => Some(Self::DeadLettered),
         }
     }
 
-    /// The duplicate's acknowledgement status; `None` as long as the first copy is under way.
+    /// Returns the duplicate's ack status, or `None` while the original is still in flight.
     fn status(self, table: &DedupTable, done: AckStatus) -> Option<AckStatus> {
         match self {
             Self::Processed => Some(done.of_duplicate()),
             Self::DeadLettered => Some(AckStatus::FIRST_DEAD_LETTERED),
-            Self::UnderWay(claim) => table.settled(claim).map(|settled| match settled {
+            Self::InFlight(claim) => table.settled(claim).map(|settled| match settled {
                 Settled::Done => done.of_duplicate(),
                 Settled::DeadLettered => AckStatus::FIRST_DEAD_LETTERED,
                 Settled::Released => AckStatus::FIRST_LOST,
@@ -52,23 +52,23 @@ impl First {
 
 pub(super) struct Acks {
     sender: AckSender,
-    /// Each with its status in case the first copy ends well.
-    waiting: VecDeque<(First, AckRequest, AckStatus)>,
-    /// The status of an event that has ended well; where streams differ, the weaker one.
+    /// Waiting duplicates, each with the status to use if the original succeeds.
+    waiting: VecDeque<(Original, AckRequest, AckStatus)>,
+    /// The ack status of a successful event. If streams have different statuses, this is the weaker one.
     done: AckStatus,
-    /// The status by topic, where streams differ.
+    /// Per-topic success statuses, if they differ between streams.
     answers: Option<StreamAnswers>,
     now: Nanos,
 }
 
 impl Acks {
-    /// `deduplicates`: the worker may meet duplicates.
+    /// Creates the ack state. Set `deduplicates` if the worker can see duplicates.
     pub(super) fn new(sender: AckSender, deduplicates: bool, done: AckStatus) -> Self {
         let waiting = VecDeque::with_capacity(if deduplicates { sender.bound() } else { 0 });
         Self { sender, waiting, done, answers: None, now: 0 }
     }
 
-    /// Whether any event at hand may request an acknowledgement.
+    /// Returns whether any event in the current batch may request an ack.
     #[inline]
     pub(super) fn are_wanted(&self) -> bool {
         self.sender.are_wanted()
@@ -87,8 +87,8 @@ impl Acks {
         self.answers = Some(answers);
     }
 
-    /// Acknowledges a duplicate with the status of its first copy, at once or when that has ended.
-    pub(super) fn duplicate(&mut self, request: AckRequest, first: First, topic: &[u8], table: &DedupTable) {
+    /// Acknowledges a duplicate with the original's status, either now or when the original completes.
+    pub(super) fn duplicate(&mut self, request: AckRequest, first: Original, topic: &[u8], table: &DedupTable) {
         let done = self.answers.as_ref().map_or(self.done, |answers| answers.of_topic(topic));
         match first.status(table, done) {
             Some(status) => self.sender.acknowledge(request, status),
@@ -96,17 +96,17 @@ impl Acks {
         }
     }
 
-    /// Acknowledges duplicates whose first copies have ended. Returns their number.
+    /// Acknowledges the duplicates whose originals have completed, and returns how many there were.
     #[inline]
-    pub(super) fn look(&mut self, table: Option<&DedupTable>, now: Nanos) -> usize {
+    pub(super) fn poll(&mut self, table: Option<&DedupTable>, now: Nanos) -> usize {
         self.now = now;
-        if self.waiting.is_empty() { 0 } else { table.map_or(0, |table| self.look_again(table)) }
+        if self.waiting.is_empty() { 0 } else { table.map_or(0, |table| self.poll_waiting(table)) }
     }
 
     #[cold]
-    fn look_again(&mut self, table: &DedupTable) -> usize {
+    fn poll_waiting(&mut self, table: &DedupTable) -> usize {
         let mut ended = 0;
-        for _ in 0..self.waiting.len().min(LOOKS) {
+        for _ in 0..self.waiting.len().min(POLL_BATCH) {
             let Some((first, request, done)) = self.waiting.pop_front() else { break };
             match first.status(table, done) {
                 Some(status) => {
@@ -124,7 +124,7 @@ impl Acks {
         self.sender.publish();
     }
 
-    /// When to look again, if anything waits.
+    /// Returns the time of the next poll, if any duplicates are waiting.
     pub(super) fn due_ns(&self) -> Option<Nanos> {
         (!self.waiting.is_empty()).then_some(self.now + RETRY_NS)
     }

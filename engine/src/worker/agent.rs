@@ -1,14 +1,17 @@
-//! A worker: handles a burst of events in place and gives their frames back.
+//! A worker handles bursts of events in place, and then releases their frames.
 //!
-//! - **Thread**: its runner's. **In**: one ring from each dispatcher. **Out**: outcomes, acknowledgements, the dead letter link.
-//! - **Overload**: its ring fills, and the dispatcher sees it. Retries wait in a bounded queue of copies, windows in bounded memory.
-//! - **Invariant**: every event taken ends as processed, duplicate, dead-lettered or lost, or waits for a retry or in a window; its
-//!   ring position is given back after its frame's reference.
+//! - **Thread**: its runner's.
+//! - **Input**: one ring from each dispatcher.
+//! - **Output**: outcomes, acknowledgements and dead letters.
+//! - **Overload**: the worker's rings fill up, which the dispatcher detects. Retries are copied to a bounded queue, and
+//!   windows use bounded memory.
+//! - **Invariant**: every dequeued event is processed, dropped as a duplicate, dead-lettered or lost, or is waiting for
+//!   a retry or in a window. Its frame is released before its ring position.
 
-#[cfg(test)]
-mod alone;
 mod claiming;
-mod ending;
+mod completion;
+#[cfg(test)]
+mod fixture;
 mod logged;
 mod retrying;
 mod traced;
@@ -41,34 +44,34 @@ use crate::subscribe::LiveProducer;
 use crate::trace::Probe;
 use logged::Logged;
 
-/// Bursts of one ring in a duty cycle: together what a dispatcher pushes in one of its own.
+/// Maximum number of bursts per ring in one duty cycle. The total matches what a dispatcher pushes in one cycle.
 const BURSTS: usize = 8;
 
-/// What a worker is made of.
+/// The inputs for constructing a [`Worker`].
 pub struct WorkerSpec<H> {
     pub name: String,
     pub class: Class,
     pub handler: H,
-    /// One from each dispatcher.
+    /// Input rings, one per dispatcher.
     pub rings: Vec<spsc::Consumer<Event>>,
     pub frames: Frames,
     pub dead_letters: DeadLetterSender,
     pub acks: AckSender,
-    /// `None` where no class or topic of this worker can ask for deduplication.
+    /// The deduplication claimer. `None` if none of this worker's events can be deduplicated.
     pub claimer: Option<Claimer>,
-    /// `None` for realtime: its events are not retried.
+    /// The retry queue. `None` for the realtime class, which does not retry.
     pub retries: Option<RetryQueue>,
-    /// `None` where no topic has windows.
+    /// Window storage. `None` if no topic uses windows.
     pub windows: Option<Windows>,
-    /// `None`: an event has ended when its handler has.
+    /// The producer for the event log. If `None`, an event completes when its handler returns.
     pub log: Option<LogProducer>,
-    /// What an event that has ended well is told, where a duplicate of it asks.
+    /// The ack status of a successful event, which is used to acknowledge its duplicates.
     pub done: AckStatus,
     pub clock: Clock,
     pub state: StateCell,
 }
 
-/// The agent.
+/// The agent that runs a handler on the events of one class.
 pub struct Worker<H> {
     spec: WorkerSpec<H>,
     counters: Counters,
@@ -78,16 +81,16 @@ pub struct Worker<H> {
     pace: Pace,
     acks: Acks,
     logged: Option<Logged>,
-    /// Where events go that have ended well and are in no log.
+    /// Sends successful unlogged events to live subscribers.
     outlet: Option<LiveProducer>,
-    /// Where events are traced.
+    /// Records traced events.
     probe: Option<Box<Probe>>,
-    /// Its log is that of the cluster.
+    /// Whether this worker writes to the cluster's replicated log.
     is_replicated: bool,
     held: Arc<AtomicU64>,
-    /// How long the last event taken had waited; zero when idle.
+    /// Queueing delay of the most recent burst, in nanoseconds. Zero when idle.
     lag_ns: Arc<AtomicU64>,
-    /// Time spent on events.
+    /// Total time spent processing events, in nanoseconds.
     busy_ns: Arc<AtomicU64>,
 }
 
@@ -112,18 +115,18 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Answers duplicates by the policies of their streams.
+    /// Sets per-stream ack statuses, so that duplicates are acknowledged according to their stream's policy.
     pub fn with_answers(mut self, answers: Option<StreamAnswers>) -> Self {
         answers.into_iter().for_each(|answers| self.acks.set_answers(answers));
         self
     }
 
-    /// Offers what has ended well to subscribers.
+    /// Sets the outlet that offers successful events to live subscribers.
     pub fn with_outlet(self, outlet: Option<LiveProducer>) -> Self {
         Self { outlet, ..self }
     }
 
-    /// Hands its events to the cluster's log.
+    /// Marks this worker as writing to the cluster's replicated log.
     pub(crate) fn replicated(self) -> Self {
         Self { is_replicated: true, ..self }
     }
@@ -132,22 +135,22 @@ impl<H: Handler> Worker<H> {
         &self.counters
     }
 
-    /// How long events had waited when their burst began.
+    /// Returns the histograms of how long events waited before their burst started.
     pub fn spans(&self) -> Spans {
         self.waits.spans()
     }
 
-    /// Events that wait for a retry, their own or that of one before them, in a window, or for the log.
+    /// Returns the gauge of held events: those waiting for a retry or behind one, in a window, or for the log.
     pub fn held_gauge(&self) -> Arc<AtomicU64> {
         self.held.clone()
     }
 
-    /// How long the last event taken had waited: an input of the control plane.
+    /// Returns the gauge of the most recent burst's queueing delay, which the control plane monitors.
     pub fn lag_gauge(&self) -> Arc<AtomicU64> {
         self.lag_ns.clone()
     }
 
-    /// How long the events taken so far have taken, handler and all.
+    /// Returns the gauge of total processing time, including time in the handler.
     pub fn busy_gauge(&self) -> Arc<AtomicU64> {
         self.busy_ns.clone()
     }
@@ -162,7 +165,7 @@ impl<H: Handler> Worker<H> {
         retries + windows + self.logged.as_ref().map_or(0, Logged::len)
     }
 
-    /// Sets aside the events of topics that wait for a retry, and those that go into windows.
+    /// Marks the events that are not handled now, because their topic is waiting for a retry or uses windows.
     #[inline(never)]
     fn set_aside(&mut self, ring: usize, count: usize) {
         let WorkerSpec { rings, retries, windows, .. } = &self.spec;
@@ -178,7 +181,7 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Sets aside what comes behind the event before `start`, which is to be retried, if its topic wants it so.
+    /// After the event at `start - 1` requests a retry, holds back the later events of its strictly ordered topic.
     #[cold]
     fn hold_back_behind(&mut self, ring: usize, start: usize, count: usize) {
         let events = &self.spec.rings[ring];
@@ -191,16 +194,17 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Calls the handler for every event of the burst that has no verdict against it. A panic ends one event, not the burst.
+    /// Calls the handler for each event in the burst whose verdict is still `Done`. A panic only fails the current
+    /// event.
     #[inline(never)]
     fn handle(&mut self, ring: usize, count: usize) {
         let mut next = 0;
-        // Duplicates behind it are never handed out: it is the handler's last.
+        // Trailing duplicates are skipped, so this is the handler's last event in the batch.
         let mut last = self.burst.last_to_handle();
         while next < count {
             let WorkerSpec { handler, rings, frames, class, retries, .. } = &mut self.spec;
             let Burst { verdicts, has_failures, rejections, .. } = &mut self.burst;
-            // The cursor outlives a panic: it then names the event that caused it.
+            // The cursor survives a panic, and then points to the event that caused it.
             let cursor = &mut next;
             let holds_back = catch_unwind(AssertUnwindSafe(|| {
                 for (event, verdict) in rings[ring].peek(*cursor..count).contiguous().zip(&mut verdicts[*cursor..]) {
@@ -211,7 +215,7 @@ impl<H: Handler> Worker<H> {
                             *verdict = verdict_of(outcome, retries.is_some());
                             *has_failures = true;
                             if let Outcome::Reject(text) = outcome {
-                                rejections.push((*cursor as u32, text)); // within the burst, which it has room for
+                                rejections.push((*cursor as u32, text)); // never reallocates: the capacity is one burst
                             }
                             if let Verdict::Retry = verdict
                                 && event.topic() & topic_word::STRICT != 0
@@ -236,19 +240,19 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Answers for the duplicates of the burst, and if `all_is_well` for the others as well: otherwise each is answered when it
-    /// ends.
+    /// Acknowledges the burst's duplicates and, if `all_succeeded` is set, its other events. Otherwise, those events
+    /// are acknowledged as they complete.
     #[cold]
-    fn answer(&mut self, ring: usize, count: usize, all_is_well: bool) {
+    fn acknowledge_burst(&mut self, ring: usize, count: usize, all_succeeded: bool) {
         let WorkerSpec { rings, frames, claimer, .. } = &self.spec;
-        let Burst { verdicts, firsts, .. } = &mut self.burst;
-        firsts.sort_unstable_by_key(|(index, _)| *index);
-        let mut firsts = firsts.drain(..).peekable();
+        let Burst { verdicts, originals, .. } = &mut self.burst;
+        originals.sort_unstable_by_key(|(index, _)| *index);
+        let mut originals = originals.drain(..).peekable();
         for (index, (event, verdict)) in rings[ring].peek(0..count).zip(verdicts).enumerate() {
-            let first = firsts.next_if(|(of, _)| *of as usize == index).map(|(_, first)| first);
+            let first = originals.next_if(|(of, _)| *of as usize == index).map(|(_, first)| first);
             let Some(request) = self.acks.request(event, frames) else { continue };
             match (verdict, first, claimer) {
-                (Verdict::Done, ..) if all_is_well => self.acks.acknowledge(request, AckStatus::PROCESSED),
+                (Verdict::Done, ..) if all_succeeded => self.acks.acknowledge(request, AckStatus::PROCESSED),
                 (Verdict::Duplicate, Some(first), Some(claimer)) => {
                     self.acks.duplicate(request, first, frames.view(event).topic_bytes(), claimer.table());
                 }
@@ -257,14 +261,14 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Ends the burst when all of it was handled or duplicate: the rule.
+    /// Completes a burst in the common case, where every event succeeded or was a duplicate.
     #[inline]
     fn finish(&mut self, ring: usize, count: usize, started: Nanos) {
         if let Some(claimer) = &self.spec.claimer {
             claimer.table().finish_all(self.burst.tokens.drain(..).map(|(_, token)| token));
         }
-        if self.burst.may_ask {
-            self.answer(ring, count, true);
+        if self.burst.may_request_ack {
+            self.acknowledge_burst(ring, count, true);
         }
         if self.outlet.as_ref().is_some_and(LiveProducer::is_wanted) {
             self.offer_all(ring, count);
@@ -274,15 +278,15 @@ impl<H: Handler> Worker<H> {
         self.counters.add(Counter::DUPLICATE, self.burst.duplicates);
     }
 
-    /// Takes the burst off the ring and ends each event as its verdict says.
+    /// Dequeues the burst and completes each event according to its verdict.
     #[cold]
     fn finish_one_by_one(&mut self, ring: usize, count: usize, started: Nanos, now: Nanos) {
         let class = self.spec.class;
         for event in self.spec.rings[ring].peek(0..count) {
             self.waits.ended(self.spec.frames.run_of_one(event), started);
         }
-        if self.burst.may_ask {
-            self.answer(ring, count, false);
+        if self.burst.may_request_ack {
+            self.acknowledge_burst(ring, count, false);
         }
         let mut tokens = std::mem::take(&mut self.burst.tokens);
         tokens.sort_unstable_by_key(|(index, _)| *index);
@@ -320,7 +324,7 @@ impl<H: Handler> Worker<H> {
         self.burst.rejections = rejections;
     }
 
-    /// Handles up to a burst of events of one ring, unless the cycle has taken its time.
+    /// Handles up to one burst from a ring, unless the duty cycle's time budget is used up.
     #[inline]
     fn burst(&mut self, ring: usize, now: Nanos) -> usize {
         let mut count = self.spec.rings[ring].available(self.pace.burst());
@@ -365,11 +369,12 @@ impl<H: Handler> Worker<H> {
     }
 }
 
-/// Takes a burst off its ring and gives up its frames. A function of its own, so that the compiler knows that its arguments do not overlap.
+/// Dequeues a burst and releases its frames. This is a separate function so that the compiler can assume that its
+/// arguments do not alias.
 #[inline(never)]
 fn release(ring: &mut spsc::Consumer<Event>, count: usize, frames: &Frames, waits: &Waits, started: Nanos) {
     let mut left = count;
-    // A burst may reach over the end of the cells.
+    // A burst may wrap around the end of the ring.
     for _ in 0..2 {
         let events = ring.take_contiguous(left);
         left -= events.len();
@@ -380,7 +385,7 @@ fn release(ring: &mut spsc::Consumer<Event>, count: usize, frames: &Frames, wait
     }
 }
 
-/// What an outcome means for a class that does, or does not, retry.
+/// Converts a handler outcome to a verdict. `retries` is whether the class supports retries.
 fn verdict_of(outcome: Outcome, retries: bool) -> Verdict {
     match outcome {
         Outcome::Done => Verdict::Done,
@@ -401,7 +406,7 @@ impl<H: Handler> Agent for Worker<H> {
         if self.spec.windows.is_some() {
             work += self.run_windows(cycle.now);
         }
-        work += self.acks.look(self.spec.claimer.as_ref().map(|claimer| &**claimer.table()), cycle.now);
+        work += self.acks.poll(self.spec.claimer.as_ref().map(|claimer| &**claimer.table()), cycle.now);
         let mut taken = 0;
         for ring in 0..self.spec.rings.len() {
             for _ in 0..BURSTS {
@@ -413,15 +418,16 @@ impl<H: Handler> Agent for Worker<H> {
             }
         }
         let spent = self.pace.end(taken, || self.spec.clock.now());
-        // Only this thread writes it.
+        // A load and a store are sufficient, because only this thread writes the value.
         self.busy_ns.store(self.busy_ns.load(Ordering::Relaxed) + spent, Ordering::Relaxed);
         work += taken;
         if let Some(logged) = &mut self.logged {
             logged.publish();
         }
         if work > 0 {
-            // Counters before ring positions: should the next call of the handler never return, what was handled before it
-            // is in the ledger. Frames too: a position given back says that its frame is no longer pinned.
+            // Flush counters before releasing ring positions, so that the ledger includes these events even if the next
+            // handler call hangs. Release frames first too, because a released position implies that its frame is
+            // unpinned.
             self.counters.flush();
             self.releaser.flush();
             self.spec.dead_letters.publish();
@@ -468,8 +474,8 @@ mod tests {
 
     #[test]
     fn events_taken_off_the_ring_are_in_the_published_counters() {
-        let mut pool = alone::pool(0, 1);
-        let (mut worker, mut ring, _kept) = alone::worker(Frames::new(&[&pool]), None, Arc::default());
+        let mut pool = fixture::pool(0, 1);
+        let (mut worker, mut ring, _kept) = fixture::worker(Frames::new(&[&pool]), None, Arc::default());
         let block = worker.counters().block();
         let slot = pool.acquire().unwrap();
         let mut maker = pool.seal(slot, 3, 0, Peer::NONE);
@@ -478,7 +484,7 @@ mod tests {
         ring.publish();
         let depth = ring.depth();
         worker.duty_cycle(&Cycle { now: 1, busy: true });
-        // Housekeeping may never come: the next call of the handler may not return.
+        // Counters must be published without housekeeping, because the next handler call might hang.
         let counters = [Counter::taken(Class::Batch), Counter::processed(Class::Batch)];
         assert_eq!((counters.map(|counter| block.get(counter)), depth.len()), ([3, 3], 0));
         assert_eq!(pool.reclaim(), 1);

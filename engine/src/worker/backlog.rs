@@ -1,35 +1,35 @@
-//! What waits for another attempt: a bounded number of things, each with a time at which it is due, or behind another one of
-//! its key.
+//! A bounded queue of items waiting to be retried. Each item either has a deadline or waits behind an earlier item with
+//! the same key.
 
 use super::deadlines::Deadlines;
 use super::key_index::{KeyIndex, NONE};
 use crate::runtime::clock::Nanos;
 
-/// Where something waits. It keeps its place while it is tried again, until it [ends](Backlog::end).
-#[must_use = "a place that is dropped is never free again"]
+/// A handle to an item's slot. The slot stays reserved during retries, until [`end`](Backlog::end) is called.
+#[must_use = "dropping this handle leaks its backlog slot"]
 #[derive(Debug)]
-pub(super) struct Place(u32);
+pub(super) struct BacklogSlot(u32);
 
-/// How a place hangs together with others.
+/// A node in the linked list of items that share a key.
 #[derive(Clone, Copy)]
 struct Link {
     key: Option<u32>,
-    /// Who follows.
+    /// The next item with the same key.
     next: u32,
-    /// Of the first of a key: who came last.
+    /// The last item with the same key. Only valid in the first item.
     last: u32,
 }
 
-/// All of it is there from the start; the next one due is found in logarithmic time.
+/// A preallocated retry queue that finds the next due item in logarithmic time.
 pub(super) struct Backlog<T> {
-    /// `None` for a free place, or while its event is being tried.
+    /// The items, indexed by slot. `None` if the slot is free or its item is being retried.
     waiting: Box<[Option<T>]>,
     links: Box<[Link]>,
     free: Vec<u32>,
-    /// Of all but those behind another one.
+    /// Deadlines of the items that are not waiting behind another item.
     deadlines: Deadlines,
-    /// The first of each key.
-    firsts: KeyIndex,
+    /// The first item for each key.
+    heads: KeyIndex,
 }
 
 impl<T> Backlog<T> {
@@ -39,11 +39,11 @@ impl<T> Backlog<T> {
             links: vec![Link { key: None, next: NONE, last: NONE }; capacity].into(),
             free: (0..capacity as u32).rev().collect(),
             deadlines: Deadlines::new(capacity),
-            firsts: KeyIndex::new(capacity),
+            heads: KeyIndex::new(capacity),
         }
     }
 
-    /// Things that wait or are being tried.
+    /// Returns the number of items that are waiting or being retried.
     pub(super) fn len(&self) -> usize {
         self.waiting.len() - self.free.len()
     }
@@ -52,36 +52,36 @@ impl<T> Backlog<T> {
         self.free.is_empty()
     }
 
-    /// Whether anything has a key.
+    /// Returns whether any item has a key.
     #[inline]
     pub(super) fn has_keys(&self) -> bool {
-        !self.firsts.is_empty()
+        !self.heads.is_empty()
     }
 
     pub(super) fn has_key(&self, key: u32) -> bool {
-        self.firsts.find(key).is_some()
+        self.heads.find(key).is_some()
     }
 
-    /// When the next is due, or [`Nanos::MAX`].
+    /// Returns the earliest deadline, or [`Nanos::MAX`] if there is none.
     #[inline]
     pub(super) fn next_due_ns(&self) -> Nanos {
         self.deadlines.first_ns()
     }
 
-    /// Lets something wait, behind everything of its key; a full backlog hands it back. What is behind another one is due
-    /// when that has ended.
+    /// Adds an item after all others with the same key, or returns it if the backlog is full. An item that waits behind
+    /// another becomes due when that one completes.
     pub(super) fn push(&mut self, key: Option<u32>, item: T, due_ns: Nanos) -> Result<(), T> {
         let Some(place) = self.free.pop() else { return Err(item) };
         self.waiting[place as usize] = Some(item);
         self.links[place as usize] = Link { key, next: NONE, last: place };
-        match key.and_then(|key| self.firsts.find(key)) {
+        match key.and_then(|key| self.heads.find(key)) {
             Some(first) => {
                 let before = std::mem::replace(&mut self.links[first as usize].last, place);
                 self.links[before as usize].next = place;
             }
             None => {
                 if let Some(key) = key {
-                    self.firsts.insert(key, place);
+                    self.heads.insert(key, place);
                 }
                 self.deadlines.insert(place, due_ns);
             }
@@ -89,35 +89,35 @@ impl<T> Backlog<T> {
         Ok(())
     }
 
-    /// Takes the next that is due by `now`, to be tried.
-    pub(super) fn take_due(&mut self, now: Nanos) -> Option<(Place, T)> {
+    /// Takes the next item that is due at `now`.
+    pub(super) fn take_due(&mut self, now: Nanos) -> Option<(BacklogSlot, T)> {
         if now < self.next_due_ns() { None } else { self.take_next() }
     }
 
-    /// Takes the next one whenever it is due.
-    pub(super) fn take_next(&mut self) -> Option<(Place, T)> {
+    /// Takes the item with the earliest deadline, even if it is not due yet.
+    pub(super) fn take_next(&mut self) -> Option<(BacklogSlot, T)> {
         let place = self.deadlines.pop()?;
-        Some((Place(place), self.waiting[place as usize].take()?))
+        Some((BacklogSlot(place), self.waiting[place as usize].take()?))
     }
 
-    /// Lets it wait once more, still before what is behind it.
-    pub(super) fn put_back(&mut self, place: Place, item: T, due_ns: Nanos) {
+    /// Reschedules an item, keeping it ahead of later items with the same key.
+    pub(super) fn put_back(&mut self, place: BacklogSlot, item: T, due_ns: Nanos) {
         self.waiting[place.0 as usize] = Some(item);
         self.deadlines.insert(place.0, due_ns);
     }
 
-    /// It is over: the place is free, and what was right behind it is due now.
-    pub(super) fn end(&mut self, Place(place): Place, now: Nanos) {
+    /// Frees a completed item's slot, and makes the next item with the same key due immediately.
+    pub(super) fn end(&mut self, BacklogSlot(place): BacklogSlot, now: Nanos) {
         let Link { key, next, last } = self.links[place as usize];
         if let Some(key) = key {
-            self.firsts.remove(place);
+            self.heads.remove(place);
             if next != NONE {
-                self.firsts.insert(key, next);
+                self.heads.insert(key, next);
                 self.links[next as usize].last = last;
                 self.deadlines.insert(next, now);
             }
         }
-        self.free.push(place); // never grows: capacity is the number of places
+        self.free.push(place); // never reallocates: the capacity is the number of slots
     }
 }
 
@@ -127,7 +127,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_place_is_taken_until_its_thing_has_ended() {
+    fn a_slot_stays_reserved_until_its_item_completes() {
         let mut backlog = Backlog::new(2);
         let pushed = [('a', 10), ('b', 5), ('c', 1)].map(|(item, due)| backlog.push(None, item, due));
         assert_eq!(pushed, [Ok(()), Ok(()), Err('c')]);
@@ -156,7 +156,7 @@ mod tests {
     #[derive(Clone, Debug)]
     enum Step {
         Push(Option<u32>, Nanos),
-        /// Tries the next one; it ends, or is put back until then.
+        /// Takes the next item, and either completes it or reschedules it for the given time.
         Try(Option<Nanos>),
     }
 
@@ -166,12 +166,12 @@ mod tests {
         proptest::collection::vec(prop_oneof![push, attempt], 0..150)
     }
 
-    /// Something in the model: when it is due and since when that is known, unless it is behind another one.
+    /// A model item: its number, its key and, unless it waits behind another item, its deadline and scheduling step.
     type Modelled = (u32, Option<u32>, Option<(Nanos, usize)>);
 
     proptest! {
         #[test]
-        fn each_key_keeps_its_order_and_holds_up_no_other(steps in steps()) {
+        fn keys_stay_ordered_and_do_not_block_each_other(steps in steps()) {
             let mut backlog = Backlog::new(12);
             let mut model: Vec<Modelled> = Vec::new();
             for (step, number) in steps.into_iter().zip(0_u32..) {

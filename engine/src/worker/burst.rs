@@ -1,40 +1,42 @@
-//! What a worker finds out about the events of one burst, pass by pass: claims and verdicts.
+//! Per-burst state that a worker builds up over several passes: claims and verdicts.
 
-use super::acks::First;
+use super::acks::Original;
 use crate::dedup::ClaimToken;
 use crate::metrics::DeadLetterReason;
 
-/// Events handled in one go: their frames stay in L1 between the passes over them.
+/// Maximum number of events per burst. Small enough that their frames stay in L1 between passes.
 pub(super) const BURST: usize = 256;
 
-/// What is to become of an event of the burst.
+/// The action to take for an event in the burst.
 #[derive(Clone, Copy)]
 pub(super) enum Verdict {
     Done,
     Duplicate,
     Dead(DeadLetterReason),
     Retry,
-    /// Not handled yet: an earlier event of its topic waits for a retry.
+    /// The event is deferred, because an earlier event on its topic is waiting for a retry.
     Held,
-    /// Not handled yet: it goes into its topic's window.
+    /// The event is deferred to its topic's window.
     Gathered,
 }
 
-/// What was found out about the events of a burst, one after the other.
+/// The state of each event in the current burst.
 pub(super) struct Burst {
     pub(super) verdicts: Vec<Verdict>,
-    /// The claims that were won, and the event of each; not in the order of the events.
+    /// The tokens of won claims, with their event indices. Not sorted.
     pub(super) tokens: Vec<(u32, ClaimToken)>,
     pub(super) duplicates: u64,
-    /// Some event of it may ask for an acknowledgement.
-    pub(super) may_ask: bool,
-    /// If so, each duplicate's event with the outcome of its first copy, not in the order of the events.
-    pub(super) firsts: Vec<(u32, First)>,
-    /// If so, events whose first copy is in the dead letter queue: one that is replayed is that copy.
+    /// Whether any event in the burst may request an ack.
+    pub(super) may_request_ack: bool,
+    /// Each duplicate's event index and the state of its original. Not sorted, and only filled if acks may be
+    /// requested.
+    pub(super) originals: Vec<(u32, Original)>,
+    /// Indices of events whose original is in the dead letter queue. A replayed event is itself that original. Only
+    /// filled if acks may be requested.
     pub(super) dead_lettered: Vec<u32>,
-    /// Some verdict is neither done nor duplicate.
+    /// Whether any verdict is neither `Done` nor `Duplicate`.
     pub(super) has_failures: bool,
-    /// Events that the handler rejected, in their order, with its texts.
+    /// Indices of the events that the handler rejected, in order, with the handler's messages.
     pub(super) rejections: Vec<(u32, &'static str)>,
 }
 
@@ -44,37 +46,37 @@ impl Burst {
             verdicts: Vec::with_capacity(BURST),
             tokens: Vec::with_capacity(BURST),
             duplicates: 0,
-            may_ask: false,
-            firsts: Vec::with_capacity(BURST),
+            may_request_ack: false,
+            originals: Vec::with_capacity(BURST),
             dead_lettered: Vec::with_capacity(BURST),
             has_failures: false,
             rejections: Vec::with_capacity(BURST),
         }
     }
 
-    pub(super) fn begin(&mut self, count: usize, may_ask: bool) {
+    pub(super) fn begin(&mut self, count: usize, may_request_ack: bool) {
         self.verdicts.clear();
         self.verdicts.resize(count, Verdict::Done);
         self.duplicates = 0;
-        self.may_ask = may_ask;
+        self.may_request_ack = may_request_ack;
         self.has_failures = false;
         self.rejections.clear();
     }
 
-    /// Of one that was taken for a duplicate: it is the copy that counts.
-    pub(super) fn is_first(&mut self, index: u32, token: ClaimToken) {
+    /// Reclassifies an apparent duplicate as the original.
+    pub(super) fn mark_original(&mut self, index: u32, token: ClaimToken) {
         self.verdicts[index as usize] = Verdict::Done;
         self.duplicates -= 1;
-        self.is_duplicate_of(index, None);
+        self.set_original(index, None);
         self.tokens.push((index, token));
     }
 
-    pub(super) fn is_duplicate_of(&mut self, index: u32, first: Option<First>) {
-        self.firsts.retain(|(of, _)| *of != index);
-        self.firsts.extend(first.map(|first| (index, first)));
+    pub(super) fn set_original(&mut self, index: u32, first: Option<Original>) {
+        self.originals.retain(|(of, _)| *of != index);
+        self.originals.extend(first.map(|first| (index, first)));
     }
 
-    /// Index of the last event that goes to the handler, or one beyond all.
+    /// Returns the index of the last event to be passed to the handler, or the burst length if there is none.
     pub(super) fn last_to_handle(&self) -> usize {
         let last = self.verdicts.iter().rposition(|verdict| matches!(verdict, Verdict::Done));
         last.unwrap_or(self.verdicts.len())

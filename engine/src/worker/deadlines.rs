@@ -1,85 +1,85 @@
-//! Which of a fixed number of things is due next.
+//! A priority queue of deadlines for a fixed number of items.
 //!
-//! A binary heap whose entries name their things by number, so that the things themselves stay where they are, and which knows
-//! where each thing's entry is. All of it is there from the start.
+//! This is a preallocated, indexed binary heap. Entries refer to items by number, so the items never move, and the heap
+//! tracks each item's position so that any entry can be removed.
 
 use crate::runtime::clock::Nanos;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Entry {
     due_ns: Nanos,
-    /// Of two that are due at one time the one that came first goes first.
+    /// Breaks ties between equal deadlines in insertion order.
     sequence: u64,
     number: u32,
 }
 
-/// The deadlines of things numbered below a capacity; each has one at most.
+/// Deadlines for items numbered `0..capacity`. Each item has at most one deadline.
 pub(super) struct Deadlines {
-    /// No entry is smaller than its parent, which is at half its place.
+    /// A binary min-heap.
     heap: Vec<Entry>,
-    /// By number, the place in the heap; of those that are not there it says nothing.
-    places: Box<[u32]>,
+    /// Heap positions, indexed by item number. Unspecified for items that are not in the heap.
+    positions: Box<[u32]>,
     next_sequence: u64,
 }
 
 impl Deadlines {
     pub(super) fn new(capacity: usize) -> Self {
-        Self { heap: Vec::with_capacity(capacity), places: vec![0; capacity].into(), next_sequence: 0 }
+        Self { heap: Vec::with_capacity(capacity), positions: vec![0; capacity].into(), next_sequence: 0 }
     }
 
-    /// The earliest, or [`Nanos::MAX`].
+    /// Returns the earliest deadline, or [`Nanos::MAX`] if there is none.
     #[inline]
     pub(super) fn first_ns(&self) -> Nanos {
         self.heap.first().map_or(Nanos::MAX, |entry| entry.due_ns)
     }
 
-    /// Whose it is.
+    /// Returns the item with the earliest deadline.
     pub(super) fn first(&self) -> Option<u32> {
         self.heap.first().map(|entry| entry.number)
     }
 
     pub(super) fn insert(&mut self, number: u32, due_ns: Nanos) {
-        debug_assert!(self.heap.len() < self.heap.capacity(), "more deadlines than things");
+        debug_assert!(self.heap.len() < self.heap.capacity(), "more deadlines than items");
         self.heap.push(Entry { due_ns, sequence: self.next_sequence, number });
         self.next_sequence += 1;
         let last = self.heap.len() - 1;
-        self.note(last);
-        self.rise(last);
+        self.record_position(last);
+        self.sift_up(last);
     }
 
-    /// Takes out the one that is due next, whenever that is.
+    /// Removes and returns the item with the earliest deadline, even if it is not due yet.
     pub(super) fn pop(&mut self) -> Option<u32> {
         let first = self.first()?;
         self.remove(first);
         Some(first)
     }
 
-    /// Takes out one that is there.
+    /// Removes an item, which must be in the heap.
     pub(super) fn remove(&mut self, number: u32) {
-        let at = self.places[number as usize] as usize;
+        let at = self.positions[number as usize] as usize;
         let last = self.heap.len() - 1;
         debug_assert!(self.heap[at].number == number, "{number} has no deadline");
         self.heap.swap(at, last);
         self.heap.pop();
         if at < last {
-            // What was last may belong further up or further down.
-            self.note(at);
-            self.rise(at);
-            self.sink(at);
+            // The entry that was moved here may need to sift up or down.
+            self.record_position(at);
+            self.sift_up(at);
+            self.sift_down(at);
         }
     }
 
-    fn note(&mut self, at: usize) {
-        self.places[self.heap[at].number as usize] = at as u32;
+    fn record_position(&mut self, at: usize) {
+        self.positions[self.heap[at].number as usize] = at as u32;
     }
 
     fn swap(&mut self, one: usize, other: usize) {
         self.heap.swap(one, other);
-        self.note(one);
-        self.note(other);
+        self.record_position(one);
+        self.record_position(other);
     }
 
-    fn rise(&mut self, mut at: usize) {
+    fn sift_up(&mut self, mut at: usize) {
         while at > 0 {
             let parent = (at - 1) / 2;
             if self.heap[parent] < self.heap[at] {
@@ -90,7 +90,7 @@ impl Deadlines {
         }
     }
 
-    fn sink(&mut self, mut at: usize) {
+    fn sift_down(&mut self, mut at: usize) {
         loop {
             let children = 2 * at + 1..(2 * at + 3).min(self.heap.len());
             let Some(least) = children.min_by_key(|child| self.heap[*child]) else { break };
@@ -111,13 +111,13 @@ mod tests {
     enum Step {
         Insert(Nanos),
         Pop,
-        /// Of those that are there, counted in the order of their numbers.
+        /// Removes the nth remaining item, in order of item number.
         Remove(usize),
     }
 
     fn steps() -> impl proptest::strategy::Strategy<Value = Vec<Step>> {
         use proptest::prelude::*;
-        // Few different times, so that many are equal.
+        // Use a small range of times, so that there are many ties.
         let step = prop_oneof![
             3 => (0_u64..8).prop_map(Step::Insert),
             1 => Just(Step::Pop),
@@ -128,9 +128,9 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn the_order_is_that_of_a_sorted_list(steps in steps()) {
+        fn order_matches_a_sorted_list(steps in steps()) {
             let mut deadlines = Deadlines::new(steps.len());
-            // Numbers grow with each insertion: of equal ones the first to come is the least.
+            // Item numbers increase with each insertion, so sorting breaks ties in insertion order.
             let mut model: Vec<(Nanos, u32)> = Vec::new();
             for (number, step) in (0..).zip(steps) {
                 match step {

@@ -1,4 +1,4 @@
-//! What a user of the engine writes.
+//! The handler API, which applications implement to process events.
 
 use std::net::SocketAddr;
 
@@ -8,7 +8,7 @@ use crate::frame::{Class, FrameView, Priority, word_at};
 use crate::memory::{Event, Frames};
 use crate::runtime::clock::Nanos;
 
-/// An event as a handler sees it: borrowed from its frame, valid for the call.
+/// A view of an event, borrowed from its frame for the duration of a handler call.
 #[derive(Clone, Copy)]
 pub struct EventView<'a> {
     frames: &'a Frames,
@@ -43,7 +43,7 @@ impl<'a> EventView<'a> {
         self.frame.payload()
     }
 
-    /// Capped by the listener's `max_priority`.
+    /// Returns the event's priority, capped at the listener's `max_priority`.
     #[inline]
     pub fn priority(&self) -> Priority {
         self.frame.priority()
@@ -61,64 +61,69 @@ impl<'a> EventView<'a> {
         self.frame.id()
     }
 
-    /// Nanoseconds since the UNIX epoch by the sender's clock, if the frame carries them.
+    /// Returns the send time in nanoseconds since the UNIX epoch, on the sender's clock, if the frame has one.
     #[inline]
     pub fn sent_time_ns(&self) -> Option<u64> {
         self.frame.sent_time_ns()
     }
 
-    /// CLOCK_MONOTONIC nanoseconds when ingest took the bytes.
+    /// Returns the time when the engine received the event, in CLOCK_MONOTONIC nanoseconds.
     #[inline]
     pub fn arrival_ns(&self) -> Nanos {
         self.frames.arrival_ns(self.event)
     }
 
-    /// The sender's address for datagrams; unspecified for TCP, where [`connection`](Self::connection) tells senders apart.
+    /// Returns the sender's address for a datagram. For TCP the address is unspecified, so use
+    /// [`connection`](Self::connection) to distinguish senders.
     pub fn source(&self) -> SocketAddr {
         self.frames.peer(self.event)
     }
 
-    /// The TCP connection's number, or `None` for a datagram.
+    /// Returns the TCP connection number, or `None` for a datagram.
     #[inline]
     pub fn connection(&self) -> Option<u32> {
         Some(self.event.connection()).filter(|connection| ![0, FORWARDED].contains(connection))
     }
 
-    /// 1 for the first call with this event, 2 for the first retry, and so on.
+    /// Returns the attempt number: 1 for the first call, 2 for the first retry, and so on.
     pub fn attempt(&self) -> u32 {
         self.attempt
     }
 }
 
-/// What a handler made of an event.
+/// The result of handling an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The event was processed successfully.
     Done,
-    /// Try again later, a bounded number of times. Realtime events are not retried: for them it is a rejection.
+    /// Retry the event later, up to the configured number of attempts. Realtime events are never retried, and are
+    /// dead-lettered instead.
     Retry,
-    /// Never: the event goes to the dead letter queue.
+    /// Send the event to the dead letter queue with this message, without retrying.
     Reject(&'static str),
 }
 
-/// Called by one worker, on its thread, with one event at a time.
+/// Processes events. Each handler belongs to one worker, which calls it on its own thread with one event at a time.
 ///
-/// A panic is caught: the event goes to the dead letter queue as `handler_panic`, the worker and its frames go on, and so does the
+/// If the handler panics, the event is dead-lettered with reason `handler_panic`. The worker then continues to use the
 /// handler, in whatever state the panic left it.
 pub trait Handler: Send {
-    /// `end_of_batch`: the last event of what the worker has at hand; a good moment to flush what was gathered.
+    /// Handles one event. `end_of_batch` is set for the last event in the worker's current batch, which is a good time
+    /// to flush buffered output.
     fn handle(&mut self, event: &EventView<'_>, end_of_batch: bool) -> Outcome;
 
-    /// Called in place of it with the events of batch topics that have windows. The answer is for all events of the window that
-    /// were not [settled](super::WindowEvent::settle) one by one: a retry has them handled again together, and a panic ends them all.
+    /// Handles a window of events. Called instead of [`handle`](Self::handle) for batch topics that use windows.
     ///
-    /// As it stands the events are handled one by one, each with an outcome of its own.
+    /// The returned outcome applies to every event that was not [settled](super::WindowEvent::settle) individually. On
+    /// a retry, those events are handled again together. If this method panics, they are all dead-lettered.
+    ///
+    /// The default implementation calls `handle` for each event, so each gets its own outcome.
     fn handle_window(&mut self, window: &WindowView<'_>) -> Outcome {
         window.each(|event, end_of_batch| self.handle(event, end_of_batch))
     }
 }
 
-/// Makes a handler for each worker, at start.
+/// Creates a handler for each worker at startup.
 pub trait HandlerFactory: Send {
     /// Type of the handlers that this factory creates.
     type Handler: Handler + 'static;
@@ -137,8 +142,8 @@ impl<H: Handler + 'static, F: FnMut(Class, usize) -> H + Send> HandlerFactory fo
     }
 }
 
-/// The default handler: reads the first and last 8 bytes of every payload, so that the payload really is touched, and
-/// folds them into a checksum.
+/// The default handler. Folds the first and last 8 bytes of every payload into a checksum, so that the payload is
+/// actually read.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CountingHandler {
     checksum: u64,

@@ -1,22 +1,22 @@
-//! Finds the one thing that a topic has here: numbers below a capacity, by key.
+//! A map from topic keys to item numbers in `0..capacity`.
 //!
-//! Chained hashing over arrays that are there from the start. Keys are topic numbers: dense where topics are configured, bits
-//! of a seeded hash where not, so that their low bits spread well as they are.
+//! This is a chained hash table over preallocated arrays. Keys are topic numbers, which are dense for configured topics
+//! and come from a seeded hash otherwise. Their low bits are therefore used directly as the bucket index.
 
-/// No number.
+/// Sentinel for a missing item number.
 pub(super) const NONE: u32 = u32::MAX;
 
-/// Each number has one key at most, and each key one number.
+/// A one-to-one map from keys to item numbers.
 pub(super) struct KeyIndex {
-    /// The first number of each bucket.
+    /// The first item number in each bucket.
     buckets: Box<[u32]>,
-    /// By number: the next of its bucket, and its key.
+    /// The next item in the bucket and this item's key, indexed by item number.
     chained: Box<[(u32, u32)]>,
     len: usize,
 }
 
 impl KeyIndex {
-    /// For numbers below `capacity`.
+    /// Creates an index for item numbers below `capacity`.
     pub(super) fn new(capacity: usize) -> Self {
         let buckets = vec![NONE; capacity.next_power_of_two()].into();
         Self { buckets, chained: vec![(NONE, 0); capacity].into(), len: 0 }
@@ -43,15 +43,15 @@ impl KeyIndex {
         None
     }
 
-    /// A key that is there already must be [removed](Self::remove) before.
+    /// Inserts a key. An existing entry for the key must be [removed](Self::remove) first.
     pub(super) fn insert(&mut self, key: u32, number: u32) {
-        debug_assert!(self.find(key).is_none(), "two of key {key}");
+        debug_assert!(self.find(key).is_none(), "duplicate key {key}");
         let first = self.bucket(key);
         self.chained[number as usize] = (std::mem::replace(&mut self.buckets[first], number), key);
         self.len += 1;
     }
 
-    /// Takes a number out that is there.
+    /// Removes an item, which must be in the index.
     pub(super) fn remove(&mut self, number: u32) {
         let (next, key) = self.chained[number as usize];
         let first = self.bucket(key);
@@ -77,7 +77,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn finds_what_a_map_finds(steps in proptest::collection::vec((0_u32..40, 0_u32..16), 0..200)) {
+        fn lookups_match_a_hash_map(steps in proptest::collection::vec((0_u32..40, 0_u32..16), 0..200)) {
             let mut index = KeyIndex::new(16);
             let mut model: HashMap<u32, u32> = HashMap::new();
             for (key, number) in steps {

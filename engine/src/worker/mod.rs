@@ -1,8 +1,8 @@
-//! The workers: three classes, one loop shape.
+//! Workers, which run the handler. All three classes use the same loop.
 //!
 //! ```text
-//!   ring ─► peek a burst ─► claim ids (transactional, batch if asked) ─► handler ─► outcome ─► release frames, then ring
-//!                                                       └─► window (batch, if asked) ─► handler ─► outcomes
+//!   ring ─► peek a burst ─► claim ids (transactional; batch if enabled) ─► handler ─► outcome ─► release frames, ring
+//!                                                       └─► window (batch, if enabled) ─► handler ─► outcomes
 //! ```
 
 mod acks;

@@ -1,20 +1,20 @@
-//! Limits how many events a worker takes at a time: few if its handler is slow.
+//! Adapts a worker's burst size, so that a slow handler gets smaller bursts.
 //!
-//! So other agents on the same thread run in between. An rx ring that is not read for long overflows, and the kernel then drops packets
-//! whatever their priority.
+//! This lets other agents on the same thread run in between. An rx ring that is not polled for too long overflows, and
+//! the kernel then drops packets regardless of priority.
 
 use super::burst::BURST;
 use crate::runtime::clock::Nanos;
 
-/// What a burst is to take at most, and after what time a duty cycle begins no other.
+/// Target duration of a burst. A duty cycle starts no new burst after twice this time.
 const BURST_NS: Nanos = 50_000;
 pub const CYCLE_NS: Nanos = 2 * BURST_NS;
 
-/// Of one worker.
+/// The burst size and cycle timer of one worker.
 #[derive(Debug)]
 pub struct Pace {
     burst: usize,
-    /// When the cycle's first burst began.
+    /// Start time of the current cycle's first burst.
     began: Option<Nanos>,
 }
 
@@ -23,19 +23,20 @@ impl Pace {
         Self { burst: BURST, began: None }
     }
 
-    /// Events that the next burst may have: as many as there is room for, or fewer.
+    /// Returns the maximum number of events in the next burst.
     #[inline]
     pub const fn burst(&self) -> usize {
         self.burst
     }
 
-    /// Whether a burst may begin now, in this cycle.
+    /// Returns whether the current cycle has time to start another burst.
     #[inline]
     pub fn begins(&mut self, now: Nanos) -> bool {
         now.saturating_sub(*self.began.get_or_insert(now)) <= CYCLE_NS
     }
 
-    /// Ends a cycle in which `taken` events were taken, and returns how long they took; reads the time if there were any.
+    /// Finishes a cycle that processed `taken` events, adjusts the burst size, and returns the elapsed time. Only calls
+    /// `now` if a burst was started.
     #[inline]
     pub fn end(&mut self, taken: usize, now: impl FnOnce() -> Nanos) -> Nanos {
         let Some(began) = self.began.take() else { return 0 };
@@ -58,12 +59,12 @@ mod tests {
             assert_eq!(pace.end(10, || 1_000 + 10 * event_ns), 10 * event_ns);
             assert_eq!(pace.burst(), burst, "{event_ns} ns");
         }
-        pace.end(0, || unreachable!("nothing began"));
+        pace.end(0, || unreachable!("no burst was started"));
         assert_eq!(pace.burst(), BURST);
     }
 
     #[test]
-    fn a_cycle_begins_no_burst_once_its_time_is_over() {
+    fn no_burst_starts_after_the_cycle_budget_is_used() {
         let mut pace = Pace::new();
         assert!([0, 1, CYCLE_NS].into_iter().all(|now| pace.begins(now)));
         assert!(!pace.begins(CYCLE_NS + 1));

@@ -1,23 +1,23 @@
-//! Events that wait for another attempt, and those of topics in strict order that wait behind them, copied out of their
-//! frames.
+//! The retry queue. Holds copies of events that are waiting for another attempt, and of later events on strictly
+//! ordered topics.
 
-use super::backlog::{Backlog, Place};
+use super::backlog::{Backlog, BacklogSlot};
 use crate::dedup::ClaimToken;
 use crate::dispatch::{SpillPool, topic_word};
 use crate::memory::{Event, Frames};
 use crate::runtime::clock::Nanos;
 
-/// How often, and how long apart.
+/// The attempt limit and exponential backoff for retries.
 #[derive(Clone, Copy, Debug)]
 pub struct RetryPolicy {
-    /// Calls of the handler in all, the first included.
+    /// Maximum number of handler calls per event, including the first.
     pub max_attempts: u32,
     pub backoff_initial_ns: Nanos,
     pub backoff_max_ns: Nanos,
 }
 
 impl RetryPolicy {
-    /// When the attempt after this one is due: the pause doubles with each, up to the maximum.
+    /// Returns when the attempt after `attempt` is due. The backoff doubles after each attempt, up to the maximum.
     pub(super) fn due_ns(&self, attempt: u32, now: Nanos) -> Nanos {
         now.saturating_add(self.backoff_ns(attempt))
     }
@@ -28,23 +28,23 @@ impl RetryPolicy {
     }
 }
 
-/// An event that waits.
-pub(super) struct Waiting {
+/// An event in the retry queue.
+pub(super) struct RetryEntry {
     pub event: Event,
     pub token: Option<ClaimToken>,
-    /// Attempts made so far.
+    /// Number of attempts made so far.
     pub attempts: u32,
 }
 
-/// Bounded; owned by one worker.
+/// A bounded retry queue, owned by one worker.
 pub struct RetryQueue {
     policy: RetryPolicy,
-    waiting: Backlog<Waiting>,
+    waiting: Backlog<RetryEntry>,
     spill: SpillPool,
 }
 
 impl RetryQueue {
-    /// `depth` events at most, copied into `spill`.
+    /// Creates a queue for up to `depth` events, which are copied into `spill`.
     pub fn new(policy: RetryPolicy, depth: usize, spill: SpillPool) -> Self {
         Self { policy, waiting: Backlog::new(depth), spill }
     }
@@ -61,24 +61,24 @@ impl RetryQueue {
         &self.policy
     }
 
-    /// [`Nanos::MAX`] if nothing waits.
+    /// Returns when the next retry is due, or [`Nanos::MAX`] if the queue is empty.
     pub fn next_due_ns(&self) -> Nanos {
         self.waiting.next_due_ns()
     }
 
-    /// Whether there is a topic whose later events must wait.
+    /// Returns whether any strictly ordered topic is blocked by a retry.
     #[inline]
     pub(super) fn holds_back(&self) -> bool {
         self.waiting.has_keys()
     }
 
-    /// Whether events of this topic must wait.
+    /// Returns whether this topic is blocked by a retry.
     pub(super) fn holds_back_topic(&self, topic: u32) -> bool {
         topic_word::strict_key(topic).is_some_and(|key| self.waiting.has_key(key))
     }
 
-    /// Copies an event in that has been tried once. Gives the token back when there is no room; the original event stays the
-    /// caller's either way.
+    /// Queues a copy of an event whose first attempt failed. Returns the token as an error if the queue is full. The
+    /// caller always keeps the original event.
     pub(super) fn admit(
         &mut self,
         event: &Event,
@@ -90,8 +90,7 @@ impl RetryQueue {
         self.copy_in(event, token, 1, due_ns, frames)
     }
 
-    /// Copies an event in that has not been tried, because an earlier one of its topic waits here. As
-    /// [`admit`](Self::admit) otherwise.
+    /// Like [`admit`](Self::admit), but for an unattempted event whose topic is blocked by an earlier retry.
     pub(super) fn hold(
         &mut self,
         event: &Event,
@@ -113,31 +112,31 @@ impl RetryQueue {
             return Err(token);
         }
         let Some(copy) = self.spill.copy(event, frames) else { return Err(token) };
-        let waiting = Waiting { event: copy, token, attempts };
+        let waiting = RetryEntry { event: copy, token, attempts };
         let pushed = self.waiting.push(topic_word::strict_key(event.topic()), waiting, due_ns);
-        debug_assert!(pushed.is_ok(), "it is not full");
+        debug_assert!(pushed.is_ok(), "the queue was checked for capacity");
         Ok(())
     }
 
-    /// Lets an event wait once more.
-    pub(super) fn put_back(&mut self, place: Place, waiting: Waiting, now: Nanos) {
+    /// Schedules another attempt for an event.
+    pub(super) fn put_back(&mut self, place: BacklogSlot, waiting: RetryEntry, now: Nanos) {
         let due_ns = self.policy.due_ns(waiting.attempts, now);
         self.waiting.put_back(place, waiting, due_ns);
     }
 
     /// Takes the next event that is due.
     #[inline]
-    pub(super) fn take_due(&mut self, now: Nanos) -> Option<(Place, Waiting)> {
+    pub(super) fn take_due(&mut self, now: Nanos) -> Option<(BacklogSlot, RetryEntry)> {
         self.waiting.take_due(now)
     }
 
-    /// Takes the next event, due or not: for the end of a drain.
-    pub(super) fn take_next(&mut self) -> Option<(Place, Waiting)> {
+    /// Takes the next event even if it is not due yet. Used while draining.
+    pub(super) fn take_next(&mut self) -> Option<(BacklogSlot, RetryEntry)> {
         self.waiting.take_next()
     }
 
-    /// The event that was taken is over; what it held back is due.
-    pub(super) fn end(&mut self, place: Place, now: Nanos) {
+    /// Removes a completed event, and makes the next event on its topic due.
+    pub(super) fn end(&mut self, place: BacklogSlot, now: Nanos) {
         self.waiting.end(place, now);
     }
 
@@ -155,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pause_doubles_up_to_its_maximum_and_stays_there() {
+    fn backoff_doubles_up_to_its_maximum() {
         let (backoff_initial_ns, backoff_max_ns) = (10_000_000, 1_000_000_000);
         let policy = RetryPolicy { max_attempts: 100, backoff_initial_ns, backoff_max_ns };
         let pauses: Vec<_> = (1..=100).map(|attempt| policy.due_ns(attempt, 7) - 7).collect();

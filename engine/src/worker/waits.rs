@@ -1,16 +1,16 @@
-//! Measures how long events have waited when a worker begins with them.
+//! Measures how long events wait before a worker starts handling them.
 
 use crate::frame::FLAG_TIME;
 use crate::memory::{ArrivalBatch, Event, EventSlot, Frames};
 use crate::metrics::{Histogram, Span, Spans};
 use crate::runtime::clock::{Clock, Nanos};
 
-/// A worker's histograms.
+/// A worker's latency histograms.
 pub(super) struct Waits {
     consumed_to_handler: Histogram,
     rx_to_handler: Histogram,
     send_to_handler: Histogram,
-    /// What to add to the engine's clock for the time of day.
+    /// Offset from the engine's clock to UNIX time, in nanoseconds.
     to_unix: i64,
 }
 
@@ -32,13 +32,13 @@ impl Waits {
         ]
     }
 
-    /// Called about every millisecond: the time of day may be set.
+    /// Refreshes the offset to UNIX time. Called about once per millisecond, because the wall clock can be stepped.
     pub(super) fn compare_clocks(&mut self, clock: &Clock) {
         self.to_unix = clock.to_unix().unwrap_or(self.to_unix);
     }
 
-    /// The events of a burst that begins with one that carries its time: the first of each slot is recorded. A sender whose
-    /// clock is ahead by more than the event was under way says nothing about latency.
+    /// Records the send-to-handler latency of the first timestamped event in each slot. Called for bursts whose first
+    /// event has a timestamp. Negative latencies, caused by a sender's clock running ahead, are ignored.
     #[cold]
     pub(super) fn sent<'a>(&self, events: impl Iterator<Item = &'a Event>, frames: &Frames, started: Nanos) {
         let now = started.wrapping_add_signed(self.to_unix);
@@ -54,7 +54,7 @@ impl Waits {
         }
     }
 
-    /// Records the waits of events that arrived together.
+    /// Records the latency of a batch of events that arrived together.
     #[inline(always)]
     pub(super) fn ended(&self, batch: ArrivalBatch, started: Nanos) {
         let ArrivalBatch { arrived_ns, waited_ns, count } = batch;

@@ -1,4 +1,4 @@
-//! A window as a handler sees it, and the outcomes that the handler gives its events.
+//! The handler's view of a window, and the outcomes of the window's events.
 
 use std::cell::Cell;
 use std::ops::Deref;
@@ -17,48 +17,48 @@ pub(super) enum WindowEventOutcome {
     Pending,
     Done,
     Retry,
-    /// With the handler's text.
+    /// The handler rejected the event with this message.
     Rejected(&'static str),
     Panicked,
     Exhausted,
 }
 
-/// An event in window memory; part of one list.
+/// An event in window memory, which is a node in a linked list.
 #[derive(Default)]
 pub(super) struct Entry {
     pub(super) event: Option<Event>,
     pub(super) token: Option<ClaimToken>,
     pub(super) next: u32,
-    /// The number of handler calls that the event was part of.
+    /// Number of attempts made for this event.
     pub(super) attempts: Cell<u32>,
     pub(super) outcome: Cell<WindowEventOutcome>,
 }
 
-/// How far a handler call has come. It outlives a panic of the handler.
+/// The progress of a handler call, which is preserved if the handler panics.
 #[derive(Default)]
 pub(super) struct Progress {
-    /// The event that is being handled by itself.
+    /// The event that is currently being handled individually.
     pub(super) current: Cell<Option<u32>>,
-    /// Events behind a retry have been left alone, their topic being in strict order.
+    /// Whether a retry on a strictly ordered topic caused the remaining events to be skipped.
     pub(super) stopped: Cell<bool>,
 }
 
-/// Events of a topic that are handled together, in the order of their arrival; valid for the call.
+/// A group of events that are handled together, in arrival order. Valid for the duration of a handler call.
 ///
-/// Topics without entry share windows: see [`topic`](Self::topic).
+/// A configured topic has its own windows, but unconfigured topics may share one. See [`topic`](Self::topic).
 pub struct WindowView<'a> {
     frames: &'a Frames,
     entries: &'a [Entry],
     first: u32,
     count: usize,
     bytes: u64,
-    /// Of its topic.
+    /// The window's topic word.
     word: u32,
     class: Class,
     progress: &'a Progress,
 }
 
-/// An event of a window.
+/// An event in a window.
 pub struct WindowEvent<'a> {
     view: EventView<'a>,
     entry: &'a Entry,
@@ -73,7 +73,7 @@ impl<'a> Deref for WindowEvent<'a> {
 }
 
 impl WindowEvent<'_> {
-    /// Sets the outcome of this event, if it differs from the one that the handler returns for the window.
+    /// Sets this event's outcome, overriding the outcome that the handler returns for the window.
     pub fn settle(&self, outcome: Outcome) {
         let outcome = WindowEventOutcome::from(outcome);
         if outcome == WindowEventOutcome::Retry && self.entry.outcome.get() != WindowEventOutcome::Retry {
@@ -109,7 +109,7 @@ impl<'a> WindowView<'a> {
         view
     }
 
-    /// Events of the window that have no outcome yet, with their numbers.
+    /// Iterates over the events that have no outcome yet, with their entry numbers.
     fn without_outcome(&self) -> impl Iterator<Item = (u32, &'a Entry)> + use<'a> {
         let entries = self.entries;
         let entry = move |number: u32| entries.get(number as usize).map(|entry| (number, entry));
@@ -125,12 +125,12 @@ impl<'a> WindowView<'a> {
         self.count
     }
 
-    /// Never: an empty window is not handled.
+    /// Returns whether the window is empty. Handlers are never called with an empty window.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Of the events' frames, without their length fields.
+    /// Returns the total size of the events' frames in bytes, excluding their length fields.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -140,18 +140,18 @@ impl<'a> WindowView<'a> {
         self.class
     }
 
-    /// The topic of all its events, or `None` if topics without entry share it.
+    /// Returns the topic of the window's events, or `None` if the window is shared by unconfigured topics.
     pub fn topic(&self) -> Option<&'a str> {
         let first = self.events().next().filter(|_| self.word & topic_word::NAMED != 0)?;
         Some(first.view.topic())
     }
 
-    /// Which call with its first event this is: 1 for the first, 2 for the first retry.
+    /// Returns the attempt number of the window's first event: 1 for the first call, 2 for the first retry, and so on.
     pub fn attempt(&self) -> u32 {
         self.events().next().map_or(1, |event| event.view.attempt())
     }
 
-    /// The events without an outcome.
+    /// Iterates over the events that have no outcome yet.
     pub fn events(&self) -> impl Iterator<Item = WindowEvent<'a>> + use<'a> {
         let (frames, class) = (self.frames, self.class);
         self.without_outcome().filter_map(move |(_, entry)| {
@@ -161,10 +161,12 @@ impl<'a> WindowView<'a> {
         })
     }
 
-    /// Hands out the events one by one, the last of them marked, and settles each as `handle` answers; a panic ends the event it
-    /// was about, and the rest is handed out again. The answer is that for the window.
+    /// Calls `handle` for each event and settles the event with the result. The `bool` argument is `true` for the last
+    /// event. Returns the outcome for the window.
     ///
-    /// In a topic of strict order a retry ends it: what comes behind is handed out with the next attempt.
+    /// If `handle` panics, only the current event is dead-lettered, and the handler is called again with the remaining
+    /// events. On a strictly ordered topic, a retry stops the iteration, and the later events are handled in the next
+    /// attempt.
     pub fn each(&self, mut handle: impl FnMut(&EventView<'_>, bool) -> Outcome) -> Outcome {
         let mut left = self.count;
         for (number, entry) in self.without_outcome() {

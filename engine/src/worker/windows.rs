@@ -1,13 +1,16 @@
-//! Window memory: events of batch topics, copied out of their frames, until they are handled together.
+//! Window memory, which holds copies of batch events until they are handled together.
 //!
-//! - **Thread**: its worker's. **In**: events of a burst. **Out**: windows that are full, due, or to be tried again.
-//! - **Overload**: all memory is there from the start: copies, places of events, windows. When one of them runs out the window
-//!   that would be due next is closed early. What finds no room even then is a window of its own, handled where it lies.
-//! - **Invariant**: every event held is in one list: of an open window, or of one that waits for another attempt.
+//! - **Thread**: its worker's.
+//! - **Input**: events from a burst.
+//! - **Output**: windows that are full, due, or ready for a retry.
+//! - **Overload**: the copies, event entries and windows are all preallocated. If any of them runs out, the window that
+//!   is due next closes early. An event that still does not fit is handled in place, as a one-event window.
+//! - **Invariant**: every held event is in exactly one list, which belongs to an open window or to a window waiting for
+//!   a retry.
 
 use std::sync::Arc;
 
-use super::backlog::{Backlog, Place};
+use super::backlog::{Backlog, BacklogSlot};
 use super::deadlines::Deadlines;
 use super::key_index::{KeyIndex, NONE};
 use super::retry::RetryPolicy;
@@ -18,19 +21,19 @@ use crate::frame::Class;
 use crate::memory::{Event, FramePool, Frames, Slab};
 use crate::runtime::clock::Nanos;
 
-/// What window memory is made of.
+/// The inputs for constructing [`Windows`].
 pub struct WindowsSpec {
-    /// Where events are copied to.
+    /// The pool that events are copied into.
     pub spill: SpillPool,
-    /// Events held at one time.
+    /// Maximum number of events held at once.
     pub events: usize,
-    /// Windows open or waiting at one time.
+    /// Maximum number of open and waiting windows.
     pub windows: usize,
     pub profiles: Arc<WindowProfiles>,
     pub retry: RetryPolicy,
 }
 
-/// A window. Its key is the topic's word without what is asked for it.
+/// A window. Its key is the topic word without the option bits.
 #[derive(Clone, Copy)]
 struct Window {
     word: u32,
@@ -39,11 +42,12 @@ struct Window {
     count: u32,
     bytes: u64,
     limits: WindowLimits,
-    /// It has been handled; what is left of it has yet to go to the dead letter queue.
+    /// Whether the handler has run, and the window's events are being completed or dead-lettered.
     is_ending: bool,
 }
 
-/// One event at a time: what a topic that has no windows any more has, while one of its windows is still there.
+/// Limits for one-event windows. Used for a topic that no longer has windows configured, while one of its old windows
+/// still exists.
 const SINGLE: WindowLimits = WindowLimits { max_events: 1, max_bytes: u32::MAX, max_ns: 0 };
 
 const NO_WINDOW: Window =
@@ -59,22 +63,22 @@ pub(super) enum Cause {
     Drain,
 }
 
-/// What is to be done after an event has been put into its window.
+/// The window that became full after an event was appended, and which limit it reached.
 pub(super) type Full = Option<(u32, Cause)>;
 
 /// All windows of a worker.
 pub struct Windows {
     spill: SpillPool,
-    /// One more than can be held: the last is for the event that finds no room.
+    /// Event entries. The extra entry at the end is for an event that is handled in place.
     entries: Slab<Entry>,
     free_entry: u32,
     windows: Box<[Window]>,
     free_windows: Vec<u32>,
-    /// By key.
+    /// Open windows, indexed by key.
     open: KeyIndex,
-    /// Of the open ones.
+    /// Deadlines of the open windows.
     closing: Deadlines,
-    /// Those to be tried again, and behind them those of the same topic in strict order.
+    /// Windows waiting for a retry, followed by later windows of the same strictly ordered topic.
     waiting: Backlog<u32>,
     profiles: Arc<WindowProfiles>,
     retry: RetryPolicy,
@@ -104,7 +108,7 @@ impl Windows {
         }
     }
 
-    /// Bytes of the places for `events` events.
+    /// Returns the size of the entries for `events` events, in bytes.
     pub const fn bytes(events: usize) -> usize {
         Slab::<Entry>::bytes(events + 1)
     }
@@ -113,7 +117,7 @@ impl Windows {
         self.spill.pool()
     }
 
-    /// Events held.
+    /// Returns the number of events held.
     pub(super) fn held(&self) -> usize {
         self.held
     }
@@ -122,12 +126,12 @@ impl Windows {
         &self.retry
     }
 
-    /// When there is something to do, or [`Nanos::MAX`].
+    /// Returns when the next window is due to close or be retried, or [`Nanos::MAX`] if there is none.
     pub(super) fn next_due_ns(&self) -> Nanos {
         self.closing.first_ns().min(self.waiting.next_due_ns())
     }
 
-    /// Whether an event of this topic belongs into a window: its topic has them, or had them until just now.
+    /// Returns whether this topic's events go into a window, because it is configured for windows or still has one.
     #[inline]
     pub(super) fn gathers(&self, word: u32) -> bool {
         word & topic_word::WINDOW != 0
@@ -135,12 +139,12 @@ impl Windows {
             || self.is_blocked(word)
     }
 
-    /// Whether a window of this topic, in strict order, waits for a retry.
+    /// Returns whether this is a strictly ordered topic with a window waiting for a retry.
     pub(super) fn is_blocked(&self, word: u32) -> bool {
         topic_word::strict_key(word).is_some_and(|_| self.waiting.has_key(key_of(word)))
     }
 
-    /// The open window that has no room for this event's bytes.
+    /// Returns the event's open window if the event does not fit in it.
     pub(super) fn outgrown_by(&self, event: &Event) -> Option<u32> {
         let window = self.open.find(key_of(event.topic()))?;
         let Window { bytes, limits, .. } = self.windows[window as usize];
@@ -148,13 +152,13 @@ impl Windows {
         (!fits).then_some(window)
     }
 
-    /// Whether there could be room for the event at all.
+    /// Returns whether the event is small enough to be copied into window memory.
     pub(super) fn can_hold(&self, event: &Event) -> bool {
         self.spill.can_hold(event)
     }
 
-    /// Copies an event into its topic's window, and says whether that is full now. Without room the token comes back; the
-    /// original event stays the caller's either way.
+    /// Copies an event into its topic's window, and reports whether the window is now full. Returns the token as an
+    /// error if there is no capacity. The caller always keeps the original event.
     pub(super) fn append(
         &mut self,
         event: &Event,
@@ -205,17 +209,17 @@ impl Windows {
         Some(window)
     }
 
-    /// The open window that is due next.
+    /// Returns the open window with the earliest deadline.
     pub(super) fn next_open(&self) -> Option<u32> {
         self.closing.first()
     }
 
-    /// The open window that is due by `now`.
+    /// Returns an open window that is due at `now`.
     pub(super) fn next_due_open(&self, now: Nanos) -> Option<u32> {
         self.closing.first().filter(|_| self.closing.first_ns() <= now)
     }
 
-    /// Nothing comes to the window any more. False, and it has been put there, if it has to wait behind another one.
+    /// Closes a window to new events. If it must wait behind an earlier window, queues it and returns `false`.
     pub(super) fn close(&mut self, window: u32) -> bool {
         self.open.remove(window);
         self.closing.remove(window);
@@ -234,8 +238,8 @@ impl Windows {
         self.windows[window as usize].is_ending
     }
 
-    /// Takes the next window to be tried again; while draining without waiting.
-    pub(super) fn take_waiting(&mut self, now: Nanos, draining: bool) -> Option<(Place, u32)> {
+    /// Takes the next window that is due for a retry. Ignores the backoff while draining.
+    pub(super) fn take_waiting(&mut self, now: Nanos, draining: bool) -> Option<(BacklogSlot, u32)> {
         if draining { self.waiting.take_next() } else { self.waiting.take_due(now) }
     }
 
@@ -250,8 +254,8 @@ impl Windows {
         WindowView::new(frames, &self.entries, first, word, class, progress)
     }
 
-    /// Puts an event that found no room where a handler can see it as a window of its own.
-    pub(super) fn lone_view<'a>(
+    /// Returns a one-event window view for an event that did not fit in window memory.
+    pub(super) fn single_view<'a>(
         &'a mut self,
         event: Event,
         frames: &'a Frames,
@@ -263,15 +267,15 @@ impl Windows {
         WindowView::new(frames, &self.entries, place as u32, word, class, progress)
     }
 
-    /// Takes the event back, with its acknowledgement status.
-    pub(super) fn take_lone(&mut self) -> Option<(Event, WindowEventOutcome)> {
+    /// Takes back the event passed to `single_view`, with its outcome.
+    pub(super) fn take_single(&mut self) -> Option<(Event, WindowEventOutcome)> {
         let place = self.entries.len() - 1;
         let entry = std::mem::take(&mut self.entries[place]);
         entry.event.map(|event| (event, entry.outcome.get()))
     }
 
-    /// Marks events as panicked after a panic of the handler: the one that it was handling by itself, or else all without an outcome.
-    /// Returns whether any are left without one.
+    /// Records a handler panic. Marks the event that was being handled individually or, if there was none, all pending
+    /// events. Returns whether any events are still pending.
     pub(super) fn mark_panicked(&mut self, window: u32, progress: &Progress) -> bool {
         let current = progress.current.take();
         self.for_each(window, |number, entry| {
@@ -284,8 +288,8 @@ impl Windows {
         is_left
     }
 
-    /// Gives every event without an outcome the one that the handler returned for the window. Returns how many events are to be retried.
-    /// After this the window is [ending](Self::is_ending).
+    /// Applies the handler's window outcome to every pending event, and marks the window as [ending](Self::is_ending).
+    /// Returns the number of events that requested a retry.
     pub(super) fn apply_outcome(&mut self, window: u32, answer: WindowEventOutcome, progress: &Progress) -> u64 {
         let (max_attempts, stopped) = (self.retry.max_attempts, progress.stopped.get());
         let mut retries = 0;
@@ -314,8 +318,8 @@ impl Windows {
         }
     }
 
-    /// Takes the next event off an ending window that is over; `None` if there is none left. Goes on behind `kept`, which it
-    /// moves on over those that stay.
+    /// Removes the next event with a final outcome from an ending window, or returns `None` if there is none. The
+    /// search starts after `kept`, which advances past the events that remain.
     pub(super) fn take_ended(
         &mut self,
         window: u32,
@@ -349,18 +353,18 @@ impl Windows {
         }
     }
 
-    /// Ends the window, or lets what is left of it wait. `place` is where it waited before.
-    pub(super) fn end(&mut self, window: u32, place: Option<Place>, now: Nanos) {
+    /// Frees the window if it is empty, and otherwise schedules a retry. `place` is its existing backlog slot, if any.
+    pub(super) fn end(&mut self, window: u32, place: Option<BacklogSlot>, now: Nanos) {
         let Window { first, count, .. } = self.windows[window as usize];
         if count == 0 {
-            self.free_windows.push(window); // never grows: capacity is the number of windows
+            self.free_windows.push(window); // never reallocates: the capacity is the number of windows
             return if let Some(place) = place {
                 self.waiting.end(place, now)
             };
         }
         self.for_each(window, |_, entry| entry.outcome.set(WindowEventOutcome::Pending));
         self.windows[window as usize].is_ending = false;
-        // Of those that have not been tried yet, behind one that has ended, the first is tried at once.
+        // If the first remaining event has not been attempted yet, run it immediately.
         let due_ns = match self.entries[first as usize].attempts.get() {
             0 => now,
             attempts => self.retry.due_ns(attempts, now),
@@ -368,14 +372,14 @@ impl Windows {
         self.wait(window, place, due_ns);
     }
 
-    pub(super) fn wait(&mut self, window: u32, place: Option<Place>, due_ns: Nanos) {
+    pub(super) fn wait(&mut self, window: u32, place: Option<BacklogSlot>, due_ns: Nanos) {
         let word = self.windows[window as usize].word;
         let key = topic_word::strict_key(word).map(|_| key_of(word));
         match place {
             Some(place) => self.waiting.put_back(place, window, due_ns),
             None => {
                 let pushed = self.waiting.push(key, window, due_ns);
-                debug_assert!(pushed.is_ok(), "it has a place for every window");
+                debug_assert!(pushed.is_ok(), "the backlog has capacity for every window");
             }
         }
     }

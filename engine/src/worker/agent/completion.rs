@@ -1,4 +1,4 @@
-//! Ends events at a worker: each event gets one outcome, which is counted and acknowledged.
+//! Completes events in a worker. Each event gets one outcome, which is counted and acknowledged.
 
 use super::{Logged, Worker};
 use crate::acks::{AckRequest, AckStatus};
@@ -18,7 +18,7 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// The verdict on an event that the handler rejects, whose dead letter will have the handler's text.
+    /// Returns the verdict for a rejected event, and saves the handler's message for its dead letter.
     #[cold]
     pub(super) fn rejected(&mut self, text: &'static str) -> Verdict {
         self.spec.dead_letters.explain(text);
@@ -44,7 +44,7 @@ impl<H: Handler> Worker<H> {
             }
             Sent::Lost(reason, token) => {
                 if let (Some(token), Some(claimer)) = (token, &self.spec.claimer) {
-                    claimer.release(token); // a resend is taken as new
+                    claimer.release(token); // a resend is treated as new
                 }
                 AckStatus::lost(reason)
             }
@@ -54,7 +54,7 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Ends an event that was handled by itself.
+    /// Completes an event that was handled individually.
     pub(super) fn end(&mut self, event: Event, token: Option<ClaimToken>, verdict: Verdict, now: Nanos) {
         if let Verdict::Dead(reason) = verdict {
             return self.dead_letter(event, token, reason, now);
@@ -62,7 +62,7 @@ impl<H: Handler> Worker<H> {
         self.succeed(event, token);
     }
 
-    /// Ends an event whose handler has; of a logged class it ends when it is on disk.
+    /// Completes a successfully handled event or, for a logged class, passes it to the log writer.
     pub(super) fn succeed(&mut self, event: Event, token: Option<ClaimToken>) {
         let request = self.acks.request(&event, &self.spec.frames);
         match &mut self.logged {
@@ -71,13 +71,13 @@ impl<H: Handler> Worker<H> {
                 if let Some(outlet) = self.outlet.as_mut().filter(|outlet| outlet.is_wanted()) {
                     outlet.offer(&event, &self.spec.frames);
                 }
-                self.ended_well(1, token, request, AckStatus::PROCESSED);
+                self.record_success(1, token, request, AckStatus::PROCESSED);
             }
         }
         self.releaser.release(event);
     }
 
-    /// Offers the events of a burst that were handled to subscribers.
+    /// Offers the burst's handled events to live subscribers.
     #[inline(never)]
     pub(super) fn offer_all(&mut self, ring: usize, count: usize) {
         let Some(outlet) = &mut self.outlet else { return };
@@ -88,8 +88,8 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// `count` events have; if it is more than one, they have no claims and asked for nothing.
-    pub(super) fn ended_well(
+    /// Records `count` successful events. If `count` is more than one, they have no claims or ack requests.
+    pub(super) fn record_success(
         &mut self,
         count: u32,
         token: Option<ClaimToken>,
@@ -103,7 +103,8 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Whether any event may end now, whatever becomes of it.
+    /// Returns whether the log and the dead letter link both have capacity, so that an event can complete with any
+    /// outcome.
     pub(super) fn can_end(&mut self) -> bool {
         self.spec.dead_letters.has_room() && self.logged.as_mut().is_none_or(Logged::has_room)
     }

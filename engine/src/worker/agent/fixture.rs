@@ -1,4 +1,4 @@
-//! A worker by itself, for tests.
+//! A standalone worker for tests.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -17,8 +17,8 @@ pub fn pool(index: u8, slots: usize) -> FramePool {
     FramePool::new(index, Region::map(slots * 64).unwrap(), &PoolSpec { slot_bytes: 64, reliable: false })
 }
 
-/// One of the batch class that counts, with the other ends of its ring and of its way to the dead letters. It has a clock that
-/// goes with `time`.
+/// Creates a batch worker with a counting handler and a clock that reads `time`. Also returns the producer for its ring
+/// and the consumer of its dead letters.
 pub fn worker(
     frames: Frames,
     windows: Option<Windows>,

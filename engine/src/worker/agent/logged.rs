@@ -1,4 +1,4 @@
-//! A worker of a logged class: an event that was handled ends when the log writer reports its outcome.
+//! Event completion for logged classes. A handled event completes when the log writer reports its outcome.
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,8 @@ use crate::storage::{LogOutcome, LogProducer, OUTSTANDING_MAX};
 use crate::worker::burst::{BURST, Verdict};
 use crate::worker::handler::Handler;
 
-/// Events that are with the log writer: one event with its claim or acknowledgement request, or several consecutive ones with neither.
+/// Events waiting for the log writer: either one event with a claim or an ack request, or consecutive events with
+/// neither.
 struct Unsettled {
     count: u32,
     token: Option<ClaimToken>,
@@ -27,9 +28,9 @@ impl Unsettled {
 
 pub(super) struct Logged {
     producer: LogProducer,
-    /// In the order in which they were handed over.
+    /// Events waiting for the log writer, in the order in which they were appended.
     unsettled: VecDeque<Unsettled>,
-    /// The number of unsettled events.
+    /// Total number of events in `unsettled`.
     count: usize,
 }
 
@@ -43,7 +44,7 @@ impl Logged {
         self.count
     }
 
-    /// How many of the events may be taken.
+    /// Returns how many of these events the log producer has capacity for.
     pub(super) fn fits<'a>(&mut self, events: impl Iterator<Item = &'a Event>) -> usize {
         self.producer.fits(events.map(Event::length))
     }
@@ -62,7 +63,7 @@ impl Logged {
         }
     }
 
-    /// Call it after each burst has been appended.
+    /// Computes the checksums of the appended events. Call this after each burst.
     pub(super) fn checksum_bodies(&mut self) {
         self.producer.checksum_bodies();
     }
@@ -71,7 +72,7 @@ impl Logged {
         self.producer.publish();
     }
 
-    /// Takes the first entry of the next `count` events, or a part of it.
+    /// Removes up to `count` events from the oldest entry.
     fn take(&mut self, count: u32) -> Option<Unsettled> {
         let next = self.unsettled.front_mut()?;
         let taken = next.count.min(count);
@@ -85,7 +86,7 @@ impl Logged {
 }
 
 impl<H: Handler> Worker<H> {
-    /// Ends the events that have become durable. Returns how many.
+    /// Completes the events whose outcome the log writer has reported, and returns how many there were.
     pub(super) fn settle_logged(&mut self) -> usize {
         let mut count = 0;
         while let Some(settled) = self.logged.as_mut().and_then(|logged| logged.producer.take_settled()) {
@@ -94,11 +95,15 @@ impl<H: Handler> Worker<H> {
                 left -= next.count;
                 match settled.kept {
                     LogOutcome::Durable if self.is_replicated => {
-                        self.ended_well(next.count, next.token, next.request, AckStatus::REPLICATED);
+                        self.record_success(next.count, next.token, next.request, AckStatus::REPLICATED);
                     }
                     LogOutcome::GivenUp if self.is_replicated => self.returned(next),
-                    LogOutcome::Durable => self.ended_well(next.count, next.token, next.request, AckStatus::DURABLE),
-                    LogOutcome::Written => self.ended_well(next.count, next.token, next.request, AckStatus::WRITTEN),
+                    LogOutcome::Durable => {
+                        self.record_success(next.count, next.token, next.request, AckStatus::DURABLE)
+                    }
+                    LogOutcome::Written => {
+                        self.record_success(next.count, next.token, next.request, AckStatus::WRITTEN)
+                    }
                     LogOutcome::Refused => self.lost(next, LostReason::LogRefused),
                     LogOutcome::GivenUp => self.lost(next, LostReason::LogDisk),
                 }
@@ -116,7 +121,7 @@ impl<H: Handler> Worker<H> {
         count
     }
 
-    /// The cluster has not logged them here; the nodes that brought them bring them to the next leader.
+    /// Returns events that were not logged here to the nodes that forwarded them, which resend them to the next leader.
     #[cold]
     fn returned(&mut self, ended: Unsettled) {
         self.counters.add(Counter::EVENTS_RETURNED, ended.count.into());
@@ -129,17 +134,18 @@ impl<H: Handler> Worker<H> {
     fn lost(&mut self, ended: Unsettled, reason: LostReason) {
         self.counters.add(Counter::lost(reason), ended.count.into());
         if let (Some(token), Some(claimer)) = (ended.token, &self.spec.claimer) {
-            claimer.release(token); // a resend is taken as new
+            claimer.release(token); // a resend is treated as new
         }
         if let Some(request) = ended.request {
             self.acks.acknowledge(request, AckStatus::lost(reason));
         }
     }
 
-    /// Ends a burst when all of it was handled or duplicate, as far as that is done here: what was handled goes to the log writer.
+    /// Finishes a burst in which every event succeeded or was a duplicate, by passing the handled events to the log
+    /// writer.
     pub(super) fn finish_logged(&mut self, ring: usize, count: usize, started: Nanos) {
-        if self.burst.may_ask && self.burst.duplicates > 0 {
-            self.answer(ring, count, false);
+        if self.burst.may_request_ack && self.burst.duplicates > 0 {
+            self.acknowledge_burst(ring, count, false);
         }
         let Self { spec, burst, acks, logged, waits, .. } = self;
         let Some(logged) = logged else { return };
@@ -148,7 +154,7 @@ impl<H: Handler> Worker<H> {
         for (index, event) in spec.rings[ring].peek(0..count).enumerate() {
             if let Verdict::Done = burst.verdicts[index] {
                 let token = tokens.next_if(|(of, _)| *of as usize == index).map(|(_, token)| token);
-                let request = if burst.may_ask { acks.request(event, &spec.frames) } else { None };
+                let request = if burst.may_request_ack { acks.request(event, &spec.frames) } else { None };
                 logged.append(spec.frames.bytes(event), token, request);
             }
         }

@@ -1,4 +1,4 @@
-//! A worker's retries: what is to be tried again, what waits behind it, and when its time has come.
+//! Schedules and runs a worker's retries, and holds back the events that are ordered after them.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -8,10 +8,10 @@ use crate::memory::Event;
 use crate::metrics::{Counter, DeadLetterReason};
 use crate::runtime::State;
 use crate::runtime::clock::Nanos;
-use crate::worker::backlog::Place;
+use crate::worker::backlog::BacklogSlot;
 use crate::worker::burst::{BURST, Verdict};
 use crate::worker::handler::{EventView, Handler, Outcome};
-use crate::worker::retry::Waiting;
+use crate::worker::retry::RetryEntry;
 
 impl<H: Handler> Worker<H> {
     #[cold]
@@ -32,7 +32,7 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Lets an event wait behind the one of its topic that is to be retried, or handles it if that has ended meanwhile.
+    /// Queues an event behind its topic's pending retry, or handles it now if that retry has already completed.
     #[cold]
     pub(super) fn hold(&mut self, event: Event, token: Option<ClaimToken>, now: Nanos) {
         match &mut self.spec.retries {
@@ -53,7 +53,7 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Tries events again whose time has come. While draining every one gets its remaining attempts without waiting.
+    /// Runs the retries that are due. While draining, all remaining attempts run without backoff.
     pub(super) fn run_retries(&mut self, now: Nanos) -> usize {
         let draining = self.spec.state.get() == State::Draining;
         let mut count = 0;
@@ -67,7 +67,7 @@ impl<H: Handler> Worker<H> {
         count
     }
 
-    fn attempt(&mut self, place: Place, mut waiting: Waiting, now: Nanos) {
+    fn attempt(&mut self, place: BacklogSlot, mut waiting: RetryEntry, now: Nanos) {
         waiting.attempts += 1;
         let mut verdict = self.call(&waiting.event, waiting.attempts);
         let Some(retries) = &mut self.spec.retries else { return };
@@ -82,7 +82,7 @@ impl<H: Handler> Worker<H> {
         self.end(waiting.event, waiting.token, verdict, now);
     }
 
-    /// Hands out one event by itself.
+    /// Calls the handler with a single event.
     fn call(&mut self, event: &Event, attempt: u32) -> Verdict {
         let spec = &mut self.spec;
         let outcome = catch_unwind(AssertUnwindSafe(|| {

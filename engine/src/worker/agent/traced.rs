@@ -1,4 +1,4 @@
-//! Tells a probe what becomes of the events that are traced.
+//! Reports the outcomes of traced events to a probe.
 
 use super::Worker;
 use super::logged::Logged;
@@ -9,12 +9,12 @@ use crate::worker::burst::Verdict;
 use crate::worker::handler::Handler;
 
 impl<H: Handler> Worker<H> {
-    /// Traces the events that its dispatchers have marked.
+    /// Sets the probe that traces the events marked by dispatchers.
     pub(crate) fn with_probe(self, probe: Option<Probe>) -> Self {
         Self { probe: probe.map(Box::new), ..self }
     }
 
-    /// Notes the burst's event if it is marked. Call it before the burst is finished.
+    /// Records the burst's first event if it is marked for tracing. Call this before finishing the burst.
     pub(super) fn trace(&mut self, ring: usize, started: Nanos) {
         let Self { probe: Some(probe), spec, burst, logged, counters, .. } = self else { return };
         let events = &spec.rings[ring];

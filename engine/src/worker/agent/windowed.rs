@@ -1,4 +1,5 @@
-//! A worker's windows: gathered from its bursts, handled when they close, tried again as a whole.
+//! Window processing in a worker. Events are collected into windows, which are handled when they close and retried as a
+//! unit.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -9,7 +10,7 @@ use crate::memory::Event;
 use crate::metrics::{Counter, DeadLetterReason};
 use crate::runtime::State;
 use crate::runtime::clock::Nanos;
-use crate::worker::backlog::Place;
+use crate::worker::backlog::BacklogSlot;
 use crate::worker::burst::{BURST, Verdict};
 use crate::worker::handler::Handler;
 use crate::worker::key_index::NONE;
@@ -18,10 +19,10 @@ use crate::worker::window_view::{Progress, WindowEventOutcome};
 use crate::worker::windows::Cause;
 
 impl<H: Handler> Worker<H> {
-    /// Puts an event into its topic's window, and handles what is full by that.
+    /// Adds an event to its topic's window, and handles any window that becomes full.
     pub(super) fn gather(&mut self, event: Event, mut token: Option<ClaimToken>, now: Nanos) {
         if self.spec.retries.as_ref().is_some_and(|retries| retries.holds_back_topic(event.topic())) {
-            // From before the topic had windows.
+            // This retry started before the topic was configured to use windows.
             return self.hold(event, token, now);
         }
         if let Some(outgrown) = self.spec.windows.as_ref().and_then(|windows| windows.outgrown_by(&event)) {
@@ -38,23 +39,23 @@ impl<H: Handler> Worker<H> {
             }
             let Some(next) = windows.next_open() else { break };
             self.close_window(next, Cause::Memory, now);
-            // What has ended there is room only once its references are given up.
+            // The completed events only free memory once their references are dropped.
             self.releaser.flush();
         }
-        self.handle_alone(event, token, now);
+        self.handle_in_place(event, token, now);
     }
 
-    /// An event for which there is no room is a window of its own, handled where it lies.
+    /// Handles an event that does not fit in window memory as a one-event window, without copying it.
     #[cold]
-    fn handle_alone(&mut self, event: Event, token: Option<ClaimToken>, now: Nanos) {
+    fn handle_in_place(&mut self, event: Event, token: Option<ClaimToken>, now: Nanos) {
         let Some(windows) = &mut self.spec.windows else { return self.end(event, token, Verdict::Done, now) };
         if windows.is_blocked(event.topic()) {
             return self.dead_letter(event, token, DeadLetterReason::RetryOverflow, now);
         }
         let (progress, handler) = (Progress::default(), &mut self.spec.handler);
-        let view = windows.lone_view(event, &self.spec.frames, self.spec.class, &progress);
+        let view = windows.single_view(event, &self.spec.frames, self.spec.class, &progress);
         let answer = catch_unwind(AssertUnwindSafe(|| handler.handle_window(&view)));
-        let Some((event, its_own)) = windows.take_lone() else { return };
+        let Some((event, its_own)) = windows.take_single() else { return };
         let outcome = match (answer, its_own) {
             (Err(_), _) => WindowEventOutcome::Panicked,
             (Ok(answer), WindowEventOutcome::Pending) => WindowEventOutcome::from(answer),
@@ -74,11 +75,11 @@ impl<H: Handler> Worker<H> {
         self.end(event, token, verdict, now);
     }
 
-    /// Handles the windows whose time has come; while draining all there are.
+    /// Handles the windows that are due or, while draining, all windows.
     pub(super) fn run_windows(&mut self, now: Nanos) -> usize {
         let draining = self.spec.state.get() == State::Draining;
         let (mut work, began) = (0, self.spec.clock.now());
-        // No longer than bursts may take, for the same reason.
+        // Use the same time budget as for bursts, so that other agents are not starved.
         while work < BURST * BURSTS && self.spec.clock.now().saturating_sub(began) <= CYCLE_NS {
             let Some(windows) = &mut self.spec.windows else { break };
             if let Some((place, window)) = windows.take_waiting(now, draining) {
@@ -119,12 +120,12 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Has a window handled, unless it has been, and ends those of its events that are over.
-    fn handle_window(&mut self, window: u32, place: Option<Place>, now: Nanos) {
+    /// Calls the handler for a window if that has not happened yet, and completes the events that have a final outcome.
+    fn handle_window(&mut self, window: u32, place: Option<BacklogSlot>, now: Nanos) {
         if self.spec.windows.as_ref().is_some_and(|windows| !windows.is_ending(window)) {
             self.call_with_window(window);
         }
-        // The one behind which to look for the next that has ended.
+        // The last event that stays in the window. The search for completed events resumes after it.
         let mut kept = NONE;
         while self.can_end() {
             let Some(windows) = &mut self.spec.windows else { return };
@@ -143,13 +144,14 @@ impl<H: Handler> Worker<H> {
             }
             self.end(event, token, verdict, now);
         }
-        // Dead letters of a whole window may be more than their link has room for: the rest goes when it has.
+        // A window can produce more dead letters than the link can hold, so complete the rest later.
         if let Some(windows) = &mut self.spec.windows {
             windows.wait(window, place, now);
         }
     }
 
-    /// Calls the handler until it has answered for all of the window's events. A panic ends one event if it was about one.
+    /// Calls the handler until every event in the window has an outcome. A panic while handling a single event only
+    /// fails that event.
     fn call_with_window(&mut self, window: u32) {
         let Some(windows) = &mut self.spec.windows else { return };
         let progress = Progress::default();
@@ -176,7 +178,7 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    use super::super::alone;
+    use super::super::fixture;
     use super::*;
     use crate::dispatch::{SpillPool, TopicEntry, TopicTableCell, WindowLimits};
     use crate::frame::{Class, Limits, Parser, Priority, Transport};
@@ -184,7 +186,7 @@ mod tests {
     use crate::runtime::agent::{Agent, Blocking, Cycle};
     use crate::worker::{RetryPolicy, Windows, WindowsSpec};
 
-    /// A topic's word in a table where it has windows of three events and a microsecond.
+    /// Returns a table and the word of its topic, which has windows of up to three events or one microsecond.
     fn windowed_topic() -> (Arc<TopicTableCell>, u32) {
         let limits = Limits { frame_bytes: 1 << 20, topic_bytes: 255 };
         let parser = Parser::new(limits, Transport::Tcp, Priority::Critical, 42);
@@ -198,14 +200,14 @@ mod tests {
 
     #[test]
     fn the_runner_may_sleep_until_the_first_window_is_due() {
-        let (mut source, spill) = (alone::pool(0, 4), alone::pool(1, 4));
+        let (mut source, spill) = (fixture::pool(0, 4), fixture::pool(1, 4));
         let frames = Frames::new(&[&source, &spill]);
         let (table, word) = windowed_topic();
         let retry = RetryPolicy { max_attempts: 3, backoff_initial_ns: 10, backoff_max_ns: 1000 };
         let profiles = table.windows().clone();
         let windows = WindowsSpec { spill: SpillPool::new(spill), events: 8, windows: 16, profiles, retry };
         let time = Arc::new(AtomicU64::new(0));
-        let (mut worker, mut ring, _kept) = alone::worker(frames, Some(Windows::new(windows)), time.clone());
+        let (mut worker, mut ring, _kept) = fixture::worker(frames, Some(Windows::new(windows)), time.clone());
         let (block, held) = (worker.counters().block(), worker.held_gauge());
         let mut send = |count: u32| {
             let slot = source.acquire().unwrap();
@@ -222,12 +224,12 @@ mod tests {
         };
         assert_eq!(run(1), (0, Blocking::Allowed, 0, 0));
         send(4);
-        assert_eq!(run(10), (4, Blocking::Until(1010), 3, 1), "the fourth opens a window of its own");
+        assert_eq!(run(10), (4, Blocking::Until(1010), 3, 1), "the fourth event opens a new window");
         send(1);
         assert_eq!(run(500), (1, Blocking::Until(1010), 3, 2));
         assert_eq!(run(1009), (0, Blocking::Until(1010), 3, 2));
         assert_eq!(run(1010), (2, Blocking::Allowed, 5, 0));
         worker.housekeeping(2000);
-        assert_eq!(source.reclaim(), 2, "frames were given back long before");
+        assert_eq!(source.reclaim(), 2, "the source frames were released when they were copied");
     }
 }
