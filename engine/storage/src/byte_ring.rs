@@ -1,19 +1,19 @@
-//! A bounded first-in first-out store of byte records that forgets its oldest to make room.
+//! A bounded FIFO buffer of byte records that evicts the oldest records when it is full.
 
 use std::collections::VecDeque;
 
 use eventstream_core::memory::Slab;
 
-/// Records packed in one allocation made at start.
+/// A ring of records, packed into a single allocation made at startup.
 pub struct ByteRing {
     bytes: Slab<u8>,
-    /// Start and length of each record, oldest first. Positions count without wrapping.
+    /// Start position and length of each record, oldest first. Positions increase without wrapping.
     records: VecDeque<(u64, u32)>,
     end: u64,
 }
 
 impl ByteRing {
-    /// `capacity` bytes for records, and room for `records` of them.
+    /// Creates a ring that holds at most `capacity` bytes and at most `records` records.
     pub fn new(capacity: usize, records: usize) -> Self {
         Self { bytes: Slab::from_fn(capacity, |_| 0), records: VecDeque::with_capacity(records), end: 0 }
     }
@@ -26,7 +26,8 @@ impl ByteRing {
         self.records.is_empty()
     }
 
-    /// Stores a record made of `parts`; returns how many older ones it cost, or `None` when it can never fit.
+    /// Stores the concatenation of `parts` as one record. Returns the number of evicted records, or `None` if the
+    /// record can never fit.
     pub fn push(&mut self, parts: &[&[u8]]) -> Option<usize> {
         let length: usize = parts.iter().map(|part| part.len()).sum();
         let capacity = self.bytes.len() as u64;
@@ -56,7 +57,8 @@ impl ByteRing {
         self.end += part.len() as u64;
     }
 
-    /// The `index`-th oldest record as two pieces, the second empty unless it wraps.
+    /// Returns the record at `index`, counting from the oldest, as two slices. The second is empty unless the record
+    /// wraps around.
     pub fn get(&self, index: usize) -> Option<(&[u8], &[u8])> {
         let (start, length) = *self.records.get(index)?;
         let at = (start % self.bytes.len() as u64) as usize;

@@ -1,7 +1,7 @@
-//! The way of records that a group's members did not do, from who sends events to who writes dead letters.
+//! Passes records that a consumer group failed to process from the delivery agent to the dead letter writer.
 //!
-//! Off the path of events: records are copies, and whoever hands one over goes on giving it up only when it is durable in the queue, so
-//! that a crash between the two leaves it with the group.
+//! This is not on the hot path, so records are copied. The delivery agent releases a record only once it is durable in
+//! the dead letter queue. After a crash in between, the group still has the record.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,45 +15,45 @@ use eventstream_core::runtime::waker::Waker;
 use super::letters::{Letter, Letters};
 use super::log::Refused;
 
-/// Records handed over and not durable yet.
+/// Maximum number of records that have been sent but are not yet durable.
 const TRANSIT_MAX: usize = 256;
 
-/// What a record is to who hands it over.
+/// An opaque id that the delivery agent uses to identify a record.
 pub type Ticket = (u32, u64);
 
-/// A record that nobody of a group has done.
+/// A record that no member of a consumer group processed successfully.
 #[derive(Debug)]
 pub struct ConsumerLetter {
     pub class: Class,
     pub group: Arc<str>,
-    /// Nanoseconds since the UNIX epoch.
+    /// Arrival time, in nanoseconds since the UNIX epoch.
     pub arrival_ns: u64,
-    /// With its length field.
+    /// The event's frame, including its length prefix.
     pub frame: Vec<u8>,
-    /// A member rejected it with this text.
+    /// The reason given by the member that rejected the record, if any.
     pub rejection: Option<String>,
     pub ticket: Ticket,
 }
 
-/// A dead letter that is replayed to its group.
+/// A dead letter that is being replayed to its consumer group.
 #[derive(Debug)]
 pub struct ReturnedLetter {
-    /// Under which it is replayed.
+    /// The number that identifies this dead letter within the replay.
     pub number: u32,
     pub class: Class,
     pub group: String,
-    /// Nanoseconds since the UNIX epoch: the time of its record in the event log.
+    /// The timestamp of the original record in the event log, in nanoseconds since the UNIX epoch.
     pub arrival_ns: u64,
-    /// With its length field.
+    /// The event's frame, including its length prefix.
     pub frame: Vec<u8>,
 }
 
-/// What has become of a letter that was to go back to its group.
+/// The outcome of replaying a dead letter to its consumer group.
 #[derive(Debug)]
 pub enum Returned {
-    /// The group has it among its undone records, also after a crash.
+    /// The group has durably added the record to its unacknowledged records.
     Taken(u32),
-    /// There is no such group, or the event log does not have the record any more.
+    /// The group does not exist, or the record is no longer in the event log.
     Refused(ReturnedLetter),
 }
 
@@ -64,76 +64,69 @@ pub(super) enum Answer {
     Kept(u32),
 }
 
-/// The end that hands over.
+/// The delivery agent's end of the channel to the dead letter writer.
 pub struct ConsumerLetters {
     letters: Sender<ConsumerLetter>,
     ended: Receiver<Ticket>,
-    on_the_way: Arc<AtomicU64>,
+    queued: Arc<AtomicU64>,
     in_transit: usize,
     returned: Receiver<ReturnedLetter>,
     answers: Sender<Answer>,
     waker: Waker,
 }
 
-/// The end at the dead letter queue.
+/// The dead letter writer's end of the channel from the delivery agent.
 pub struct ConsumerLetterReceiver {
     letters: Receiver<ConsumerLetter>,
     ended: Sender<Ticket>,
-    on_the_way: Arc<AtomicU64>,
+    queued: Arc<AtomicU64>,
     returned: Sender<ReturnedLetter>,
     answers: Receiver<Answer>,
     waker: Waker,
-    /// There was no room for it.
+    /// A dead letter to retry, because the queue was full.
     next: Option<ConsumerLetter>,
-    /// Offsets in the queue of those that are not durable yet.
+    /// Queue offsets and tickets of the dead letters that are not yet durable.
     unsynced: VecDeque<(u64, Ticket)>,
 }
 
-/// Both ends, with the wakers of who writes dead letters and of who hands them over.
+/// Creates both ends of the channel. `writer` wakes the dead letter writer, and `sender` wakes the delivery agent.
 pub fn consumer_letters(writer: Waker, sender: Waker) -> (ConsumerLetters, ConsumerLetterReceiver) {
     let (letters, received) = channel();
-    let (ended, told) = channel();
+    let (ended, durable) = channel();
     let (returned, to_groups) = channel();
     let (answers, answered) = channel();
-    let on_the_way = Arc::new(AtomicU64::new(0));
+    let queued = Arc::new(AtomicU64::new(0));
     let inlet = ConsumerLetterReceiver {
         letters: received,
         ended,
-        on_the_way: on_the_way.clone(),
+        queued: queued.clone(),
         returned,
         answers: answered,
         waker: sender,
         next: None,
         unsynced: VecDeque::new(),
     };
-    let letters = ConsumerLetters {
-        letters,
-        ended: told,
-        on_the_way,
-        in_transit: 0,
-        returned: to_groups,
-        answers,
-        waker: writer,
-    };
+    let letters =
+        ConsumerLetters { letters, ended: durable, queued, in_transit: 0, returned: to_groups, answers, waker: writer };
     (letters, inlet)
 }
 
 impl ConsumerLetters {
-    /// Handed over, and not taken in yet; a term of the ledger.
+    /// Returns the gauge of dead letters that have been sent but not yet received. The ledger includes it.
     pub fn depth(&self) -> Arc<AtomicU64> {
-        self.on_the_way.clone()
+        self.queued.clone()
     }
 
     pub const fn has_room(&self) -> bool {
         self.in_transit < TRANSIT_MAX
     }
 
-    /// False: nobody takes any.
+    /// Sends a dead letter. Returns `false` if the receiver has been dropped.
     pub fn send(&mut self, letter: ConsumerLetter) -> bool {
-        // Release: paired with the Acquire of who reads the ledger.
-        self.on_the_way.fetch_add(1, Ordering::Release);
+        // Release: pairs with the Acquire load by the ledger's reader.
+        self.queued.fetch_add(1, Ordering::Release);
         if self.letters.send(letter).is_err() {
-            self.on_the_way.fetch_sub(1, Ordering::Release);
+            self.queued.fetch_sub(1, Ordering::Release);
             return false;
         }
         self.in_transit += 1;
@@ -141,20 +134,20 @@ impl ConsumerLetters {
         true
     }
 
-    /// One that is durable.
+    /// Returns the ticket of the next dead letter that has become durable.
     pub fn take_ended(&mut self) -> Option<Ticket> {
         let ended = self.ended.try_recv().ok()?;
         self.in_transit -= 1;
         Some(ended)
     }
 
-    /// One that is to go back to its group.
+    /// Returns the next dead letter to replay to its consumer group.
     pub fn take_returned(&mut self) -> Option<ReturnedLetter> {
         self.returned.try_recv().ok()
     }
 
     pub fn answer(&self, returned: Returned) {
-        // The replay may have ended; then the letter is held, and the group has it as well.
+        // If the replay has already stopped, the dead letter stays in the queue and the group also keeps the record.
         let _ = self.answers.send(Answer::Returned(returned));
         self.waker.wake();
     }
@@ -167,8 +160,9 @@ impl ConsumerLetters {
 }
 
 impl ConsumerLetterReceiver {
-    /// Appends what has come, as far as there is room. Returns how many letters that was, and how many no segment is large enough for.
-    pub(super) fn take_in(&mut self, failed: &mut Letters, time_ns: u64) -> (usize, u64) {
+    /// Appends pending dead letters until the queue is full. Returns the number processed, and how many of those were
+    /// too large for a segment.
+    pub(super) fn receive(&mut self, failed: &mut Letters, time_ns: u64) -> (usize, u64) {
         let (mut count, mut refused) = (0, 0);
         while let Some(letter) = self.next.take().or_else(|| self.letters.try_recv().ok()) {
             let ConsumerLetter { class, group, arrival_ns, frame, rejection, ticket } = &letter;
@@ -185,29 +179,29 @@ impl ConsumerLetterReceiver {
                     break;
                 }
             }
-            self.on_the_way.fetch_sub(1, Ordering::Release);
+            self.queued.fetch_sub(1, Ordering::Release);
             count += 1;
         }
         (count, refused)
     }
 
-    /// Hands a letter back to its group. An error: nobody takes it.
+    /// Sends a dead letter back to its consumer group. Fails if the delivery agent has stopped.
     pub(super) fn give_back(&self, letter: ReturnedLetter) -> Result<(), ReturnedLetter> {
         self.returned.send(letter).map_err(|refused| refused.0)?;
         self.waker.wake();
         Ok(())
     }
 
-    /// What became of one.
+    /// Returns the next response to a replayed dead letter.
     pub(super) fn take_answer(&self) -> Option<Answer> {
         self.answers.try_recv().ok()
     }
 
-    /// Tells of those that are durable.
-    pub(super) fn tell(&mut self, durable: u64) {
+    /// Notifies the delivery agent of all dead letters below the `durable` offset.
+    pub(super) fn notify_durable(&mut self, durable: u64) {
         let before = self.unsynced.len();
         while let Some((_, ticket)) = self.unsynced.front().filter(|(offset, _)| *offset < durable) {
-            // Whoever handed it over may have ended; it will be with its group again.
+            // If the delivery agent has stopped, the record stays with its group.
             let _ = self.ended.send(*ticket);
             self.unsynced.pop_front();
         }

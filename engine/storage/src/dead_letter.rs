@@ -1,10 +1,11 @@
-//! The dead letter queue: where events go that could not be processed, with the reason.
+//! The dead letter queue, which stores events that could not be processed together with the reason.
 //!
-//! - **Threads**: each agent that dead-letters owns a [`DeadLetterSender`]; the [`DeadLetterAgent`] copies what arrives into
-//!   two bounded rings, one for events that failed and one for events that were shed, so that a flood of the latter evicts
-//!   no poison message. With a data directory a [`LetterAgent`](super::LetterAgent) writes them to disk in its place.
-//! - **Overload**: shed events have a budget of bytes per second; above it, or when the link is full, they are `lost`, by
-//!   reason. The oldest records make room for new ones and are counted as evicted.
+//! - **Threads**: each agent that produces dead letters owns a [`DeadLetterSender`]. The [`DeadLetterAgent`] copies
+//!   them into two bounded rings, one for failed events and one for shed events, so that load shedding cannot evict a
+//!   poison message. If a data directory is configured, a [`LetterAgent`](super::LetterAgent) writes them to disk
+//!   instead.
+//! - **Overload**: shed events are rate limited in bytes per second. Events over the limit, or that find the link full,
+//!   are counted as `lost` with a reason. When a ring is full, the oldest records are evicted and counted.
 //! - **Invariant**: received = replayed + purged + evicted + held.
 
 use std::sync::Arc;
@@ -23,38 +24,38 @@ use eventstream_core::runtime::waker::Waker;
 
 use super::byte_ring::ByteRing;
 
-/// An event on its way to the dead letter queue.
+/// An event in transit to the dead letter queue.
 #[derive(Debug)]
 pub struct DeadLetter {
     pub(super) event: Event,
     pub(super) class: Class,
     pub(super) reason: DeadLetterReason,
-    /// Why the handler rejected it, or the case of the reason.
+    /// The handler's rejection message, or a detail that qualifies `reason`.
     pub(super) rejection: Option<&'static str>,
-    /// Of the event's claim, if that is settled when the letter is on disk.
+    /// The token of the event's claim, if the claim is to be settled once the dead letter is on disk.
     pub(super) token: Option<ClaimToken>,
 }
 
-/// What has become of an event that was sent to the dead letter queue, and of its claim.
-#[must_use = "whoever asked is told, and the claim settled"]
+/// The result of sending an event to the dead letter queue, including who must settle its claim.
+#[must_use = "the event must be acknowledged and its claim settled"]
 #[derive(Debug)]
 pub enum Sent {
-    /// It has ended there: the sender tells who asked.
+    /// The event was dead-lettered and is complete. The caller must acknowledge it.
     Kept(Option<ClaimToken>),
-    /// It ends when it is on disk. Who writes it settles its claim then, and tells who asked.
+    /// The event completes once it is on disk. The dead letter writer then settles its claim and acknowledges it.
     Later,
-    /// It could not be kept: the sender tells who asked.
+    /// The dead letter could not be stored. The caller must acknowledge the event as lost.
     Lost(LostReason, Option<ClaimToken>),
 }
 
-/// Set while the disk takes no dead letters.
+/// A shared flag that is set while dead letters cannot be written to disk.
 #[derive(Clone, Debug, Default)]
 pub struct Refusing(Arc<AtomicBool>);
 
 impl Refusing {
-    /// By the agent that writes them.
+    /// Sets the flag. Called by the dead letter writer.
     pub(super) fn set(&self, refusing: bool) {
-        // Relaxed: whoever acts on it may do so some letters later.
+        // Relaxed: it is harmless if senders see the change a few dead letters late.
         self.0.store(refusing, Ordering::Relaxed);
     }
 
@@ -63,7 +64,7 @@ impl Refusing {
     }
 }
 
-/// A token bucket over bytes, one second deep.
+/// A token bucket that limits bytes per second, with a burst size of one second.
 #[derive(Clone, Copy, Debug)]
 pub struct ShedBudget {
     bytes_per_s: u64,
@@ -79,7 +80,7 @@ impl ShedBudget {
     fn take(&mut self, bytes: u64, now: Nanos) -> bool {
         let elapsed = now.saturating_sub(self.last_ns).min(1_000_000_000);
         let earned = (u128::from(elapsed) * u128::from(self.bytes_per_s) / 1_000_000_000) as u64;
-        // Only whole bytes are earned: keep the rest of the time for the next call.
+        // Advance the clock only once a whole byte has accrued, so that short intervals are not lost.
         if earned > 0 {
             self.available = (self.available + earned).min(self.bytes_per_s);
             self.last_ns = now;
@@ -92,21 +93,21 @@ impl ShedBudget {
     }
 }
 
-/// The sending end of one agent.
+/// One agent's sender for dead letters.
 pub struct DeadLetterSender {
     link: spsc::Producer<DeadLetter>,
     budget: ShedBudget,
-    /// Wakes the dead letter agent's runner; `None` when it is the sender's own.
+    /// Wakes the dead letter agent's runner. `None` if the sender is on the same runner.
     waker: Option<Waker>,
-    /// With a data directory: the link empties at the pace of a disk.
+    /// Set if dead letters are written to disk, in which case the link drains only as fast as the disk.
     disk: Option<Refusing>,
-    /// The handler's text for the next event.
+    /// The handler's rejection message for the next event.
     rejection: Option<&'static str>,
-    /// When to look again for room, while there is none.
+    /// The time at which to check the link again, while it is full.
     due_ns: Option<Nanos>,
 }
 
-/// How soon that is: nobody tells a sender that there is room.
+/// Polling interval while the link is full. Senders are not woken when space becomes available.
 const RETRY_NS: Nanos = 500_000;
 
 impl DeadLetterSender {
@@ -114,7 +115,7 @@ impl DeadLetterSender {
         Self { link, budget, waker, disk: None, rejection: None, due_ns: None }
     }
 
-    /// To a [`LetterAgent`](super::LetterAgent).
+    /// Marks this sender as feeding a [`LetterAgent`](super::LetterAgent), which writes to disk.
     pub fn to_disk(self, refusing: Refusing) -> Self {
         Self { disk: Some(refusing), ..self }
     }
@@ -123,7 +124,8 @@ impl DeadLetterSender {
         self.disk.as_ref().is_some_and(Refusing::get)
     }
 
-    /// How many of `count` events may be begun so that each of them may fail. In memory the link empties in no time.
+    /// Returns how many of `count` events can be started such that the link could take all of them if they failed. An
+    /// in-memory queue drains immediately, so it imposes no limit.
     #[inline]
     pub fn fits(&mut self, count: usize, now: Nanos) -> usize {
         if self.disk.is_none() || count == 0 { count } else { self.fits_link(count, now) }
@@ -136,22 +138,24 @@ impl DeadLetterSender {
         fitting
     }
 
-    /// When to look again whether more [fits](Self::fits), if nothing did.
+    /// Returns the time at which to call [`fits`](Self::fits) again, if it last returned 0.
     pub fn due_ns(&self) -> Option<Nanos> {
         self.due_ns
     }
 
-    /// The handler's text for rejecting the event that is [sent](Self::send) next.
+    /// Sets the handler's rejection message for the next event passed to [`send`](Self::send).
     pub fn explain(&mut self, text: &'static str) {
         self.rejection = Some(text);
     }
 
-    /// The link that is full for the event that is [sent](Self::send) next is that to a cluster without a leader.
+    /// Marks the next event passed to [`send`](Self::send) as having found the cluster's link full because there is no
+    /// leader.
     pub fn explain_no_quorum(&mut self) {
         self.rejection = Some(NO_QUORUM);
     }
 
-    /// Dead-letters an event, or loses it and gives its frame up at once. Counts which.
+    /// Sends an event to the dead letter queue, or drops it and releases its frame immediately. Updates the counter for
+    /// either outcome.
     pub fn send(
         &mut self,
         event: Event,
@@ -174,7 +178,7 @@ impl DeadLetterSender {
         if self.is_refused() {
             return lose(event, LostReason::DeadLetterDisk, token);
         }
-        // One that is replayed is on disk already.
+        // A replayed event is already on disk.
         let ends_later = self.disk.is_some() && !is_replay(event.connection());
         let (token, kept) = if ends_later { (token, None) } else { (None, token) };
         match self.link.push(DeadLetter { event, class, reason, rejection, token }) {
@@ -186,12 +190,13 @@ impl DeadLetterSender {
         }
     }
 
-    /// Whether the next one that is not [shed](DeadLetterReason::is_shed) gets there.
+    /// Returns whether the next event that is not [shed](DeadLetterReason::is_shed) can be sent without finding the
+    /// link full.
     pub fn has_room(&mut self) -> bool {
         self.link.room(1) > 0 || self.is_refused()
     }
 
-    /// Makes what was sent visible; once a batch.
+    /// Publishes the sent dead letters to the receiver. Call this once per batch.
     #[inline]
     pub fn publish(&mut self) {
         if self.link.publish() > 0
@@ -202,16 +207,16 @@ impl DeadLetterSender {
     }
 }
 
-/// How many records the queue holds.
+/// Gauges for the number of records in the dead letter queue.
 #[derive(Debug, Default)]
 pub struct DeadLetterGauges {
-    /// When the engine was started.
+    /// Number of dead letters held when the engine started.
     pub held_at_start: AtomicU64,
     pub held_failed: AtomicU64,
     pub held_shed: AtomicU64,
 }
 
-/// The agent that keeps them.
+/// The agent that stores dead letters in memory.
 pub struct DeadLetterAgent {
     name: String,
     links: Vec<spsc::Consumer<DeadLetter>>,
@@ -223,7 +228,7 @@ pub struct DeadLetterAgent {
     gauges: Arc<DeadLetterGauges>,
 }
 
-/// Letters taken from one link in a duty cycle.
+/// Maximum number of dead letters taken from one link per duty cycle.
 const BURST: usize = 256;
 
 impl DeadLetterAgent {
@@ -254,7 +259,7 @@ impl DeadLetterAgent {
         let arrival = self.frames.arrival_ns(&letter.event).to_be_bytes();
         let stored = ring.push(&[&header, &topic_length, &arrival, self.frames.bytes(&letter.event)]);
         self.counters.add(Counter::DEAD_LETTERS_RECEIVED, 1);
-        // One that can never fit is its own eviction.
+        // A record that can never fit counts as evicted.
         self.counters.add(Counter::DEAD_LETTERS_EVICTED, stored.unwrap_or(1) as u64);
         if fault::doubles(Stage::DeadLetter) {
             self.counters.add(Counter::DEAD_LETTERS_RECEIVED, 1);
@@ -278,7 +283,8 @@ impl Agent for DeadLetterAgent {
                 self.releaser.release(letter.event);
                 count += 1;
             }
-            // Frames before ring positions: who sees the link empty may count on the frames.
+            // Release the frames before the ring slots, so that an empty link implies that its frames have been
+            // returned.
             self.releaser.flush();
             self.links[index].release();
         }

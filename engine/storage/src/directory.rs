@@ -1,12 +1,12 @@
-//! The data directory: who has it, and how the last run with it ended.
+//! The data directory: its lock, its layout, and whether the previous run shut down cleanly.
 //!
 //! ```text
-//!   lock            held by flock for as long as its owner lives; says who that is
-//!   run             which run wrote here last, and whether it ended in order
-//!   identity        the log's name for ever
+//!   lock            locked with flock while the owner is running; identifies the owner
+//!   run             the id of the last run, and whether it shut down cleanly
+//!   identity        the log's permanent id
 //!   log/STREAM/     segments of each stream of the event log
-//!   dlq/QUEUE/      segments of the dead letters, failed and shed
-//!   subscriptions/  where durable subscriptions and groups are
+//!   dlq/QUEUE/      segments of the failed and shed dead letter queues
+//!   subscriptions/  positions of durable subscriptions and consumer groups
 //! ```
 
 use std::fmt;
@@ -24,19 +24,19 @@ use super::disk::{RealDisk, keep_owner, make_directory};
 use super::error::StorageError;
 use super::format::LetterQueue;
 
-/// Who holds a data directory.
+/// The process that holds the lock on a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
-    /// As people know it: the engine, or a command.
+    /// A human-readable name: the engine or a command.
     pub program: String,
     pub pid: u32,
-    /// Nanoseconds since the UNIX epoch.
+    /// Start time, in nanoseconds since the UNIX epoch.
     pub started_ns: u64,
     pub run_id: String,
 }
 
 impl Owner {
-    /// This process.
+    /// Returns an `Owner` that describes the current process.
     pub fn this(program: impl Into<String>, run_id: impl Into<String>) -> Self {
         Self { program: program.into(), pid: std::process::id(), started_ns: unix_now(), run_id: run_id.into() }
     }
@@ -45,20 +45,20 @@ impl Owner {
 impl fmt::Display for Owner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = unix_now().saturating_sub(self.started_ns) / 1_000_000_000;
-        write!(f, "{}, pid {}, since {seconds} s", self.program, self.pid)?;
+        write!(f, "{}, pid {}, running for {seconds} s", self.program, self.pid)?;
         if self.run_id.is_empty() { Ok(()) } else { write!(f, ", run {}", self.run_id) }
     }
 }
 
-/// How the run before this one ended.
+/// How the previous run exited.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LastEnd {
-    /// There was none.
+    /// There was no previous run.
     None,
     Clean {
         run_id: String,
     },
-    /// It was killed, or the machine was.
+    /// The process was killed or the machine crashed.
     Unclean {
         run_id: String,
     },
@@ -77,23 +77,23 @@ struct Run {
     ended_in_order: bool,
 }
 
-/// A data directory that this process has, until it is dropped.
+/// A data directory that this process has locked. Dropping it releases the lock.
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
     owner: Owner,
-    /// The lock goes with it.
+    /// Closing this file releases the lock.
     _lock: File,
 }
 
 impl DataDirectory {
-    /// Takes a directory, and makes it where it is not there.
+    /// Locks a data directory, creating it if necessary.
     pub fn lock_or_make(path: &Path, owner: Owner) -> Result<Self, StorageError> {
         make_directory(&RealDisk, path)?;
         Self::lock_at(path, owner, true)
     }
 
-    /// Takes a directory that is one already.
+    /// Locks an existing data directory.
     pub fn lock(path: &Path, owner: Owner) -> Result<Self, StorageError> {
         Self::lock_at(path, owner, false)
     }
@@ -102,7 +102,7 @@ impl DataDirectory {
         let lock_path = path.join("lock");
         let is_new = make && !lock_path.exists();
         let opened = OpenOptions::new().read(true).write(true).create(make).truncate(false).open(&lock_path);
-        // A backup may be mounted read-only, or belong to another user: it can be read all the same.
+        // Fall back to read-only access, because a backup may be mounted read-only or belong to another user.
         let opened = opened.or_else(|error| match error.kind() {
             ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied if !make => File::open(&lock_path),
             _ => Err(error),
@@ -111,7 +111,9 @@ impl DataDirectory {
             keep_owner(&lock_path);
         }
         let mut lock = opened.map_err(|error| match error.kind() {
-            ErrorKind::NotFound => StorageError::invalid(path, "use", "it is no data directory: it has no lock file"),
+            ErrorKind::NotFound => {
+                StorageError::invalid(path, "use", "it is not a data directory: it has no lock file")
+            }
             _ => StorageError::new(&lock_path, "open", error),
         })?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
@@ -127,12 +129,12 @@ impl DataDirectory {
         }
         let text = serde_json::to_string(&owner).unwrap_or_default();
         let told = lock.set_len(0).and_then(|()| lock.rewind()).and_then(|()| lock.write_all(text.as_bytes()));
-        // On a full disk the lock holds all the same; it only does not say for whom.
+        // If the disk is full, the lock is still held, but the file does not identify the owner.
         let _ = told;
         Ok(Self { path: path.to_owned(), owner, _lock: lock })
     }
 
-    /// Notes that a run begins, and tells how the one before ended.
+    /// Records the start of a run, and returns how the previous run exited.
     pub fn begin_run(&self) -> Result<LastEnd, StorageError> {
         let path = self.path.join("run");
         let last = match std::fs::read_to_string(&path) {
@@ -148,7 +150,7 @@ impl DataDirectory {
         Ok(last)
     }
 
-    /// Notes that it ended in order: to be called when all logs are closed.
+    /// Records a clean shutdown. Call this after all logs are closed.
     pub fn end_run(&self) -> Result<(), StorageError> {
         self.write_run(true)
     }
@@ -168,7 +170,7 @@ impl DataDirectory {
         let written = || {
             let mut file = OpenOptions::new().write(true).create(true).truncate(false).open(&path)?;
             keep_owner(&path);
-            // A copy-on-write file system does need a block. The file is then left empty.
+            // On a copy-on-write file system the write still needs a block. If it fails, leave the file empty.
             let length = file.write_all(text.as_bytes()).map_or(0, |()| text.len());
             file.set_len(length as u64)?;
             file.sync_all()?;
@@ -177,7 +179,7 @@ impl DataDirectory {
         written().map_err(StorageError::at(&path, "write"))
     }
 
-    /// Writes a file as a whole, or leaves it as it is.
+    /// Replaces a file's contents atomically.
     fn replace(&self, name: &str, text: &str) -> Result<(), StorageError> {
         let path = self.path.join(name);
         let written = || {
@@ -192,14 +194,15 @@ impl DataDirectory {
         written().map_err(StorageError::at(&path, "write"))
     }
 
-    /// The log's identity: 32 random hexadecimal digits, made when the directory is first used. With it, other systems tell this log's
-    /// events from those of every other log that has the same streams and offsets.
+    /// Returns the log's identity: 32 random hexadecimal digits, generated on first use. Other systems use it to
+    /// distinguish this log's events from those of another log with the same streams and offsets.
     pub fn identity(&self) -> Result<String, StorageError> {
         let path = self.path.join("identity");
         match std::fs::read_to_string(&path) {
             Ok(text) if is_identity(text.trim()) => Ok(text.trim().to_owned()),
             Ok(_) => {
-                let rule = "it has to be 32 hexadecimal digits; remove it for a new one, with which bridges take all events as new";
+                let rule = "it must contain 32 hexadecimal digits; remove it to generate a new identity, which makes bridges \
+                 treat all events as new";
                 Err(StorageError::invalid(&path, "use", rule))
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -228,18 +231,18 @@ impl DataDirectory {
         self.path.join("dlq").join(queue.as_str())
     }
 
-    /// Names of the streams that have a folder, in order.
+    /// Returns the sorted names of the streams that have a directory.
     pub fn streams(&self) -> Result<Vec<String>, StorageError> {
-        let folder = self.path.join("log");
-        let entries = match std::fs::read_dir(&folder) {
+        let dir = self.path.join("log");
+        let entries = match std::fs::read_dir(&dir) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries.map_err(StorageError::at(&folder, "list"))?,
+            entries => entries.map_err(StorageError::at(&dir, "list"))?,
         };
         let mut names = Vec::new();
         for entry in entries {
-            let entry = entry.map_err(StorageError::at(&folder, "list"))?;
-            let is_folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
-            names.extend(entry.file_name().into_string().ok().filter(|_| is_folder));
+            let entry = entry.map_err(StorageError::at(&dir, "list"))?;
+            let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
+            names.extend(entry.file_name().into_string().ok().filter(|_| is_directory));
         }
         names.sort();
         Ok(names)
@@ -256,18 +259,18 @@ mod tests {
     use tempfile::TempDir;
 
     #[test]
-    fn one_has_it_and_others_are_told_who() {
+    fn lock_is_exclusive_and_reports_its_owner() {
         let scratch = TempDir::new().unwrap();
         let path = scratch.path().join("data");
         let refused = DataDirectory::lock(&path, Owner::this("verify", "")).unwrap_err().to_string();
-        assert!(refused.contains("no data directory"), "{refused}");
+        assert!(refused.contains("not a data directory"), "{refused}");
         let held = DataDirectory::lock_or_make(&path, Owner::this("engine", "run-7")).unwrap();
         let refused = DataDirectory::lock(&path, Owner::this("verify", "")).unwrap_err().to_string();
         let pid = std::process::id();
-        assert!(refused.contains(&format!("in use by engine, pid {pid}, since")), "{refused}");
+        assert!(refused.contains(&format!("in use by engine, pid {pid}, running for")), "{refused}");
         assert!(refused.ends_with("run run-7"), "{refused}");
         drop(held);
-        // What the file says of an owner that is gone holds nobody back.
+        // A stale owner record in the lock file does not block a new owner.
         assert_eq!(DataDirectory::lock(&path, Owner::this("verify", "")).unwrap().streams().unwrap(), [""; 0]);
     }
 
@@ -284,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_end_is_known() {
+    fn unclean_shutdown_is_detected() {
         let scratch = TempDir::new().unwrap();
         let lock = |run: &str| DataDirectory::lock_or_make(scratch.path(), Owner::this("engine", run)).unwrap();
         let first = lock("1");

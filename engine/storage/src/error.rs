@@ -1,10 +1,10 @@
-//! What went wrong on disk, and where.
+//! The error type for storage operations.
 
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// A file or directory, what was to be done with it, and why that could not be.
+/// A storage error: the path, the operation that failed and the underlying I/O error.
 #[derive(Debug)]
 pub struct StorageError {
     pub path: PathBuf,
@@ -17,7 +17,7 @@ impl StorageError {
         Self { path: path.to_owned(), doing, error }
     }
 
-    /// To be used with `map_err`.
+    /// Returns a closure for `map_err` that adds the path and operation to an I/O error.
     pub fn at<'p>(path: &'p Path, doing: &'static str) -> impl FnOnce(io::Error) -> Self + 'p {
         move |error| Self::new(path, doing, error)
     }
@@ -27,7 +27,7 @@ impl StorageError {
         is_full(&self.error)
     }
 
-    /// Of content that is not as it has to be.
+    /// Creates an error for a file or directory with invalid contents.
     pub fn invalid(path: &Path, doing: &'static str, why: impl Into<String>) -> Self {
         Self::new(path, doing, io::Error::new(io::ErrorKind::InvalidData, why.into()))
     }

@@ -1,13 +1,14 @@
-//! The queue from a worker to the log writer: records packed into batches, and reports back on what has become durable.
+//! The queue from a worker to the log writer. It carries batches of records one way and their outcomes the other.
 //!
-//! - **Threads**: a worker owns the [`LogProducer`], the log writer the [`LogConsumer`]. The writer may block in the kernel for as
-//!   long as a disk takes; the worker never does.
-//! - **In**: frames, copied once, so that their slots return to the pool at once. **Out**: batches of records that lack only their places in
-//!   the log, and an outcome for each record, in order.
-//! - **Overload**: a fixed number of batches circulates. While the writer has all others, the worker fills the last one, and then takes no
-//!   more events from its ring, which fills up.
-//! - **Invariant**: a batch is handed over as soon as an empty one is there to go on with. So a slow disk gets few large batches, and a
-//!   fast one gets small batches soon.
+//! - **Threads**: a worker owns the [`LogProducer`], and the log writer owns the [`LogConsumer`]. The writer may block
+//!   on disk I/O, but the worker never does.
+//! - **In**: frames, which are copied once so that their slots return to the pool immediately.
+//! - **Out**: batches of records that are complete except for their log positions, and an outcome for each record, in
+//!   order.
+//! - **Overload**: a fixed number of batches circulates. While the writer holds all the others, the worker fills the
+//!   last one and then stops reading its input ring, which applies backpressure.
+//! - **Invariant**: a batch is handed over as soon as an empty one is available to replace it. A slow disk therefore
+//!   gets a few large batches, and a fast disk gets small batches with low latency.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,23 +20,23 @@ use eventstream_core::runtime::waker::Waker;
 use super::format::{self, Prefix, RecordView, event_bytes};
 use super::replay::REPLAYED_MAX;
 
-/// Batches that circulate: one that is being filled, one in reserve, and the others with the writer.
+/// Number of batches per feed: one being filled, one spare, and the rest available to the writer.
 pub const BATCHES: usize = 4;
-/// The least size of a batch.
+/// Minimum batch capacity, in bytes.
 const BATCH_BYTES_MIN: usize = 1 << 20;
-/// How many of the largest frames a batch has room for.
+/// Minimum number of maximum-size frames that fit in a batch.
 const FRAMES_PER_BATCH_MIN: usize = 2;
-/// Frames of one worker whose outcome may be outstanding. That is more than a second's events at the speed of a disk; a larger number would
-/// only delay acknowledgements.
+/// Maximum number of frames per worker that may await an outcome. This is more than a second of events at disk speed,
+/// so a larger limit would only delay acknowledgements.
 pub const OUTSTANDING_MAX: usize = 1 << 18;
 
-/// Consecutive records without their offsets.
+/// A buffer of consecutive records that have not been assigned offsets yet.
 #[derive(Debug)]
 pub struct Batch {
     bytes: Vec<u8>,
-    /// For each replayed event, where its record begins, and its number among the replayed ones.
+    /// The byte position and replay number of each replayed event.
     replayed: Vec<(usize, u32)>,
-    /// Where the first record begins whose body has no checksum yet.
+    /// Byte position of the first record whose body has not been checksummed.
     checksummed: usize,
 }
 
@@ -56,12 +57,13 @@ impl Batch {
         }
     }
 
-    /// All records, without places.
+    /// Returns the bytes of all records. Their offsets are not assigned yet.
     pub fn records(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The next records to read, from the one that begins at `at`.
+    /// Returns the part of the batch that starts at byte position `at`: either a run of ordinary records or one
+    /// replayed record.
     pub fn part(&self, at: usize) -> Option<Part<'_>> {
         let records = self.bytes.get(at..).filter(|records| !records.is_empty())?;
         let next = self.replayed.partition_point(|(begin, _)| *begin < at);
@@ -79,49 +81,49 @@ impl Batch {
 /// A part of a batch.
 pub enum Part<'a> {
     Records(&'a [u8]),
-    /// One record, its length, and its number among the replayed ones.
+    /// A replayed record, with its length in bytes and its replay number.
     Replayed(RecordView<'a>, usize, u32),
 }
 
 /// The outcome of frames that were handed to the log writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogOutcome {
-    /// The records are on disk, synced.
+    /// The records have been synced to disk.
     Durable,
-    /// The records are written; their stream's policy does not sync them.
+    /// The records have been written, and the stream's policy does not require a sync.
     Written,
-    /// The frame fits no segment.
+    /// The frame is too large for a segment.
     Refused,
     /// The stream was abandoned before the records could be written.
     GivenUp,
 }
 
-/// The next frames of a worker that share an outcome.
+/// A run of consecutive frames from one worker that have the same outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settled {
     pub count: u32,
     pub kept: LogOutcome,
 }
 
-/// The worker's end.
+/// The worker's end of a feed.
 pub struct LogProducer {
     class: Class,
     current: Batch,
-    /// Replaces the current batch when that is full.
+    /// An empty batch that replaces the current one when it fills up.
     spare: Option<Batch>,
     full: spsc::Producer<Batch>,
     empty: spsc::Consumer<Batch>,
     settled: spsc::Consumer<Settled>,
-    /// Frames that were appended and have no outcome yet.
+    /// Number of appended frames that have no outcome yet.
     outstanding: usize,
-    /// Size of the largest record.
+    /// Maximum record size, in bytes.
     largest: usize,
     waits: Arc<AtomicBool>,
     /// Wakes the log writer's runner.
     waker: Option<Waker>,
 }
 
-/// The log writer's end.
+/// The log writer's end of a feed.
 pub struct LogConsumer {
     pub full: spsc::Consumer<Batch>,
     pub empty: spsc::Producer<Batch>,
@@ -135,12 +137,13 @@ const fn batch_bytes(frame_bytes_max: usize) -> usize {
     if frames < BATCH_BYTES_MIN { BATCH_BYTES_MIN } else { frames }
 }
 
-/// Memory that a feed takes.
+/// Returns the memory used by one feed, in bytes.
 pub const fn feed_bytes(frame_bytes_max: usize) -> usize {
     BATCHES * batch_bytes(frame_bytes_max) + OUTSTANDING_MAX * size_of::<Settled>()
 }
 
-/// Makes both ends, for events of a class with frames of at most `frame_bytes_max` bytes after their length field.
+/// Creates both ends of a feed for events of `class`. `frame_bytes_max` is the maximum frame size, excluding the length
+/// prefix.
 pub fn feed(
     class: Class,
     frame_bytes_max: usize,
@@ -153,7 +156,7 @@ pub fn feed(
     let (settled_in, settled) = spsc::ring(OUTSTANDING_MAX);
     for _ in 2..BATCHES {
         let pushed = back.push(Batch::new(capacity));
-        debug_assert!(pushed.is_ok(), "the ring has room for all");
+        debug_assert!(pushed.is_ok(), "the ring can hold every batch");
     }
     back.publish();
     let sender = LogProducer {
@@ -172,7 +175,8 @@ pub fn feed(
 }
 
 impl LogProducer {
-    /// Set while the worker cannot take events because it waits for the log: then it does not count as stalled.
+    /// Returns a flag that is set while the worker is waiting for the log. A worker in that state is not considered
+    /// stalled.
     pub fn waits(&self) -> Arc<AtomicBool> {
         self.waits.clone()
     }
@@ -184,12 +188,12 @@ impl LogProducer {
         }
     }
 
-    /// How many of the next events fit now, by the lengths of their frames.
+    /// Returns how many of the next events currently fit, given their frame lengths.
     pub fn fits(&mut self, lengths: impl Iterator<Item = u32>) -> usize {
         let mut lengths = lengths.peekable();
         let there = lengths.peek().is_some();
         let fitting = self.count_fitting(lengths);
-        // Relaxed: the dispatcher may see it later.
+        // Relaxed: it is harmless if the dispatcher sees the change late.
         self.waits.store(there && fitting == 0, Ordering::Relaxed);
         fitting
     }
@@ -209,15 +213,15 @@ impl LogProducer {
         fitting.take(OUTSTANDING_MAX.saturating_sub(self.outstanding)).count()
     }
 
-    /// Whether there is room for one more event of any size, besides those that [`fits`](Self::fits) has counted.
+    /// Returns whether one more event of any size fits, in addition to those counted by [`fits`](Self::fits).
     #[inline]
     pub fn has_room(&mut self) -> bool {
         self.refill();
         self.spare.is_some() && self.current.room() >= self.largest && self.outstanding < OUTSTANDING_MAX
     }
 
-    /// Appends a frame, given as the bytes after its length field. `replayed` is the number of a replayed event among those. The caller has
-    /// checked [`fits`](Self::fits).
+    /// Appends a frame, given without its length prefix. `replayed` is the replay number of a replayed event. The
+    /// caller must have checked [`fits`](Self::fits).
     pub fn append(&mut self, body: &[u8], replayed: Option<u32>) {
         let bytes = event_bytes(body.len());
         if self.current.room() < bytes
@@ -225,13 +229,13 @@ impl LogProducer {
         {
             self.hand_over(next);
         }
-        debug_assert!(self.current.room() >= bytes, "more than was counted as fitting");
+        debug_assert!(self.current.room() >= bytes, "appended more events than `fits` allowed");
         self.current.replayed.extend(replayed.map(|number| (self.current.bytes.len(), number)));
         format::encode_unplaced(&mut self.current.bytes, self.class, body);
         self.outstanding += 1;
     }
 
-    /// Computes the checksums of the bodies of all new records. Best called after a whole burst, when its bytes are in the nearest cache.
+    /// Checksums the bodies of all new records. Call this after each burst, while the data is still in the L1 cache.
     pub fn checksum_bodies(&mut self) {
         self.current.checksum_bodies();
     }
@@ -245,10 +249,10 @@ impl LogProducer {
         self.current.checksum_bodies();
         let full = std::mem::replace(&mut self.current, next);
         let pushed = self.full.push(full);
-        debug_assert!(pushed.is_ok(), "the ring has room for all");
+        debug_assert!(pushed.is_ok(), "the ring can hold every batch");
     }
 
-    /// Hands the current batch over, if an empty one is there to go on with.
+    /// Hands the current batch to the writer, if an empty batch is available to replace it.
     pub fn publish(&mut self) {
         if !self.current.bytes.is_empty() {
             self.refill();
@@ -264,27 +268,27 @@ impl LogProducer {
         }
     }
 
-    /// The next frames that have an outcome, in the order in which they were appended.
+    /// Returns the next run of frames that have an outcome, in append order.
     pub fn take_settled(&mut self) -> Option<Settled> {
         let settled = self.settled.take()?;
         self.outstanding -= settled.count as usize;
         Some(settled)
     }
 
-    /// Releases the ring positions of outcomes that were taken.
+    /// Releases the ring slots of the outcomes that have been taken.
     pub fn release(&mut self) {
         self.settled.release();
     }
 }
 
 impl LogConsumer {
-    /// Returns a batch that has been read to the worker.
+    /// Clears a consumed batch and returns it to the worker.
     pub fn give_back(&mut self, mut batch: Batch) {
         batch.bytes.clear();
         batch.replayed.clear();
         batch.checksummed = 0;
         let pushed = self.empty.push(batch);
-        debug_assert!(pushed.is_ok(), "the ring has room for all");
+        debug_assert!(pushed.is_ok(), "the ring can hold every batch");
     }
 }
 
@@ -301,7 +305,7 @@ mod tests {
                 let bytes = Prefix::parse(records).unwrap().bytes;
                 let mut record = records[..bytes].to_vec();
                 format::place(&mut record, &format::Place { offset: 1, epoch: 2, time_ns: 3, salt: 4 });
-                let record = RecordView::decode(&record, 4).expect("it is summed up");
+                let record = RecordView::decode(&record, 4).expect("the checksum should be valid");
                 assert_eq!(record.class, Class::Batch);
                 frames.push(record.frame[LENGTH_BYTES..].to_vec());
                 at += bytes;
@@ -336,12 +340,12 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_that_returns_no_batch_stops_the_worker_but_not_events_counted_as_fitting() {
+    fn stalled_writer_blocks_only_events_not_yet_admitted() {
         let (mut sender, mut inlet) = feed(Class::Batch, 1 << 20, None, None);
         let body = vec![1; 1 << 20];
         let mut handed = 0;
         while sender.fits([1 << 20].into_iter()) == 1 {
-            // Beside what was counted another one may have to go on.
+            // One event beyond those counted by `fits` may also need to be appended.
             sender.append(&body, None);
             sender.append(&body, None);
             handed += 2;

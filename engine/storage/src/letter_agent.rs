@@ -1,11 +1,13 @@
-//! Writes dead letters to disk: takes the place of the dead letter agent where there is a data directory.
+//! The agent that writes dead letters to disk. It replaces the in-memory dead letter agent if a data directory is
+//! configured.
 //!
-//! - **Thread**: the log writer's runner; it blocks in the kernel for as long as the disk takes.
-//! - **In**: letters from each agent that dead-letters. **Out**: records in two queues, failed and shed; when a letter is durable its
-//!   claim is settled and who asked for its event is told, when it is evicted its claim is released.
-//! - **Overload**: letters wait in their links while the disk is slow. While it takes nothing, they wait in bounded memory; half
-//!   of that gone, those who send are told so, and count what they cannot dead-letter as lost. The other half is for what
-//!   is in the links by then, so that no frame stays pinned for want of a disk.
+//! - **Thread**: the log writer's runner, which blocks on disk I/O.
+//! - **In**: dead letters from every agent that produces them.
+//! - **Out**: records in two queues, failed and shed. Once a dead letter is durable, its claim is settled and its event
+//!   is acknowledged if the sender requested that. When it is evicted, its claim is released.
+//! - **Overload**: while the disk is slow, dead letters wait in their links. While writes fail, they are held in a
+//!   bounded buffer. Once that is half full, senders are signaled to count further dead letters as lost. The other half
+//!   absorbs those already in the links, so that a failed disk never pins frames.
 //! - **Invariant**: held at start + received = replayed + purged + evicted + held.
 
 mod unsettled;
@@ -24,74 +26,77 @@ use eventstream_core::queue::spsc;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::{DrainStatus, State, StateCell};
 
-use self::unsettled::{Unsettled, Waiting};
+use self::unsettled::{PendingAck, Unsettled};
 use super::consumer_letters::ConsumerLetterReceiver;
 use super::dead_letter::{DeadLetter, DeadLetterGauges, Refusing};
+use super::disk_status::{Change, DiskTroubles};
 use super::format::{LetterQueue, rejection_text};
 use super::letter_control::{LetterCommand, LetterCommands, Purge};
 use super::letters::{Letter, LetterCounts, Letters};
 use super::log::{Position, Refused};
 use super::replay::{Queues, ReplaySource, Replayer, Replays};
-use super::troubles::{Change, DiskTroubles};
 
 const LOG_TARGET: &str = "eventstream::storage::letter_agent";
 
-/// Letters taken from one link in a duty cycle.
+/// Maximum number of dead letters taken from one link per duty cycle.
 const BURST: usize = 256;
-/// The least memory of a queue for letters that are not durable yet: a tenth of a second at the default budget of what is shed.
+/// Minimum size of a queue's buffer for dead letters that are not yet durable. It holds 100 ms of shed events at the
+/// default rate limit.
 const BUFFER_BYTES_MIN: u64 = 8 << 20;
 const RETENTION_INTERVAL_NS: Nanos = 1_000_000_000;
 
-/// Memory of a queue for letters that are not durable yet.
+/// Returns the size of a queue's buffer for dead letters that are not yet durable.
 pub fn letter_buffer_bytes(frame_bytes: u64) -> u64 {
-    // In half of it the longest letter fits.
+    // The largest dead letter must fit in half of the buffer.
     BUFFER_BYTES_MIN.max(4 * frame_bytes)
 }
 
-/// All that a queue takes at most: the letters twice, and who waits for them, which takes as much as the shortest letters do.
+/// Returns the maximum memory used by one queue: two copies of the buffer, plus pending acks, which take as much space
+/// as minimum-size dead letters.
 pub fn letter_bytes(frame_bytes: u64) -> u64 {
     3 * letter_buffer_bytes(frame_bytes)
 }
 
-/// What the agent is made of.
+/// The parts needed to construct a [`LetterAgent`].
 pub struct LetterAgentSpec {
     pub links: Vec<spsc::Consumer<DeadLetter>>,
-    /// From groups.
+    /// Receives dead letters from consumer groups.
     pub consumers: Option<ConsumerLetterReceiver>,
     pub failed: Letters,
     pub shed: Letters,
     pub frames: Frames,
     pub refusing: Refusing,
-    /// Where ids are claimed.
+    /// The deduplication table in which event ids are claimed.
     pub claims: Option<Arc<DedupTable>>,
-    /// To those who ask what becomes of their events.
+    /// Sends acks to clients that requested them.
     pub acks: AckSender,
     pub frame_bytes: usize,
-    /// Where letters go in again, with the agent's way to say that it takes no more in.
+    /// The source through which replayed dead letters re-enter the engine, and the status used to report that it has
+    /// drained.
     pub replay: Option<(ReplaySource, DrainStatus)>,
     pub replays: Replays,
     pub state: StateCell,
     pub commands: Option<LetterCommands>,
 }
 
-/// The agent.
+/// The agent that writes dead letters to disk, replays them and purges them.
 pub struct LetterAgent {
     spec: LetterAgentSpec,
     releaser: Releaser,
     replayer: Option<Replayer>,
-    /// Of the failed and of the shed.
+    /// Dead letters awaiting durability, indexed by queue.
     unsettled: [Unsettled; 2],
     counters: Counters,
     gauges: Arc<DeadLetterGauges>,
-    /// A frame with its length field.
+    /// Scratch buffer for one frame, including its length prefix.
     frame: Vec<u8>,
-    /// That fit no segment.
+    /// Number of dead letters that were too large for a segment.
     refused: u64,
     segments_begun: u64,
     retained_at: Nanos,
     now: Nanos,
     writable: bool,
-    /// Whether the lack of a reserve has been logged.
+    /// Whether the missing reserve segment has been logged.
     lacks_reserve: bool,
     troubles: DiskTroubles,
 }
@@ -123,7 +128,7 @@ impl LetterAgent {
         this
     }
 
-    /// Notes there what the disk does not take.
+    /// Sets the registry in which the agent records disk errors.
     pub fn with_troubles(self, troubles: DiskTroubles) -> Self {
         Self { troubles, ..self }
     }
@@ -145,8 +150,8 @@ impl LetterAgent {
         [&mut self.spec.failed, &mut self.spec.shed]
     }
 
-    /// Takes what has arrived, as far as there is room. Returns how many letters that was.
-    fn take_in(&mut self) -> usize {
+    /// Appends incoming dead letters until the buffers are full. Returns the number taken.
+    fn receive(&mut self) -> usize {
         let (time_ns, mut count) = (unix_now(), 0);
         for link in 0..self.spec.links.len() {
             for _ in 0..self.spec.links[link].available(BURST) {
@@ -161,26 +166,27 @@ impl LetterAgent {
                 self.releaser.release(letter.event);
                 count += 1;
             }
-            // Frames before ring positions: who sees the link empty may count on the frames.
+            // Release the frames before the ring slots, so that an empty link implies that its frames have been
+            // returned.
             self.releaser.flush();
             self.spec.links[link].release();
         }
         if let Some(consumers) = &mut self.spec.consumers {
-            let (taken, refused) = consumers.take_in(&mut self.spec.failed, time_ns);
+            let (taken, refused) = consumers.receive(&mut self.spec.failed, time_ns);
             self.refused += refused;
             count += taken;
         }
         count
     }
 
-    /// Appends the next letter of a link, if there is one: says in which queue it is, and its offset.
+    /// Appends the next dead letter from a link, if there is one. Returns its queue and offset.
     fn keep_next(&mut self, link: usize, time_ns: u64) -> Option<Result<(LetterQueue, u64), Refused>> {
         let LetterAgentSpec { links, failed, shed, frames, claims, .. } = &mut self.spec;
         let DeadLetter { event, class, reason, rejection, .. } = links[link].peek(0..1).next()?;
         self.frame.clear();
         self.frame.extend_from_slice(&event.length().to_be_bytes());
         self.frame.extend_from_slice(frames.bytes(event));
-        // The wall clock is read once a cycle; the engine's own tells how long before that it was.
+        // The wall clock is read once per cycle. Subtract the event's age on the engine's monotonic clock.
         let arrival_ns = time_ns.saturating_sub(self.now.saturating_sub(frames.arrival_ns(event)));
         let number = is_replay(event.connection()).then(|| frames.ordinal(event));
         let was = number.and_then(|number| self.replayer.as_ref()?.was(number));
@@ -193,7 +199,7 @@ impl LetterAgent {
         match &appended {
             Ok(position) => {
                 if let (Some(number), Some(replayer)) = (number, &mut self.replayer) {
-                    replayer.kept_anew(number, queue, position.offset);
+                    replayer.stored_again(number, queue, position.offset);
                 }
                 let was_claimed = was.is_some_and(|(was, _)| was.queue == LetterQueue::Failed);
                 if let (LetterQueue::Shed, true, Some(claims)) = (queue, was_claimed, claims) {
@@ -201,14 +207,15 @@ impl LetterAgent {
                     release_claim(claims, view.id(), view.topic_bytes(), self.now);
                 }
             }
-            // Its own eviction. A configuration that would let that happen is refused.
+            // Counts as evicted. Configuration validation normally rules this out.
             Err(Refused::TooLarge) => self.refused += 1,
             Err(Refused::Full) => {}
         }
         Some(appended.map(|position| (queue, position.offset)))
     }
 
-    /// The event of a letter ends when that is durable; at once if it has no place. One that is replayed has ended for its sender.
+    /// Defers completing an event until its dead letter is durable, or completes it immediately if it was not stored.
+    /// Replayed events have already been acknowledged.
     fn await_disk(
         &mut self,
         event: &Event,
@@ -219,14 +226,14 @@ impl LetterAgent {
             return;
         }
         let LetterAgentSpec { acks, frames, claims, .. } = &mut self.spec;
-        let waiting = Waiting { reason, token, request: acks.request(event, frames) };
+        let waiting = PendingAck { reason, token, request: acks.request(event, frames) };
         match place {
             Some((queue, offset)) => self.unsettled[queue as usize].push(offset, waiting),
             None => waiting.settle(true, claims.as_deref(), acks),
         }
     }
 
-    /// Settles what has become durable.
+    /// Completes the events whose dead letters have become durable.
     fn settle(&mut self) {
         let LetterAgentSpec { acks, failed, shed, claims, .. } = &mut self.spec;
         for (unsettled, letters) in self.unsettled.iter_mut().zip([&*failed, &*shed]) {
@@ -235,14 +242,15 @@ impl LetterAgent {
         acks.publish();
     }
 
-    /// Writes what was taken, and syncs what is due.
+    /// Writes buffered dead letters, and syncs if a sync is due.
     fn flush(&mut self) {
         let (now, mut writable, mut refusing, mut failure) = (self.now, true, false, None);
         let is_draining = self.spec.state.get() == State::Draining;
         for letters in self.queues() {
             let mut flushed = letters.write(now);
             if is_draining {
-                letters.expedite_sync(now); // the drain waits for letters whose sender requested an acknowledgement
+                // The drain waits for dead letters whose senders requested an acknowledgement.
+                letters.expedite_sync(now);
             }
             if flushed.is_ok() && letters.due(now).is_some_and(|due| due <= now) {
                 flushed = letters.sync(now);
@@ -256,21 +264,21 @@ impl LetterAgent {
         {
             tracing::error!(
                 target: LOG_TARGET, %error,
-                "dead letter write failed; keeping letters in memory until that is full, and retrying"
+                "dead letter write failed; buffering dead letters in memory until the buffer is full, and retrying"
             );
         }
         if writable && !self.writable {
             self.troubles.works("dead letters");
-            tracing::info!(target: LOG_TARGET, "dead letter writes work again");
+            tracing::info!(target: LOG_TARGET, "dead letter writes have recovered");
         }
         if let Some(consumers) = &mut self.spec.consumers {
-            consumers.tell(self.spec.failed.log().durable_offset());
+            consumers.notify_durable(self.spec.failed.log().durable_offset());
         }
         self.writable = writable;
         self.spec.refusing.set(refusing);
     }
 
-    /// Makes room where a queue has become too large, and lets the ids of what goes be claimed anew.
+    /// Applies retention to both queues, and releases the claims of the evicted dead letters.
     fn retain(&mut self) {
         let LetterAgentSpec { failed, shed, claims, .. } = &mut self.spec;
         let now = self.now;
@@ -279,7 +287,7 @@ impl LetterAgent {
                 release_claim(claims, letter.event().id(), letter.event().topic_bytes(), now);
             }
         };
-        // What was shed had not been claimed.
+        // Shed events have no claims to release.
         let retained = [failed.retain(now, release), shed.retain(now, |_| {})];
         for (queue, retained) in LetterQueue::ALL.into_iter().zip(retained) {
             let queue = queue.as_str();
@@ -287,7 +295,7 @@ impl LetterAgent {
             if let (Err(error), Change::Fails) = (&retained, change) {
                 tracing::warn!(
                     target: LOG_TARGET, %queue, %error,
-                    "cannot reserve room for dead letters, or delete the oldest; retrying every second"
+                    "cannot reserve disk space for dead letters or delete the oldest ones; retrying every second"
                 );
             }
         }
@@ -302,7 +310,7 @@ impl LetterAgent {
         self.lacks_reserve = lacks_reserve;
     }
 
-    /// Lets replays go on, and hears what has become of their events.
+    /// Advances the current replay and processes the outcomes of its events.
     fn replay(&mut self) -> usize {
         let LetterAgentSpec { failed, shed, consumers, .. } = &mut self.spec;
         let Some(replayer) = &mut self.replayer else { return 0 };
@@ -313,14 +321,14 @@ impl LetterAgent {
         replayer.step(&mut Queues { failed, shed }, consumers, &mut self.counters, (self.now, unix_now()))
     }
 
-    /// Does what operators ask for.
-    fn obey(&mut self) -> usize {
+    /// Runs the next operator command, if there is one.
+    fn run_command(&mut self) -> usize {
         let Some(command) = self.spec.commands.as_ref().and_then(|commands| commands.0.try_recv().ok()) else {
             return 0;
         };
         let now = self.now;
         let LetterAgentSpec { failed, shed, claims, .. } = &mut self.spec;
-        // Whoever asked may have given up; then nobody misses the answer.
+        // Ignore send errors: the caller may have timed out.
         match command {
             LetterCommand::Held(answer) => {
                 let held = [(LetterQueue::Failed, failed.letters()), (LetterQueue::Shed, shed.letters())];
@@ -376,10 +384,11 @@ impl Agent for LetterAgent {
 
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
         self.now = cycle.now;
-        // As for the log: files are begun and closed here, on a thread that waits for the disk to do so.
+        // As in the log writer, opening and closing files is allowed here, because this thread blocks on the disk
+        // anyway.
         off_data_path(|| {
-            let mut work = self.obey();
-            work += self.take_in();
+            let mut work = self.run_command();
+            work += self.receive();
             work += self.replay();
             self.flush();
             self.settle();
@@ -406,40 +415,41 @@ impl Agent for LetterAgent {
 
     fn close(&mut self) {
         let now = self.now;
-        self.take_in();
+        self.receive();
         for letters in self.queues() {
-            // Closing reports the error.
+            // Any error is reported when the queue is closed below.
             let _ = letters.write(now).and_then(|()| letters.sync(now));
         }
         let LetterAgentSpec { failed, shed, consumers, .. } = &mut self.spec;
         let replayer = self.replayer.as_mut();
         let close =
             |replayer: &mut Replayer| replayer.close(&mut Queues { failed, shed }, consumers.as_ref(), unix_now());
-        let mut in_order = replayer.is_none_or(close);
+        let mut is_clean = replayer.is_none_or(close);
         for letters in self.queues() {
             let waiting = letters.log().next_offset() - letters.log().durable_offset();
             if let Err(error) = letters.close(now) {
-                in_order = false;
+                is_clean = false;
                 tracing::error!(
                     target: LOG_TARGET, %error, records = waiting,
-                    "cannot close the dead letter queue in order; records that are not on disk are lost"
+                    "cannot close the dead letter queue cleanly; records that are not on disk are lost"
                 );
             }
         }
-        if !in_order {
+        if !is_clean {
             self.spec.replays.cut_short();
         }
     }
 }
 
-/// Lets the id of a letter that failed be claimed anew: the letter goes, or is one of those that were shed from now on.
+/// Releases the claim of a failed dead letter that is being removed or moved to the shed queue, so that its id can be
+/// claimed again.
 fn release_claim(claims: &DedupTable, id: Option<[u8; 16]>, topic: &[u8], now: Nanos) {
     for key in id.into_iter().flat_map(|id| Scope::all_keys(id, topic)) {
         claims.release_dead_lettered(key, now);
     }
 }
 
-/// Throws letters away, and lets their ids be claimed anew. Returns how many there were.
+/// Purges dead letters and releases their claims. Returns the number purged.
 fn purge(
     letters: &mut Letters,
     which: &[(Position, Option<[EventId; 2]>)],
@@ -453,7 +463,7 @@ fn purge(
             letters.write(now).and_then(|()| letters.sync(now)).map_err(|error| error.to_string())?;
             removed = letters.remove(*position, false, unix_now());
         }
-        if removed.map_err(|_| format!("purged {purged} letters, then the disk failed; try again"))? {
+        if removed.map_err(|_| format!("purged {purged} dead letters, then the disk failed; try again"))? {
             purged += 1;
             if let (Some(claims), Some(keys)) = (claims, keys) {
                 keys.iter().for_each(|key| _ = claims.release_dead_lettered(*key, now));

@@ -1,7 +1,7 @@
-//! What an operator asks of the dead letters of a running engine.
+//! Operator commands for the dead letter queue of a running engine.
 //!
-//! - **Threads**: any on the control side asks and waits; the log writer's runner answers between two of its cycles. Letters are
-//!   read here, by who asks: only what changes a queue is done there.
+//! - **Threads**: any control thread sends a command and waits. The log writer's runner responds between two duty
+//!   cycles. Dead letters are read on the calling thread, and only operations that modify a queue run on the runner.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
@@ -14,9 +14,9 @@ use super::letters::{HeldLetters, LetterFilter};
 use super::log::Position;
 use super::replay::{ReplayOrder, ReplayStatus};
 
-/// How long an answer may take: as long as a disk does, and longer.
-const PATIENCE: Duration = Duration::from_secs(8);
-/// Letters purged by one command: between two the log goes on.
+/// Command timeout, long enough to allow for a slow disk.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum number of dead letters purged per command, so that log writes can proceed in between.
 const PURGED_AT_ONCE: usize = 1024;
 
 pub(super) struct Purge {
@@ -31,17 +31,17 @@ pub(super) enum LetterCommand {
     Status(Sender<ReplayStatus>),
 }
 
-/// The asking end.
+/// A handle for sending commands to the dead letter agent.
 #[derive(Clone)]
 pub struct LetterControl {
     commands: Sender<LetterCommand>,
     waker: Waker,
 }
 
-/// The answering end.
+/// The dead letter agent's receiver for commands.
 pub struct LetterCommands(pub(super) Receiver<LetterCommand>);
 
-/// Letters held for one reason.
+/// Statistics for the dead letters held in one queue for one reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct HeldFor {
     pub queue: &'static str,
@@ -52,7 +52,7 @@ pub struct HeldFor {
     pub newest_ns: u64,
 }
 
-/// Both ends; `waker` is that of the log writer's runner.
+/// Creates both ends of the command channel. `waker` wakes the log writer's runner.
 pub fn letter_control(waker: Waker) -> (LetterControl, LetterCommands) {
     let (commands, receiver) = channel();
     (LetterControl { commands, waker }, LetterCommands(receiver))
@@ -61,18 +61,18 @@ pub fn letter_control(waker: Waker) -> (LetterControl, LetterCommands) {
 impl LetterControl {
     fn ask<T>(&self, command: impl FnOnce(Sender<T>) -> LetterCommand) -> Result<T, String> {
         let (sender, receiver) = channel();
-        let ending = |_| "the engine is ending, or its disk does not answer".to_owned();
-        self.commands.send(command(sender)).map_err(|_| "the engine is ending".to_owned())?;
+        let ending = |_| "the engine is shutting down, or its disk is not responding".to_owned();
+        self.commands.send(command(sender)).map_err(|_| "the engine is shutting down".to_owned())?;
         self.waker.wake();
-        receiver.recv_timeout(PATIENCE).map_err(ending)
+        receiver.recv_timeout(COMMAND_TIMEOUT).map_err(ending)
     }
 
-    /// The letters that are held now, of each queue: to be read by who asks, for as long as that takes.
+    /// Returns a snapshot of the dead letters held in each queue. The caller can read it for as long as needed.
     pub fn held(&self) -> Result<Vec<(LetterQueue, HeldLetters)>, String> {
         self.ask(LetterCommand::Held)
     }
 
-    /// Calls `visit` with each letter that is held, durable and matches, until it has had enough.
+    /// Calls `visit` with each held, durable dead letter that matches the filter, until it returns `false`.
     pub fn visit(
         &self,
         wanted: Option<LetterQueue>,
@@ -112,7 +112,7 @@ impl LetterControl {
         Ok(all)
     }
 
-    /// Throws away the letters that match; returns how many those were.
+    /// Purges the matching dead letters and returns how many were removed.
     pub fn purge(&self, wanted: Option<LetterQueue>, filter: &LetterFilter) -> Result<u64, String> {
         let mut found: Vec<Purge> = Vec::new();
         self.visit(wanted, filter, |queue, letter| {
@@ -131,7 +131,7 @@ impl LetterControl {
         Ok(purged)
     }
 
-    /// Begins to replay the letters that match.
+    /// Starts replaying the matching dead letters.
     pub fn replay(&self, order: ReplayOrder) -> Result<(), String> {
         self.ask(|sender| LetterCommand::Replay(order, sender))?
     }

@@ -1,21 +1,21 @@
-//! Events that outlive their frames: the event log and dead letters on disk, and dead letters in bounded memory.
+//! Event storage: the on-disk event log, and the dead letter queue on disk or in bounded memory.
 //!
 //! ```text
-//! byte_ring, dead_letter   the dead letter queue in memory, for an engine without data directory
-//! disk                     the operations that storage needs of a file system
-//! format                   segments and records, byte by byte
-//! topics                   filters, and what topics a segment has
-//! log                      the event log of one stream: writing, reading, recovery
-//! streams                  the streams of the event log, by topic
-//! feed, log_writer         records from the workers to the log, and reports back
-//! retainer                 retention of all streams, by size, age and free space
-//! letters, letter_agent    dead letters on disk
-//! consumer_letters         events that no member of a group has processed, on their way to the dead letters
-//! replay, letter_control   replays of dead letters, and operators' commands
-//! directory                the data directory: its lock, and how the last run ended
+//! byte_ring, dead_letter   the in-memory dead letter queue, for an engine without a data directory
+//! disk                     the file system operations that storage needs
+//! format                   on-disk layout of segments and records
+//! topics                   topic filters, and the set of topics in a segment
+//! log                      the event log of one stream: writing, reading and recovery
+//! streams                  maps topics to the streams of the event log
+//! feed, log_writer         carry records from the workers to the log, and outcomes back
+//! retainer                 retention for all streams, by size, age and free space
+//! letters, letter_agent    the on-disk dead letter queue
+//! consumer_letters         dead-letters events that a consumer group failed to process
+//! replay, letter_control   dead letter replay, and operator commands
+//! directory                the data directory: its lock, and how the last run exited
 //! ```
 //!
-//! The crate is internal: use it through `eventstream::storage`.
+//! This crate is internal. Use it through `eventstream::storage`.
 #![forbid(unsafe_code)]
 
 mod byte_ring;
@@ -23,6 +23,7 @@ mod consumer_letters;
 mod dead_letter;
 pub mod directory;
 pub mod disk;
+mod disk_status;
 mod error;
 mod feed;
 pub mod format;
@@ -38,7 +39,6 @@ mod streams;
 #[cfg(test)]
 mod testing;
 pub mod topics;
-mod troubles;
 
 use eventstream_core::frame::Class;
 
@@ -54,18 +54,18 @@ pub use letter_control::{HeldFor, LetterCommands, LetterControl, letter_control}
 pub use log_readers::LogReaders;
 pub use log_writer::{LogWriter, LogWriterSpec};
 pub use replay::{Queues, REPLAYED_MAX, ReplayOrder, ReplaySource, ReplayStatus, Replays, of_other_queue};
-/// Whether events of the class are kept in the event log.
+/// Returns whether events of `class` are stored in the event log.
 pub const fn is_logged(class: Class) -> bool {
     matches!(class, Class::Transactional | Class::Batch)
 }
 
+pub use disk_status::{DiskTrouble, DiskTroubles};
 pub use eventstream_protocol::DEFAULT_STREAM;
 pub use log::Position;
 pub use log::{EventRecords, ReplicatedView, entries_of};
 pub use retainer::{RetentionLimits, RetentionUpdates, StreamRetention, retain_offline};
 pub use streams::{StreamAnswers, StreamSpec, StreamSpecs, Streams};
 pub use topics::TopicFilter;
-pub use troubles::{DiskTrouble, DiskTroubles};
 
 #[deprecated(note = "use `LogProducer`")]
 pub type LogSender = LogProducer;

@@ -1,4 +1,4 @@
-//! Who reads what has become durable, to be woken when there is more.
+//! Wakes the log's readers when more records become durable.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
@@ -8,27 +8,28 @@ use eventstream_core::runtime::waker::Waker;
 #[derive(Clone)]
 pub struct LogReaders {
     waker: Waker,
-    are_there: Arc<AtomicBool>,
+    has_readers: Arc<AtomicBool>,
 }
 
 impl LogReaders {
-    /// None so far, on the thread that is woken by this.
+    /// Creates a handle with no active readers. `waker` wakes the readers' thread.
     pub fn new(waker: Waker) -> Self {
-        Self { waker, are_there: Arc::default() }
+        Self { waker, has_readers: Arc::default() }
     }
 
-    /// To be called by that thread before it looks how far it may read: only if there are any it is woken.
-    pub fn set(&self, are_there: bool) {
-        self.are_there.store(are_there, Ordering::Relaxed);
-        // Paired with the one in `wake`: either the writer sees the reader, or the reader what was published before.
+    /// Sets whether any readers are active. The thread is woken only if there are. Call this before checking the
+    /// readable range.
+    pub fn set(&self, has_readers: bool) {
+        self.has_readers.store(has_readers, Ordering::Relaxed);
+        // Pairs with the fence in `wake`: either the writer sees the reader, or the reader sees the published records.
         fence(Ordering::SeqCst);
     }
 
-    /// To be called after something has been published.
+    /// Wakes the readers, if there are any. Call this after publishing records.
     pub(super) fn wake(&self) {
-        // Paired with the one in `set`.
+        // Pairs with the fence in `set`.
         fence(Ordering::SeqCst);
-        if self.are_there.load(Ordering::Relaxed) {
+        if self.has_readers.load(Ordering::Relaxed) {
             self.waker.wake();
         }
     }

@@ -1,14 +1,17 @@
-//! The log writer: appends the events that workers have handled to the event log, makes them durable, and reports that to the workers.
+//! The log writer appends the events that workers have handled to the event log, makes them durable, and reports the
+//! outcomes to the workers.
 //!
-//! - **Thread**: a runner that it shares with the letter agent. Both block in the kernel: for writes, and for syncs under the policy `always`. Events
-//!   that arrive meanwhile share the next sync. Under the policy `every` another thread syncs. When many events wait for a sync, or the
-//!   engine drains, the writer does not wait for the interval to end.
-//! - **In**: batches of records from each worker of a logged class. **Out**: records in the streams' segments, and reports to each worker,
-//!   in the order of its frames, of what is durable.
-//! - **Overload**: while a stream takes nothing, because its buffer is full or the disk fails, batches with records for it wait, and their
-//!   workers stop. The writer retries until the disk works, in a drain only for a third of the drain's time. Then it abandons the stream:
-//!   events that are not durable count as lost, and so do later ones.
-//! - **Invariant**: a frame is settled once, after the point that its stream's policy promises.
+//! - **Thread**: a runner shared with the dead letter agent. Both block on writes and, with the `always` policy, on
+//!   syncs. Events that arrive in the meantime share the next sync. With the `every` policy, a background thread syncs.
+//!   The writer syncs before the interval ends if many events are waiting or the engine is draining.
+//! - **In**: batches of records from each worker of a logged class.
+//! - **Out**: records in the streams' segments, and an outcome for each worker's frames, in order.
+//! - **Overload**: while a stream's buffer is full or its disk is failing, batches with records for that stream wait,
+//!   which applies backpressure to their workers. The writer retries until the disk recovers, but during a drain only
+//!   for a third of the drain timeout. It then abandons the stream, and events that are not durable count as lost, as
+//!   do later ones.
+//! - **Invariant**: each frame gets exactly one outcome, and success is reported only once its stream's fsync policy is
+//!   satisfied.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,6 +23,7 @@ use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::{State, StateCell};
 
 use super::directory::DataDirectory;
+use super::disk_status::{Change, DiskTroubles};
 use super::feed::{Batch, LogConsumer, LogOutcome, OUTSTANDING_MAX, Part, Settled};
 use super::format::{Prefix, Record, topic_of};
 use super::log::{Appended, EventLog, Refused};
@@ -27,22 +31,21 @@ use super::log_readers::LogReaders;
 use super::replay::Replays;
 use super::retainer::{Retainer, RetentionUpdates};
 use super::streams::Streams;
-use super::troubles::{Change, DiskTroubles};
 
 const LOG_TARGET: &str = "eventstream::storage::log_writer";
 
-/// What happened to a worker's frames.
+/// The result of appending a worker's frames.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Destination {
-    /// They were appended to this stream.
+    /// The frames were appended to the stream with this index.
     Stream(usize),
-    /// They fit no segment.
+    /// The frames are too large for a segment.
     Refused,
-    /// Their stream was abandoned.
+    /// The frames' stream was abandoned.
     GivenUp,
 }
 
-/// Consecutive records of one worker in one stream, whose outcome the worker does not know yet.
+/// A run of one worker's records in one stream whose outcome has not been reported yet.
 #[derive(Clone, Copy)]
 struct UnsettledRecords {
     destination: Destination,
@@ -50,7 +53,7 @@ struct UnsettledRecords {
     count: u32,
 }
 
-/// Whether a stream can be written.
+/// The write status of a stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Health {
     Works,
@@ -58,10 +61,10 @@ enum Health {
     GivenUp,
 }
 
-/// The feed of one worker, and what is outstanding of it.
+/// One worker's feed and its outstanding records.
 struct Source {
     feed: LogConsumer,
-    /// The batch that is being read, and the position in it.
+    /// A partially consumed batch, and the byte position reached in it.
     batch: Option<(Batch, usize)>,
     unsettled: VecDeque<UnsettledRecords>,
     /// The number of unsettled frames.
@@ -69,7 +72,7 @@ struct Source {
 }
 
 impl Source {
-    /// Whether half as many frames are unsettled as the worker may have outstanding, so that it will soon have to stop.
+    /// Returns whether the worker has used half of its limit of outstanding frames, and so will soon have to stop.
     fn is_half_full(&self) -> bool {
         self.frames >= OUTSTANDING_MAX / 2
     }
@@ -85,7 +88,7 @@ impl Source {
         }
     }
 
-    /// Marks this worker's records in a stream from offset `durable` on as lost.
+    /// Marks this worker's records in `stream` at or after offset `durable` as lost.
     fn abandon(&mut self, stream: usize, durable: u64) {
         for mut records in std::mem::take(&mut self.unsettled) {
             if records.destination == Destination::Stream(stream) {
@@ -103,11 +106,11 @@ impl Source {
     }
 }
 
-/// What the agent is made of.
+/// The parts needed to construct a [`LogWriter`].
 pub struct LogWriterSpec {
     pub streams: Streams,
     pub directory: Arc<DataDirectory>,
-    /// One from each worker of a logged class.
+    /// One feed for each worker of a logged class.
     pub inlets: Vec<LogConsumer>,
     pub replays: Replays,
     pub state: StateCell,
@@ -115,7 +118,7 @@ pub struct LogWriterSpec {
     pub drain_wait_ns: Nanos,
 }
 
-/// The agent.
+/// The agent that writes the event log.
 pub struct LogWriter {
     sources: Vec<Source>,
     streams: Streams,
@@ -124,13 +127,13 @@ pub struct LogWriter {
     counters: Counters,
     retainer: Retainer,
     now: Nanos,
-    /// By stream.
+    /// Write status, indexed by stream.
     health: Vec<Health>,
     troubles: DiskTroubles,
     state: StateCell,
     /// How long a drain waits for a stream that cannot be written.
     drain_wait_ns: Nanos,
-    /// When a drain abandons streams that cannot be written.
+    /// The deadline at which a drain abandons streams that cannot be written.
     give_up_at: Option<Nanos>,
     readers: Option<LogReaders>,
 }
@@ -156,7 +159,7 @@ impl LogWriter {
         }
     }
 
-    /// Wakes the log's readers whenever there is more to read.
+    /// Sets the readers to wake up whenever new records are available.
     pub fn with_readers(self, readers: Option<LogReaders>) -> Self {
         Self { readers, ..self }
     }
@@ -176,8 +179,8 @@ impl LogWriter {
         &self.counters
     }
 
-    /// Appends records that have arrived, as far as there is room. Returns their number.
-    fn take_in(&mut self) -> usize {
+    /// Appends incoming records until the buffers are full. Returns the number of records taken.
+    fn receive(&mut self) -> usize {
         let (time_ns, mut count) = (unix_now(), 0);
         let Self { sources, streams, replays, .. } = self;
         for source in sources {
@@ -209,7 +212,8 @@ impl LogWriter {
         count
     }
 
-    /// Writes appended records, and syncs the streams that are due. Logs once when a stream fails, fails in another way, or works again.
+    /// Writes appended records and syncs the streams that are due. Logs once when a stream fails, when its error
+    /// changes, and when it recovers.
     fn flush(&mut self) {
         let is_urgent = self.state.get() == State::Draining || self.sources.iter().any(Source::is_half_full);
         for (log, health) in self.streams.logs_mut().iter_mut().zip(&mut self.health) {
@@ -217,7 +221,7 @@ impl LogWriter {
             if is_urgent {
                 log.expedite_sync(self.now);
             }
-            // Also after a failure: by what is synced then the log can be written again.
+            // Also sync after a failure, because only a successful sync makes the log writable again.
             if flushed.is_ok() && log.due(self.now).is_some_and(|due| due <= self.now) {
                 flushed = log.begin_sync(self.now);
             }
@@ -235,14 +239,15 @@ impl LogWriter {
                 _ if *health != Health::Works && log.writable() => {
                     *health = Health::Works;
                     self.troubles.works(&trouble());
-                    tracing::info!(target: LOG_TARGET, %stream, "event log writes work again; resuming logged classes");
+                    tracing::info!(target: LOG_TARGET, %stream, "event log writes have recovered; resuming logged classes");
                 }
                 _ => {}
             }
         }
     }
 
-    /// In a drain, abandons streams that cannot be written once their time is over. Returns the number of lost frames.
+    /// Abandons streams that still cannot be written once the drain's deadline has passed. Returns the number of lost
+    /// frames.
     fn abandon_if_due(&mut self) -> usize {
         if self.state.get() != State::Draining {
             return 0;
@@ -293,7 +298,7 @@ impl LogWriter {
                     break;
                 }
                 let pushed = source.feed.settled.push(Settled { count: ended, kept });
-                debug_assert!(pushed.is_ok(), "no more is outstanding than the ring has room for");
+                debug_assert!(pushed.is_ok(), "the ring can hold an outcome for every outstanding frame");
                 records.count -= ended;
                 records.next_offset += u64::from(ended);
                 settled += ended as usize;
@@ -323,8 +328,8 @@ impl LogWriter {
     }
 }
 
-/// Appends the first records of a part to the stream of their topic. Returns the stream, and the appended records or the refusal with the
-/// length of the refused record.
+/// Appends the leading records of `part` to their topic's stream. Returns the stream index, and either the appended
+/// records or the error and the size of the rejected record.
 fn append(
     streams: &mut Streams,
     replays: &Replays,
@@ -356,9 +361,9 @@ impl Agent for LogWriter {
 
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
         self.now = cycle.now;
-        // Segments are begun and closed here, on a thread that waits for the disk to do so.
+        // Opening and closing segments is allowed here, because this thread blocks on the disk anyway.
         off_data_path(|| {
-            let taken = self.take_in();
+            let taken = self.receive();
             self.flush();
             let work = taken + self.abandon_if_due() + self.settle();
             self.retainer.follow_writes(self.streams.logs_mut(), &self.troubles, self.now);
@@ -386,7 +391,7 @@ impl Agent for LogWriter {
         let give_up = self.give_up_at.filter(|_| failing).map(|at| at.max(self.now));
         match self.next_due().into_iter().chain(give_up).min() {
             Some(due) => Blocking::Until(due),
-            // Syncs make room. If none is due, there is room already.
+            // Only a sync frees buffer space. If none is due, space is already available.
             None if stuck => Blocking::Forbidden,
             None => Blocking::Allowed,
         }
@@ -394,20 +399,20 @@ impl Agent for LogWriter {
 
     fn close(&mut self) {
         self.retainer.report(self.streams.logs(), self.now);
-        let mut in_order = !self.replays.were_cut_short();
+        let mut is_clean = !self.replays.were_cut_short();
         for log in self.streams.logs_mut() {
             if let Err(error) = log.close(self.now) {
-                in_order = false;
+                is_clean = false;
                 tracing::error!(
                     target: LOG_TARGET, %error,
-                    "cannot close the event log in order; the next start checks all of it"
+                    "cannot close the event log cleanly; the next startup will check the whole log"
                 );
             }
         }
-        if in_order && let Err(error) = self.directory.end_run() {
+        if is_clean && let Err(error) = self.directory.end_run() {
             tracing::error!(
                 target: LOG_TARGET, %error,
-                "cannot mark this run as ended in order; the next start checks the event log as after a crash"
+                "cannot record a clean shutdown; the next startup will run crash recovery on the event log"
             );
         }
     }

@@ -1,10 +1,13 @@
-//! Replaying dead letters: out of the queue, in again as events of their own source, and what becomes of each.
+//! Replays dead letters: reads them from the queue, re-injects them as events from a dedicated source, and tracks their
+//! outcomes.
 //!
-//! - **Thread**: the log writer's runner, as part of the [`LetterAgent`](super::LetterAgent). **In**: letters that are held and
-//!   durable. **Out**: events for a dispatcher, which ask for acknowledgements; removals of the letters that have ended.
-//! - **Overload**: so many are under way at once as the ways back have room for; no more is read than a rate allows.
-//! - **Invariant**: a letter is held until its event is durable elsewhere: in the log, by a record that refers to it, or in the queue
-//!   again, by one that takes its place.
+//! - **Thread**: the log writer's runner, as part of the [`LetterAgent`](super::LetterAgent).
+//! - **In**: dead letters that are held and durable.
+//! - **Out**: events for a dispatcher, with acks requested, and removal records for the dead letters that have
+//!   completed.
+//! - **Overload**: the number in flight is limited to the capacity of the ack queues, and reading can be rate limited.
+//! - **Invariant**: a dead letter is held until its event is durable elsewhere: either in an event log record that
+//!   references it, or in a new dead letter that replaces it.
 
 mod to_groups;
 
@@ -30,23 +33,24 @@ use super::log::Reader;
 
 const LOG_TARGET: &str = "eventstream::storage::replay";
 
-/// How many may be under way at once.
+/// Maximum number of replayed dead letters in flight.
 pub const REPLAYED_MAX: usize = 1024;
-/// Into one slot and one claim of the dispatcher's queue.
+/// Maximum number of events per slot, and per claim on the dispatcher's queue.
 const BURST: usize = 64;
 
-/// Which letters are under way, by number. Shared by who replays and who logs, which are on one thread.
+/// The dead letters being replayed, indexed by replay number. Shared by the replayer and the log writer, which run on
+/// the same thread.
 #[derive(Clone)]
 pub struct Replays {
     entries: Arc<[Entry]>,
-    /// The run is over, and some letters whose events may have ended are held still.
+    /// Whether the engine stopped while still holding dead letters whose replayed events may have completed.
     cut_short: Arc<AtomicBool>,
 }
 
 #[derive(Default)]
 struct Entry {
     offset: AtomicU64,
-    /// The epoch, and the queue above it.
+    /// The epoch in the low 32 bits, and the queue in the high bits.
     epoch: AtomicU64,
 }
 
@@ -57,7 +61,7 @@ impl Default for Replays {
 }
 
 impl Replays {
-    // Relaxed, here and below: it is the same thread.
+    // Relaxed, here and below: all accesses are on the same thread.
     fn set(&self, number: u32, Reference { queue, epoch, offset }: Reference) {
         let entry = &self.entries[number as usize];
         entry.offset.store(offset, Ordering::Relaxed);
@@ -73,7 +77,7 @@ impl Replays {
 }
 
 impl Replays {
-    /// By who replays, when it is closed: the next run has to look which letters are in the log.
+    /// Marks a replay as interrupted by shutdown, so that the next run checks which dead letters reached the log.
     pub(super) fn cut_short(&self) {
         self.cut_short.store(true, Ordering::Relaxed);
     }
@@ -83,76 +87,78 @@ impl Replays {
     }
 }
 
-/// How far a replay is.
+/// The progress of a replay.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ReplayStatus {
     pub running: bool,
-    /// Letters that went in again.
+    /// Number of dead letters replayed.
     pub replayed: u64,
     pub processed: u64,
-    /// Processed meanwhile, as another copy.
+    /// Number of replayed events that were duplicates of events already processed.
     pub duplicate: u64,
-    /// In the dead letter queue again.
+    /// Number of replayed events that were dead-lettered again.
     pub dead_lettered: u64,
-    /// That nobody could take, or whose other copy is there: held as they were.
+    /// Number of dead letters left in the queue, because they could not be delivered or another copy of the event
+    /// exists.
     pub kept: u64,
-    /// Of groups, which have them again.
+    /// Number of dead letters returned to their consumer groups.
     #[serde(default)]
     pub returned: u64,
 }
 
-/// What an operator asks for.
+/// An operator's request to replay dead letters.
 pub struct ReplayOrder {
     pub queue: Option<LetterQueue>,
     pub filter: LetterFilter,
-    /// `None`: as fast as they go.
+    /// Rate limit in dead letters per second, or `None` for no limit.
     pub per_s: Option<u64>,
 }
 
-/// What replays are made from.
+/// The resources used to inject replayed events into the engine.
 pub struct ReplaySource {
     pub pool: FramePool,
     pub queue: mpsc::Producer<Event>,
     pub parser: Parser,
-    /// Of the dispatcher.
+    /// Wakes the dispatcher.
     pub waker: Waker,
-    /// From each agent that ends events.
+    /// One ack queue for each agent that completes events.
     pub acks: Vec<spsc::Consumer<Ack>>,
     pub wanted: AcksWanted,
     pub state: StateCell,
 }
 
-/// One that is under way.
+/// A replayed dead letter that is in flight.
 #[derive(Clone, Copy)]
-struct Underway {
+struct InFlight {
     arrival_ns: u64,
-    /// It has failed again, and is in the queue as another letter.
-    kept_anew: bool,
-    /// Whoever ended it has said so.
+    /// Whether the event failed again and has been stored as a new dead letter.
+    stored_again: bool,
+    /// Whether the event's ack has arrived.
     told: bool,
-    /// It is of a group, and its event has been processed before.
+    /// Whether the dead letter belongs to a consumer group, in which case a worker has already processed its event.
     of_group: bool,
 }
 
-struct Running {
-    /// With where each ends: what fails again comes behind that.
+struct ActiveReplay {
+    /// A reader for each queue, with the end offset at the start of the replay. Events that fail again are appended
+    /// after that offset.
     readers: VecDeque<(LetterQueue, Reader, u64)>,
     filter: LetterFilter,
     interval_ns: Nanos,
     next_ns: Nanos,
 }
 
-/// A letter that is to go in again.
-struct Next {
+/// A dead letter that is ready to be replayed.
+struct PreparedLetter {
     parsed: ParsedFrame,
     number: u32,
     connection: u32,
     frame: Vec<u8>,
-    /// Of a group's, which is to have it again.
+    /// The consumer group to return the dead letter to, if it belongs to one.
     group: Option<ToGroup>,
 }
 
-/// A letter that is to go, once another is durable.
+/// A dead letter to remove. If `after` is set, the removal waits until that replacement is durable.
 struct Removal {
     was: Reference,
     after: Option<(LetterQueue, u64)>,
@@ -161,22 +167,22 @@ struct Removal {
 pub(super) struct Replayer {
     source: ReplaySource,
     replays: Replays,
-    underway: Vec<Option<Underway>>,
+    underway: Vec<Option<InFlight>>,
     free: Vec<u32>,
-    running: Option<Running>,
-    /// Events that the dispatcher's queue had no room for yet, with their connection numbers.
+    running: Option<ActiveReplay>,
+    /// Events waiting for space in the dispatcher's queue, with their connection numbers.
     filled: Option<(Slot, Vec<(ParsedFrame, u32)>)>,
-    /// For the next slot.
-    carry: Option<Next>,
-    /// That their groups did not take.
-    refused: VecDeque<Next>,
+    /// A dead letter that did not fit in the previous slot.
+    carry: Option<PreparedLetter>,
+    /// Dead letters that their consumer groups did not accept.
+    refused: VecDeque<PreparedLetter>,
     removals: VecDeque<Removal>,
     status: ReplayStatus,
     drain: DrainStatus,
     parsed: Vec<ParsedFrame>,
 }
 
-/// The two queues.
+/// Mutable references to the failed and shed dead letter queues.
 pub struct Queues<'q> {
     pub failed: &'q mut Letters,
     pub shed: &'q mut Letters,
@@ -222,7 +228,7 @@ impl Replayer {
 
     pub fn begin(&mut self, order: ReplayOrder, queues: &mut Queues<'_>, now: Nanos) -> Result<(), String> {
         if self.status.running {
-            return Err("another replay is under way".to_owned());
+            return Err("another replay is in progress".to_owned());
         }
         if !self.source.state.get().takes_in() {
             return Err(format!("the engine is {}", self.source.state.get().name()));
@@ -235,26 +241,26 @@ impl Replayer {
             readers.push_back((queue, reader, letters.log().durable_offset()));
         }
         let interval_ns = order.per_s.map_or(0, |per_s| 1_000_000_000 / per_s.max(1));
-        self.running = Some(Running { readers, filter: order.filter, interval_ns, next_ns: now });
+        self.running = Some(ActiveReplay { readers, filter: order.filter, interval_ns, next_ns: now });
         self.status = ReplayStatus { running: true, ..ReplayStatus::default() };
         self.source.wanted.begin();
         Ok(())
     }
 
-    /// The letter that a replayed event was, and when that had come in first.
+    /// Returns the dead letter that a replayed event came from, and the event's original arrival time.
     pub fn was(&self, number: u32) -> Option<(Reference, u64)> {
         let underway = self.underway.get(number as usize).copied().flatten()?;
         Some((self.replays.reference(number)?, underway.arrival_ns))
     }
 
-    /// An event that failed again is in `queue` now, at `offset`.
-    pub fn kept_anew(&mut self, number: u32, queue: LetterQueue, offset: u64) {
+    /// Records that a replayed event failed again and is now stored in `queue` at `offset`.
+    pub fn stored_again(&mut self, number: u32, queue: LetterQueue, offset: u64) {
         let Some((was, _)) = self.was(number) else { return };
         if was.queue != queue {
             self.removals.push_back(Removal { was, after: Some((queue, offset)) });
         }
         if let Some(Some(underway)) = self.underway.get_mut(number as usize) {
-            underway.kept_anew = true;
+            underway.stored_again = true;
             if underway.told {
                 self.end(number);
             }
@@ -267,7 +273,7 @@ impl Replayer {
         }
     }
 
-    /// Whether a step may do anything.
+    /// Returns whether a step may have work to do.
     pub fn is_busy(&self) -> bool {
         self.status.running || !self.removals.is_empty()
     }
@@ -276,7 +282,7 @@ impl Replayer {
         REPLAYED_MAX - self.free.len()
     }
 
-    /// One duty cycle. Returns how much was done.
+    /// Runs one duty cycle and returns the amount of work done.
     pub fn step(
         &mut self,
         queues: &mut Queues<'_>,
@@ -284,12 +290,12 @@ impl Replayer {
         counters: &mut Counters,
         (now, time_ns): (Nanos, u64),
     ) -> usize {
-        let mut work = self.hear() + self.hear_groups(consumers);
+        let mut work = self.process_acks() + self.process_group_responses(consumers);
         work += self.remove(queues, time_ns);
         self.source.pool.reclaim();
         if self.source.state.get() == State::Draining {
             self.running = None;
-            let unsent: Vec<Next> = self.carry.take().into_iter().chain(self.refused.drain(..)).collect();
+            let unsent: Vec<PreparedLetter> = self.carry.take().into_iter().chain(self.refused.drain(..)).collect();
             unsent.into_iter().for_each(|next| self.end(next.number));
         }
         if self.filled.is_none() {
@@ -299,13 +305,13 @@ impl Replayer {
         if self.status.running && self.running.is_none() && self.under_way() == 0 {
             self.status.running = false;
             self.source.wanted.end();
-            tracing::info!(target: LOG_TARGET, status = ?self.status, "replay of dead letters ended");
+            tracing::info!(target: LOG_TARGET, status = ?self.status, "dead letter replay finished");
         }
         work
     }
 
-    /// Takes note of what has ended.
-    fn hear(&mut self) -> usize {
+    /// Processes the acks of completed events, and returns their number.
+    fn process_acks(&mut self) -> usize {
         let mut count = 0;
         for link in 0..self.source.acks.len() {
             while let Some(ack) = self.source.acks[link].take() {
@@ -322,7 +328,7 @@ impl Replayer {
         let Some((was, _)) = self.was(number) else { return };
         let of_group = self.underway[number as usize].is_some_and(|underway| underway.of_group);
         match (ack.told.ended(), ack.told.is_duplicate()) {
-            // Of its own record: the group would not get it.
+            // The event is a duplicate of its own log record, so the group will not receive it.
             (Ended::Well, true) if of_group => self.status.kept += 1,
             (Ended::Well, duplicate) => {
                 *if duplicate { &mut self.status.duplicate } else { &mut self.status.processed } += 1;
@@ -331,7 +337,7 @@ impl Replayer {
             (Ended::DeadLettered, false) => {
                 self.status.dead_lettered += 1;
                 if let Some(Some(underway)) = self.underway.get_mut(number as usize)
-                    && !underway.kept_anew
+                    && !underway.stored_again
                 {
                     underway.told = true;
                     return;
@@ -342,7 +348,7 @@ impl Replayer {
         self.end(number);
     }
 
-    /// Takes letters out that have ended.
+    /// Removes the dead letters whose replay has completed.
     fn remove(&mut self, queues: &mut Queues<'_>, time_ns: u64) -> usize {
         let mut count = 0;
         while let Some(Removal { was, after }) = self.removals.front() {
@@ -358,7 +364,7 @@ impl Replayer {
         count
     }
 
-    /// Copies the next letters into a slot.
+    /// Copies the next dead letters into a slot.
     fn fill(&mut self, queues: &mut Queues<'_>, consumers: Option<&ConsumerLetterReceiver>, now: Nanos) -> usize {
         let has_next = self.running.is_some() || self.carry.is_some() || !self.refused.is_empty();
         if !self.source.state.get().takes_in() || !has_next {
@@ -369,15 +375,16 @@ impl Replayer {
         while frames.len() < BURST {
             let next = self.carry.take().or_else(|| self.refused.pop_front()).or_else(|| self.next(queues, now));
             let Some(next) = next else { break };
-            let Some(Next { parsed, number, connection, frame, .. }) = self.give_to_group(next, consumers) else {
+            let Some(PreparedLetter { parsed, number, connection, frame, .. }) = self.give_to_group(next, consumers)
+            else {
                 continue;
             };
             let Some(bytes) = self.source.pool.bytes_mut(&mut slot).get_mut(at..at + frame.len()) else {
-                self.carry = Some(Next { parsed, number, connection, frame, group: None });
+                self.carry = Some(PreparedLetter { parsed, number, connection, frame, group: None });
                 break;
             };
             bytes.copy_from_slice(&frame);
-            // Once the length is known the field is its owner's.
+            // The length prefix is no longer needed after parsing, so it stores the replay number.
             bytes[..LENGTH_BYTES].copy_from_slice(&number.to_be_bytes());
             frames.push((ParsedFrame { offset: at as u32 + parsed.offset, ..parsed }, connection));
             at += frame.len();
@@ -390,15 +397,15 @@ impl Replayer {
         1
     }
 
-    /// The next letter that is to go in now.
-    fn next(&mut self, queues: &mut Queues<'_>, now: Nanos) -> Option<Next> {
+    /// Returns the next dead letter to replay, if the rate limit allows one.
+    fn next(&mut self, queues: &mut Queues<'_>, now: Nanos) -> Option<PreparedLetter> {
         let running = self.running.as_mut().filter(|running| now >= running.next_ns)?;
         let number = self.free.last().copied()?;
         while let Some((queue, reader, end)) = running.readers.front_mut() {
             let letter = match queues.of(*queue).read_next(reader) {
                 Ok(Some(letter)) if letter.offset < *end => letter,
                 ended => {
-                    say(*queue, ended.err());
+                    log_failure(*queue, ended.err());
                     running.readers.pop_front();
                     continue;
                 }
@@ -417,21 +424,21 @@ impl Replayer {
             let group =
                 letter.consumer.map(|group| ToGroup { name: group.to_owned(), class: letter.class, arrival_ns });
             let of_group = group.is_some();
-            self.underway[number as usize] = Some(Underway { arrival_ns, kept_anew: false, told: false, of_group });
+            self.underway[number as usize] = Some(InFlight { arrival_ns, stored_again: false, told: false, of_group });
             self.replays.set(number, Reference { queue: *queue, epoch: letter.epoch, offset: letter.offset });
-            // What was not used of the rate is not made up for beyond a moment.
+            // Unused rate accumulates only briefly, which limits bursts.
             running.next_ns = running.next_ns.max(now.saturating_sub(BEHIND_MAX_NS)) + running.interval_ns;
             let connection = match queue {
                 LetterQueue::Failed => REPLAY,
                 LetterQueue::Shed => REPLAY_UNCLAIMED,
             };
-            return Some(Next { parsed, number, connection, frame: letter.frame.to_vec(), group });
+            return Some(PreparedLetter { parsed, number, connection, frame: letter.frame.to_vec(), group });
         }
         self.running = None;
         None
     }
 
-    /// Makes events of a slot, if the dispatcher's queue has room.
+    /// Sends the filled slot's events to the dispatcher, if its queue has space.
     fn push(&mut self, counters: &mut Counters, now: Nanos) {
         let Some((slot, frames)) = self.filled.take() else { return };
         let source = &mut self.source;
@@ -452,7 +459,7 @@ impl Replayer {
         source.waker.wake();
     }
 
-    /// When there is something to do, if it is known: now, or at a time.
+    /// Returns the time at which the replayer next has work, if known.
     pub fn due_ns(&self, now: Nanos) -> Option<Nanos> {
         let waits = self.filled.is_some() || !self.removals.is_empty() || !self.refused.is_empty();
         let next = self.running.as_ref().filter(|_| !self.free.is_empty()).map(|running| running.next_ns);
@@ -466,11 +473,11 @@ impl Replayer {
         self.drain.set(draining && self.running.is_none() && self.filled.is_none());
     }
 
-    /// Everything has ended, or never will, and what takes the place of letters is durable if it could be made so. False: letters
-    /// are held still that may be in the log, or in the other queue again.
+    /// Finishes the replay at shutdown, after all events have completed and the queues have been synced. Returns
+    /// `false` if dead letters are still held whose events may also be in the log or in the other queue.
     pub fn close(&mut self, queues: &mut Queues<'_>, consumers: Option<&ConsumerLetterReceiver>, time_ns: u64) -> bool {
-        self.hear();
-        self.hear_groups(consumers);
+        self.process_acks();
+        self.process_group_responses(consumers);
         self.remove(queues, time_ns);
         if let Some((slot, _)) = self.filled.take() {
             self.source.pool.give_back(slot);
@@ -480,19 +487,19 @@ impl Replayer {
 }
 
 const BEHIND_MAX_NS: Nanos = 10_000_000;
-/// How soon to look again for room.
+/// Polling interval while waiting for queue space.
 const RETRY_NS: Nanos = 500_000;
 
-fn say(queue: LetterQueue, error: Option<StorageError>) {
+fn log_failure(queue: LetterQueue, error: Option<StorageError>) {
     if let Some(error) = error {
         tracing::error!(
             target: LOG_TARGET, queue = queue.as_str(), %error,
-            "replay of dead letters failed; the rest stays in the queue"
+            "dead letter replay failed; the remaining dead letters stay in the queue"
         );
     }
 }
 
-/// Of a record: the letter that it takes the place of, where that is in the other queue.
+/// Returns the dead letter that `letter` replaces, if that is in the other queue.
 pub fn of_other_queue(letter: &RecordView<'_>, queue: LetterQueue) -> Option<Reference> {
     letter.reference.filter(|was| was.queue != queue)
 }

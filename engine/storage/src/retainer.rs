@@ -1,8 +1,10 @@
-//! Applies retention to all streams: each stream's size and age limits, and the free space that their file system must keep.
+//! Applies retention to all streams: each stream's size and age limits, and the minimum free space on their file
+//! system.
 //!
-//! - **Thread**: the log writer's. It runs once a second, and sooner when the log grows fast.
-//! - **In**: new limits from a reload. **Out**: deleted segments, and log messages at a bounded rate.
-//! - **Invariant**: a stream loses its oldest segment first, and always keeps its last one.
+//! - **Thread**: the log writer's. Retention runs once a second, or more often when the log grows quickly.
+//! - **In**: new limits from a configuration reload.
+//! - **Out**: deleted segments, and rate-limited log messages.
+//! - **Invariant**: a stream's segments are deleted oldest first, and its last segment is always kept.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -11,17 +13,17 @@ use eventstream_core::clock::{Nanos, unix_now};
 
 use super::directory::DataDirectory;
 use super::disk::Disk;
+use super::disk_status::{Change, DiskTroubles};
 use super::error::StorageError;
 use super::log::{AgeClock, EventLog, Limit, Segment};
 use super::streams::StreamSpecs;
-use super::troubles::{Change, DiskTroubles};
 
 const LOG_TARGET: &str = "eventstream::storage::log_writer";
 
 const INTERVAL_NS: Nanos = 1_000_000_000;
-/// A log at its size limit deletes all the time, so the warning is repeated only this often.
+/// Minimum interval between repeated warnings. A log at its size limit deletes segments constantly.
 const WARNING_INTERVAL_NS: Nanos = 3_600_000_000_000;
-/// Minimum of bytes written between two checks of the free space.
+/// Minimum number of bytes written between two free space checks.
 const CHECK_BYTES_MIN: u64 = 256 << 10;
 
 /// The retention settings, all of which can change while the engine runs.
@@ -78,16 +80,16 @@ pub fn retain_offline(
 pub(crate) struct Retainer {
     pub updates: RetentionUpdates,
     min_free_bytes: u64,
-    /// Set at the first run.
+    /// Initialized on the first run.
     age_clock: Option<AgeClock>,
     ticked_at: Nanos,
-    /// Segments begun and bytes written by all streams, as of the last run.
+    /// Total segments created and bytes written by all streams, as of the last run.
     progress: (u64, u64),
-    /// By stream: deletions that are not logged yet.
+    /// Deletions that have not been logged yet, indexed by stream.
     deleted: Vec<Deleted>,
-    /// By stream.
+    /// Rate limiters for the size limit warning, indexed by stream.
     size_warnings: Vec<Throttle>,
-    /// Bytes that were still missing from `min_free_bytes` when nothing was left to delete.
+    /// How far free space was still below `min_free_bytes` when nothing was left to delete.
     shortfall_bytes: u64,
     free_space_warning: Throttle,
     shortfall_warning: Throttle,
@@ -118,8 +120,8 @@ impl Retainer {
         }
     }
 
-    /// Applies retention if a segment has begun, or a quarter of `min_free_bytes` was written. A fast writer would otherwise exceed the
-    /// limits by a whole second of events.
+    /// Applies retention if a new segment was created or a quarter of `min_free_bytes` has been written. Otherwise a
+    /// fast writer could exceed the limits by a whole second of events.
     pub fn follow_writes(&mut self, logs: &mut [EventLog], troubles: &DiskTroubles, now: Nanos) {
         let (segments, bytes) = progress(logs);
         let step_bytes = (self.min_free_bytes / 4).max(CHECK_BYTES_MIN);
@@ -166,7 +168,8 @@ impl Retainer {
     /// Deletes the oldest segments of all streams until `min_free_bytes` are free.
     fn free_space(&mut self, logs: &mut [EventLog]) -> Result<(), StorageError> {
         let free_bytes = logs.first().filter(|_| self.min_free_bytes > 0).and_then(EventLog::free_bytes);
-        // Counts deleted bytes instead of measuring again: a file that a reader has open is freed only when the reader closes it.
+        // Count deleted bytes instead of measuring again, because a file's space is freed only when its last reader
+        // closes it.
         let mut missing_bytes = free_bytes.map_or(0, |free| self.min_free_bytes.saturating_sub(free));
         while missing_bytes > 0 {
             let streams = logs.iter_mut().zip(&mut self.deleted);
@@ -229,7 +232,7 @@ fn note(troubles: &DiskTroubles, what: &str, outcome: &Result<(), StorageError>)
     }
 }
 
-/// Limits a warning to one in [`WARNING_INTERVAL_NS`].
+/// Limits a warning to once per [`WARNING_INTERVAL_NS`].
 #[derive(Clone, Copy, Default)]
 struct Throttle {
     next_at: Nanos,

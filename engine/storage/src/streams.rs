@@ -1,4 +1,5 @@
-//! The streams of the event log: each with topics, offsets and a policy of its own, and one for the rest.
+//! The streams of the event log. Each has its own topics, offsets and fsync policy, and a default stream takes all
+//! other topics.
 
 use std::sync::Arc;
 
@@ -21,21 +22,22 @@ pub struct StreamSpec {
 /// The streams to open. The engine converts its `storage` section into this.
 #[derive(Clone, Debug)]
 pub struct StreamSpecs {
-    /// In the order in which their filters are tried.
+    /// The named streams, in the order in which their filters are tried.
     pub named: Vec<StreamSpec>,
     /// Options of the stream for all other topics.
     pub default: LogOptions,
 }
 
-/// All streams, open to be written.
+/// All configured streams, open for writing.
 pub struct Streams {
-    /// In the order of the configuration, the one for the rest last.
+    /// The streams' logs in configuration order, with the default stream last.
     logs: Vec<EventLog>,
     filters: Vec<Vec<TopicFilter>>,
 }
 
 impl Streams {
-    /// Opens every stream and tells what each recovered. `after_crash`: the last run did not end in order.
+    /// Opens every stream, and returns the recovery result for each. `after_crash` is set if the previous run did not
+    /// shut down cleanly.
     pub fn open(
         disk: &Arc<dyn Disk>,
         directory: &DataDirectory,
@@ -57,13 +59,13 @@ impl Streams {
         Ok((this, recovered))
     }
 
-    /// The stream a topic belongs to: the first that has a filter for it.
+    /// Returns the index of the first stream whose filters match `topic`, or of the default stream.
     pub fn of_topic(&self, topic: &[u8]) -> usize {
         let named = self.filters.iter().position(|filters| filters.iter().any(|filter| filter.matches(topic)));
         named.unwrap_or(self.logs.len() - 1)
     }
 
-    /// The stream of the first of some records, and where those end that follow it and are of the same.
+    /// Returns the stream of the first record, and the byte length of the leading records that belong to that stream.
     pub(super) fn of_first(&self, records: &[u8]) -> (usize, usize) {
         if self.logs.len() == 1 {
             return (0, records.len());
@@ -80,21 +82,22 @@ impl Streams {
         (first.map_or(0, |(_, stream)| stream), end)
     }
 
-    /// Filters of the topics of each stream, in the order of the [logs](Self::logs); none for the one that takes the rest.
+    /// Returns each stream's topic filters, in the same order as [`logs`](Self::logs). The default stream has none.
     pub fn filters(&self) -> &[Vec<TopicFilter>] {
         &self.filters
     }
 
-    /// Streams that the data directory has and the configuration does not: to be read only.
+    /// Returns read-only views of the non-empty streams that are in the data directory but no longer in the
+    /// configuration.
     pub fn former(&self, disk: &Arc<dyn Disk>, directory: &DataDirectory) -> Result<Vec<Arc<View>>, StorageError> {
         let mut views = Vec::new();
         for name in directory.streams()? {
             if self.logs.iter().any(|log| log.stream() == name) {
                 continue;
             }
-            let folder = directory.stream(&name);
-            let survey = Survey::of(&**disk, &folder, &name, Trust::Indexes)?;
-            let (view, _) = survey.into_view(disk.clone(), folder, &name);
+            let dir = directory.stream(&name);
+            let survey = Survey::of(&**disk, &dir, &name, Trust::Indexes)?;
+            let (view, _) = survey.into_view(disk.clone(), dir, &name);
             if view.earliest().offset < view.end_offset() {
                 views.push(Arc::new(view));
             }
@@ -111,7 +114,7 @@ impl Streams {
     }
 }
 
-/// What the publishers of each stream's events are told when those have ended well.
+/// The ack status that publishers receive for successfully logged events, per stream.
 #[derive(Clone, Debug)]
 pub struct StreamAnswers {
     streams: Vec<(Vec<TopicFilter>, AckStatus)>,
@@ -155,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn each_stream_has_offsets_and_a_folder_of_its_own() {
+    fn each_stream_has_its_own_offsets_and_directory() {
         let scratch = TempDir::new().unwrap();
         let directory = DataDirectory::lock_or_make(scratch.path(), Owner::this("test", "")).unwrap();
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
@@ -179,7 +182,7 @@ mod tests {
         assert_eq!(streams.logs()[0].durable_offset(), 3);
         assert!(streams.former(&disk, &directory).unwrap().is_empty());
         drop(streams);
-        // Under another name the records are still there, and an empty stream is not worth a word.
+        // After a stream is renamed, its old records remain readable. Empty streams are not listed.
         std::fs::create_dir(directory.stream("nothing")).unwrap();
         let (streams, _) = Streams::open(&disk, &directory, specs(&[("sales", &["orders/#"])]), false).unwrap();
         let former = streams.former(&disk, &directory).unwrap();

@@ -4,17 +4,16 @@ use std::fmt;
 
 pub use eventstream_protocol::TopicFilter;
 
-/// 27 thousand topics and beginnings of topics at one false answer in a hundred.
+/// Size of the Bloom filter. It holds 27,000 topics and topic prefixes at a false positive rate of 1%.
 const SET_BYTES: usize = 32 << 10;
 const SET_BITS: u64 = SET_BYTES as u64 * 8;
 const PROBES: u64 = 4;
 
-/// A Bloom filter over the topics of a segment and their beginnings, level by level: it never says that a topic is not there
-/// which is.
+/// A Bloom filter over a segment's topics and their prefixes at each level. It has no false negatives.
 #[derive(Clone, PartialEq, Eq)]
 pub struct TopicSet {
     bits: Box<[u8]>,
-    /// The topic added last: most events follow one of the same topic.
+    /// The most recently added topic, cached because consecutive events usually share a topic.
     last: Vec<u8>,
 }
 
@@ -33,7 +32,7 @@ impl Default for TopicSet {
 impl TopicSet {
     pub const BYTES: usize = SET_BYTES;
 
-    /// A set that may have any topic.
+    /// Returns a set that matches every topic.
     pub(super) fn of_any() -> Self {
         Self { bits: vec![u8::MAX; SET_BYTES].into(), last: Vec::new() }
     }
@@ -66,7 +65,7 @@ impl TopicSet {
         }
     }
 
-    /// False only if no topic in the set matches.
+    /// Returns whether the set may contain a topic that matches `filter`. A result of `false` is definitive.
     pub fn may_match(&self, filter: &TopicFilter) -> bool {
         filter.literal_prefix().is_none_or(|prefix| {
             probes(key(prefix.as_bytes())).all(|bit| self.bits[(bit / 8) as usize] & 1 << (bit % 8) != 0)
@@ -74,7 +73,7 @@ impl TopicSet {
     }
 }
 
-/// The same on every machine and in every run: it is on disk.
+/// Hashes a topic or prefix. The hash must be stable across machines and runs, because the set is stored on disk.
 fn key(bytes: &[u8]) -> u64 {
     let key = u64::from(crc32c::crc32c(bytes)) | (bytes.len() as u64 + 1) << 32;
     let key = (key ^ (key >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -93,7 +92,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_set_says_what_is_surely_not_there() {
+    fn set_rules_out_absent_topics() {
         let mut set = TopicSet::default();
         set.add(b"plant/7/temp");
         set.add(b"plant/7/temp");

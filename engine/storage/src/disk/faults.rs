@@ -1,4 +1,4 @@
-//! What a [`FaultyDisk`](super::FaultyDisk) is to do wrong, changeable while it is in use.
+//! The faults that a [`FaultyDisk`](super::FaultyDisk) injects. They can be changed while the disk is in use.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 
-/// The faults that are to be committed from now on.
+/// The currently active disk faults.
 #[derive(Debug, Default)]
 pub struct Faults {
     failing_syncs: AtomicU32,
@@ -16,20 +16,25 @@ pub struct Faults {
     is_full: AtomicBool,
     slow_us: AtomicU64,
     zeros: AtomicU64,
-    /// Only files whose paths have this in them.
+    /// Faults apply only to paths that contain this string.
     only: Mutex<String>,
-    /// A file that says what is to go wrong, read before each write and sync; for another process to switch faults.
+    /// A file that lists the active faults, so that another process can change them. It is read before each write and
+    /// sync.
     control: Option<PathBuf>,
-    /// What the file said last: a word such as `sync=1` counts once, not once a look.
+    /// The last contents of the control file. A setting such as `sync=1` is applied once per change, not once per read.
     last: Mutex<String>,
 }
 
 impl Faults {
-    /// Words, separated by commas or white space: `journal=FILE`, `control=FILE`, `sync=N` (so many syncs fail, then they
-    /// succeed again), `write=EIO` or `write=ENOSPC` (every write fails), `full` (only what was set aside can be written),
-    /// `slow_ms=N` (each write and sync takes so much longer), `only=TEXT` (nothing of it where the path has no such text in it).
-    /// Gives the journal's path with the faults.
-    pub(super) fn told(text: &str) -> Result<(PathBuf, Self), String> {
+    /// Parses a list of settings separated by commas or whitespace, and returns the journal path and the faults.
+    ///
+    /// - `journal=FILE`, `control=FILE`: the paths of the journal and the control file.
+    /// - `sync=N`: the next N syncs fail.
+    /// - `write=EIO`, `write=ENOSPC`: every write fails.
+    /// - `full`: only preallocated space can be written.
+    /// - `slow_ms=N`: each write and sync takes N milliseconds longer.
+    /// - `only=TEXT`: faults apply only to paths that contain TEXT.
+    pub(super) fn parse(text: &str) -> Result<(PathBuf, Self), String> {
         let mut faults = Self::default();
         let mut journal = None;
         for word in words(text) {
@@ -39,7 +44,7 @@ impl Faults {
                 _ => faults.take(word)?,
             }
         }
-        Ok((journal.ok_or("EVENTSTREAM_DISK_FAULT names no journal=FILE")?, faults))
+        Ok((journal.ok_or("EVENTSTREAM_DISK_FAULT must include journal=FILE")?, faults))
     }
 
     fn take(&self, word: &str) -> Result<(), String> {
@@ -48,7 +53,7 @@ impl Faults {
             Some(("sync", count)) => self.fail_syncs(number(count)?),
             Some(("write", "EIO")) => self.fail_writes(Some(Errno::IO)),
             Some(("write", "ENOSPC")) => self.fail_writes(Some(Errno::NOSPC)),
-            Some(("only", text)) => self.only.lock().expect("no holder panics").push_str(text),
+            Some(("only", text)) => self.only.lock().expect("mutex poisoned").push_str(text),
             Some(("slow_ms", count)) => self.slow(Duration::from_millis(number(count)?.into())),
             None if word == "full" => self.fill(true),
             _ => return Err(format!("unknown disk fault `{word}`")),
@@ -56,17 +61,17 @@ impl Faults {
         Ok(())
     }
 
-    /// So many syncs fail from now on.
+    /// Makes the next `count` syncs fail.
     pub fn fail_syncs(&self, count: u32) {
         self.failing_syncs.store(count, SeqCst);
     }
 
-    /// Every write fails from now on, or none any more.
+    /// Makes every write fail with `errno`. `None` clears the fault.
     pub fn fail_writes(&self, errno: Option<Errno>) {
         self.write_errno.store(errno.map_or(0, Errno::raw_os_error), SeqCst);
     }
 
-    /// From now on only what was set aside before can be written.
+    /// Simulates a full disk, on which only preallocated space can be written.
     pub fn fill(&self, full: bool) {
         self.is_full.store(full, SeqCst);
     }
@@ -75,11 +80,11 @@ impl Faults {
         self.slow_us.store(delay.as_micros() as u64, SeqCst);
     }
 
-    /// Takes what the control file says, if that has changed. A file that is not there says that nothing goes wrong.
-    fn look(&self) {
+    /// Reloads the control file if it has changed. A missing file means no faults.
+    fn reload(&self) {
         let Some(path) = &self.control else { return };
         let text = read(path);
-        let mut last = self.last.lock().expect("no holder panics");
+        let mut last = self.last.lock().expect("mutex poisoned");
         if *last == text {
             return;
         }
@@ -87,23 +92,23 @@ impl Faults {
         self.fail_writes(None);
         self.fill(false);
         self.slow(Duration::ZERO);
-        self.only.lock().expect("no holder panics").clear();
+        self.only.lock().expect("mutex poisoned").clear();
         for word in words(&text) {
-            // A test that misspells a fault must not pass for want of it.
+            // Panic, so that a test with a misspelled fault cannot pass by accident.
             self.take(word).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         }
         *last = text;
     }
 
-    /// Takes a look, and says whether what is to go wrong does so there.
-    fn hits(&self, path: &Path) -> bool {
-        self.look();
-        path.to_string_lossy().contains(&**self.only.lock().expect("no holder panics"))
+    /// Reloads the control file, and returns whether the faults apply to `path`.
+    fn applies_to(&self, path: &Path) -> bool {
+        self.reload();
+        path.to_string_lossy().contains(&**self.only.lock().expect("mutex poisoned"))
     }
 
-    /// Before a write that ends at `end` of a file with `allocated` bytes set aside.
+    /// Injects faults before a write that extends to position `end` in a file with `allocated` bytes reserved.
     pub(super) fn before_write(&self, path: &Path, end: u64, allocated: u64) -> io::Result<()> {
-        if !self.hits(path) {
+        if !self.applies_to(path) {
             return Ok(());
         }
         self.wait();
@@ -114,9 +119,9 @@ impl Faults {
         }
     }
 
-    /// Before room is set aside, or a file is made.
+    /// Injects faults before preallocating space or creating a file.
     pub(super) fn before_growing(&self, path: &Path) -> io::Result<()> {
-        if !self.hits(path) {
+        if !self.applies_to(path) {
             return Ok(());
         }
         match self.write_errno.load(SeqCst) {
@@ -126,12 +131,12 @@ impl Faults {
         }
     }
 
-    /// Bytes of files that were written full of zeros ahead of time.
+    /// Returns the number of bytes that have been zero-filled in advance.
     pub fn zeros_written(&self) -> u64 {
         self.zeros.load(SeqCst)
     }
 
-    /// Before zeros are written: no fault that is meant for what is kept hits them.
+    /// Injects faults before zero-filling. Only allocation faults apply, not those intended for data writes.
     pub(super) fn before_zeros(&self, path: &Path, bytes: u64) -> io::Result<()> {
         self.before_growing(path)?;
         self.zeros.fetch_add(bytes, SeqCst);
@@ -139,7 +144,7 @@ impl Faults {
     }
 
     pub(super) fn before_sync(&self, path: &Path) -> io::Result<()> {
-        if !self.hits(path) {
+        if !self.applies_to(path) {
             return Ok(());
         }
         self.wait();

@@ -1,4 +1,4 @@
-//! A disk that fails as told, and keeps a journal of what is durable on it.
+//! A disk that fails on demand and journals which changes are durable.
 
 use std::collections::HashMap;
 use std::io;
@@ -10,43 +10,44 @@ use super::faults::Faults;
 use super::journal::{Change, Journal};
 use super::{Disk, DiskFile, RealDisk};
 
-/// The real disk with faults. After the process has ended, however it did,
-/// [`power_cut`](super::power_cut()) takes the files back to what a sync has covered and a random part of the rest.
+/// A wrapper around the real disk that injects faults. After the process has exited, [`power_cut`](super::power_cut())
+/// reverts the files to their synced state plus a random subset of the unsynced changes.
 #[derive(Clone, Debug)]
 pub struct FaultyDisk {
-    shared: Arc<Shared>,
+    shared: Arc<FaultyDiskState>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct FaultyDiskState {
     journal: Journal,
     faults: Faults,
-    /// Bytes set aside in each file, which a full disk still takes.
+    /// Bytes allocated to each file. They remain writable when the disk is full.
     allocated: Mutex<HashMap<PathBuf, Arc<AtomicU64>>>,
 }
 
 struct FaultyFile {
     path: PathBuf,
     file: Box<dyn DiskFile>,
-    shared: Arc<Shared>,
+    shared: Arc<FaultyDiskState>,
     allocated: Arc<AtomicU64>,
 }
 
 impl FaultyDisk {
-    /// Nothing goes wrong until [`faults`](Self::faults) says so. The journal is of one run of one test.
+    /// Creates a disk with no active faults; use [`faults`](Self::faults) to enable them. Each test run needs its own
+    /// journal.
     pub fn new(journal: &Path) -> io::Result<Self> {
         Self::with(journal, Faults::default())
     }
 
-    /// As the environment of a process under test tells it.
+    /// Creates a disk from the value of the `EVENTSTREAM_DISK_FAULT` environment variable.
     pub fn told(text: &str) -> Result<Self, String> {
-        let (journal, faults) = Faults::told(text)?;
+        let (journal, faults) = Faults::parse(text)?;
         Self::with(&journal, faults).map_err(|error| format!("{}: {error}", journal.display()))
     }
 
     fn with(journal: &Path, faults: Faults) -> io::Result<Self> {
         let journal = Journal::create(journal)?;
-        Ok(Self { shared: Arc::new(Shared { journal, faults, allocated: Mutex::default() }) })
+        Ok(Self { shared: Arc::new(FaultyDiskState { journal, faults, allocated: Mutex::default() }) })
     }
 
     pub fn faults(&self) -> &Faults {
@@ -55,7 +56,7 @@ impl FaultyDisk {
 
     fn wrap(&self, path: &Path, file: Box<dyn DiskFile>) -> io::Result<Box<dyn DiskFile>> {
         let length = file.length()?;
-        let mut known = self.shared.allocated.lock().expect("no holder panics");
+        let mut known = self.shared.allocated.lock().expect("mutex poisoned");
         let allocated = known.entry(path.to_owned()).or_insert_with(|| Arc::new(AtomicU64::new(length))).clone();
         Ok(Box::new(FaultyFile { path: path.to_owned(), file, shared: self.shared.clone(), allocated }))
     }
@@ -89,13 +90,13 @@ impl Disk for FaultyDisk {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         self.shared.journal.add(path, &Change::Removed);
-        self.shared.allocated.lock().expect("no holder panics").remove(path);
+        self.shared.allocated.lock().expect("mutex poisoned").remove(path);
         RealDisk.remove(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.shared.journal.add(from, &Change::Renamed(to.to_owned()));
-        let mut known = self.shared.allocated.lock().expect("no holder panics");
+        let mut known = self.shared.allocated.lock().expect("mutex poisoned");
         if let Some(allocated) = known.remove(from) {
             known.insert(to.to_owned(), allocated);
         }
@@ -115,13 +116,13 @@ impl Disk for FaultyDisk {
 }
 
 impl FaultyFile {
-    /// Tells the journal what stands where `bytes` bytes are about to be changed.
+    /// Journals the current contents of a range that is about to be changed.
     fn journal(&self, position: u64, bytes: u64, new_length: u64) -> io::Result<()> {
         let old_length = self.file.length()?;
         let kept = bytes.min(old_length.saturating_sub(position));
         let mut old = vec![0; kept as usize];
         self.file.pread(&mut old, position)?;
-        // What was set aside and never written is long and all zeros.
+        // Trim trailing zeros, because unwritten preallocated space can be large.
         let significant = old.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         old.truncate(significant);
         let change = Change::Changed { position, bytes, old, old_length, new_length };
@@ -172,7 +173,7 @@ impl DiskFile for FaultyFile {
         Ok(())
     }
 
-    /// Changes nothing that a power cut could take back.
+    /// Not journaled, because it does not change the file's contents.
     fn write_zeros(&self, position: u64, bytes: u64) -> io::Result<()> {
         self.shared.faults.before_zeros(&self.path, bytes)?;
         self.file.write_zeros(position, bytes)

@@ -1,21 +1,21 @@
-//! What a [`FaultyDisk`](super::FaultyDisk) has done, kept in a file that outlives the process: enough to undo what no sync
-//! has covered.
+//! The journal of a [`FaultyDisk`](super::FaultyDisk)'s operations. It is stored in a file that outlives the process,
+//! and holds enough to undo all unsynced changes.
 //!
-//! An entry is written before the change it tells of, so that there is no change without one; of a sync it is written
-//! after, so that none is told that was not complete. Entries are read back up to the first that is not whole.
+//! A change is journaled before it is made, so that none is missed. A sync is journaled after it completes, so that no
+//! incomplete sync is recorded. Reading stops at the first incomplete entry.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-/// What was done to a file or a directory.
+/// An operation on a file or directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Created,
     Removed,
     Renamed(PathBuf),
-    /// The content changed from `position` on: what stood there, and the file's length before and after.
+    /// The contents changed starting at `position`. Records the old bytes, and the file's length before and after.
     Changed {
         position: u64,
         bytes: u64,
@@ -27,7 +27,7 @@ pub(super) enum Change {
     Synced {
         covers: u64,
     },
-    /// One that failed: what it would have covered, nothing covers any more.
+    /// A failed sync. No later sync covers the changes that it would have covered.
     SyncFailed {
         covers: u64,
     },
@@ -54,9 +54,9 @@ impl Journal {
         Ok(Self { state: Mutex::new((file, entries)) })
     }
 
-    /// How many entries there are.
+    /// Returns the number of entries.
     pub fn count(&self) -> u64 {
-        self.state.lock().expect("no holder panics").1
+        self.state.lock().expect("mutex poisoned").1
     }
 
     pub fn add(&self, path: &Path, change: &Change) {
@@ -66,7 +66,7 @@ impl Journal {
             bytes.extend_from_slice(field);
         };
         let numbers = |numbers: &[u64]| numbers.iter().flat_map(|number| number.to_be_bytes()).collect::<Vec<u8>>();
-        let text = |path: &Path| path.to_str().expect("a path in UTF-8").as_bytes().to_vec();
+        let text = |path: &Path| path.to_str().expect("the path is not UTF-8").as_bytes().to_vec();
         field(&text(path));
         match change {
             Change::Created => field(b"C"),
@@ -90,14 +90,14 @@ impl Journal {
             }
             Change::DirectorySynced => field(b"D"),
         }
-        let mut state = self.state.lock().expect("no holder panics");
+        let mut state = self.state.lock().expect("mutex poisoned");
         let whole = [&(bytes.len() as u32).to_be_bytes(), bytes.as_slice()].concat();
-        state.0.write_all(&whole).expect("the journal of a test can be written");
+        state.0.write_all(&whole).expect("failed to write the test journal");
         state.1 += 1;
     }
 }
 
-/// All whole entries, in order.
+/// Reads all complete entries, in order.
 pub(super) fn read(path: &Path) -> io::Result<Vec<Entry>> {
     let mut bytes = Vec::new();
     File::open(path)?.read_to_end(&mut bytes)?;

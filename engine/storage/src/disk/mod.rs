@@ -1,11 +1,11 @@
-//! The few things that storage asks of a file system, behind a trait so that tests can make each of them fail.
+//! The file system operations that storage needs. They are behind a trait so that tests can make each of them fail.
 //!
-//! - **Threads**: whoever holds a [`DiskFile`]; every call blocks until the kernel has answered.
-//! - **Errors**: a write or a sync that failed says nothing about what is on disk. The kernel forgets the failure once it
-//!   has told it, and marks the pages clean: a later `fdatasync` of the same file that succeeds does not cover them. So whoever
-//!   gets an error here must give the file up, not try again.
-//! - **Invariant**: what an `fdatasync` that succeeded covers is on disk, together with the file's length. The file's name is
-//!   there only after [`Disk::sync_directory`].
+//! - **Threads**: any thread that holds a [`DiskFile`]. Every call blocks.
+//! - **Errors**: after a failed write or sync, the contents on disk are unknown. The kernel reports the error once and
+//!   marks the pages clean, so a later successful `fdatasync` does not cover them. The caller must abandon the file
+//!   instead of retrying.
+//! - **Invariant**: data covered by a successful `fdatasync` is durable, as is the file's length. The file's directory
+//!   entry is durable only after [`Disk::sync_directory`].
 
 #[cfg(any(test, feature = "fault-injection"))]
 mod faults;
@@ -32,45 +32,45 @@ use std::sync::Arc;
 
 use super::error::StorageError;
 
-/// Files in directories.
+/// File and directory operations used by storage.
 pub trait Disk: Send + Sync {
-    /// Makes a directory and those above it; one that is there is as good.
+    /// Creates a directory and its parents. Succeeds if it already exists.
     fn create_directory(&self, directory: &Path) -> io::Result<()>;
-    /// Names of the files in a directory, in no order.
+    /// Returns the names of the files in a directory, in arbitrary order.
     fn list(&self, directory: &Path) -> io::Result<Vec<String>>;
-    /// Makes a file that is not there yet.
+    /// Creates a new file. Fails if it already exists.
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
-    /// Opens a file that is there, to read and write it.
+    /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
-    /// Opens a file that is there, only to read it.
+    /// Opens an existing file read-only.
     fn open_to_read(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Within one directory.
+    /// Renames a file within its directory.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Makes the names of a directory's files durable.
+    /// Syncs a directory, which makes its entries durable.
     fn sync_directory(&self, directory: &Path) -> io::Result<()>;
-    /// Returns the bytes that an unprivileged process can still write to a directory's file system, if that is known.
+    /// Returns the free space available to an unprivileged process on the directory's file system, in bytes, if known.
     fn free_bytes(&self, _directory: &Path) -> Option<u64> {
         None
     }
 }
 
-/// An open file. Positions are explicit: there is no cursor that two users could fight over.
+/// An open file. All I/O uses explicit positions, so threads can share it without sharing a cursor.
 pub trait DiskFile: Send + Sync {
-    /// Writes all or fails; how much of it was written then is unknown.
+    /// Writes all of `bytes`. On error, an unknown part of the data may have been written.
     fn pwrite_all(&self, bytes: &[u8], position: u64) -> io::Result<()>;
-    /// Reads until `buffer` is full or the file ends.
+    /// Reads until `buffer` is full or the end of the file is reached. Returns the number of bytes read.
     fn pread(&self, buffer: &mut [u8], position: u64) -> io::Result<usize>;
     fn fdatasync(&self) -> io::Result<()>;
     fn truncate(&self, length: u64) -> io::Result<()>;
-    /// Sets room aside and makes the file as long; the new part reads as zeros.
+    /// Allocates space and extends the file to `length` bytes. The new part reads as zeros.
     fn preallocate(&self, length: u64) -> io::Result<()>;
-    /// Writes zeros where there are none but zeros, and comes back when they are on disk.
+    /// Overwrites a range that already reads as zeros with zeros, and returns once they are on disk.
     fn write_zeros(&self, position: u64, bytes: u64) -> io::Result<()>;
     fn length(&self) -> io::Result<u64>;
 }
 
-/// Makes a directory and those above it, and sees to it that a power cut does not take them back with all that is in them.
+/// Creates a directory and its parents, and syncs each parent so that the new directories survive a power failure.
 pub fn make_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
     if directory.is_dir() {
         return Ok(());
@@ -79,22 +79,24 @@ pub fn make_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageEr
     if let Some(parent) = parent {
         make_directory(disk, parent)?;
     }
-    disk.create_directory(directory).map_err(StorageError::at(directory, "make"))?;
+    disk.create_directory(directory).map_err(StorageError::at(directory, "create"))?;
     let parent = parent.unwrap_or(Path::new("."));
     match disk.sync_directory(parent) {
-        // A parent that may not be read is not ours to sync.
+        // A parent directory that this process cannot read cannot be synced, so skip it.
         Err(error) if error.kind() != io::ErrorKind::PermissionDenied => Err(StorageError::new(parent, "sync", error)),
         _ => Ok(()),
     }
 }
 
-/// Returns whether a file may be preallocated. It may take at most half of the free space, because space that is reserved and unused must
-/// not make other writes fail. Trying is not harmless either: on ext4, a failed `fallocate` keeps every block that it got.
+/// Returns whether `bytes` may be preallocated. The limit is half of the free space, so that unused reservations do not
+/// make other writes fail. The check comes first because on ext4 a failed `fallocate` keeps all the blocks that it
+/// allocated.
 pub(crate) fn may_preallocate(disk: &dyn Disk, directory: &Path, bytes: u64) -> bool {
     disk.free_bytes(directory).is_none_or(|free| bytes <= free / 2)
 }
 
-/// The disk that the process works on: the real one, unless a build for tests was told to make it fail.
+/// Returns the disk for this process: the real disk, unless fault injection is compiled in and `EVENTSTREAM_DISK_FAULT`
+/// is set.
 pub fn for_process() -> Result<Arc<dyn Disk>, String> {
     #[cfg(feature = "fault-injection")]
     if let Some(told) = std::env::var_os("EVENTSTREAM_DISK_FAULT") {

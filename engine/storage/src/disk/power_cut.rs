@@ -1,4 +1,4 @@
-//! What a power cut leaves of files: all that a sync has covered, and of the rest whatever had reached the disk by then.
+//! Simulates a power failure: synced data survives, along with an arbitrary part of the unsynced data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -10,15 +10,15 @@ use fastrand::Rng;
 
 use super::journal::{self, Change, Entry};
 
-/// A disk writes whole sectors; of a page some may be new and others old.
+/// Sector size, in bytes. Sectors are written atomically, so a page can end up with a mix of old and new sectors.
 const SECTOR: u64 = 512;
 
-/// Takes the files under `directory` back to what they could be after a power cut, by the journal of the
-/// [`FaultyDisk`](super::FaultyDisk) they were written through. The seed decides what of the changes that no sync has
-/// covered is kept: everything, nothing, the first part, or a random choice of sectors. A file or directory whose name was not
-/// synced may be gone, with all that is in it; removing and renaming are taken as done. Nobody may have the files open.
+/// Reverts the files under `directory` to a state that a power failure could have left, using the journal of the
+/// [`FaultyDisk`](super::FaultyDisk) that wrote them. Returns the paths that were changed.
 ///
-/// Gives the paths that it changed.
+/// The seed selects which unsynced changes survive: all, none, a prefix, or random sectors. A file or directory whose
+/// directory entry was not synced may disappear with its contents. Removals and renames are treated as durable. The
+/// files must not be open.
 pub fn power_cut(journal: &Path, directory: &Path, seed: u64) -> io::Result<Vec<PathBuf>> {
     let mut random = Rng::with_seed(seed);
     let mut changed = Vec::new();
@@ -50,13 +50,13 @@ struct FileState<'a> {
 struct Uncovered<'a> {
     number: u64,
     change: &'a Change,
-    /// A sync has failed since: none will cover it.
+    /// Whether a sync has failed since the change, in which case no later sync covers it.
     is_forgotten: bool,
 }
 
 fn files(entries: &[Entry]) -> BTreeMap<PathBuf, FileState<'_>> {
     let mut files: BTreeMap<PathBuf, FileState<'_>> = BTreeMap::new();
-    // What was there before the journal was begun is durable, name and all.
+    // Files that existed before the journal was started are durable, including their directory entries.
     let existing = || FileState { name_is_synced: true, uncovered: Vec::new() };
     for (number, Entry { path, change }) in (0..).zip(entries) {
         match change {
@@ -68,7 +68,7 @@ fn files(entries: &[Entry]) -> BTreeMap<PathBuf, FileState<'_>> {
             }
             Change::Renamed(to) => {
                 let mut file = files.remove(path).unwrap_or_else(existing);
-                // A rename over a durable name leaves one of the two files there.
+                // After a rename over a durable file, either the old or the new file survives.
                 file.name_is_synced |= files.get(to).is_some_and(|replaced| replaced.name_is_synced);
                 files.insert(to.clone(), file);
             }
@@ -94,17 +94,17 @@ fn files(entries: &[Entry]) -> BTreeMap<PathBuf, FileState<'_>> {
     files
 }
 
-/// Which of the changes that no sync covered reached the disk.
+/// Selects which unsynced changes reached the disk.
 #[derive(Clone, Copy)]
 enum Surviving {
     All,
     Nothing,
-    /// All changes before this one, and a part of this one.
+    /// All changes before the one at this index, and part of that change.
     Until(usize),
     Sectors,
 }
 
-/// Undoes changes from the last to the first. A sector that is kept is kept as the last change left it.
+/// Reverts changes in reverse order. A surviving sector keeps the contents from its last change.
 fn undo(path: &Path, uncovered: &[Uncovered<'_>], random: &mut Rng) -> io::Result<()> {
     let surviving = match random.u64(..4) {
         0 => Surviving::All,
@@ -142,7 +142,7 @@ fn undo(path: &Path, uncovered: &[Uncovered<'_>], random: &mut Rng) -> io::Resul
             Surviving::Until(last) => index < last,
             Surviving::Sectors => random.bool(),
         };
-        // A length is undone only with all that it gave room for.
+        // Revert a file extension only if no sector in the extended part survived.
         let has_settled = settled.last().is_some_and(|last| (last + 1) * SECTOR > *old_length);
         let undo_length = if shrank { undone } else { !keeps_length && !has_settled };
         if undo_length {
@@ -152,7 +152,7 @@ fn undo(path: &Path, uncovered: &[Uncovered<'_>], random: &mut Rng) -> io::Resul
     Ok(())
 }
 
-/// Puts back what stood in `start..end` before a change at `position`; behind the old bytes there were zeros, or nothing.
+/// Restores `start..end` to its contents before the change at `position`. Bytes beyond `old` become zeros.
 fn restore(file: &File, old: &[u8], position: u64, start: u64, end: u64) -> io::Result<()> {
     let from = (start - position) as usize;
     let mut bytes = old.get(from..).unwrap_or_default().to_vec();
@@ -166,7 +166,8 @@ mod tests {
     use super::*;
     use tempfile::TempDir;
 
-    /// Writes 4 KiB that are synced, then 4 KiB that are not, and gives how much of each a cut leaves.
+    /// Writes 4 KiB of synced and 4 KiB of unsynced data, then cuts the power. Returns whether the synced data
+    /// survived, and how many unsynced bytes did.
     fn after_cut(seed: u64, fails: bool) -> (bool, usize) {
         let scratch = TempDir::new().unwrap();
         let (journal, data) = (scratch.path().join("journal"), scratch.path().join("data"));
@@ -189,18 +190,18 @@ mod tests {
     }
 
     #[test]
-    fn what_was_synced_stays_and_of_the_rest_anything_may() {
+    fn synced_data_survives_and_unsynced_data_varies() {
         for fails in [false, true] {
             let cuts: Vec<_> = (0..40).map(|seed| after_cut(seed, fails)).collect();
             assert!(cuts.iter().all(|(synced, _)| *synced));
-            // A sync after a failed one covers nothing of what that one should have.
+            // A sync that follows a failed one does not cover the earlier writes.
             let rest: BTreeSet<_> = cuts.iter().map(|(_, rest)| *rest).collect();
             assert!(rest.contains(&0) && rest.contains(&4096) && rest.len() > 3, "{rest:?}");
         }
     }
 
     #[test]
-    fn a_name_that_was_not_synced_may_be_gone() {
+    fn unsynced_directory_entry_may_be_lost() {
         let left = |seed| {
             let scratch = TempDir::new().unwrap();
             let (journal, data) = (scratch.path().join("journal"), scratch.path().join("data"));
@@ -215,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_takes_what_was_set_aside() {
+    fn full_disk_accepts_writes_to_preallocated_space() {
         let scratch = TempDir::new().unwrap();
         let disk = FaultyDisk::new(&scratch.path().join("journal")).unwrap();
         let file = disk.create(&scratch.path().join("a")).unwrap();
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn another_process_switches_faults_by_a_file() {
+    fn control_file_switches_faults() {
         let scratch = TempDir::new().unwrap();
         let control = scratch.path().join("control");
         let told = format!("journal={}, control={}", scratch.path().join("journal").display(), control.display());

@@ -1,4 +1,4 @@
-//! The kernel's file system.
+//! The [`Disk`] implementation for the real file system.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -30,7 +30,7 @@ impl Disk for RealDisk {
         let mut names = Vec::new();
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
-            // What is no UTF-8 is no file of ours.
+            // Skip names that are not UTF-8: storage never creates them.
             if entry.file_type()?.is_file()
                 && let Ok(name) = entry.file_name().into_string()
             {
@@ -52,7 +52,7 @@ impl Disk for RealDisk {
 
     fn open_to_read(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let file = File::open(path)?;
-        // Readers are many; what writes must find a descriptor.
+        // Limit the file descriptors held by readers, so that writers can always open files.
         if descriptors::may_keep(&file, descriptors::Use::Reader) {
             Ok(Box::new(file))
         } else {
@@ -79,7 +79,8 @@ impl Disk for RealDisk {
     }
 }
 
-/// Gives what root has made to the owner of the directory that it is in: an engine that runs as that user has to open it.
+/// If `path` is owned by root, changes its owner to that of the parent directory, so that an engine running as that
+/// user can open it.
 pub fn keep_owner(path: &Path) {
     let owner = |path: &Path| fs::symlink_metadata(path).map(|metadata| (metadata.uid(), metadata.gid()));
     let Some(parent) = path.parent() else { return };
@@ -87,7 +88,7 @@ pub fn keep_owner(path: &Path) {
     if let (Ok((0, _)), Ok((user, group))) = (owner(path), owner(parent))
         && user != 0
     {
-        // Where that is not allowed, as on some network file systems, nothing else is lost by it.
+        // Best effort: some network file systems do not allow changing the owner.
         let _ = lchown(path, Some(user), Some(group));
     }
 }

@@ -1,8 +1,8 @@
-//! A segment's header, and its name, which says the same.
+//! The segment header, and the segment file name, which repeats the header's key fields.
 
 use std::fmt;
 
-/// Where the first record begins.
+/// Size of the segment header, which is also the position of the first record.
 pub const HEADER_BYTES: usize = 128;
 pub const STREAM_NAME_BYTES_MAX: usize = 79;
 
@@ -10,7 +10,7 @@ const MAGIC: [u8; 8] = *b"esc-seg\n";
 const VERSION: u32 = 2;
 const CHECKED_BYTES: usize = HEADER_BYTES - 4;
 const _: () = assert!(8 + 4 + 4 + 8 + 8 + 8 + 4 + 1 + STREAM_NAME_BYTES_MAX + 4 == HEADER_BYTES);
-// Records are aligned in the file only if they begin aligned.
+// Records are aligned only if the first one is.
 const _: () = assert!(HEADER_BYTES.is_multiple_of(super::RECORD_ALIGN));
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,12 +21,12 @@ pub struct SegmentHeader {
     pub stream: String,
 }
 
-/// What tells a segment from every other of its stream.
+/// Uniquely identifies a segment within its stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentName {
-    /// Counts the stream's segments, also those that came to nothing.
+    /// Sequence number of the segment in its stream. Segments that were created but never used also take a number.
     pub number: u64,
-    /// Of its first record. What an earlier segment has from this offset on is superseded.
+    /// Offset of the segment's first record. Records at or after this offset in earlier segments are superseded.
     pub base_offset: u64,
     pub salt: u32,
 }
@@ -49,7 +49,7 @@ impl SegmentName {
         format!("{self}{}", Self::INDEX)
     }
 
-    /// Of a file's name with this ending.
+    /// Parses a file name that has the suffix `ending`.
     pub fn of_file(name: &str, ending: &str) -> Option<Self> {
         let mut parts = name.strip_suffix(ending)?.splitn(3, '-');
         let (number, base, salt) = (parts.next()?, parts.next()?, parts.next()?);
@@ -58,7 +58,7 @@ impl SegmentName {
             base_offset: base.parse().ok()?,
             salt: u32::from_str_radix(salt, 16).ok()?,
         };
-        // One name for one segment: no shorter spellings.
+        // Accept only the canonical spelling, so that each segment has exactly one name.
         (this.to_string() == name.strip_suffix(ending)?).then_some(this)
     }
 }
@@ -85,7 +85,7 @@ impl SegmentHeader {
         header
     }
 
-    /// `None` when the bytes are not a whole header of a version that is known.
+    /// Decodes a header. Returns `None` if it is truncated, corrupt or of an unsupported version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (checked, checksum) = bytes.first_chunk::<HEADER_BYTES>()?.split_at_checked(CHECKED_BYTES)?;
         if u32::from_be_bytes(checksum.try_into().ok()?) != crc32c::crc32c(checked) {
@@ -114,7 +114,7 @@ impl SegmentHeader {
         })
     }
 
-    /// Whether the bytes are a whole header of a version that this program does not know.
+    /// Returns whether `bytes` holds an intact header of an unsupported format version.
     pub fn is_of_another_version(bytes: &[u8]) -> bool {
         bytes.starts_with(&MAGIC)
             && bytes.get(8..12).is_some_and(|version| version != VERSION.to_be_bytes())
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_reads_back_and_no_bit_of_it_may_be_wrong() {
+    fn header_round_trips_and_detects_bit_flips() {
         let name = SegmentName { number: 7, base_offset: 1 << 40, salt: 0xab };
         let header = SegmentHeader { name, epoch: 3, created_ns: 5, stream: "a".repeat(STREAM_NAME_BYTES_MAX) };
         let bytes = header.encode();
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_is_told_from_damage() {
+    fn unsupported_version_is_not_reported_as_corruption() {
         let name = SegmentName { number: 1, base_offset: 0, salt: 0 };
         let mut bytes = SegmentHeader { name, epoch: 0, created_ns: 0, stream: String::new() }.encode();
         assert!(!SegmentHeader::is_of_another_version(&bytes));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_the_file_s() {
+    fn segment_file_name_round_trips() {
         let name = SegmentName { number: 12, base_offset: 345, salt: 0x6f };
         assert_eq!(name.segment_file(), "00000000000000000012-00000000000000000345-0000006f.segment");
         assert_eq!(SegmentName::of_file(&name.segment_file(), SegmentName::SEGMENT), Some(name));

@@ -1,30 +1,30 @@
-//! What segments are made of: a header, then records, then zeros or the end of the file. All integers are big-endian.
+//! The segment format: a header, then records, then zeros or the end of the file. All integers are big-endian.
 //!
 //! ```text
 //!   segment header, 128 bytes                       record
-//!     8   magic                                       u32 length     of what follows the checksum; a multiple of 8, 0: end
+//!     8   magic                                       u32 length     bytes after the checksum; multiple of 8, 0 at end
 //!     u32 version                                     u32 checksum   see below
 //!     u32 epoch                                       u64 offset
 //!     u64 number         of the segment               u64 time       nanoseconds since the UNIX epoch
-//!     u64 base offset    of its first record          u32 epoch      the segment's
+//!     u64 base offset    of its first record          u32 epoch      same as the segment's
 //!     u64 created        ns since the UNIX epoch      u8  class
 //!     u32 salt                                        u8  kind
 //!     u8  length of the stream's name                 u8  reason     0, or why an event was dead-lettered
-//!     79  the stream's name                           u8  flags      which of the following are there
+//!     79  the stream's name                           u8  flags      which optional fields are present
 //!     u32 checksum       CRC32C of the above          [u64 arrival]
 //!                                                     [16 reference: u64 offset, u32 epoch, u8 queue, 3 zeros]
-//!                                                     [u8 length and name of a group, zeros up to a multiple of 8]
-//!                                                     [u8 length and text of a rejection, the same]
-//!                                                     frame, as it was received, its length field included
-//!                                                     zeros, up to a multiple of 8
+//!                                                     [u8 length and consumer group name, zero-padded to align]
+//!                                                     [u8 length and rejection message, zero-padded to align]
+//!                                                     frame as received, including its length prefix
+//!                                                     zero padding to a multiple of 8
 //! ```
 //!
-//! A record's checksum is the CRC32C of what is behind the head, the fixed fields from the offset to the flags, combined by exclusive or with
-//! the segment's salt, and continued over the head.
+//! The fixed fields from the offset to the flags form the record's *head*, and everything after them is its *body*. The
+//! checksum is the CRC32C of the body, XORed with the segment's salt, and then continued over the head.
 //!
-//! Records begin at multiples of 8, so that behind a damaged one the next can be looked for. The salt is random: bytes in a
-//! payload that look like a record are never taken for one, as no sender can know what checksum they would need. It stands
-//! in the header and in the file's name, as does all that a damaged header would hide.
+//! Records start at multiples of 8, so that a reader can scan for the next record after a corrupt one. The salt is
+//! random, so a sender cannot craft a payload that would be mistaken for a record. The salt is stored in both the
+//! header and the file name, as is everything else needed to read a segment whose header is corrupt.
 
 mod header;
 mod position;

@@ -2,10 +2,10 @@
 
 /// A position in a stream of the event log.
 ///
-/// The offset alone is ambiguous, because records that a crash has truncated give their offsets to new ones.
+/// The offset alone is ambiguous, because the offsets of records truncated after a crash are reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Position {
-    /// Increases whenever the log is recovered after a crash.
+    /// The stream's epoch, which increases whenever the log is recovered after a crash.
     pub epoch: u32,
     /// Number of the record in its stream.
     pub offset: u64,

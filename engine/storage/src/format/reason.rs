@@ -1,4 +1,4 @@
-//! Reasons of dead letters by their numbers on disk.
+//! Conversions between dead letter reasons, their on-disk codes and their names.
 
 use std::borrow::Cow;
 
@@ -6,7 +6,7 @@ use eventstream_core::counters::{DeadLetterReason, NO_QUORUM};
 
 use super::{REJECTION_BYTES_MAX, RecordView};
 
-/// `None` for 0, and for what a later version may have written.
+/// Returns the reason for an on-disk code, or `None` for 0 and for codes added by a later version.
 pub fn reason_of(code: u8) -> Option<DeadLetterReason> {
     DeadLetterReason::ALL.iter().copied().find(|reason| reason.code() == code)
 }
@@ -15,7 +15,7 @@ pub fn reason_name(code: u8) -> &'static str {
     reason_of(code).map_or("unknown", DeadLetterReason::name)
 }
 
-/// The reason of a letter as people see it: of a group, with its name.
+/// Returns a dead letter's reason for display, including the consumer group's name if it has one.
 pub fn reason_of_letter<'l>(letter: &RecordView<'l>) -> Cow<'l, str> {
     match letter.consumer {
         Some(group) => Cow::Owned(format!("{}:{group}", reason_name(letter.reason))),
@@ -24,19 +24,21 @@ pub fn reason_of_letter<'l>(letter: &RecordView<'l>) -> Cow<'l, str> {
     }
 }
 
-/// Whether the way to the cluster was full because that had no leader: a case of [`DeadLetterReason::LinkFull`], told apart by its text.
+/// Returns whether the event was dead-lettered because the cluster had no leader. This is a special case of
+/// [`DeadLetterReason::LinkFull`], identified by its rejection message.
 pub fn is_without_quorum(letter: &RecordView<'_>) -> bool {
     letter.reason == DeadLetterReason::LinkFull.code() && letter.rejection == Some(NO_QUORUM)
 }
 
-/// A text for rejecting an event as its letter has it: one line, cut where it is too long.
+/// Normalizes a rejection message for storage: replaces control characters with spaces and truncates it to the maximum
+/// length.
 pub fn rejection_text(text: &str) -> String {
     let mut text: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
     text.truncate(text.floor_char_boundary(REJECTION_BYTES_MAX));
     text
 }
 
-/// A reason as people name it, with the group if it names one, or the case of a reason.
+/// Parses a reason name. Also returns the consumer group or special case, if the name includes one.
 pub fn parse_reason(text: &str) -> Option<(DeadLetterReason, Option<&str>)> {
     if text == NO_QUORUM {
         return Some((DeadLetterReason::LinkFull, Some(NO_QUORUM)));
@@ -52,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_reason_has_a_number_of_its_own() {
+    fn reason_codes_and_names_round_trip() {
         for reason in DeadLetterReason::ALL {
             assert_eq!(reason_of(reason.code()), Some(*reason));
         }

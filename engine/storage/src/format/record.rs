@@ -1,31 +1,31 @@
-//! A record: written from its parts, and read where it lies.
+//! Record encoding and zero-copy decoding.
 
 use eventstream_core::frame::{Class, FrameView, LENGTH_BYTES, Shape};
 use eventstream_core::memory::crc32c_append;
 
-/// Length and checksum.
+/// Size of the record prefix: the length and the checksum.
 pub const PREFIX_BYTES: usize = 8;
-/// Records begin at multiples of this.
+/// Alignment of records within a segment, in bytes.
 pub const RECORD_ALIGN: usize = 8;
 
-/// Behind the prefix: place, time and what the record is.
+/// Size of the fixed fields after the prefix: offset, time, epoch, class, kind, reason and flags.
 pub(crate) const HEAD_BYTES: usize = 24;
-/// Where the head's last word begins: epoch, then class, kind, reason and flags.
+/// Position of the class byte within a record. The kind, reason and flags follow it.
 const CLASS_AT: usize = PREFIX_BYTES + 20;
 const ARRIVAL_BYTES: usize = 8;
 const REFERENCE_BYTES: usize = 16;
-/// The longest name of a group.
+/// Maximum length of a consumer group name, in bytes.
 pub const CONSUMER_BYTES_MAX: usize = 64;
-/// The longest text with which a member rejects a record.
+/// Maximum length of a rejection message, in bytes.
 pub const REJECTION_BYTES_MAX: usize = 199;
 const _: () = assert!(8 + 8 + 4 + 1 + 1 + 1 + 1 == HEAD_BYTES);
 const _: () = assert!(8 + 4 + 1 + 3 == REFERENCE_BYTES);
-// Without padding between them: what has no frame ends aligned.
+// These parts need no padding, so a record without a frame is already aligned.
 const _: () = assert!((PREFIX_BYTES | HEAD_BYTES | ARRIVAL_BYTES | REFERENCE_BYTES).is_multiple_of(RECORD_ALIGN));
 
-/// The smallest record: one without a frame.
+/// Minimum record size: a record without a frame or optional fields.
 pub const RECORD_BYTES_MIN: usize = PREFIX_BYTES + HEAD_BYTES;
-/// The largest: every optional field, and the longest frame that can be configured, padded.
+/// Maximum record size: every optional field and the largest configurable frame, plus padding.
 pub const RECORD_BYTES_MAX: usize = (RECORD_BYTES_MIN
     + ARRIVAL_BYTES
     + REFERENCE_BYTES
@@ -41,22 +41,22 @@ const FLAG_CONSUMER: u8 = 4;
 const FLAG_REJECTION: u8 = 8;
 const FLAGS_KNOWN: u8 = FLAG_ARRIVAL | FLAG_REFERENCE | FLAG_CONSUMER | FLAG_REJECTION;
 
-/// Of a text: its length, the text, and zeros up to the next record's alignment.
+/// Returns the encoded size of a string: a length byte, the text, and padding to the record alignment.
 const fn text_bytes(length: usize) -> usize {
     (1 + length).next_multiple_of(RECORD_ALIGN)
 }
 
-/// What a record tells of.
+/// The type of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
     /// An event that was processed.
     Event = 1,
-    /// One that could not be.
+    /// An event that could not be processed.
     DeadLetter = 2,
-    /// The dead letter that it refers to has been replayed.
+    /// Marks the referenced dead letter as replayed.
     Replayed = 3,
-    /// The dead letter that it refers to has been thrown away.
+    /// Marks the referenced dead letter as purged.
     Purged = 4,
 }
 
@@ -77,7 +77,7 @@ impl Kind {
     }
 }
 
-/// One half of the dead letter queue.
+/// One of the two dead letter queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum LetterQueue {
@@ -96,7 +96,7 @@ impl LetterQueue {
     }
 }
 
-/// A dead letter, named from elsewhere. With its epoch: an offset alone may be that of a record that was cut.
+/// A reference to a dead letter. It includes the epoch, because the offset of a truncated record can be reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Reference {
     pub queue: LetterQueue,
@@ -110,24 +110,25 @@ impl Reference {
     }
 }
 
-/// What is to be written.
+/// A record to be written.
 #[derive(Clone, Copy, Debug)]
 pub struct Record<'a> {
-    /// Nanoseconds since the UNIX epoch.
+    /// Timestamp, in nanoseconds since the UNIX epoch.
     pub time_ns: u64,
     pub class: Class,
     pub kind: Kind,
-    /// 0, or of a dead letter [`DeadLetterReason::code`](eventstream_core::counters::DeadLetterReason::code).
+    /// The [`DeadLetterReason::code`](eventstream_core::counters::DeadLetterReason::code) of a dead letter, or 0 for
+    /// other records.
     pub reason: u8,
-    /// When a dead letter came in first.
+    /// The time at which a dead-lettered event first arrived.
     pub arrival_ns: Option<u64>,
-    /// Of an event that was replayed: the dead letter it was. Of a removal: the dead letter that goes.
+    /// The dead letter that this event was replayed from, or that this removal record removes.
     pub reference: Option<Reference>,
-    /// Of a dead letter that a group did not do: the group.
+    /// The consumer group that failed to process this dead letter.
     pub consumer: Option<&'a str>,
-    /// Of a dead letter that a member rejected: why.
+    /// The message with which this dead letter was rejected.
     pub rejection: Option<&'a str>,
-    /// With its length field. Empty in a removal.
+    /// The frame, including its length prefix. Empty in a removal record.
     pub frame: &'a [u8],
 }
 
@@ -138,7 +139,7 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Bytes of a record in a segment.
+/// Returns the encoded size of a record, in bytes.
 pub const fn encoded_bytes(record: &Record<'_>) -> usize {
     let arrival = if record.arrival_ns.is_some() { ARRIVAL_BYTES } else { 0 };
     let reference = if record.reference.is_some() { REFERENCE_BYTES } else { 0 };
@@ -147,12 +148,13 @@ pub const fn encoded_bytes(record: &Record<'_>) -> usize {
     (RECORD_BYTES_MIN + arrival + reference + consumer + rejection + record.frame.len()).next_multiple_of(RECORD_ALIGN)
 }
 
-/// Bytes of an event's record, without a reference, whose frame has `length` bytes behind its length field.
+/// Returns the encoded size of an event record without a reference. `length` is the frame size excluding its length
+/// prefix.
 pub const fn event_bytes(length: usize) -> usize {
     (RECORD_BYTES_MIN + LENGTH_BYTES + length).next_multiple_of(RECORD_ALIGN)
 }
 
-/// Where a record is to stand, and when it was written.
+/// The values stamped on a record when it is appended to a segment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Place {
     pub offset: u64,
@@ -161,7 +163,7 @@ pub(crate) struct Place {
     pub salt: u32,
 }
 
-/// Appends a record to `out`, [`encoded_bytes`] of it.
+/// Encodes a record and appends [`encoded_bytes`] bytes to `out`.
 pub fn encode(out: &mut Vec<u8>, record: &Record<'_>, offset: u64, epoch: u32, salt: u32) {
     let start = out.len();
     let bytes = encoded_bytes(record);
@@ -180,7 +182,7 @@ pub fn encode(out: &mut Vec<u8>, record: &Record<'_>, offset: u64, epoch: u32, s
         out.extend_from_slice(&[queue as u8, 0, 0, 0]);
     }
     for text in record.consumer.iter().chain(&record.rejection) {
-        // Both are no longer than a byte can tell.
+        // Both lengths fit in one byte.
         out.push(text.len() as u8);
         out.extend_from_slice(text.as_bytes());
         out.resize(out.len() + text_bytes(text.len()) - (1 + text.len()), 0);
@@ -191,7 +193,8 @@ pub fn encode(out: &mut Vec<u8>, record: &Record<'_>, offset: u64, epoch: u32, s
     place(&mut out[start..], &Place { offset, epoch, time_ns: record.time_ns, salt });
 }
 
-/// Appends an event's record without its place and its checksum: [`event_bytes`] of it. What follows is [`checksum_body`] and [`place`].
+/// Appends an event record of [`event_bytes`] bytes without its position or checksum. Call [`checksum_body`] and then
+/// [`place`] to complete it.
 pub(crate) fn encode_unplaced(out: &mut Vec<u8>, class: Class, body: &[u8]) {
     let (start, bytes) = (out.len(), event_bytes(body.len()));
     push_head(out, bytes, [class as u8, Kind::Event as u8, 0, 0]);
@@ -200,7 +203,7 @@ pub(crate) fn encode_unplaced(out: &mut Vec<u8>, class: Class, body: &[u8]) {
     out.resize(start + bytes, 0);
 }
 
-/// With zeros for what is not known yet.
+/// Appends the prefix and head, with zeros for the fields that are not known yet.
 fn push_head(out: &mut Vec<u8>, bytes: usize, [class, kind, reason, flags]: [u8; 4]) {
     let mut head = [0; RECORD_BYTES_MIN];
     head[..4].copy_from_slice(&((bytes - PREFIX_BYTES) as u32).to_be_bytes());
@@ -214,7 +217,8 @@ pub(crate) fn checksum_body(record: &mut [u8]) {
     record[4..PREFIX_BYTES].copy_from_slice(&sum.to_be_bytes());
 }
 
-/// Writes the offset, epoch and time of the record at the start of `bytes`, and completes its checksum. [`checksum_body`] was called before.
+/// Writes the offset, epoch and time into the record at the start of `bytes`, and completes its checksum.
+/// [`checksum_body`] must have been called first.
 pub(crate) fn place(bytes: &mut [u8], place: &Place) {
     let Some(record) = bytes.first_chunk_mut::<RECORD_BYTES_MIN>() else { return };
     record[8..16].copy_from_slice(&place.offset.to_be_bytes());
@@ -225,16 +229,16 @@ pub(crate) fn place(bytes: &mut [u8], place: &Place) {
     record[4..PREFIX_BYTES].copy_from_slice(&checksum.to_be_bytes());
 }
 
-/// Of a record, from the CRC32C of what is behind its head. In this order, so that whoever has an event in its caches can do most
-/// of it before it is known where the record will stand.
+/// Computes a record's checksum from the CRC32C of its body. The body comes first so that the worker can checksum it
+/// while it is still cached, before the offset is known.
 pub(crate) fn checksum(sum_behind: u32, head: &[u8; HEAD_BYTES], salt: u32) -> u32 {
     crc32c_append(sum_behind ^ salt, head)
 }
 
-/// What stands before a record: enough to tell whether the rest is worth a checksum.
+/// The leading fields of a record, which are enough to decide whether verifying its checksum is worthwhile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Prefix {
-    /// Bytes of the whole record.
+    /// Size of the whole record, in bytes.
     pub bytes: usize,
     pub offset: u64,
     pub epoch: u32,
@@ -242,10 +246,10 @@ pub(crate) struct Prefix {
 }
 
 impl Prefix {
-    /// How many bytes it takes to tell.
+    /// Number of bytes needed to parse these fields.
     pub const BYTES: usize = PREFIX_BYTES + 8 + 8 + 4;
 
-    /// `None` when no record has such a length.
+    /// Parses the leading fields. Returns `None` if `bytes` is too short or the record length is invalid.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.first_chunk::<{ Self::BYTES }>()?;
         let word = |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
@@ -256,7 +260,7 @@ impl Prefix {
     }
 }
 
-/// A record that is whole, borrowed where it lies.
+/// A borrowed view of an intact record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordView<'a> {
     pub offset: u64,
@@ -267,16 +271,16 @@ pub struct RecordView<'a> {
     pub reason: u8,
     pub arrival_ns: Option<u64>,
     pub reference: Option<Reference>,
-    /// Of a dead letter that a group did not do: the group.
+    /// The consumer group that failed to process this dead letter.
     pub consumer: Option<&'a str>,
-    /// Of a dead letter that a member rejected: why.
+    /// The message with which this dead letter was rejected.
     pub rejection: Option<&'a str>,
-    /// With its length field. Empty in a removal.
+    /// The frame, including its length prefix. Empty in a removal record.
     pub frame: &'a [u8],
 }
 
 impl<'a> RecordView<'a> {
-    /// Of exactly the bytes of one record, whose checksum and content are verified.
+    /// Decodes a record and verifies its checksum and contents. `bytes` must hold exactly one record.
     #[inline]
     pub fn decode(bytes: &'a [u8], salt: u32) -> Option<Self> {
         let prefix = Prefix::parse(bytes)?;
@@ -289,7 +293,8 @@ impl<'a> RecordView<'a> {
         Self::parse(bytes)
     }
 
-    /// The same of bytes that have been verified before. Inlined, so that a caller pays only for the fields that it reads.
+    /// Decodes a record that has already been verified. Inlined so that the caller pays only for the fields that it
+    /// reads.
     #[inline(always)]
     pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (offset, rest) = bytes.get(PREFIX_BYTES..)?.split_first_chunk()?;
@@ -339,7 +344,7 @@ impl<'a> RecordView<'a> {
         Record { time_ns, class, kind, reason, arrival_ns, reference, consumer, rejection, frame }
     }
 
-    /// The event in it; of a record without one all parts are empty.
+    /// Returns the record's event. All its parts are empty if the record has no frame.
     pub fn event(&self) -> FrameView<'a> {
         let body = self.frame.get(LENGTH_BYTES..).unwrap_or_default();
         let shape = body.first_chunk().map_or_else(Shape::default, |header| Shape::from_header(*header));
@@ -347,7 +352,7 @@ impl<'a> RecordView<'a> {
     }
 }
 
-/// The topic of a frame that has been received, given with its length field.
+/// Returns the topic of a received frame, given with its length prefix.
 pub(crate) fn topic_of(frame: &[u8]) -> &[u8] {
     let body = frame.get(LENGTH_BYTES..).unwrap_or_default();
     let shape = body.first_chunk().map_or_else(Shape::default, |header| Shape::from_header(*header));
@@ -361,7 +366,7 @@ fn decode_reference(bytes: &[u8; REFERENCE_BYTES]) -> Option<Reference> {
     Some(Reference { queue, epoch: u32::from_be_bytes(*epoch), offset: u64::from_be_bytes(*offset) })
 }
 
-/// A text that is not empty, and what is behind it.
+/// Decodes a non-empty string, and returns it with the remaining bytes.
 fn decode_text(bytes: &[u8], bytes_max: usize) -> Option<(&str, &[u8])> {
     let length = usize::from(*bytes.first()?);
     let (field, rest) = bytes.split_at_checked(text_bytes(length))?;
@@ -370,7 +375,7 @@ fn decode_text(bytes: &[u8], bytes_max: usize) -> Option<(&str, &[u8])> {
     padding.iter().all(|byte| *byte == 0).then_some((text, rest))
 }
 
-/// The frame without what fills the record up: its own length field says where it ends.
+/// Strips the record's padding from the frame, using the frame's own length prefix.
 #[inline]
 fn unpadded(bytes: &[u8]) -> Option<&[u8]> {
     let Some(length) = bytes.first_chunk() else {
@@ -400,7 +405,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_record_reads_back(
+        fn record_round_trips(
             (payload, offset, epoch, salt) in (prop::collection::vec(any::<u8>(), 0..70), any::<u64>(), any::<u32>(), any::<u32>()),
             (time_ns, kind, reason, class) in (any::<u64>(), 0..4usize, any::<u8>(), 0..3usize),
             arrival_ns in any::<Option<u64>>(),
@@ -427,10 +432,10 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), salt in any::<u32>()) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200), salt in any::<u32>()) {
             let mut bytes = bytes;
             let _ = RecordView::decode(&bytes, salt);
-            // With a length and a checksum that are right, the rest is looked at as well.
+            // Fix the length and checksum, so that the remaining fields are parsed too.
             bytes.resize(bytes.len().next_multiple_of(RECORD_ALIGN).max(RECORD_BYTES_MIN), 0);
             let length = (bytes.len() - PREFIX_BYTES) as u32;
             bytes[..4].copy_from_slice(&length.to_be_bytes());
@@ -441,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_gets_its_place_later_is_the_same() {
+    fn two_step_encoding_matches_direct_encoding() {
         for payload in [&b""[..], b"p", b"1234567", &[3; 500]] {
             let frame = frame("a/b", payload);
             let (mut at_once, mut later) = (vec![7; 8], vec![7; 8]);
@@ -455,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bit_of_a_record_may_be_wrong() {
+    fn record_checksum_detects_bit_flips() {
         let frame = frame("t", b"payload");
         let mut bytes = Vec::new();
         encode(&mut bytes, &Record::event(1, Class::Batch, &frame), 2, 3, 4);

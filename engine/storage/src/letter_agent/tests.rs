@@ -1,4 +1,4 @@
-//! Dead letters from their senders to a disk that works, one that does not, and one that is full.
+//! Tests the path from a dead letter sender to a healthy, a failing and a full disk.
 
 use DeadLetterReason::{LinkFull, Rejected};
 use eventstream_core::acks::{Ack, AckLink, AckStatus, AcksWanted};
@@ -19,14 +19,14 @@ use crate::letters::LetterOptions;
 const SLOTS: usize = 4096;
 const SLOT_BYTES: usize = 2048;
 
-struct Place {
+struct Fixture {
     scratch: TempDir,
     disk: FaultyDisk,
     bytes: u64,
     buffer_bytes: usize,
 }
 
-impl Place {
+impl Fixture {
     fn new() -> Self {
         let scratch = TempDir::new().unwrap();
         let disk = FaultyDisk::new(&scratch.path().join("journal")).unwrap();
@@ -69,14 +69,14 @@ impl Place {
     }
 }
 
-/// One sender and the agent, stepped by hand.
+/// A sender and the agent, stepped manually.
 struct Stage {
     pool: FramePool,
     releaser: Releaser,
     sender: DeadLetterSender,
     agent: LetterAgent,
     told: spsc::Consumer<Ack>,
-    /// Whether the next events do.
+    /// Whether new events request an ack.
     asks: bool,
     counters: Counters,
     now: Nanos,
@@ -91,7 +91,7 @@ impl Stage {
         encode(&mut frame, &header, b"t", &vec![1; payload_bytes]);
         let shape = eventstream_core::frame::Shape::from_header(*frame[LENGTH_BYTES..].first_chunk().unwrap());
         self.pool.reclaim();
-        let mut slot = self.pool.acquire().expect("frames come back");
+        let mut slot = self.pool.acquire().expect("the frame pool is exhausted");
         self.pool.bytes_mut(&mut slot)[..frame.len()].copy_from_slice(&frame);
         let mut maker = self.pool.seal(slot, 1, self.now, Peer::NONE);
         let length = (frame.len() - LENGTH_BYTES) as u32;
@@ -116,12 +116,12 @@ impl Stage {
         releaser.flush();
         match sent {
             Sent::Later => Ok(()),
-            Sent::Kept(_) => panic!("it ends when it is on disk"),
+            Sent::Kept(_) => panic!("the event should complete only once it is on disk"),
             Sent::Lost(reason, _) => Err(reason),
         }
     }
 
-    /// The ids that something was told of since the last look.
+    /// Returns the id and status of each ack since the last call.
     fn told(&mut self) -> Vec<(u64, AckStatus)> {
         let next = || self.told.take().map(|ack| (u128::from_be_bytes(ack.id) as u64, ack.told));
         let told = std::iter::from_fn(next).collect();
@@ -144,8 +144,8 @@ impl Stage {
         (read(&self.agent.gauges.held_failed), read(&self.agent.gauges.held_shed))
     }
 
-    /// The letters' own equation, and that no frame is missing.
-    fn assert_books(&mut self) {
+    /// Asserts that the dead letter counts balance and that no frame has leaked.
+    fn assert_balanced(&mut self) {
         let held = self.held();
         let out = [Counter::DEAD_LETTERS_EVICTED, Counter::DEAD_LETTERS_REPLAYED, Counter::DEAD_LETTERS_PURGED];
         let out: u64 = out.map(|counter| self.count(counter)).iter().sum();
@@ -174,33 +174,33 @@ fn state(table: &DedupTable, id: u64) -> Option<ClaimState> {
 }
 
 #[test]
-fn letters_are_held_over_a_restart_each_in_its_queue() {
-    let place = Place::new();
-    let mut stage = place.start(None);
+fn both_queues_survive_a_restart() {
+    let fixture = Fixture::new();
+    let mut stage = fixture.start(None);
     for id in 0..30 {
         stage.send(id, 100, if id % 3 == 0 { LinkFull } else { Rejected }).unwrap();
     }
     stage.step();
     assert_eq!((stage.held(), stage.count(Counter::DEAD_LETTERS_RECEIVED)), ((20, 10), 30));
-    stage.assert_books();
+    stage.assert_balanced();
     stage.agent.close();
     drop(stage);
-    let mut stage = place.start(None);
+    let mut stage = fixture.start(None);
     assert_eq!(stage.held(), (20, 10));
     let mut reader = stage.agent.spec.shed.letters().reader().unwrap();
     let letter = reader.read().unwrap().unwrap();
     assert_eq!((letter.event().id(), letter.event().topic()), (Some([0; 16]), "t"));
-    // The event came in at 1 ns of the engine's time, one second before its letter was taken.
+    // The event arrived at 1 ns of engine time, one second before the agent received its dead letter.
     assert!(letter.time_ns - letter.arrival_ns.unwrap() >= 1_000_000_000);
     stage.step();
-    stage.assert_books();
+    stage.assert_balanced();
 }
 
 #[test]
-fn what_a_disk_does_not_take_waits_as_far_as_it_may_and_is_lost_beyond() {
-    let place = Place::new();
-    let mut stage = place.start(None);
-    place.disk.faults().fail_writes(Some(Errno::IO));
+fn failing_disk_buffers_dead_letters_up_to_a_limit() {
+    let fixture = Fixture::new();
+    let mut stage = fixture.start(None);
+    fixture.disk.faults().fail_writes(Some(Errno::IO));
     let (mut kept, mut lost) = (0, 0);
     for id in 0..300 {
         match stage.send(id, 1000, Rejected) {
@@ -214,55 +214,55 @@ fn what_a_disk_does_not_take_waits_as_far_as_it_may_and_is_lost_beyond() {
     }
     assert!((30..50).contains(&kept) && kept + lost == 300, "{kept} {lost}");
     assert_eq!(stage.counters.get(Counter::lost(LostReason::DeadLetterDisk)), lost);
-    // Who has events to begin is not held up.
+    // Workers are not blocked while the disk is failing.
     assert_eq!((stage.sender.fits(100, 0), stage.sender.has_room()), (100, true));
-    stage.assert_books();
-    place.disk.faults().fail_writes(None);
+    stage.assert_balanced();
+    fixture.disk.faults().fail_writes(None);
     stage.step();
     assert_eq!(stage.held(), (kept, 0));
     assert_eq!(stage.send(1000, 1000, Rejected), Ok(()));
     stage.step();
     stage.agent.close();
     drop(stage);
-    assert_eq!(place.start(None).held(), (kept + 1, 0));
+    assert_eq!(fixture.start(None).held(), (kept + 1, 0));
 }
 
 #[test]
-fn a_full_disk_takes_letters_until_what_was_set_aside_is_gone() {
-    let place = Place { bytes: 1 << 20, ..Place::new() };
-    let mut stage = place.start(None);
+fn full_disk_accepts_dead_letters_until_the_reserve_is_used() {
+    let fixture = Fixture { bytes: 1 << 20, ..Fixture::new() };
+    let mut stage = fixture.start(None);
     stage.send(0, 1000, Rejected).unwrap();
     stage.step();
-    place.disk.faults().fill(true);
+    fixture.disk.faults().fill(true);
     let mut kept = 0;
     for id in 0..1000 {
         kept += u64::from(stage.send(id, 1000, Rejected).is_ok());
         stage.step();
     }
-    // Two segments of 128 KiB, and half the memory.
+    // Expect two 128 KiB segments plus half of the buffer.
     assert!((220..300).contains(&kept), "{kept}");
-    stage.assert_books();
-    place.disk.faults().fill(false);
+    stage.assert_balanced();
+    fixture.disk.faults().fill(false);
     stage.step();
     assert_eq!(stage.send(0, 1000, Rejected), Ok(()));
     stage.step();
-    stage.assert_books();
+    stage.assert_balanced();
     assert_eq!(stage.held(), (kept + 2, 0));
 }
 
 #[test]
-fn the_ids_of_letters_that_are_evicted_may_be_claimed_anew() {
-    let place = Place { bytes: 1 << 20, ..Place::new() };
+fn eviction_releases_claims() {
+    let fixture = Fixture { bytes: 1 << 20, ..Fixture::new() };
     let (table, mut claimer) = claims();
-    let mut stage = place.start(Some(table.clone()));
+    let mut stage = fixture.start(Some(table.clone()));
     for id in 0..2000 {
         let token = claim(&mut claimer, id);
-        // A flood of what was shed evicts no letter that has a claim, and releases none.
+        // Shed events must not evict claimed dead letters or release their claims.
         stage.send_claimed(id, 1000, Rejected, Some(token)).unwrap();
         stage.send(id, 1000, LinkFull).unwrap();
         stage.step();
     }
-    stage.assert_books();
+    stage.assert_balanced();
     let (held, _) = stage.held();
     assert!(held < 1000, "{held}");
     for id in 0..2000 {
@@ -272,9 +272,9 @@ fn the_ids_of_letters_that_are_evicted_may_be_claimed_anew() {
 }
 
 #[test]
-fn a_link_that_a_disk_empties_bounds_what_may_fail() {
-    let place = Place::new();
-    let mut stage = place.start(None);
+fn full_link_applies_backpressure() {
+    let fixture = Fixture::new();
+    let mut stage = fixture.start(None);
     assert_eq!((stage.sender.fits(100, 7), stage.sender.due_ns()), (64, None));
     for id in 0..64 {
         stage.send(id, 10, Rejected).unwrap();
@@ -284,36 +284,36 @@ fn a_link_that_a_disk_empties_bounds_what_may_fail() {
     assert_eq!(stage.send(64, 10, Rejected), Err(LostReason::DeadLetterLinkFull));
     stage.step();
     assert_eq!((stage.sender.fits(100, 7), stage.sender.due_ns()), (64, None));
-    stage.assert_books();
+    stage.assert_balanced();
 }
 
-/// Whoever is told that an event is in the queue does not send it again, and neither does who finds its id claimed for good.
+/// An ack or a settled claim stops the client from resending, so neither may happen before the dead letter is durable.
 #[test]
-fn an_event_has_ended_when_its_letter_is_on_disk() {
-    let place = Place::new();
+fn event_completes_once_its_dead_letter_is_durable() {
+    let fixture = Fixture::new();
     let (table, mut claimer) = claims();
-    let mut stage = place.start(Some(table.clone()));
+    let mut stage = fixture.start(Some(table.clone()));
     let rejected = AckStatus::dead_lettered(Rejected);
-    place.disk.faults().fail_syncs(2);
+    fixture.disk.faults().fail_syncs(2);
     stage.asks = true;
     stage.send_claimed(1, 10, Rejected, Some(claim(&mut claimer, 1))).unwrap();
     stage.send(2, 10, LinkFull).unwrap();
     stage.asks = false;
     stage.send_claimed(3, 10, Rejected, Some(claim(&mut claimer, 3))).unwrap();
     stage.step();
-    // Both syncs have failed, of one queue and of the other.
+    // The syncs of both queues have failed.
     assert_eq!(stage.told(), []);
     assert_eq!([1, 3].map(|id| state(&table, id)), [Some(ClaimState::Pending); 2]);
     stage.step();
     assert_eq!(stage.told(), [(1, rejected), (2, AckStatus::dead_lettered(LinkFull))]);
     assert_eq!([1, 3].map(|id| state(&table, id)), [Some(ClaimState::DeadLettered); 2]);
-    // One that fits no segment is its own eviction.
+    // A dead letter that is too large for a segment counts as evicted.
     stage.asks = true;
     let token = claim(&mut claimer, 4);
-    let small = Place { buffer_bytes: 1000, ..Place::new() };
+    let small = Fixture { buffer_bytes: 1000, ..Fixture::new() };
     stage.agent.spec.failed = small.open(LetterQueue::Failed);
     stage.send_claimed(4, 1000, Rejected, Some(token)).unwrap();
     stage.step();
     assert_eq!((stage.told(), state(&table, 4)), (vec![(4, rejected)], None));
-    stage.assert_books();
+    stage.assert_balanced();
 }

@@ -1,4 +1,4 @@
-//! Letters that somebody waits for: they have ended when they are on disk, and not before.
+//! Tracks dead letters with a pending claim or ack. Their events complete only once the dead letter is on disk.
 
 use std::collections::VecDeque;
 
@@ -6,16 +6,17 @@ use eventstream_core::acks::{AckRequest, AckSender, AckStatus};
 use eventstream_core::counters::DeadLetterReason;
 use eventstream_core::dedup::{ClaimToken, DedupTable};
 
-/// What is settled when a letter is durable.
+/// The claim and ack to settle once a dead letter is durable.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct PendingAck {
     pub reason: DeadLetterReason,
     pub token: Option<ClaimToken>,
     pub request: Option<AckRequest>,
 }
 
-impl Waiting {
-    /// `evicted`: the letter is not there any more, so that a resend is taken as new.
+impl PendingAck {
+    /// Settles the claim and sends the ack. If `evicted` is set, the claim is released, so that a resend is treated as
+    /// a new event.
     pub fn settle(self, evicted: bool, claims: Option<&DedupTable>, acks: &mut AckSender) {
         if let (Some(token), Some(claims)) = (self.token, claims) {
             if evicted { claims.release(token) } else { claims.dead_letter(token) }
@@ -26,21 +27,21 @@ impl Waiting {
     }
 }
 
-/// Those of one queue.
+/// The pending dead letters of one queue.
 #[derive(Debug, Default)]
 pub(super) struct Unsettled {
-    /// With their offsets, which grow.
-    letters: VecDeque<(u64, Waiting)>,
+    /// Pending dead letters with their offsets, in ascending order.
+    letters: VecDeque<(u64, PendingAck)>,
 }
 
 impl Unsettled {
-    pub fn push(&mut self, offset: u64, waiting: Waiting) {
+    pub fn push(&mut self, offset: u64, waiting: PendingAck) {
         if waiting.token.is_some() || waiting.request.is_some() {
             self.letters.push_back((offset, waiting));
         }
     }
 
-    /// Settles those before an offset.
+    /// Settles all dead letters below the `durable` offset.
     pub fn settle(&mut self, durable: u64, claims: Option<&DedupTable>, acks: &mut AckSender) {
         while let Some((_, waiting)) = self.letters.pop_front_if(|(offset, _)| *offset < durable) {
             waiting.settle(false, claims, acks);

@@ -1,4 +1,4 @@
-//! Which offsets of a queue are dead letters that are still held: one bit each.
+//! A bitmap of the offsets in a queue whose dead letters are still held.
 
 use std::collections::VecDeque;
 
@@ -20,7 +20,7 @@ impl LiveSet {
         (word < self.words.len()).then_some((word, 1 << (offset % 64)))
     }
 
-    /// Offsets only grow.
+    /// Adds an offset. Offsets must be added in increasing order.
     pub fn add(&mut self, offset: u64) {
         if self.words.is_empty() {
             self.first = offset / 64 * 64;
@@ -37,7 +37,7 @@ impl LiveSet {
         self.place(offset).is_some_and(|(word, bit)| self.words[word] & bit != 0)
     }
 
-    /// True when it was there.
+    /// Removes an offset, and returns whether it was present.
     pub fn remove(&mut self, offset: u64) -> bool {
         let Some((word, bit)) = self.place(offset).filter(|(word, bit)| self.words[*word] & bit != 0) else {
             return false;
@@ -47,7 +47,7 @@ impl LiveSet {
         true
     }
 
-    /// Forgets everything before `offset`; returns how many those were.
+    /// Removes all offsets below `offset`, and returns how many were removed.
     pub fn remove_before(&mut self, offset: u64) -> u64 {
         let before = self.count;
         while self.first + 64 <= offset
@@ -64,7 +64,7 @@ impl LiveSet {
         before - self.count
     }
 
-    /// Forgets everything from `offset` on; returns how many those were.
+    /// Removes all offsets at or above `offset`, and returns how many were removed.
     pub fn remove_from(&mut self, offset: u64) -> u64 {
         let end = self.first + self.words.len() as u64 * 64;
         (offset.max(self.first)..end).filter(|offset| self.remove(*offset)).count() as u64
@@ -86,7 +86,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_set(start in 0..200u64, steps in prop::collection::vec((0..4u8, 0..300u64), 0..200)) {
+        fn behaves_like_a_set(start in 0..200u64, steps in prop::collection::vec((0..4u8, 0..300u64), 0..200)) {
             let (mut set, mut model, mut next) = (LiveSet::default(), BTreeSet::new(), start);
             for (step, number) in steps {
                 let offset = start + number;

@@ -1,10 +1,11 @@
-//! Dead letters on disk: one queue of them, failed or shed, as a log of letters and of removals.
+//! One on-disk dead letter queue, failed or shed, stored as a log of dead letters and removal records.
 //!
-//! - **Thread**: the owner's, as with [`EventLog`], whose `write`, `sync` and `due` it has.
-//! - **In**: letters, and removals of those that were replayed or thrown away. **Out**: the letters that are held.
-//! - **Overload**: the oldest segment goes when all together pass the queue's bytes; each letter in it that was still held is
-//!   counted as evicted. A segment at the front without letters that are held goes first and costs nothing. One segment's room
-//!   is set aside, so that a full disk still takes letters.
+//! - **Thread**: the owner's. The owner calls `write`, `sync` and `due` as for an [`EventLog`].
+//! - **In**: dead letters, and removals of those that were replayed or purged.
+//! - **Out**: the dead letters that are still held.
+//! - **Overload**: when the queue exceeds its size limit, the oldest segment is deleted and the dead letters still held
+//!   in it are counted as evicted. Leading segments that hold no dead letters are deleted first. Space for one segment
+//!   is reserved, so that dead letters can still be stored when the disk is full.
 //! - **Invariant**: held at start + received = replayed + purged + evicted + held.
 
 mod live;
@@ -30,7 +31,7 @@ use super::log::{
 use super::topics::TopicFilter;
 use live::LiveSet;
 
-/// How many segments a queue's bytes are cut into: with each that goes, so much of it is evicted.
+/// Number of segments into which a queue's size limit is divided. Eviction deletes one segment at a time.
 const SEGMENTS: u64 = 8;
 const SEGMENT_BYTES_MIN: u64 = 64 << 10;
 
@@ -39,13 +40,13 @@ const SEGMENT_BYTES_MIN: u64 = 64 << 10;
 pub struct Letter<'a> {
     pub class: Class,
     pub reason: DeadLetterReason,
-    /// When it came in first, nanoseconds since the UNIX epoch.
+    /// The time at which the event first arrived, in nanoseconds since the UNIX epoch.
     pub arrival_ns: u64,
-    /// With its length field.
+    /// The event's frame, including its length prefix.
     pub frame: &'a [u8],
 }
 
-/// What became of letters since the queue was opened.
+/// Counts of dead letters by outcome, since the queue was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct LetterCounts {
     pub held_at_start: u64,
@@ -58,10 +59,10 @@ pub struct LetterCounts {
 #[derive(Clone, Debug)]
 pub struct LetterOptions {
     pub fsync: Fsync,
-    /// Of all segments and the room set aside.
+    /// Size limit for the queue's segments and its reserve, in bytes.
     pub bytes: u64,
     pub buffer_bytes: usize,
-    /// The longest frame, which has to fit a segment.
+    /// Maximum frame size, in bytes. A segment is always large enough for one such frame.
     pub frame_bytes: u64,
     pub after_crash: bool,
 }
@@ -75,7 +76,7 @@ pub struct Letters {
     buffer_bytes: usize,
 }
 
-/// The letters of a queue that are held: to be read.
+/// A readable snapshot of the dead letters held in a queue.
 #[derive(Clone)]
 pub struct HeldLetters {
     view: Arc<View>,
@@ -83,7 +84,7 @@ pub struct HeldLetters {
 }
 
 impl HeldLetters {
-    /// Goes through a queue without changing anything, also where a crash has left something to be put in order.
+    /// Scans a queue without modifying it, even if it needs crash recovery.
     pub fn of(disk: Arc<dyn Disk>, directory: &Path, queue: LetterQueue) -> Result<(Self, Findings), StorageError> {
         let survey = Survey::of(&*disk, directory, queue.as_str(), Trust::Indexes)?;
         let (view, findings) = survey.into_view(disk, directory.to_owned(), queue.as_str());
@@ -95,29 +96,30 @@ impl HeldLetters {
         Ok(Self { view, live })
     }
 
-    /// Oldest first.
+    /// Returns a reader that starts at the oldest dead letter.
     pub fn reader(&self) -> Result<LetterReader<'_>, StorageError> {
         self.reader_from(0)
     }
 
-    /// From an offset on.
+    /// Returns a reader that starts at `offset`.
     pub fn reader_from(&self, offset: u64) -> Result<LetterReader<'_>, StorageError> {
-        // A position of the current epoch: an offset says all, since none is used again for a letter that is held.
+        // The current epoch is always correct here, because the offset of a held dead letter is never reused.
         let start = Start::At(Position { epoch: self.view.epoch, offset });
         let latest = || self.view.reader(Start::Latest, None);
         let reader = self.view.reader(start, None).or_else(|_| latest());
-        let reader = reader.map_err(|_| StorageError::invalid(&self.view.directory, "read", "it has no end"))?;
+        let reader = reader
+            .map_err(|_| StorageError::invalid(&self.view.directory, "read", "cannot locate the end of the queue"))?;
         Ok(LetterReader { reader, live: &self.live })
     }
 }
 
 fn reader(view: &Arc<View>) -> Result<Reader, StorageError> {
     let reader = view.reader(Start::Earliest, None);
-    reader.map_err(|_| StorageError::invalid(&view.directory, "read", "it has no beginning"))
+    reader.map_err(|_| StorageError::invalid(&view.directory, "read", "cannot locate the start of the queue"))
 }
 
 impl Letters {
-    /// Opens a queue and finds out which letters are held, by going through all of it.
+    /// Opens a queue, and scans all of it to determine which dead letters are still held.
     pub fn open(
         disk: Arc<dyn Disk>,
         directory: &Path,
@@ -143,13 +145,13 @@ impl Letters {
         self.held.live.count()
     }
 
-    /// Takes a letter. It is held from now on, and durable when the log says so.
+    /// Appends a dead letter. It counts as held immediately, and is durable once the log's durable offset passes it.
     pub fn append(&mut self, letter: &Letter<'_>, time_ns: u64) -> Result<Position, Refused> {
         self.append_again(letter, time_ns, None)
     }
 
-    /// The same of one that was replayed and has failed again. The letter that it was goes with the same record if it is of
-    /// this queue; of the other one it is the caller's to remove, once this one is durable.
+    /// Appends a dead letter for a replayed event that failed again. If the original, `was`, is in this queue, the new
+    /// record replaces it. Otherwise the caller must remove the original once the new record is durable.
     pub fn append_again(
         &mut self,
         letter: &Letter<'_>,
@@ -159,7 +161,7 @@ impl Letters {
         self.append_of(letter, None, time_ns, was)
     }
 
-    /// The same of one that a group did not do.
+    /// Like [`append_again`](Self::append_again), but also records the consumer group that failed to process the event.
     pub fn append_of(
         &mut self,
         letter: &Letter<'_>,
@@ -170,7 +172,7 @@ impl Letters {
         self.append_rejected(letter, (consumer, None), time_ns, was)
     }
 
-    /// The same of one that a member may have rejected with a text.
+    /// Like [`append_of`](Self::append_of), but also records the rejection message, if any.
     pub fn append_rejected(
         &mut self,
         letter: &Letter<'_>,
@@ -200,7 +202,7 @@ impl Letters {
         Ok(position)
     }
 
-    /// Takes a letter out. False: it is not held, or it is another that has this offset now.
+    /// Removes a dead letter. Returns `false` if it is not held, or if its offset now belongs to another dead letter.
     pub fn remove(&mut self, position: Position, replayed: bool, time_ns: u64) -> Result<bool, Refused> {
         if !self.holds(position) {
             return Ok(false);
@@ -227,14 +229,14 @@ impl Letters {
         self.held.live.contains(position.offset) && self.epoch_of(position.offset) == position.epoch
     }
 
-    /// Of a letter that is held: the epoch of its segment, or the current one while it is in memory.
+    /// Returns the epoch of a held dead letter: that of its segment, or the current epoch if it is not written yet.
     fn epoch_of(&self, offset: u64) -> u32 {
         let segments = self.log.view().segments();
         let has = |segment: &&Arc<Segment>| (segment.base_offset()..segment.next_offset()).contains(&offset);
         segments.iter().rev().find(has).map_or(self.log.epoch(), |segment| segment.header.epoch)
     }
 
-    /// Whether what is not durable takes half of the memory for it.
+    /// Returns whether the buffer for records that are not yet durable is at least half full.
     pub fn is_half_full(&self) -> bool {
         self.log.pending_bytes() >= self.buffer_bytes / 2
     }
@@ -251,7 +253,7 @@ impl Letters {
         self.log.due(now)
     }
 
-    /// Makes written letters due for a sync now, instead of at the end of the interval.
+    /// Makes written dead letters due for a sync now, instead of at the end of the interval.
     pub fn expedite_sync(&mut self, now: Nanos) {
         self.log.expedite_sync(now);
     }
@@ -261,14 +263,15 @@ impl Letters {
         self.expedite_sync(now);
     }
 
-    /// The end in order. What the disk does not take even now is gone with the process, and counts as evicted.
+    /// Closes the queue cleanly. Dead letters that still cannot be written are lost, and are counted as evicted.
     pub fn close(&mut self, now: Nanos) -> Result<(), StorageError> {
         self.log
             .close(now)
             .inspect_err(|_| self.counts.evicted += self.held.live.remove_from(self.log.durable_offset()))
     }
 
-    /// Evicts what passes the queue's bytes. Calls `evicted` with each letter that was still held, as far as it can be read.
+    /// Deletes the oldest segments until the queue is within its size limit. Calls `evicted` with each readable dead
+    /// letter that was still held.
     pub fn retain(&mut self, now: Nanos, mut evicted: impl FnMut(&RecordView<'_>)) -> Result<(), StorageError> {
         let live = &self.held.live;
         self.log.remove_oldest(|segment| !live.has_before(segment.next_offset()), |_| {})?;
@@ -277,24 +280,24 @@ impl Letters {
         let retained = self.log.retain(0, now, |segment| {
             evicted_before = segment.next_offset();
             let going = segments.iter().filter(|going| std::ptr::eq(&***going, segment)).cloned().collect();
-            // What cannot be read is evicted all the same.
+            // Unreadable dead letters are evicted too.
             let _ = each_held(&Arc::new(view.of_segments(going)), live, &mut evicted);
         });
         self.counts.evicted += self.held.live.remove_before(evicted_before);
         retained
     }
 
-    /// From the oldest letter on, for [`read_next`](Self::read_next).
+    /// Returns a reader for [`read_next`](Self::read_next) that starts at the oldest dead letter.
     pub fn reader(&self) -> Result<Reader, StorageError> {
         reader(&self.held.view)
     }
 
-    /// The next letter that is held and durable, from a reader that outlives what is removed meanwhile.
+    /// Reads the next held, durable dead letter. The reader stays valid when dead letters are removed between calls.
     pub fn read_next<'r>(&self, reader: &'r mut Reader) -> Result<Option<RecordView<'r>>, StorageError> {
         next_held(reader, &self.held.live)
     }
 
-    /// The letters that are held and durable.
+    /// Returns the dead letters that are held and durable.
     pub fn letters(&self) -> &HeldLetters {
         &self.held
     }
@@ -308,14 +311,14 @@ fn each_held(view: &Arc<View>, live: &LiveSet, each: &mut impl FnMut(&RecordView
     Ok(())
 }
 
-/// Goes through the letters that are held and durable.
+/// Reads the dead letters that are held and durable.
 pub struct LetterReader<'l> {
     reader: Reader,
     live: &'l LiveSet,
 }
 
 impl LetterReader<'_> {
-    /// The next one; what damage has taken is passed over.
+    /// Reads the next dead letter, skipping corrupt records.
     pub fn read(&mut self) -> Result<Option<RecordView<'_>>, StorageError> {
         next_held(&mut self.reader, self.live)
     }
@@ -337,16 +340,16 @@ fn next_held<'r>(reader: &'r mut Reader, live: &LiveSet) -> Result<Option<Record
     }))
 }
 
-/// Which letters of a queue a command is about.
+/// Selects the dead letters that a command applies to.
 #[derive(Clone, Debug, Default)]
 pub struct LetterFilter {
     pub reason: Option<DeadLetterReason>,
-    /// The group that did not do it, or the case of the reason.
+    /// The consumer group that failed to process the event, or a special case of `reason` such as `no_quorum`.
     pub consumer: Option<String>,
     pub topic: Option<TopicFilter>,
-    /// Dead-lettered at this time or later, nanoseconds since the UNIX epoch.
+    /// Matches events dead-lettered at or after this time, in nanoseconds since the UNIX epoch.
     pub since_ns: Option<u64>,
-    /// Dead-lettered before this time.
+    /// Matches events dead-lettered before this time, in nanoseconds since the UNIX epoch.
     pub until_ns: Option<u64>,
 }
 
@@ -369,14 +372,14 @@ fn held(mut reader: Reader, queue: LetterQueue) -> Result<LiveSet, StorageError>
         match item {
             Item::Record(RecordView { kind: Kind::DeadLetter, offset, reference, .. }) => {
                 live.add(offset);
-                // One that has failed again takes the place of the one that it was.
+                // A dead letter that failed again on replay replaces the original.
                 if let Some(was) = reference.filter(|was| was.queue == queue) {
                     live.remove(was.offset);
                 }
             }
             Item::Record(RecordView { kind: Kind::Replayed | Kind::Purged, reference: Some(removed), .. }) => {
-                // Removals follow their letters in the same log: an offset that is held is of the epoch they name, unless
-                // that letter was cut, and with it the removal behind it.
+                // The epoch needs no check. A removal follows its dead letter in the same log, so truncating the dead
+                // letter also truncates the removal.
                 live.remove(removed.offset);
             }
             Item::Record(_) | Item::Gap(_) => {}
@@ -386,14 +389,14 @@ fn held(mut reader: Reader, queue: LetterQueue) -> Result<LiveSet, StorageError>
 }
 
 fn log_options(queue: LetterQueue, options: &LetterOptions) -> LogOptions {
-    // The largest letter fits, and what is set aside is part of the bytes.
+    // A segment must be large enough for the largest dead letter, and the reserve counts towards the size limit.
     let largest = Record::event(0, Class::Realtime, &[]);
     let overhead = (encoded_bytes(&largest) + RECORD_BYTES_MIN + super::format::HEADER_BYTES) as u64;
     let segment_bytes = (options.bytes / SEGMENTS).max(options.frame_bytes + overhead).max(SEGMENT_BYTES_MIN);
     LogOptions {
         fsync: options.fsync,
         segment_bytes,
-        // Less the one that is written, which stays whatever its size, and the one that is set aside.
+        // Subtract the active segment, which is never deleted, and the reserve.
         retention_bytes: options.bytes.saturating_sub(segment_bytes * 2).max(segment_bytes),
         buffer_bytes: options.buffer_bytes,
         keeps_reserve: true,

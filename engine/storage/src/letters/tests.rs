@@ -1,4 +1,4 @@
-//! What a queue of dead letters promises.
+//! Tests the guarantees of an on-disk dead letter queue.
 
 use proptest::prelude::*;
 use tempfile::TempDir;
@@ -12,12 +12,12 @@ fn options(bytes: u64) -> LetterOptions {
     LetterOptions { fsync: Fsync::Always, bytes, buffer_bytes: 32 << 10, frame_bytes: 1024, after_crash: false }
 }
 
-struct Place {
+struct Fixture {
     scratch: TempDir,
     disk: FaultyDisk,
 }
 
-impl Place {
+impl Fixture {
     fn new() -> Self {
         let scratch = TempDir::new().unwrap();
         let disk = FaultyDisk::new(&scratch.path().join("journal")).unwrap();
@@ -48,28 +48,28 @@ fn held_times(letters: &Letters) -> Vec<u64> {
     times
 }
 
-fn assert_books(letters: &Letters) {
+fn assert_balanced(letters: &Letters) {
     let LetterCounts { held_at_start, received, replayed, purged, evicted } = letters.counts();
     assert_eq!(held_at_start + received, replayed + purged + evicted + letters.held());
 }
 
 #[test]
-fn letters_are_held_until_they_are_removed_and_over_a_restart() {
-    let place = Place::new();
-    let mut letters = place.open(1 << 20);
+fn dead_letters_and_removals_survive_a_restart() {
+    let fixture = Fixture::new();
+    let mut letters = fixture.open(1 << 20);
     let positions: Vec<Position> =
         (0..10).map(|number| put(&mut letters, number, DeadLetterReason::Rejected, 10)).collect();
     assert_eq!(letters.remove(positions[3], true, 0), Ok(true));
     assert_eq!(letters.remove(positions[5], false, 0), Ok(true));
-    assert_eq!(letters.remove(positions[3], true, 0), Ok(false), "once is enough");
+    assert_eq!(letters.remove(positions[3], true, 0), Ok(false), "a second removal has no effect");
     let of_another_epoch = Position { epoch: 9, ..positions[4] };
     assert_eq!(letters.remove(of_another_epoch, true, 0), Ok(false));
     let expected = [0, 1, 2, 4, 6, 7, 8, 9];
     assert_eq!(held_times(&letters), expected);
     assert_eq!((letters.counts().replayed, letters.counts().purged), (1, 1));
-    assert_books(&letters);
+    assert_balanced(&letters);
     letters.close(0).unwrap();
-    let letters = place.open(1 << 20);
+    let letters = fixture.open(1 << 20);
     assert_eq!((letters.held(), letters.counts().held_at_start), (8, 8));
     assert_eq!(held_times(&letters), expected);
     let mut reader = letters.letters().reader().unwrap();
@@ -78,10 +78,10 @@ fn letters_are_held_until_they_are_removed_and_over_a_restart() {
 }
 
 #[test]
-fn the_oldest_are_evicted_by_segments_and_counted_one_by_one() {
-    let place = Place::new();
+fn eviction_deletes_segments_and_counts_dead_letters() {
+    let fixture = Fixture::new();
     let bytes = 1 << 20;
-    let mut letters = place.open(bytes);
+    let mut letters = fixture.open(bytes);
     let (mut positions, mut gone) = (Vec::new(), Vec::new());
     for number in 0..3000 {
         positions.push(put(&mut letters, number, DeadLetterReason::Rejected, 1000));
@@ -89,17 +89,17 @@ fn the_oldest_are_evicted_by_segments_and_counted_one_by_one() {
             letters.remove(positions[number as usize], false, 0).unwrap();
         }
         letters.retain(number, |letter| gone.push(letter.time_ns)).unwrap();
-        assert_books(&letters);
+        assert_balanced(&letters);
     }
     let counts = letters.counts();
     assert_eq!(gone.len() as u64, counts.evicted);
     assert!(
         gone.iter().zip((1..).step_by(2)).all(|(time, expected)| *time == expected),
-        "each that was held, in order"
+        "every held dead letter is evicted, in order"
     );
     assert!(counts.evicted > 500 && counts.purged == 1500, "{counts:?}");
-    let folder = place.scratch.path().join("failed");
-    let files = std::fs::read_dir(folder).unwrap().map(|file| file.unwrap().metadata().unwrap().len());
+    let dir = fixture.scratch.path().join("failed");
+    let files = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().metadata().unwrap().len());
     let (total, index) = (files.sum::<u64>(), 64 << 10);
     assert!(total <= bytes + 8 * index, "{total}");
     let held = held_times(&letters);
@@ -108,9 +108,9 @@ fn the_oldest_are_evicted_by_segments_and_counted_one_by_one() {
 }
 
 #[test]
-fn segments_without_letters_cost_none() {
-    let place = Place::new();
-    let mut letters = place.open(1 << 20);
+fn empty_segments_are_deleted_without_eviction() {
+    let fixture = Fixture::new();
+    let mut letters = fixture.open(1 << 20);
     for number in 0..3000 {
         let position = put(&mut letters, number, DeadLetterReason::Rejected, 1000);
         letters.remove(position, true, 0).unwrap();
@@ -121,12 +121,12 @@ fn segments_without_letters_cost_none() {
 }
 
 #[test]
-fn a_full_disk_still_takes_letters() {
-    let place = Place::new();
-    let mut letters = place.open(1 << 20);
+fn full_disk_still_accepts_dead_letters() {
+    let fixture = Fixture::new();
+    let mut letters = fixture.open(1 << 20);
     put(&mut letters, 0, DeadLetterReason::Rejected, 1000);
-    place.disk.faults().fill(true);
-    // Of the segment that is written the most is left, and another has been set aside.
+    fixture.disk.faults().fill(true);
+    // Most of the active segment is free, and one more segment is reserved.
     for number in 1..200 {
         put(&mut letters, number, DeadLetterReason::Rejected, 1000);
     }
@@ -134,9 +134,9 @@ fn a_full_disk_still_takes_letters() {
 }
 
 #[test]
-fn filters_go_by_reason_topic_and_time() {
-    let place = Place::new();
-    let mut letters = place.open(1 << 20);
+fn filters_match_reason_topic_and_time() {
+    let fixture = Fixture::new();
+    let mut letters = fixture.open(1 << 20);
     for (number, topic) in (0..).zip(["a/1", "a/2", "b/1", "a/1"]) {
         let reason = if number == 3 { DeadLetterReason::HandlerPanic } else { DeadLetterReason::Rejected };
         let frame = frame(topic, b"");
@@ -163,11 +163,11 @@ fn filters_go_by_reason_topic_and_time() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
 
-    /// Letters that are durable are held after a power cut, and none comes back whose removal was.
+    /// Durable dead letters survive a power failure, and durable removals are not undone.
     #[test]
-    fn a_power_cut_costs_no_letter(steps in prop::collection::vec((any::<bool>(), 0..60usize), 1..60), seed in any::<u64>()) {
-        let place = Place::new();
-        let mut letters = place.open(1 << 20);
+    fn dead_letters_survive_a_power_failure(steps in prop::collection::vec((any::<bool>(), 0..60usize), 1..60), seed in any::<u64>()) {
+        let fixture = Fixture::new();
+        let mut letters = fixture.open(1 << 20);
         let (mut held, mut all) = (std::collections::BTreeSet::new(), Vec::new());
         for (number, (removes, which)) in (0..).zip(steps) {
             match all.get(which).filter(|_| removes) {
@@ -185,8 +185,8 @@ proptest! {
             letters.sync(number).unwrap();
         }
         drop(letters);
-        power_cut(&place.scratch.path().join("journal"), &place.scratch.path().join("failed"), seed).unwrap();
-        let letters = place.open(1 << 20);
+        power_cut(&fixture.scratch.path().join("journal"), &fixture.scratch.path().join("failed"), seed).unwrap();
+        let letters = fixture.open(1 << 20);
         let mut found = std::collections::BTreeSet::new();
         let mut reader = letters.letters().reader().unwrap();
         while let Some(letter) = reader.read().unwrap() {

@@ -1,4 +1,4 @@
-//! Appends records to memory, with their offsets.
+//! Appends records to the in-memory buffer and assigns their offsets.
 
 use super::super::format::{
     HEADER_BYTES, Place, Prefix, RECORD_BYTES_MAX, RECORD_BYTES_MIN, Record, encode, encoded_bytes, place, topic_of,
@@ -6,7 +6,7 @@ use super::super::format::{
 use super::event_log::EventLog;
 use super::index::RecordRange;
 
-/// Why a record was not taken.
+/// The reason why a record could not be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
     /// The buffer for records that are not durable is full.
@@ -15,7 +15,7 @@ pub enum Refused {
     TooLarge,
 }
 
-/// Records that were appended.
+/// Describes a run of appended records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Appended {
     /// The offset of the first record.
@@ -25,7 +25,7 @@ pub struct Appended {
 }
 
 impl EventLog {
-    /// The size of the largest record that fits a segment and the buffer.
+    /// Returns the size of the largest record that fits in both a segment and the buffer.
     fn largest(&self) -> usize {
         let segment = usize::try_from(self.options.segment_bytes).unwrap_or(usize::MAX).saturating_sub(HEADER_BYTES);
         RECORD_BYTES_MAX.min(self.options.buffer_bytes).min(segment)
@@ -51,7 +51,8 @@ impl EventLog {
         Ok(offset)
     }
 
-    /// Appends the first of `records` in memory, as many as there is room for, and gives them their offsets. Their bodies have checksums.
+    /// Appends as many of `records` as fit in the buffer, and assigns their offsets. Their bodies must already be
+    /// checksummed.
     pub(crate) fn append_unplaced(&mut self, records: &[u8], time_ns: u64) -> Result<Appended, Refused> {
         let largest = self.largest();
         let mut taken = Appended { offset: self.next_offset, records: 0, bytes: 0 };
@@ -60,8 +61,8 @@ impl EventLog {
             let most = self.pending.free().min(RecordRange::BYTES_MAX.max(first.bytes));
             let mut to = Place { offset: self.next_offset, epoch: self.view.epoch, time_ns, salt: self.salt };
             let topics = &mut self.topics;
-            // Copies before it parses: each record's start follows from the one before it, so parsing first would wait for one cache miss
-            // after the other.
+            // Copy before parsing. Each record's position depends on the previous record, so parsing first would
+            // serialize the cache misses.
             let appended = self.pending.append(first.bytes, time_ns, |out| {
                 let mut at = out.len();
                 let part = most.min(out.capacity() - at).min(rest.len());

@@ -1,4 +1,4 @@
-//! The event log of one stream, for its writer.
+//! The writer's side of one stream's event log.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -22,21 +22,21 @@ use super::syncer::Syncer;
 use super::syncing::Written;
 use super::view::{Position, Segment, View};
 
-/// The pause after the second failure in a row; the first is followed by another try at once.
+/// Backoff after the second consecutive failure. The first failure is retried immediately.
 const BACKOFF_FIRST: Nanos = 10_000_000;
 const BACKOFF_MAX: Nanos = 1_000_000_000;
 
-/// What opening a log found and did.
+/// The result of opening and, if necessary, recovering a log.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Recovery {
-    /// The log was closed in order, or left where nothing can have been lost that a reader had seen.
+    /// Whether the log was closed cleanly, or otherwise cannot have lost any record that a reader had seen.
     pub clean: bool,
     pub epoch: u32,
     pub next_offset: u64,
     pub findings: Findings,
 }
 
-/// What a log has done since it was opened.
+/// Counters for a log's activity since it was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogCounts {
     pub records_appended: u64,
@@ -60,32 +60,32 @@ pub struct EventLog {
     pub(super) salt: u32,
     next_number: u64,
     pub(super) next_offset: u64,
-    /// Offset of the first record that is not written, or has to be written again.
+    /// Offset of the first record that is unwritten or must be rewritten.
     pub(super) written_offset: u64,
-    /// When written records are due for a sync. `None`: there are none, or the policy is `never`.
+    /// The time at which written records are due for a sync. `None` if there are none, or if the policy is `never`.
     pub(super) sync_due: Option<Nanos>,
     pub(super) sync_took_ns: Histogram,
-    /// The sync thread, under the policy `every`.
+    /// The background sync thread, used with the `every` policy.
     pub(super) syncer: Option<Syncer>,
-    /// How far the log was written when the current sync began.
+    /// The written position at the start of the current background sync.
     pub(super) syncing: Option<Written>,
-    /// Failures since records last became durable.
+    /// Number of failures since records last became durable.
     pub(super) failures: u32,
-    /// When to retry after a failure.
+    /// The time of the next retry after a failure.
     pub(super) retry_at: Nanos,
-    /// Segments without readers, whose files are still to be removed.
-    pub(super) doomed: VecDeque<SegmentName>,
+    /// Segments that are no longer visible to readers, but whose files have not been deleted yet.
+    pub(super) pending_removals: VecDeque<SegmentName>,
     pub(super) dates: SegmentDates,
     /// Set while the current epoch is not on disk yet. No record is written before it is.
     pub(super) pending_epoch: Option<PendingEpoch>,
 }
 
-/// The segment that records are written to.
+/// The segment that is currently being written.
 pub(super) struct Active {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) segment: Arc<Segment>,
     pub(super) index: Index,
-    /// The state of `index` at the last durable record, to which an abandoned segment returns.
+    /// The state of `index` at the last durable record. The segment is rolled back to it if it is abandoned.
     pub(super) confirmed: Confirmed,
 }
 
@@ -138,14 +138,14 @@ impl EventLog {
             syncing: None,
             failures: 0,
             retry_at: 0,
-            doomed: VecDeque::new(),
+            pending_removals: VecDeque::new(),
             dates: SegmentDates::default(),
             pending_epoch,
         };
         Ok((log, Recovery { clean, epoch, next_offset, findings }))
     }
 
-    /// The log as readers see it.
+    /// Returns the readers' view of the log.
     pub fn view(&self) -> Arc<View> {
         self.view.clone()
     }
@@ -162,24 +162,24 @@ impl EventLog {
         self.view.epoch
     }
 
-    /// Whether records are synced before readers see them.
+    /// Returns whether records are synced before they become visible to readers.
     pub fn is_synced(&self) -> bool {
         self.options.fsync != Fsync::Never
     }
 
-    /// The time of the last record of a closed segment.
+    /// Returns the latest record timestamp in any closed segment.
     pub fn last_record_ns(&self) -> Option<u64> {
         let segments = self.view.segments();
         let with_records = segments.iter().filter_map(|segment| segment.index().filter(|index| index.records > 0));
         with_records.map(|index| index.last_time_ns).max()
     }
 
-    /// The offset of the next appended record.
+    /// Returns the offset that the next appended record will get.
     pub fn next_offset(&self) -> u64 {
         self.next_offset
     }
 
-    /// The offset before which all records are as durable as the policy promises.
+    /// Returns the offset below which all records are durable, as defined by the fsync policy.
     pub fn durable_offset(&self) -> u64 {
         self.view.end_offset()
     }
@@ -188,22 +188,23 @@ impl EventLog {
         Position { epoch: self.view.epoch, offset: self.next_offset }
     }
 
-    /// Bytes of records that are not durable yet.
+    /// Returns the size of the records that are not yet durable, in bytes.
     pub fn pending_bytes(&self) -> usize {
         self.pending.len()
     }
 
-    /// False from a failure on, until records become durable again.
+    /// Returns `false` after a write or sync failure, until records become durable again.
     pub fn writable(&self) -> bool {
         self.failures == 0
     }
 
-    /// Returns whether the log should keep a reserve for a full disk, and there is too little free space for it.
+    /// Returns whether the log should keep a reserve segment but there is too little free space for it.
     pub(crate) fn lacks_reserve(&self) -> bool {
         self.files.lacks_reserve
     }
 
-    /// Writes appended records, with one system call unless a segment is full. Does nothing during the pause after a failure.
+    /// Writes the appended records, with one system call unless a segment fills up. Does nothing while backing off
+    /// after a failure.
     pub fn write(&mut self, now: Nanos) -> Result<(), StorageError> {
         if self.failures > 0 && now < self.retry_at {
             return Ok(());
@@ -237,7 +238,7 @@ impl EventLog {
             self.counts.bytes_written += bytes as u64;
             match self.options.fsync {
                 Fsync::Never => self.confirm_all(),
-                // Records that wait for a sync take up buffer space, so a buffer that is half full is synced early.
+                // Unsynced records occupy buffer space, so sync early once the buffer is half full.
                 Fsync::Every(interval) if self.pending.len() < self.options.buffer_bytes / 2 => {
                     self.sync_due.get_or_insert(now.saturating_add(interval));
                 }
@@ -265,7 +266,7 @@ impl EventLog {
         Ok(())
     }
 
-    /// Closes the segment. Afterwards its records are durable, except under the policy `never`.
+    /// Closes the active segment. Its records are then durable, unless the policy is `never`.
     fn roll(&mut self) -> Result<(), StorageError> {
         if self.options.fsync != Fsync::Never {
             self.sync_all()?;
@@ -274,10 +275,10 @@ impl EventLog {
         std::mem::swap(&mut index.topics, &mut self.topics);
         let topics = &mut self.topics;
         self.pending.unwritten().for_each(|part| for_each_record(part, |record| topics.add(topic_of(record.frame))));
-        // Cuts the preallocated rest. A failure does no harm: the rest only takes space.
+        // Release the unused preallocated space. A failure only wastes space.
         let _ = file.truncate(index.end);
         if self.options.fsync != Fsync::Never {
-            // Without an index file the next start reads the whole segment.
+            // If this fails, the next startup scans the whole segment instead.
             let _ = self.files.write_index(&index);
         }
         segment.close(index);
@@ -287,7 +288,7 @@ impl EventLog {
     /// Abandons the active segment after its last durable record; later records will be written to a new segment. The file is never
     /// synced again: after a failed sync the kernel may consider pages clean that never reached the disk.
     pub(super) fn abandon_segment(&mut self, now: Nanos) {
-        // If that sync fails as well, both count as one failure.
+        // If the background sync also fails, the two errors count as one failure.
         let _ = self.await_sync();
         self.counts.failures += 1;
         self.pending.rewind();
@@ -302,10 +303,10 @@ impl EventLog {
             let segments = self.view.segments();
             let kept: Vec<_> = segments.iter().filter(|kept| !Arc::ptr_eq(kept, &segment)).cloned().collect();
             if kept.last().is_some_and(|last| last.header.epoch < self.view.epoch) {
-                // This segment was the only record of the epoch.
+                // This segment was the only evidence of the current epoch on disk.
                 self.pending_epoch.get_or_insert_default();
             }
-            // If the file stays, it does no harm: the next segment begins at the same offset.
+            // A failure to delete the file is harmless, because the next segment starts at the same offset.
             self.view.replace_segments(kept);
             let _ = self.files.remove(&index.header.name);
             return;
@@ -328,8 +329,9 @@ impl EventLog {
         self.abandon_unsynced(now)
     }
 
-    /// After a failure, tries a last time to write and sync all records. If that fails, discards those that are not durable and returns
-    /// their number; the caller must report them as lost. No reader has seen their offsets, so later records get them.
+    /// Makes a final attempt to write and sync all records after a failure. If it fails, discards the records that are
+    /// not durable and returns their count, which the caller must report as lost. Their offsets are reused, since no
+    /// reader has seen them.
     pub fn abandon_unsynced(&mut self, now: Nanos) -> u64 {
         self.retry_at = now;
         if self.writable() || self.write(now).and_then(|()| self.sync(now)).is_ok() {
@@ -341,25 +343,25 @@ impl EventLog {
         count
     }
 
-    /// Closes the log in order: writes and syncs everything, under any policy, and closes the last segment. On an error the log stays as it
-    /// is; the caller may retry, or leave the repair to the next start.
+    /// Closes the log cleanly: writes and syncs all records regardless of the policy, and closes the last segment.
+    /// After an error, the caller may retry or leave recovery to the next startup.
     pub fn close(&mut self, now: Nanos) -> Result<(), StorageError> {
         if self.failures > 0 {
             self.retry_at = now;
         }
         self.write(now)?;
-        self.roll_or_give_up(now)?;
+        self.roll_or_abandon(now)?;
         for segment in self.view.segments().iter().filter(|segment| !segment.is_abandoned()) {
             self.finish(segment)?;
         }
         self.files.sync_directory()
     }
 
-    pub(super) fn roll_or_give_up(&mut self, now: Nanos) -> Result<(), StorageError> {
+    pub(super) fn roll_or_abandon(&mut self, now: Nanos) -> Result<(), StorageError> {
         self.roll().inspect_err(|_| self.abandon_segment(now))
     }
 
-    /// Writes the index file of a segment, which says that the segment is durable.
+    /// Writes a segment's index file, which marks the segment as durable.
     fn finish(&self, segment: &Segment) -> Result<(), StorageError> {
         let Some(index) = segment.index().filter(|index| !self.has_index_file(&index.header.name)) else {
             return Ok(());
@@ -377,7 +379,7 @@ impl EventLog {
     }
 }
 
-/// How many bytes of whole records fit into `room`.
+/// Returns the total size of the leading records that fit in `room` bytes.
 fn whole_records(bytes: &[u8], room: u64) -> usize {
     if bytes.len() as u64 <= room {
         return bytes.len();
@@ -392,7 +394,7 @@ fn whole_records(bytes: &[u8], room: u64) -> usize {
     end
 }
 
-/// Calls `each` with every record that has an event.
+/// Calls `each` with every record that contains an event.
 fn for_each_record(mut records: &[u8], mut each: impl FnMut(RecordView<'_>)) {
     while let Some(prefix) = Prefix::parse(records) {
         let (record, rest) = records.split_at(prefix.bytes);
@@ -401,7 +403,7 @@ fn for_each_record(mut records: &[u8], mut each: impl FnMut(RecordView<'_>)) {
     }
 }
 
-/// A random number that publishers cannot guess.
+/// Returns a random salt that publishers cannot guess.
 fn random_salt() -> u32 {
     std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), std::process::id()) as u32
 }

@@ -1,4 +1,4 @@
-//! The files of a stream's directory: begun, closed, removed.
+//! Creates, closes and deletes the files in a stream's directory.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use super::index::Index;
 use super::options::LogOptions;
 use super::prewrite::{self, Prewriter};
 
-/// A file of a segment's size that is kept for when the disk is full.
+/// Name of the reserve file, which holds space for one segment in case the disk fills up.
 const RESERVE: &str = "reserve";
 
-/// How long a start may wait for the first of them.
+/// Maximum time that startup waits for the first prewritten segment.
 const PREPARE_MAX: Duration = Duration::from_secs(2);
 
 pub(super) struct Files {
@@ -22,7 +22,7 @@ pub(super) struct Files {
     pub directory: PathBuf,
     pub segment_bytes: u64,
     pub keeps_reserve: bool,
-    /// The last attempt to create the reserve found too little free space.
+    /// Whether the last attempt to create the reserve failed for lack of free space.
     pub lacks_reserve: bool,
     pub prewriter: Option<Prewriter>,
 }
@@ -42,8 +42,8 @@ impl Files {
         self.directory.join(name.segment_file())
     }
 
-    /// Makes a segment with its header. Name and header are on disk afterwards, under any policy: by them the next start knows
-    /// which epochs there have been.
+    /// Creates a segment and writes its header. The header and the directory entry are synced under every policy,
+    /// because the next startup derives the past epochs from them.
     pub fn begin(&mut self, header: &SegmentHeader) -> Result<Box<dyn DiskFile>, StorageError> {
         let path = self.path(&header.name);
         let prewritten = self.prewriter.as_ref().and_then(|prewriter| prewriter.take(&path));
@@ -54,42 +54,45 @@ impl Files {
             Ok(file)
         });
         self.prepare();
-        // What is left of it would only be a file to be explained.
+        // On failure, do not leave a partial file behind.
         begun.inspect_err(|_| drop(self.disk.remove(&path)))
     }
 
-    /// Sees to it that the next segment will be there, where that is asked for.
+    /// Starts prewriting the next segment, if prewriting is enabled.
     pub fn prepare(&mut self) {
         if let Some(prewriter) = &mut self.prewriter {
             prewriter.prepare();
         }
     }
 
-    /// Waits for it, within reason: otherwise a new stream's first segment is one that takes longer to sync.
+    /// Waits a bounded time for the prewritten segment. Without it, a new stream's first segment would be slower to
+    /// sync.
     pub fn await_prepared(&mut self) {
         if let Some(prewriter) = &mut self.prewriter {
             prewriter.wait(PREPARE_MAX);
         }
     }
 
-    /// Creates a segment's file: preallocated if there is space for that, otherwise from the reserve, otherwise empty.
+    /// Creates a segment file. It is preallocated if there is enough space, and otherwise taken from the reserve or
+    /// left empty.
     fn create(&self, path: &Path) -> Result<Box<dyn DiskFile>, StorageError> {
         let created = self.disk.create(path);
         let is_short_of_space = created.as_ref().map_or_else(is_full, |file| self.is_too_full_to_preallocate(&**file));
         if is_short_of_space && self.keeps_reserve && self.disk.rename(&self.directory.join(RESERVE), path).is_ok() {
             return self.disk.open(path).map_err(StorageError::at(path, "open"));
         }
-        created.map_err(StorageError::at(path, "make"))
+        created.map_err(StorageError::at(path, "create"))
     }
 
-    /// Tries to preallocate a segment. One that is not preallocated still works, only a little slower.
+    /// Tries to preallocate a segment, and returns `true` if there is too little space. The segment still works without
+    /// preallocation, only slightly slower.
     fn is_too_full_to_preallocate(&self, file: &dyn DiskFile) -> bool {
         if !may_preallocate(&*self.disk, &self.directory, self.segment_bytes) {
             return true;
         }
         let is_too_full = file.preallocate(self.segment_bytes).is_err_and(|error| is_full(&error));
         if is_too_full {
-            // Releases a partial allocation.
+            // Release any partial allocation.
             let _ = file.truncate(0);
         }
         is_too_full
@@ -109,16 +112,16 @@ impl Files {
         let path = self.directory.join(RESERVE);
         match self.disk.open_to_read(&path).and_then(|file| file.length()) {
             Ok(length) if length == self.segment_bytes => return Ok(()),
-            // It was created for another segment size.
+            // The reserve was created for a different segment size.
             Ok(_) => self.disk.remove(&path).map_err(StorageError::at(&path, "remove"))?,
             Err(_) => {}
         }
         if !may_preallocate(&*self.disk, &self.directory, self.segment_bytes) {
-            return Err(StorageError::new(&path, "set aside", std::io::ErrorKind::StorageFull.into()));
+            return Err(StorageError::new(&path, "reserve space", std::io::ErrorKind::StorageFull.into()));
         }
         let made = self.disk.create(&path).and_then(|file| {
             match file.preallocate(self.segment_bytes) {
-                // Where room cannot be set aside, it is taken by writing.
+                // If the file system does not support preallocation, allocate the space by writing zeros.
                 Err(error) if !is_full(&error) => file.write_zeros(0, self.segment_bytes)?,
                 set_aside => set_aside?,
             }
@@ -126,15 +129,16 @@ impl Files {
         });
         made.map_err(|error| {
             let _ = self.disk.remove(&path);
-            StorageError::new(&path, "set aside", error)
+            StorageError::new(&path, "reserve space", error)
         })?;
         self.sync_directory()
     }
 
-    /// Says that all records of a closed segment are durable: to be called after they are.
+    /// Writes the index file of a closed segment. Call this only once the records are durable, because the file marks
+    /// them as such.
     pub fn write_index(&self, index: &Index) -> Result<(), StorageError> {
         let path = self.directory.join(index.header.name.index_file());
-        // One that is there and says otherwise does not verify, or is of an earlier end.
+        // Any existing index file is corrupt or describes an earlier end of the segment.
         let _ = self.disk.remove(&path);
         let written = self.disk.create(&path).and_then(|file| {
             file.pwrite_all(&index.encode(), 0)?;
@@ -143,7 +147,7 @@ impl Files {
         written.map_err(StorageError::at(&path, "write"))
     }
 
-    /// Removes a segment, its index first: an index without a segment is of no use, a segment without an index is.
+    /// Deletes a segment. The index goes first, because a segment is usable without its index but not vice versa.
     pub fn remove(&self, name: &SegmentName) -> Result<(), StorageError> {
         let _ = self.disk.remove(&self.directory.join(name.index_file()));
         let path = self.path(name);
@@ -155,14 +159,14 @@ impl Files {
         }
     }
 
-    /// Removes a segment's index and records, and keeps the header with its epoch.
+    /// Deletes a segment's index and records, but keeps the header, which records the epoch.
     pub fn cut_to_header(&self, name: &SegmentName) -> Result<(), StorageError> {
         let _ = self.disk.remove(&self.directory.join(name.index_file()));
         self.sync_directory()?;
         let path = self.path(name);
         let cut =
             self.disk.open(&path).and_then(|file| file.truncate(HEADER_BYTES as u64).and_then(|()| file.fdatasync()));
-        cut.map_err(StorageError::at(&path, "cut"))
+        cut.map_err(StorageError::at(&path, "truncate"))
     }
 
     pub fn sync_directory(&self) -> Result<(), StorageError> {

@@ -1,13 +1,13 @@
-//! What is known of a segment without reading it: where offsets and times are, which topics it has, what is damaged.
+//! The segment index: the positions of offsets and timestamps, the set of topics, and any corrupt ranges.
 //!
-//! Kept in memory while a segment is written, and in a file beside it once it is closed. That file says more than what is in
-//! it: it is written only after the segment's records were synced, so that a segment with an index need not be looked through
-//! at the next start. One that is missing or does not verify is made anew.
+//! The index is kept in memory while a segment is written, and saved next to it when the segment is closed. The file is
+//! written only after the records are synced, so a segment with an index file does not need to be scanned at startup. A
+//! missing or corrupt index is rebuilt.
 
 use super::super::format::{HEADER_BYTES, RecordView, SegmentHeader};
 use super::super::topics::TopicSet;
 
-/// How far two entries are apart: as much as is read in one go anyway.
+/// Distance between index entries, in bytes. This is about as much as a single read returns anyway.
 pub const INDEX_INTERVAL_BYTES: u64 = 64 << 10;
 
 const MAGIC: [u8; 8] = *b"esc-idx\n";
@@ -17,33 +17,34 @@ const VERSION: u32 = 1;
 pub struct Entry {
     pub offset: u64,
     pub position: u64,
-    /// The latest time of the records before this one.
+    /// The latest timestamp of any earlier record.
     pub time_before_ns: u64,
 }
 
-/// The record that a reader begins with.
+/// The record that a reader seeks to.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Wanted {
     Offset(u64),
-    /// The first one that is not older.
+    /// The first record with a timestamp at or after this time.
     Time(u64),
 }
 
 impl Wanted {
-    /// Where to begin to read in a segment with these entries, and the offset that is there.
+    /// Returns the byte position at which to start scanning, and the offset of the record there.
     pub fn among(self, entries: &[Entry], header: &SegmentHeader) -> (u64, u64) {
         let after = entries.partition_point(|entry| match self {
             Self::Offset(offset) => entry.offset <= offset,
             Self::Time(time_ns) => entry.time_before_ns < time_ns,
         });
-        // The first entry may stand behind damage that a reader is to be told of.
+        // Start at the header instead of the first entry, because corruption before that entry must be reported to the
+        // reader.
         let entry = after.checked_sub(1).filter(|index| *index > 0).and_then(|index| entries.get(index));
         entry.map_or((HEADER_BYTES as u64, header.name.base_offset), |entry| (entry.position, entry.offset))
     }
 }
 
-/// A part of a segment that is not what was written there. The offsets are those that are missing between the records around
-/// it, from `from` on and before `until`; none where something was put in between.
+/// A corrupt byte range in a segment. The offsets `from..until` are missing between the surrounding records. That range
+/// is empty if the corrupt bytes were inserted between two consecutive records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Quarantined {
     pub position: u64,
@@ -52,7 +53,7 @@ pub struct Quarantined {
     pub until: u64,
 }
 
-/// Consecutive records with the same time.
+/// A run of consecutive records with the same timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordRange {
     pub bytes: usize,
@@ -61,19 +62,19 @@ pub(super) struct RecordRange {
 }
 
 impl RecordRange {
-    /// The longest range, so that index entries are not much further apart than [`INDEX_INTERVAL_BYTES`].
+    /// Maximum size of a run, which keeps index entries close to [`INDEX_INTERVAL_BYTES`] apart.
     pub const BYTES_MAX: usize = INDEX_INTERVAL_BYTES as usize / 4;
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Index {
     pub header: SegmentHeader,
-    /// Where the last record ends.
+    /// Byte position of the end of the last record.
     pub end: u64,
     pub next_offset: u64,
     pub records: u64,
     pub first_time_ns: u64,
-    /// The latest time of a record, not that of the last one.
+    /// The latest timestamp of any record, which is not necessarily that of the last record.
     pub last_time_ns: u64,
     pub entries: Vec<Entry>,
     pub quarantined: Vec<Quarantined>,
@@ -81,7 +82,7 @@ pub struct Index {
 }
 
 impl Index {
-    /// Of a segment without records, with room for the entries of one of `bytes` bytes.
+    /// Creates an empty index, with capacity for a segment of `bytes` bytes.
     pub fn new(header: SegmentHeader, bytes: u64) -> Self {
         Self {
             end: HEADER_BYTES as u64,
@@ -96,7 +97,7 @@ impl Index {
         }
     }
 
-    /// Notes a record, and its topic.
+    /// Adds a record and its topic to the index.
     pub fn add(&mut self, record: &RecordView<'_>, position: u64, bytes: usize) {
         self.end = position;
         self.next_offset = record.offset;
@@ -106,7 +107,7 @@ impl Index {
         }
     }
 
-    /// Notes records that follow on the last one, but not their topics.
+    /// Adds a run of records after the last one. Does not add their topics.
     pub(super) fn add_range(&mut self, range: &RecordRange) {
         let RecordRange { bytes, records, time_ns } = *range;
         if self.entries.last().is_none_or(|entry| self.end >= entry.position + INDEX_INTERVAL_BYTES) {
@@ -122,12 +123,12 @@ impl Index {
         self.end += bytes as u64;
     }
 
-    /// Where to begin to read in order to meet the record at `offset`, and the offset that is there.
+    /// Returns the byte position from which to scan for `offset`, and the offset of the record at that position.
     pub fn before_offset(&self, offset: u64) -> (u64, u64) {
         Wanted::Offset(offset).among(&self.entries, &self.header)
     }
 
-    /// The same for the first record that is not older than `time_ns`.
+    /// Like [`before_offset`](Self::before_offset), but for the first record at or after `time_ns`.
     pub fn before_time(&self, time_ns: u64) -> (u64, u64) {
         Wanted::Time(time_ns).among(&self.entries, &self.header)
     }
@@ -151,7 +152,7 @@ impl Index {
         bytes
     }
 
-    /// `None` when a byte is not as it was written.
+    /// Decodes an index. Returns `None` if it is corrupt or of an unsupported version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (checked, checksum) = bytes.split_last_chunk()?;
         if crc32c::crc32c(checked) != u32::from_be_bytes(*checksum) {
@@ -199,7 +200,7 @@ mod tests {
         for number in 0..100u64 {
             let frame = frame("t", &[0; 8000]);
             let mut bytes = Vec::new();
-            // The clock is set back once.
+            // Simulate the clock being set back once.
             let time_ns = if number == 50 { 10 } else { 1000 + number };
             format::encode(&mut bytes, &Record::event(time_ns, Class::Batch, &frame), 100 + number, 2, 5);
             index.add(&RecordView::decode(&bytes, 5).unwrap(), position, bytes.len());
@@ -210,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn an_index_reads_back_and_no_byte_of_it_may_be_wrong() {
+    fn index_round_trips_and_detects_corruption() {
         let index = filled();
         let bytes = index.encode();
         let read = Index::decode(&bytes).unwrap();
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_never_behind_what_is_looked_for() {
+    fn seek_position_never_passes_the_target() {
         let index = filled();
         assert!(index.entries.len() > 5, "{}", index.entries.len());
         for offset in 100..200 {

@@ -1,14 +1,16 @@
-//! The event log of one stream: append-only segments, written by one owner and read by any number.
+//! The event log of one stream: append-only segments with a single writer and any number of readers.
 //!
-//! - **Thread**: that of the owner, which calls `append` for each record, `write` once a burst, and `sync` when it is `due`.
-//!   `append` makes no system call; the others block for as long as the disk takes. After `sync_beside`, `begin_sync` hands the sync to
-//!   another thread, and `end_sync` returns its result.
-//! - **In**: records. **Out**: through [`View`] and [`Reader`], in the order of their offsets, once the policy's point has been
-//!   reached: after the covering sync, or for `never` after the write.
-//! - **Overload**: records stay in bounded memory until they are durable; when that is full, `append` refuses. After a failed write or sync
-//!   the log abandons the segment after its last durable record, and writes the other records to a new segment. It retries with pauses that
-//!   grow to a second. Until that works, [`EventLog::writable`] is false.
-//! - **Invariant**: a record keeps its offset, and an offset in an epoch never means two records.
+//! - **Thread**: the owner's. It calls `append` for each record, `write` once per burst, and `sync` when it is `due`.
+//!   `append` makes no system calls, and the others block on disk I/O. After `sync_beside`, `begin_sync` starts a sync
+//!   on a background thread and `end_sync` returns its result.
+//! - **In**: records.
+//! - **Out**: records in offset order, through [`View`] and [`Reader`]. A record becomes visible once it is synced or,
+//!   with the `never` policy, once it is written.
+//! - **Overload**: records stay in a bounded buffer until they are durable, and `append` fails when it is full. After a
+//!   failed write or sync, the log abandons the segment at its last durable record and rewrites the remaining records
+//!   to a new segment. It retries with a backoff of up to one second, and [`EventLog::writable`] returns `false` until
+//!   it succeeds.
+//! - **Invariant**: a record's offset never changes, and within an epoch an offset never refers to two records.
 
 mod append;
 mod event_log;

@@ -1,17 +1,17 @@
-//! How a stream is written and kept.
+//! Write and retention options for a stream.
 
 use std::time::Duration;
 
 use eventstream_core::clock::Nanos;
 
-/// When what is written is made durable.
+/// The policy for syncing written records to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fsync {
-    /// At once, for all that was written together.
+    /// Sync immediately after each write.
     Always,
-    /// So long after the first record that is not durable yet, at the latest.
+    /// Sync at most this long after the oldest unsynced record was written.
     Every(Nanos),
-    /// When the kernel sees fit. What a crash of the machine takes with it is not known.
+    /// Leave writeback to the kernel. A machine crash can lose an unknown number of records.
     Never,
 }
 
@@ -19,19 +19,19 @@ pub enum Fsync {
 pub struct LogOptions {
     pub stream: String,
     pub fsync: Fsync,
-    /// A segment is closed before it becomes larger.
+    /// Maximum segment size, in bytes.
     pub segment_bytes: u64,
-    /// The oldest segments go when all together are larger.
+    /// Total size above which the oldest segments are deleted, in bytes.
     pub retention_bytes: u64,
-    /// Segments go when their last record is older. `None`: never for their age.
+    /// Segments are deleted once their newest record is older than this. `None` disables age-based retention.
     pub retention_age: Option<Duration>,
-    /// Memory for records that are not durable yet; up to twice as much is taken.
+    /// Buffer size for records that are not yet durable, in bytes. Actual memory use can be up to twice this.
     pub buffer_bytes: usize,
-    /// Keeps room for one segment set aside, for when the disk is full.
+    /// Whether to reserve space for one segment, for use when the disk is full.
     pub keeps_reserve: bool,
-    /// Writes each segment's blocks once before it is needed: a sync of those that were only set aside takes longer.
+    /// Whether to zero-fill each segment in advance. Blocks that are only preallocated are slower to sync.
     pub prewrites: bool,
-    /// The process that wrote last did not end in order: records may be gone without a trace.
+    /// Whether the previous writer exited uncleanly, in which case records may have been lost undetectably.
     pub after_crash: bool,
 }
 

@@ -1,41 +1,42 @@
-//! Records that are not durable yet, in the form in which they are written to a segment.
+//! The buffer of encoded records that are not yet durable.
 //!
 //! ```text
 //!   chunk                chunk                  chunk
 //!   ┌──────────────────┐ ┌────────────────────┐ ┌────────────────────┐
-//!   │durable│ written, not durable    │ not written         │  room  │
+//!   │durable│ written, not durable    │ not written         │  free  │
 //!   └───────┴──────────┘ └────────────┴───────┘ └─────────────┴──────┘
 //!         start                    written
 //! ```
 //!
-//! They stay until they are durable, so that they can be written again after a failed write or sync. A chunk whose records are durable is
-//! the next to be filled, while it is still in a cache. There are as many chunks as have ever been needed at a time.
+//! Records stay in the buffer until they are durable, so that they can be rewritten after a failed write or sync. The
+//! most recently freed chunk is reused first, while it is still cached. Chunks are never deallocated, so their number
+//! reflects the peak demand.
 
 use std::collections::VecDeque;
 
 use super::super::format::Prefix;
 use super::index::RecordRange;
 
-/// Size of a chunk, which one system call writes. A larger record gets a larger chunk.
+/// Size of a chunk, which is written with one system call. A larger record gets a larger chunk.
 const CHUNK_BYTES: usize = 256 << 10;
 
 #[derive(Debug)]
 pub(super) struct Pending {
     chunks: VecDeque<Vec<u8>>,
-    /// Empty chunks.
+    /// Empty chunks available for reuse.
     spare: Vec<Vec<u8>>,
-    /// Bytes in all chunks.
+    /// Total number of bytes in all chunks.
     end: usize,
-    /// Counted from the beginning of the first chunk.
+    /// Position of the first record that is not durable, relative to the start of the first chunk.
     start: usize,
     written: usize,
     bound: usize,
-    /// The records from `start` on. No range spans two chunks.
+    /// The runs of records starting at `start`. No run spans two chunks.
     ranges: VecDeque<RecordRange>,
     written_ranges: usize,
 }
 
-/// The first part of the written records that are not durable.
+/// A prefix of the records that are written but not yet durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Unconfirmed {
     bytes: usize,
@@ -56,13 +57,13 @@ impl Pending {
         }
     }
 
-    /// How many bytes more may be appended.
+    /// Returns the number of bytes that can still be appended.
     pub fn free(&self) -> usize {
         self.bound - self.len()
     }
 
-    /// Appends records by `encode`, which returns their number. The chunk has room for the `first` bytes at least, which is the length of
-    /// the first record. `None`: that record would exceed the bound.
+    /// Calls `encode` to append records to a chunk; `encode` returns their count. The chunk has space for at least
+    /// `first` bytes, the size of the first record. Returns `None` if that record would exceed the buffer's limit.
     pub fn append(
         &mut self,
         first: usize,
@@ -105,7 +106,7 @@ impl Pending {
         }
     }
 
-    /// The records that are not written, in parts to be written in this order.
+    /// Returns the unwritten records as slices, in write order.
     pub fn unwritten(&self) -> impl Iterator<Item = &[u8]> {
         let mut begin = 0;
         self.chunks.iter().filter_map(move |chunk| {
@@ -115,7 +116,7 @@ impl Pending {
         })
     }
 
-    /// The time of the first record that is not written.
+    /// Returns the timestamp of the first unwritten record.
     pub fn unwritten_time_ns(&self) -> Option<u64> {
         self.ranges.get(self.written_ranges).map(|range| range.time_ns)
     }
@@ -124,7 +125,7 @@ impl Pending {
         self.written < self.end
     }
 
-    /// Whether written records are not durable yet.
+    /// Returns whether any written records are not yet durable.
     pub fn has_unconfirmed(&self) -> bool {
         self.start < self.written
     }
@@ -133,7 +134,8 @@ impl Pending {
         self.end - self.start
     }
 
-    /// Notes that the next `bytes` are written, which are whole records. Calls `each` with every range of them.
+    /// Marks the next `bytes` bytes as written, and calls `each` with every run in them. `bytes` must end at a record
+    /// boundary.
     pub fn wrote(&mut self, mut bytes: usize, mut each: impl FnMut(&RecordRange)) {
         while bytes > 0 {
             self.split_next_range(bytes);
@@ -145,7 +147,7 @@ impl Pending {
         }
     }
 
-    /// Splits the next range to be written after `bytes`, which end with a record, if it is longer.
+    /// Splits the next unwritten run after `bytes` bytes, if it is longer. `bytes` must end at a record boundary.
     fn split_next_range(&mut self, bytes: usize) {
         let Some(mut first) = self.ranges.get(self.written_ranges).copied().filter(|range| range.bytes > bytes) else {
             return;
@@ -162,7 +164,7 @@ impl Pending {
         self.ranges.insert(self.written_ranges, first);
     }
 
-    /// All written records that are not durable.
+    /// Returns the extent of all records that are written but not yet durable.
     pub fn unconfirmed(&self) -> Unconfirmed {
         Unconfirmed { bytes: self.written - self.start, ranges: self.written_ranges }
     }
@@ -208,7 +210,7 @@ mod tests {
     use eventstream_core::frame::Class;
     use proptest::prelude::*;
 
-    /// A record that takes so many bytes.
+    /// Returns an encoded record with a payload of `size` bytes.
     fn record(number: u64, size: usize) -> Vec<u8> {
         let (frame, mut bytes) = (frame("t", &vec![0; size]), Vec::new());
         format::encode(&mut bytes, &Record::event(number, Class::Batch, &frame), number, 1, 0);
@@ -220,13 +222,13 @@ mod tests {
     }
 
     proptest! {
-        /// Against two plain vectors: written ones and those that are not.
+        /// Compares the buffer with a model of two vectors: written and unwritten records.
         #[test]
-        fn keeps_what_is_not_durable_in_order(steps in prop::collection::vec((0..5u8, 1..5usize, 0..CHUNK_BYTES / 3), 0..60)) {
+        fn keeps_unsynced_records_in_order(steps in prop::collection::vec((0..5u8, 1..5usize, 0..CHUNK_BYTES / 3), 0..60)) {
             const BOUND: usize = 4 * CHUNK_BYTES;
             let mut pending = Pending::new(BOUND);
             let (mut unconfirmed, mut unwritten) = (Vec::new(), Vec::<Vec<u8>>::new());
-            // What is being synced, and how many records that are.
+            // The extent and record count of the sync in progress.
             let mut syncing = None;
             for (number, (step, count, size)) in steps.into_iter().enumerate() {
                 match step {

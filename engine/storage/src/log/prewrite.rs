@@ -1,13 +1,13 @@
-//! The next segment's file, full of zeros on disk before it is needed.
+//! Zero-fills the next segment file before it is needed.
 //!
-//! A file system that has only set room aside notes for each block, when it is first synced, that it is in use now: it commits its
-//! journal, and a sync of new blocks takes so much longer. Where every burst is synced that is much of what an
-//! acknowledgement waits for, and worth that each byte is written twice, once ahead of time.
+//! The first sync of a block that is only preallocated makes the file system commit its journal to mark the block as
+//! used, which is slow. When every burst is synced, that commit is a large part of the ack latency, so it is worth
+//! writing each byte twice.
 //!
-//! - **Thread**: one that comes and goes with each file, of lower priority than anything else.
-//! - **Out**: a file named [`PREWRITTEN`], which the next segment is made of. One that is left over serves the next run.
-//! - **Overload**: a segment that is needed sooner, or for which there was no room, is made in the ordinary way.
-//! - **Invariant**: the file reads as zeros, whether they were written or not.
+//! - **Thread**: a short-lived thread per file, at the lowest priority.
+//! - **Out**: a file named [`PREWRITTEN`], which becomes the next segment. A leftover file is used by the next run.
+//! - **Overload**: if the file is not ready in time, or there is no space for it, the segment is created normally.
+//! - **Invariant**: the file reads as zeros, whether or not the zeros have been written.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,13 +20,13 @@ use eventstream_core::runtime::threads::{self, ThreadWork};
 use super::super::disk::{Disk, DiskFile, may_preallocate};
 
 const PREWRITTEN: &str = "prewritten";
-/// The file before it is full.
+/// Name of the file while it is being filled.
 const PREWRITING: &str = "prewriting";
-/// What is written at a time: little waits behind it.
+/// Bytes written at a time, kept small so that other I/O is not delayed for long.
 const CHUNK_BYTES: u64 = 1 << 20;
-/// How often it is looked whether a file is done.
-const LOOK: Duration = Duration::from_millis(2);
-/// As `nice` has it: the least there is.
+/// Polling interval while waiting for the file.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Nice value of the prewrite thread: the lowest priority.
 const NICENESS: i32 = 19;
 
 pub(super) struct Prewriter {
@@ -38,13 +38,13 @@ pub(super) struct Prewriter {
 }
 
 impl Prewriter {
-    /// For files of so many bytes. What an earlier run has left stays if it is one.
+    /// Creates a prewriter for files of `bytes` bytes. A complete file of that size from an earlier run is kept.
     pub fn new(disk: Arc<dyn Disk>, directory: &Path, bytes: u64) -> Self {
         clean_up(&*disk, directory, Some(bytes));
         Self { disk, directory: directory.to_owned(), bytes, work: None, stop: Arc::default() }
     }
 
-    /// Sees to it that there will be a file.
+    /// Starts prewriting a file, unless one exists or is in progress.
     pub fn prepare(&mut self) {
         let prewritten = self.directory.join(PREWRITTEN);
         let is_under_way = self.work.as_ref().is_some_and(|work| !work.is_finished());
@@ -57,7 +57,7 @@ impl Prewriter {
         let (disk, bytes, stop) = (self.disk.clone(), self.bytes, self.stop.clone());
         let prewriting = self.directory.join(PREWRITING);
         let work = move || {
-            // Pid 0 means the calling thread to Linux, whatever POSIX says of processes (setpriority(2)).
+            // On Linux, pid 0 means the calling thread, although POSIX specifies the process (setpriority(2)).
             let _ = rustix::process::setpriority_process(None, NICENESS);
             threads::begin(ThreadWork::Files);
             let made = fill(&*disk, &prewriting, bytes, &stop).and_then(|()| disk.rename(&prewriting, &prewritten));
@@ -65,19 +65,20 @@ impl Prewriter {
                 let _ = disk.remove(&prewriting);
             }
         };
-        // Without a thread segments are made in the ordinary way.
+        // If the thread cannot be spawned, segments are created normally.
         self.work = std::thread::Builder::new().name("prewrite".to_owned()).spawn(work).ok();
     }
 
-    /// Waits for the file that is under way, but no longer than this.
+    /// Waits up to `longest` for the file in progress.
     pub fn wait(&self, longest: Duration) {
         let until = Instant::now() + longest;
         while self.work.as_ref().is_some_and(|work| !work.is_finished()) && Instant::now() < until {
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Gives the file the name, if there is one. It is to be written with a header, and its directory to be synced.
+    /// Renames the prewritten file to `name` and opens it, if it exists. The caller must write the header and sync the
+    /// directory.
     pub fn take(&self, name: &Path) -> Option<Box<dyn DiskFile>> {
         let prewritten = self.directory.join(PREWRITTEN);
         self.disk.open_to_read(&prewritten).ok()?;
@@ -88,9 +89,9 @@ impl Prewriter {
 
 #[cfg(test)]
 impl Prewriter {
-    /// Waits for the file that is under way.
+    /// Waits for the file in progress.
     pub fn finish(&mut self) {
-        self.work.take().map_or(Ok(()), JoinHandle::join).expect("the thread does not panic");
+        self.work.take().map_or(Ok(()), JoinHandle::join).expect("the prewrite thread panicked");
     }
 }
 
@@ -103,7 +104,7 @@ impl Drop for Prewriter {
     }
 }
 
-/// Removes what an earlier run has left, but for a whole file of so many bytes.
+/// Deletes prewrite files left by an earlier run, except for a complete file of `bytes` bytes.
 pub(super) fn clean_up(disk: &dyn Disk, directory: &Path, bytes: Option<u64>) {
     let _ = disk.remove(&directory.join(PREWRITING));
     let prewritten = directory.join(PREWRITTEN);

@@ -1,9 +1,9 @@
-//! Reading a stream: from an offset, a time or its beginning, what a filter lets through, across damage.
+//! Reads a stream from its start, an offset or a time, with an optional topic filter, skipping corrupt records.
 //!
-//! - **Thread**: any; it reads the disk and may wait for it. One reader has one place, and goes on from there when more has been
-//!   written.
-//! - **Invariant**: every record it gives has been verified. Offsets only grow, and each that it leaves out it has named in a
-//!   gap, or the filter has.
+//! - **Thread**: any thread that may block on disk reads. A reader keeps its position, and continues from there when
+//!   more records are written.
+//! - **Invariant**: every returned record has been verified. Offsets only increase, and every skipped offset is either
+//!   reported in a gap or excluded by the filter.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -19,29 +19,32 @@ use super::repair_wait::RepairWait;
 use super::scan::{Scan, Step, Window};
 use super::view::{Position, Segment, View};
 
-/// How far a clock may have been ahead, and set back since, for its records to be believed.
+/// Maximum amount by which a record's timestamp may be in the future and still be trusted. This allows for the clock
+/// having been set back.
 pub(super) const CLOCK_STEP_NS: u64 = 3_600_000_000_000;
 
-/// Where to begin.
+/// The position at which a reader starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// With the oldest record there is.
+    /// Start at the oldest retained record.
     Earliest,
-    /// With what is written next.
+    /// Start at the next record to be written.
     Latest,
-    /// With this record, or the first one kept behind it.
+    /// Start at this position, or at the first retained record after it.
     At(Position),
-    /// With the first record that is not older; nanoseconds since the UNIX epoch. One that is dated into the future does not count.
+    /// Start at the first record at or after this time, in nanoseconds since the UNIX epoch. Records dated far in the
+    /// future are ignored when seeking.
     Time(u64),
 }
 
-/// There is no such position: it lies behind the end, or behind where its epoch ended, because a recovery has cut what was there.
+/// The error returned for a position that does not exist: it is past the end of the log, or past the end of its epoch
+/// because recovery truncated the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Truncated {
     pub first_valid: Position,
 }
 
-/// Offsets that cannot be read: damaged, or deleted in the meantime. From `from` on, before `until`.
+/// A range of offsets, `from..until`, that cannot be read because the records are corrupt or have been deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gap {
     pub from: u64,
@@ -57,33 +60,33 @@ pub enum Item<'r> {
 pub struct Reader {
     view: Arc<View>,
     filter: Option<TopicFilter>,
-    open: Option<Open>,
+    open: Option<OpenSegment>,
     window: Window,
-    /// The next offset to give, or to name in a gap.
+    /// The next offset to return or to report in a gap.
     offset: u64,
-    /// Records of other times are passed over until one is of these.
+    /// Records are skipped until one has a timestamp in this range.
     begins_in: Option<RangeInclusive<u64>>,
     repair: RepairWait,
 }
 
-struct Open {
+struct OpenSegment {
     segment: Arc<Segment>,
     file: Box<dyn DiskFile>,
     position: u64,
-    /// Of the record at the position; below the reader's where it began in the middle.
+    /// Offset of the record at `position`. It is below the reader's offset while scanning forward from an index entry.
     offset: u64,
-    /// Of the replicated stream: where the entry ends that the position is in.
+    /// In the replicated stream, the byte position of the end of the current raft entry.
     entry_end: u64,
 }
 
-/// What a step within a segment came to.
-enum Found {
+/// The result of one read step within a segment.
+enum ReadStep {
     Item(Located),
     Nothing,
     EndOfSegment,
 }
 
-/// An item, and where in the window it is.
+/// A gap, or the location of a record in the read window.
 #[derive(Clone, Copy)]
 pub(crate) enum Located {
     Record { position: u64, bytes: usize },
@@ -91,19 +94,20 @@ pub(crate) enum Located {
 }
 
 impl View {
-    /// A reader that begins at `start`.
+    /// Creates a reader that starts at `start`.
     pub fn reader(self: &Arc<Self>, start: Start, filter: Option<TopicFilter>) -> Result<Reader, Truncated> {
         let latest_ns = unix_now().saturating_add(CLOCK_STEP_NS);
-        self.reader_believing(start, filter, latest_ns)
+        self.reader_trusting_until(start, filter, latest_ns)
     }
 
-    /// Begins with the first record that is not older, also with one that is dated into the future: the clock may have been set back.
+    /// Creates a reader that starts at the first record at or after `time_ns`. Records dated in the future count too,
+    /// because the clock may have been set back.
     pub fn reader_since(self: &Arc<Self>, time_ns: u64) -> Result<Reader, Truncated> {
-        self.reader_believing(Start::Time(time_ns), None, u64::MAX)
+        self.reader_trusting_until(Start::Time(time_ns), None, u64::MAX)
     }
 
-    /// `latest_ns`: what is later than that is not believed.
-    fn reader_believing(
+    /// Creates a reader that ignores timestamps after `latest_ns` when seeking by time.
+    fn reader_trusting_until(
         self: &Arc<Self>,
         start: Start,
         filter: Option<TopicFilter>,
@@ -115,12 +119,13 @@ impl View {
             Start::Latest => self.end_offset(),
             Start::At(position) => self.check(position)?,
             Start::Time(time_ns) => {
-                // One from the future would let all older ones behind it through.
+                // Starting at a record dated in the future would return all the older records that follow it.
                 let times = time_ns..=if time_ns <= latest_ns { latest_ns } else { u64::MAX };
                 let segments = self.segments();
                 let is_older = |(at, segment): (usize, &Arc<Segment>)| {
                     let Some(index) = segment.index() else { return false };
-                    // What a record from the future hides, the first one behind its segment tells.
+                    // If a future timestamp masks the segment's real end time, use the next segment's creation time
+                    // instead.
                     let next = segments.get(at + 1).map(|next| next.header.created_ns);
                     let is_hidden = index.last_time_ns > *times.end() && next.is_some_and(|next| next <= time_ns);
                     index.records == 0 || index.last_time_ns < time_ns || is_hidden
@@ -134,7 +139,7 @@ impl View {
         Ok(Reader { view, filter, open: None, window: Window::default(), offset, begins_in, repair: RepairWait::None })
     }
 
-    /// The offset of a position that has been, or is the end.
+    /// Checks that `position` was once valid or is the end of the log, and returns its offset.
     fn check(&self, position: Position) -> Result<u64, Truncated> {
         let Position { epoch, offset } = position;
         if epoch > self.last_epoch() {
@@ -146,47 +151,49 @@ impl View {
 }
 
 impl Reader {
-    /// From where it is, everything.
+    /// Removes the reader's filters, keeping its position.
     pub fn without_filter(self) -> Self {
         // The filter may have skipped the last segment, without moving the reader's offset.
         let open = self.open.filter(|open| open.offset <= self.offset);
         Self { filter: None, begins_in: None, open, ..self }
     }
 
-    /// Another reader of the stream, which begins at `offset`. If this one goes on there, too, the other need not look for it.
+    /// Creates another reader of the same stream, starting at `offset`. If that is this reader's offset, the new reader
+    /// does not need to seek.
     pub fn fork(&self, offset: u64, filter: TopicFilter) -> Self {
         let open = self.open.as_ref().filter(|_| offset == self.offset).and_then(|open| {
-            // After an error the first read looks for the offset, and reports what is wrong.
+            // If the file cannot be opened, the first read seeks to the offset and reports the error.
             let file = self.view.disk.open_to_read(&self.view.directory.join(open.segment.file())).ok()?;
-            Some(Open { segment: open.segment.clone(), file, ..*open })
+            Some(OpenSegment { segment: open.segment.clone(), file, ..*open })
         });
         let (view, repair) = (self.view.clone(), RepairWait::None);
         Self { view, filter: Some(filter), open, window: Window::default(), offset, begins_in: None, repair }
     }
 
-    /// Where it goes on.
+    /// Returns the next offset to be read.
     pub fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// Of the record that was given last, or is given next.
+    /// Returns the epoch of the last record returned, or of the next one.
     pub fn epoch(&self) -> u32 {
         self.open.as_ref().map_or(self.view.last_epoch(), |open| open.segment.header.epoch)
     }
 
-    /// The next record or gap; `None` at the end, for now.
+    /// Reads the next record or gap. Returns `None` at the current end of the log.
     pub fn read(&mut self) -> Result<Option<Item<'_>>, StorageError> {
         self.read_before(u64::MAX)
     }
 
-    /// The same, and `None` also when there is none before the offset. It is not passed, though the filter lets nothing through before it.
+    /// Like [`read`](Self::read), but also returns `None` on reaching the offset `end`. The reader stops there even if
+    /// the filter matched nothing.
     #[inline(always)]
     pub fn read_before(&mut self, end: u64) -> Result<Option<Item<'_>>, StorageError> {
         let found = self.find_before(end)?;
         Ok(found.and_then(|located| self.item(located)))
     }
 
-    /// What [`find`](Self::find) has found last.
+    /// Returns the item that [`find`](Self::find) last located.
     #[inline(always)]
     pub(crate) fn item(&self, located: Located) -> Option<Item<'_>> {
         match located {
@@ -205,32 +212,33 @@ impl Reader {
         while self.offset < end {
             let found = if self.open.is_none() { self.open_segment()? } else { self.step()? };
             match found {
-                Found::Item(located) => return Ok(Some(located)),
-                Found::Nothing => {}
-                Found::EndOfSegment if !self.leave_segment() => return Ok(None),
-                Found::EndOfSegment => {}
+                ReadStep::Item(located) => return Ok(Some(located)),
+                ReadStep::Nothing => {}
+                ReadStep::EndOfSegment if !self.leave_segment() => return Ok(None),
+                ReadStep::EndOfSegment => {}
             }
         }
         Ok(None)
     }
 
-    /// Opens the segment that has the next offset. A gap: it begins behind that. The end of the segment: there is none.
-    fn open_segment(&mut self) -> Result<Found, StorageError> {
+    /// Opens the segment that contains the next offset. Returns a gap if the segment starts after that offset, or
+    /// `EndOfSegment` if there is no segment.
+    fn open_segment(&mut self) -> Result<ReadStep, StorageError> {
         let segments = self.view.segments();
-        // The last of those with the same base has the records; the others are empty.
+        // Of several segments with the same base offset, only the last has records.
         let Some(segment) = segments.iter().find(|segment| segment.next_offset() > self.offset).or(segments.last())
         else {
-            return Ok(Found::EndOfSegment);
+            return Ok(ReadStep::EndOfSegment);
         };
         if segment.base_offset() > self.offset {
             let gap = Gap { from: self.offset, until: segment.base_offset() };
             self.offset = segment.base_offset();
-            return Ok(Found::Item(Located::Gap(gap)));
+            return Ok(ReadStep::Item(Located::Gap(gap)));
         }
         let path = self.view.directory.join(segment.file());
         let file = match self.view.disk.open_to_read(&path) {
             Ok(file) => file,
-            // Deleted since the list was taken: the list has changed by now, or will have.
+            // The segment was deleted after the list was loaded, so retry with the new list.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound && self.is_gone(segment) => {
                 return self.open_segment();
             }
@@ -242,15 +250,15 @@ impl Reader {
         });
         self.window.clear();
         self.offset = self.offset.max(offset);
-        self.open = Some(Open { segment: segment.clone(), file, position, offset, entry_end: position });
-        Ok(Found::Nothing)
+        self.open = Some(OpenSegment { segment: segment.clone(), file, position, offset, entry_end: position });
+        Ok(ReadStep::Nothing)
     }
 
     fn is_gone(&self, segment: &Arc<Segment>) -> bool {
         !self.view.segments().iter().any(|kept| Arc::ptr_eq(kept, segment))
     }
 
-    /// Whether there is another segment behind; then nothing more comes in this one.
+    /// Moves past the current segment if there is a later one, and returns whether there is.
     fn leave_segment(&mut self) -> bool {
         let Some(open) = &self.open else { return false };
         let segments = self.view.segments();
@@ -258,7 +266,7 @@ impl Reader {
         if is_last {
             return false;
         }
-        // The list is newer than the end that was seen: there may have been more before the segment was closed.
+        // Check the end again: records may have been added between the last read and the closing of the segment.
         if open.position >= open.segment.end() {
             self.offset = self.offset.max(open.segment.next_offset());
             self.open = None;
@@ -266,19 +274,19 @@ impl Reader {
         true
     }
 
-    fn step(&mut self) -> Result<Found, StorageError> {
-        let Some(open) = &mut self.open else { return Ok(Found::EndOfSegment) };
+    fn step(&mut self) -> Result<ReadStep, StorageError> {
+        let Some(open) = &mut self.open else { return Ok(ReadStep::EndOfSegment) };
         let end = open.segment.end();
         let name = open.segment.header.name;
         if open.position == HEADER_BYTES as u64 && self.filter.is_some() {
-            // Damage would have to be told of, so that a segment with any is gone through.
+            // Never skip a segment that has corruption, because the gap must be reported.
             let skips = |index: &Arc<Index>| {
                 index.quarantined.is_empty()
                     && self.filter.as_ref().is_some_and(|filter| !index.topics.may_match(filter))
             };
             if open.segment.index().is_some_and(skips) {
                 (open.position, open.offset) = (end, open.segment.next_offset());
-                return Ok(Found::EndOfSegment);
+                return Ok(ReadStep::EndOfSegment);
             }
         }
         let path = || self.view.directory.join(open.segment.file());
@@ -292,14 +300,16 @@ impl Reader {
         let mut scan = Scan { file: &*open.file, salt: name.salt, epoch, end, limit_offset: u64::MAX };
         let stepped = scan.step(&mut self.window, open.position, open.offset);
         match stepped.map_err(|error| StorageError::new(&path(), "read", error))? {
-            Step::End => Ok(Found::EndOfSegment),
-            step @ (Step::Damage { .. } | Step::Tail { .. }) if self.repair.waits(&open.segment, step, self.offset) => {
+            Step::End => Ok(ReadStep::EndOfSegment),
+            step @ (Step::Corruption { .. } | Step::Tail { .. })
+                if self.repair.waits(&open.segment, step, self.offset) =>
+            {
                 let why = format!("offset {} is corrupt, and is being repaired from another node", self.offset);
                 let error = StorageError::invalid(&path(), "read", why);
                 self.open = None;
                 Err(error)
             }
-            Step::Damage { bytes, next_offset } => {
+            Step::Corruption { bytes, next_offset } => {
                 open.position += bytes;
                 open.offset = next_offset;
                 Ok(gap(&mut self.offset, next_offset))
@@ -315,14 +325,14 @@ impl Reader {
                 open.offset += 1;
                 let is_before = open.offset <= self.offset;
                 if is_before || !self.wants(position, bytes) {
-                    return Ok(Found::Nothing);
+                    return Ok(ReadStep::Nothing);
                 }
-                Ok(Found::Item(Located::Record { position, bytes }))
+                Ok(ReadStep::Item(Located::Record { position, bytes }))
             }
         }
     }
 
-    /// Passes the record, and says whether it is one to be given.
+    /// Advances past the record, and returns whether it matches the reader's filters.
     fn wants(&mut self, position: u64, bytes: usize) -> bool {
         self.offset += 1;
         if self.filter.is_none() && self.begins_in.is_none() {
@@ -337,9 +347,9 @@ impl Reader {
     }
 }
 
-/// What of a damaged range the reader has not passed yet.
-fn gap(offset: &mut u64, until: u64) -> Found {
+/// Advances `offset` to `until`, and returns the skipped offsets as a gap if there are any.
+fn gap(offset: &mut u64, until: u64) -> ReadStep {
     let from = *offset;
     *offset = from.max(until);
-    if from < until { Found::Item(Located::Gap(Gap { from, until })) } else { Found::Nothing }
+    if from < until { ReadStep::Item(Located::Gap(Gap { from, until })) } else { ReadStep::Nothing }
 }

@@ -1,8 +1,9 @@
-//! Opens a log, and repairs it after a crash.
+//! Opens a log and recovers it after a crash.
 //!
-//! - **Thread**: the one that starts the engine. If the disk is full then, the log's writer finishes the repair later.
-//! - **Invariant**: a reader may have seen records that a crash has lost without a trace, so a new epoch begins after each crash. The epoch
-//!   is on disk before any record is written, and before the directory can look as if it had been closed cleanly.
+//! - **Thread**: the engine's startup thread. If the disk is full, the log writer completes the recovery later.
+//! - **Invariant**: a new epoch starts after every crash, because readers may have seen records that were lost
+//!   undetectably. The new epoch is on disk before any record is written, and before the directory can appear to have
+//!   been closed cleanly.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -33,10 +34,10 @@ impl PendingEpoch {
 }
 
 impl EventLog {
-    /// Opens a stream's directory, creates it if it is missing, and repairs it after a crash.
+    /// Opens a stream's directory, creating it if necessary, and recovers it after a crash.
     ///
-    /// A log also opens on a full disk. It can then be read and retention works, but it is not [writable](Self::writable) until a
-    /// [`write`](Self::write) has finished the repair.
+    /// This succeeds even if the disk is full. The log can then be read and retention works, but it is not
+    /// [writable](Self::writable) until a [`write`](Self::write) has completed the recovery.
     pub fn open(disk: Arc<dyn Disk>, directory: &Path, options: LogOptions) -> Result<(Self, Recovery), StorageError> {
         make_directory(&*disk, directory)?;
         let (mut log, recovery) = Self::load(disk, directory, options)?;
@@ -44,15 +45,15 @@ impl EventLog {
         log.files.await_prepared();
         match log.begin_epoch() {
             Err(error) if error.is_disk_full() => {
-                // Releases the preallocated space of the last segment. It also makes the records durable that readers are about to see,
-                // so that another crash finds the same end for the same epoch.
+                // Release the last segment's preallocated space. This also syncs the records that readers are about to
+                // see, so that the epoch ends at the same offset after another crash.
                 log.cut_torn_tails()?;
                 log.failures = 1;
             }
             begun => begun?,
         }
         log.remove_superseded(&recovery.findings)?;
-        // Retention tries again.
+        // Retention retries this if it fails.
         let _ = log.files.reserve();
         Ok((log, recovery))
     }
@@ -64,7 +65,7 @@ impl EventLog {
         options: LogOptions,
     ) -> Result<Self, StorageError> {
         let (log, recovery) = Self::load(disk, directory, options)?;
-        // They would come back to life if the segments that replaced them were deleted.
+        // Superseded segments would become valid again if the segments that replaced them were deleted.
         log.remove_superseded(&recovery.findings)?;
         Ok(log)
     }
@@ -85,7 +86,7 @@ impl EventLog {
         self.cut_torn_tails()?;
         for index in self.unindexed() {
             match self.files.write_index(index) {
-                // Without an index file, the next start reads the whole segment.
+                // Without an index file, the next startup scans the whole segment instead.
                 Err(error) if error.is_disk_full() => {}
                 written => written?,
             }
@@ -113,7 +114,7 @@ impl EventLog {
         for index in self.unindexed() {
             let path = self.files.path(&index.header.name);
             let file = self.files.disk.open(&path).map_err(StorageError::at(&path, "open"))?;
-            file.truncate(index.end).map_err(StorageError::at(&path, "cut"))?;
+            file.truncate(index.end).map_err(StorageError::at(&path, "truncate"))?;
             file.fdatasync().map_err(StorageError::at(&path, "sync"))?;
         }
         Ok(())

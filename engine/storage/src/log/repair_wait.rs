@@ -11,19 +11,19 @@ pub(super) enum RepairWait {
     None,
     /// A repair was requested for this offset.
     Requested(u64, RepairTicket),
-    /// The repair could do nothing for this offset. The reader skips it if a new read fails, too.
+    /// The repair could not restore this offset. The reader skips it if the next read also fails.
     Exhausted(u64),
 }
 
 impl RepairWait {
-    /// Whether a reader that wants `offset` next, and has met corruption, has to try again later.
+    /// Returns whether a reader that has hit corruption at `offset` must retry later instead of skipping it.
     #[cold]
     pub fn waits(&mut self, segment: &Segment, step: Step, offset: u64) -> bool {
         let Some(maintenance) = segment.entries.as_ref().and_then(|entries| entries.maintenance.as_ref()) else {
             return false;
         };
         let number = segment.header.name.number;
-        let intact = if let Step::Damage { next_offset, .. } = step { next_offset } else { segment.next_offset() };
+        let intact = if let Step::Corruption { next_offset, .. } = step { next_offset } else { segment.next_offset() };
         if intact <= offset || maintenance.is_lost(number, offset) {
             return false;
         }

@@ -1,9 +1,9 @@
-//! The replicated stream as an event log: its records, and how subscribers read it.
+//! Presents the replicated stream as an event log that subscribers can read.
 //!
-//! `eventstream-cluster` keeps the log; to it the records are bytes. They are those of every other stream, one behind the other in entries.
-//! So subscribers read its files with the reader that they have for all streams.
+//! `eventstream-cluster` stores the log and treats the records as opaque bytes. They have the same format as in any
+//! other stream and are packed consecutively into raft entries, so subscribers use the same reader for all streams.
 //!
-//! - **Thread**: the cluster's own publishes what can be read; readers have theirs.
+//! - **Thread**: the raft thread publishes the readable range. Readers run on their own threads.
 
 use std::io;
 use std::path::PathBuf;
@@ -23,10 +23,11 @@ use super::reader::{CLOCK_STEP_NS, Item, Start};
 use super::scan::Window;
 use super::view::{Entries, Position, Segment, View};
 
-/// The heads of entries tell segments apart, so the records need no salt.
+/// The salt for replicated records. It is zero because the entry headers are already salted per segment.
 const SALT: u32 = 0;
 
-/// Cuts records into entries of at most `bytes_max` bytes, each with the number of its records. One record may be larger.
+/// Splits records into entries of at most `bytes_max` bytes, and returns each with its record count. A single record
+/// may exceed the limit.
 pub fn entries_of(records: &[u8], bytes_max: usize) -> Vec<(&[u8], u32)> {
     let (mut entries, mut start, mut end, mut count) = (Vec::new(), 0, 0, 0);
     while let Some(prefix) = Prefix::parse(&records[end..]) {
@@ -42,7 +43,7 @@ pub fn entries_of(records: &[u8], bytes_max: usize) -> Vec<(&[u8], u32)> {
     entries
 }
 
-/// Records as workers encode them.
+/// The [`Records`] implementation for records encoded by workers.
 #[derive(Clone)]
 pub struct EventRecords {
     pub epoch: u32,
@@ -58,7 +59,7 @@ fn for_each_record(records: &mut [u8], mut each: impl FnMut(&mut [u8])) {
 }
 
 impl Records for EventRecords {
-    /// The records' time is that of the leader's host. The log's own time stands still while there is no leader.
+    /// Stamps records with the leader's wall clock time, because log time stops while there is no leader.
     fn place(&self, records: &mut [u8], first: u64, _log_time_ns: u64) {
         let mut to = Place { offset: first, epoch: self.epoch, time_ns: unix_now(), salt: SALT };
         for_each_record(records, |record| {
@@ -85,12 +86,13 @@ impl EventRecords {
 }
 
 impl Entries {
-    /// Where the next record may stand, behind the heads before it, and where its entry ends.
+    /// Skips entry headers and entries without events. Returns the position of the next record and the end of its
+    /// entry.
     pub fn enter(&self, file: &dyn DiskFile, window: &mut Window, from: u64, end: u64) -> io::Result<(u64, u64)> {
         let mut position = from;
         while position < end {
             let Some(head) = Head::decode(window.get(file, position, HEAD_BYTES, end)?, self.salt) else {
-                // The search for records behind damage passes heads, too.
+                // The entry header is corrupt. The scan for the next intact record also skips entry headers.
                 return Ok((position, u64::MAX));
             };
             let entry_end = position + head.entry_bytes() as u64;
@@ -103,25 +105,25 @@ impl Entries {
     }
 }
 
-/// Keeps a [`View`] as far as the cluster's log is applied.
+/// Keeps a [`View`] up to date with the applied part of the cluster's log.
 pub struct ReplicatedView {
     view: Arc<View>,
     readers: Option<LogReaders>,
     maintenance: Option<Arc<Maintenance>>,
-    /// With the numbers that they have in the log.
+    /// The segments, each with its number in the cluster's log.
     segments: Vec<(u64, Arc<Segment>)>,
-    /// Of the log, when the segments were taken.
+    /// The log's change counter at the time `segments` was last rebuilt.
     changes: u64,
 }
 
 impl ReplicatedView {
-    /// Nothing can be read so far.
+    /// Creates an empty view.
     pub fn new(disk: Arc<dyn Disk>, directory: PathBuf, stream: &str, epoch: u32) -> Self {
         let view = Arc::new(View::new((disk, directory, stream.to_owned()), epoch, Vec::new(), 0));
         Self { view, readers: None, maintenance: None, segments: Vec::new(), changes: 0 }
     }
 
-    /// Returns a view of the segments of a log that is not open. Readers get a gap for what is corrupt.
+    /// Returns a view of the segments of a log that is not open. Corrupt records are reported to readers as gaps.
     pub fn of_extents(disk: Arc<dyn Disk>, directory: PathBuf, stream: &str, extents: &[Extent<'_>]) -> Arc<View> {
         let mut this = Self::new(disk, directory, stream, extents.last().map_or(FIRST_EPOCH, |last| last.epoch));
         this.take_segments(extents);
@@ -129,7 +131,7 @@ impl ReplicatedView {
         this.view
     }
 
-    /// Makes readers request a repair of corrupt records, and wait for it.
+    /// Makes readers request a repair of corrupt records and wait for it.
     pub fn with_repairs(self, maintenance: Arc<Maintenance>) -> Self {
         Self { maintenance: Some(maintenance), ..self }
     }
@@ -138,12 +140,12 @@ impl ReplicatedView {
         self.view.clone()
     }
 
-    /// Wakes these whenever there is more to read.
+    /// Sets the readers to wake up whenever new records are available.
     pub fn with_readers(self, readers: Option<LogReaders>) -> Self {
         Self { readers, ..self }
     }
 
-    /// Lets readers go on up to `applied`.
+    /// Makes the records up to `applied` visible to readers.
     pub fn follow(&mut self, log: &Log, applied: &Tip) {
         let last = log.last_extent(applied);
         match (&last, self.segments.last()) {
@@ -170,7 +172,7 @@ impl ReplicatedView {
             self.segments.push((extent.number, segment));
         }
         self.view.replace_segments(self.segments.iter().map(|(_, segment)| segment.clone()).collect());
-        // When the records behind a segment were written.
+        // The creation time of the following segment, which bounds the timestamps in the current one.
         let mut next_ns = unix_now();
         for (at, extent) in extents.iter().enumerate().rev() {
             let segment = &self.segments[at].1;
@@ -191,7 +193,7 @@ impl ReplicatedView {
         let entries = Entries { file: extent.file.clone(), salt: extent.salt, maintenance: self.maintenance.clone() };
         let segment = Arc::new(Segment::of_entries(header(0), entries.clone()));
         segment.publish(extent.end, extent.next_offset);
-        // The log knows its own time, and subscribers ask for that of the clock: that of the first record.
+        // Subscribers seek by wall clock time, not log time, so date the segment by its first record.
         let alone = Arc::new(self.view.of_segments(vec![segment]));
         let start = Start::At(Position { epoch, offset: extent.first_offset });
         let first_ns = alone.reader(start, None).ok().and_then(|mut reader| match reader.read() {
@@ -202,13 +204,13 @@ impl ReplicatedView {
     }
 }
 
-/// Lets readers go on in the last segment.
+/// Makes the new records in the last segment visible to readers.
 fn publish(segment: &Segment, extent: &Extent<'_>) {
     segment.publish(extent.end, extent.next_offset);
     segment.publish_index(extent.marks, entry_of);
 }
 
-/// Which times stand before a mark is not known: a record that is looked for by time is looked for from the segment's start on.
+/// Converts a mark to an index entry. Marks have no timestamps, so a seek by time scans from the start of the segment.
 fn entry_of(mark: &Mark) -> Entry {
     Entry { offset: mark.offset, position: mark.position, time_before_ns: u64::MAX }
 }
@@ -220,7 +222,7 @@ fn index_of(header: &SegmentHeader, extent: &Extent<'_>, next_ns: u64) -> Index 
         next_offset: extent.next_offset,
         records: extent.next_offset - extent.first_offset,
         first_time_ns: header.created_ns,
-        // Leaders may have different clocks.
+        // Allow for clock differences between leaders.
         last_time_ns: next_ns.saturating_add(CLOCK_STEP_NS),
         entries: extent.marks.iter().map(entry_of).collect(),
         quarantined: Vec::new(),
@@ -257,7 +259,7 @@ mod tests {
         }
     }
 
-    /// A cluster of one, which logs at once.
+    /// A single-node cluster that commits synchronously.
     struct Cluster {
         node: Node<EventRecords>,
         disk: FileDisk,
@@ -298,7 +300,7 @@ mod tests {
             }
         }
 
-        /// Logs events whose payloads are their offsets, as one entry.
+        /// Appends one entry of events, each with its own offset as the payload.
         fn log(&mut self, offsets: std::ops::Range<u64>) {
             self.tick();
             let (mut records, count) = (Vec::new(), offsets.end - offsets.start);
@@ -312,7 +314,7 @@ mod tests {
         }
     }
 
-    /// Offsets and payloads from a start on.
+    /// Reads from `start`, checks the payloads and returns the offsets.
     fn read(view: &Arc<View>, start: Start) -> Vec<u64> {
         let mut reader = view.reader(start, None).unwrap();
         let mut offsets = Vec::new();
@@ -344,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_go_through_entries_and_segments_and_find_each_offset() {
+    fn readers_find_every_offset_across_entries_and_segments() {
         let scratch = TempDir::new().unwrap();
         let mut cluster = Cluster::found(&scratch, options());
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
@@ -360,7 +362,7 @@ mod tests {
             }
             next += count;
         }
-        assert!(views.view().segments().len() > 2, "several segments");
+        assert!(views.view().segments().len() > 2, "expected several segments");
         assert_eq!(read(&views.view(), Start::Earliest), (0..next).collect::<Vec<_>>());
         for offset in [0, 1, 50, next - 1] {
             let from = read(&views.view(), Start::At(Position { epoch: 1, offset }));
@@ -369,7 +371,7 @@ mod tests {
         assert_eq!(read(&views.view(), Start::Time(0)).len() as u64, next);
         drop(cluster);
 
-        // After a start the same can be read, also once the oldest segments are gone.
+        // The same records are readable after a restart, and reading still works after retention.
         let mut cluster = Cluster::open(&scratch, options());
         let mut views = ReplicatedView::new(disk, scratch.path().to_owned(), "replicated", 1);
         views.follow(cluster.node.log(), &cluster.node.state().tip);

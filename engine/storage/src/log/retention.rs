@@ -1,11 +1,13 @@
-//! Deleting the oldest segments: when there is too much, and when they are too old by a clock that one step does not mislead.
+//! Retention: deletes the oldest segments when a stream exceeds its size or age limit.
 //!
-//! The wall clock may be wrong at start, and be set at any time by any amount. What is deleted stays deleted, so the age of
-//! segments is told by a time of its own: it goes with the monotonic clock, never back, and comes closer to a wall clock that is
-//! ahead of it at a bounded rate. At start it is no later than the last record: how long the engine was down is known only by the
-//! wall clock. A wrong year thus deletes nothing for days, and after an outage deletion is late by a part of that outage.
+//! The wall clock may be wrong at startup and can jump by any amount, but deletion is irreversible. Segment age is
+//! therefore measured with a separate clock. It advances with the monotonic clock, never goes backward, and catches up
+//! with the wall clock at a bounded rate. At startup it is no later than the newest record, because only the wall clock
+//! could indicate how long the engine was down. As a result, a wall clock set to the wrong year deletes nothing for
+//! days, and after an outage, deletion is delayed by a fraction of the outage.
 //!
-//! Records have the time that the wall clock had. One from the future must not keep all behind it for as long: see [`dates`].
+//! Records carry wall clock timestamps. A record dated in the future must not block the deletion of later segments; see
+//! [`dates`].
 
 mod dates;
 
@@ -19,10 +21,10 @@ use super::event_log::EventLog;
 use super::view::Segment;
 pub(super) use dates::SegmentDates;
 
-/// So much faster than time passes may it come closer to the wall clock: a day's outage is made up for in three hours.
+/// Maximum speed of the age clock relative to real time. It makes up for a one-day outage in about three hours.
 const CATCH_UP: u64 = 8;
 
-/// Nanoseconds since the UNIX epoch.
+/// The clock used for age-based retention, in nanoseconds since the UNIX epoch. It resists jumps of the wall clock.
 #[derive(Clone, Copy, Debug)]
 pub struct AgeClock {
     time_ns: u64,
@@ -30,12 +32,12 @@ pub struct AgeClock {
 }
 
 impl AgeClock {
-    /// `last_record_ns`: the latest time in the log; `None` when it is empty.
+    /// Creates the clock. `last_record_ns` is the latest timestamp in the log, or `None` if the log is empty.
     pub fn new(wall_ns: u64, last_record_ns: Option<u64>, now: Nanos) -> Self {
         Self { time_ns: last_record_ns.map_or(wall_ns, |last| last.min(wall_ns)), last: now }
     }
 
-    /// Moves on, and tells the time.
+    /// Advances the clock and returns its time.
     pub fn advance(&mut self, wall_ns: u64, now: Nanos) -> u64 {
         let elapsed = now.saturating_sub(self.last);
         self.last = self.last.max(now);
@@ -45,30 +47,31 @@ impl AgeClock {
     }
 }
 
-/// The limit that a segment is deleted for.
+/// The retention limit that caused a segment to be deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Limit {
     Age,
-    /// The stream is too large, and the segment is not too old.
+    /// The stream exceeds its size limit, and the segment is within the age limit.
     Size,
     FreeSpace,
 }
 
 impl EventLog {
-    /// Deletes the oldest segments while all together are larger than `retention_bytes`, and those whose last record is older
-    /// than `retention_age` at `time_ns`, which is to come from an [`AgeClock`]. Calls `removed` with each before it goes.
+    /// Deletes the oldest segments while the stream exceeds `retention_bytes`, and all segments whose last record is
+    /// older than `retention_age` at `time_ns`. `time_ns` should come from an [`AgeClock`]. Calls `removed` with each
+    /// segment before deleting it.
     pub fn retain(&mut self, time_ns: u64, now: Nanos, mut removed: impl FnMut(&Segment)) -> Result<(), StorageError> {
         self.apply_retention(time_ns, now, |segment, _| removed(segment))
     }
 
-    /// Does the same as [`retain`](Self::retain), and also passes the limit that each segment exceeds.
+    /// Like [`retain`](Self::retain), but also passes the limit that each segment exceeds.
     pub(crate) fn apply_retention(
         &mut self,
         time_ns: u64,
         now: Nanos,
         mut removed: impl FnMut(&Segment, Limit),
     ) -> Result<(), StorageError> {
-        // Deletes first: replacing the last segment needs free space.
+        // Delete first, because replacing the last segment needs free space.
         if self.remove_expired(time_ns, &mut removed)? {
             self.empty_last(now)?;
             self.remove_expired(time_ns, &mut removed)?;
@@ -76,7 +79,8 @@ impl EventLog {
         self.files.reserve()
     }
 
-    /// Deletes the segments that exceed a limit, except the last one, and writes nothing. Returns whether the last one is too old as well.
+    /// Deletes the segments that exceed a limit, except the last one, without writing anything. Returns whether the
+    /// last segment has also expired.
     pub(crate) fn remove_expired(
         &mut self,
         time_ns: u64,
@@ -135,7 +139,8 @@ impl EventLog {
             _ => return Ok(()),
         };
         match self.empty_last(0) {
-            // Its own blocks are the only space for its successor's header. A crash in between looks like a torn tail.
+            // Truncating the segment is the only way to free space for its successor's header. A crash in between looks
+            // like a torn tail.
             Err(error) if error.is_disk_full() => {
                 self.files.cut_to_header(&only.header.name)?;
                 self.empty_last(0)?;
@@ -145,24 +150,24 @@ impl EventLog {
         self.remove_oldest(|_| true, |segment| removed(segment, limit))
     }
 
-    /// Lets the last segment go, where nothing comes in any more: an empty one takes its place, which knows the next offset and the
-    /// epoch.
+    /// Starts an empty segment so that the last segment of an idle stream can be deleted. The empty segment preserves
+    /// the next offset and the epoch.
     fn empty_last(&mut self, now: Nanos) -> Result<(), StorageError> {
         if self.active.as_ref().is_some_and(|active| active.index.records > 0) {
             self.write(now)?;
-            self.roll_or_give_up(now)?;
+            self.roll_or_abandon(now)?;
         }
         let segments = self.view.segments();
         let has_records = |segment: &Arc<Segment>| segment.index().is_some_and(|index| index.records > 0);
         if self.active.is_none() && segments.last().is_some_and(has_records) {
             self.begin_segment()?;
-            self.roll_or_give_up(now)?;
+            self.roll_or_abandon(now)?;
         }
         Ok(())
     }
 
-    /// Deletes the oldest segments as long as `goes` says so; not the last, and none that is written. Calls `removed` with each
-    /// before it goes.
+    /// Deletes the oldest segments while `goes` returns `true`, but never the last or the active segment. Calls
+    /// `removed` with each segment before deleting it.
     pub fn remove_oldest(
         &mut self,
         mut goes: impl FnMut(&Segment) -> bool,
@@ -176,18 +181,18 @@ impl EventLog {
             self.view.replace_segments(kept);
             going.iter().for_each(|segment| removed(segment));
             self.counts.segments_removed += count as u64;
-            self.doomed.extend(going.iter().map(|segment| segment.header.name));
+            self.pending_removals.extend(going.iter().map(|segment| segment.header.name));
         }
-        self.remove_doomed()
+        self.remove_pending_files()
     }
 
-    /// In order: one that comes back after a power cut must not come back without those behind it. What cannot be removed is
-    /// tried again the next time, or comes back with the next start.
-    fn remove_doomed(&mut self) -> Result<(), StorageError> {
-        while let Some(name) = self.doomed.front() {
+    /// Deletes the files in order, syncing after each, so that a power failure cannot leave a hole in the log. A file
+    /// that cannot be deleted is retried on the next call, or reappears at the next startup.
+    fn remove_pending_files(&mut self) -> Result<(), StorageError> {
+        while let Some(name) = self.pending_removals.front() {
             self.files.remove(name)?;
             self.files.sync_directory()?;
-            self.doomed.pop_front();
+            self.pending_removals.pop_front();
         }
         Ok(())
     }
@@ -201,16 +206,16 @@ mod tests {
     const YEAR: u64 = 365 * 24 * HOUR;
 
     #[test]
-    fn it_goes_with_a_clock_that_is_right() {
+    fn age_clock_follows_a_correct_wall_clock() {
         let mut clock = AgeClock::new(100 * HOUR, Some(100 * HOUR), 0);
         assert_eq!((1..5).map(|hour| clock.advance((100 + hour) * HOUR, hour * HOUR)).last(), Some(104 * HOUR));
     }
 
     #[test]
-    fn one_step_of_the_clock_moves_it_little() {
+    fn age_clock_resists_a_wall_clock_jump() {
         let mut clock = AgeClock::new(50 * YEAR, Some(50 * YEAR), 0);
         assert!(clock.advance(60 * YEAR, HOUR) <= 50 * YEAR + CATCH_UP * HOUR);
-        // Set right again: it waits, and never goes back.
+        // After the wall clock is corrected, the age clock waits for it and never goes backward.
         let reached = clock.advance(50 * YEAR + 2 * HOUR, 2 * HOUR);
         assert!((50 * YEAR + 2 * HOUR..50 * YEAR + 9 * HOUR).contains(&reached));
         assert_eq!(clock.advance(0, 3 * HOUR), reached);
@@ -218,12 +223,12 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_clock_at_start_is_believed_slowly_and_an_outage_is_made_up_for() {
+    fn age_clock_catches_up_at_a_bounded_rate() {
         let mut clock = AgeClock::new(60 * YEAR, Some(50 * YEAR), 7 * HOUR);
         assert_eq!(clock.advance(60 * YEAR, 8 * HOUR), 50 * YEAR + CATCH_UP * HOUR);
         let mut clock = AgeClock::new(24 * HOUR, Some(0), 0);
         assert_eq!((1..6).map(|hour| clock.advance((24 + hour) * HOUR, hour * HOUR)).last(), Some(29 * HOUR));
-        // A clock that is behind the log says nothing about age.
+        // A wall clock that is earlier than the log's records must not age them.
         assert_eq!(AgeClock::new(0, Some(HOUR), 0).advance(0, HOUR), 0);
     }
 }

@@ -1,9 +1,9 @@
-//! Going through a segment record by record, and across what is damaged.
+//! Scans a segment record by record, skipping corrupt regions.
 //!
-//! A record counts only if its length is one that records have, its epoch is the segment's, its offset can follow on what was
-//! before, and its checksum is right. Where none stands, the next is looked for at every multiple of 8 behind: a damaged
-//! length hides where the next record begins, and nothing else of it. However much is damaged, and whatever is in it, that
-//! takes time in proportion to its bytes: see [`sums`](super::sums).
+//! A record is accepted only if its length is valid, its epoch matches the segment's, its offset can follow the
+//! previous record, and its checksum is correct. Otherwise the scan tries every following multiple of 8, because a
+//! corrupt length hides where the next record starts. The search takes linear time regardless of the corrupt region's
+//! contents; see [`sums`](super::sums).
 
 use std::io;
 
@@ -11,10 +11,10 @@ use super::super::disk::DiskFile;
 use super::super::format::{HEAD_BYTES, PREFIX_BYTES, Prefix, RECORD_ALIGN, RECORD_BYTES_MIN, RecordView, checksum};
 use super::sums::Sums;
 
-/// Read in one go: what a disk gives at nearly its full speed.
+/// Read size, large enough for nearly full disk throughput.
 const READ_BYTES: usize = 256 << 10;
 
-/// A part of a file in memory.
+/// A read buffer that caches one region of a file.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     buffer: Vec<u8>,
@@ -24,13 +24,13 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// Forgets what it holds: it is of another file.
+    /// Discards the buffered data. Call this before switching to another file.
     pub fn clear(&mut self) {
         self.filled = 0;
         self.sums.clear();
     }
 
-    /// `bytes` bytes at `position`, which end at `end` or before; fewer where the file ends.
+    /// Returns `bytes` bytes at `position`, or fewer at the end of the file. Never reads past `end`.
     pub fn get(&mut self, file: &dyn DiskFile, position: u64, bytes: usize, end: u64) -> io::Result<&[u8]> {
         let has = position >= self.start && position + bytes as u64 <= self.start + self.filled as u64;
         if !has {
@@ -45,39 +45,39 @@ impl Window {
         Ok(&self.buffer[from..(from + bytes).min(self.filled)])
     }
 
-    /// What is there already, after [`get`](Self::get).
+    /// Returns bytes that were already loaded by [`get`](Self::get).
     pub fn peek(&self, position: u64, bytes: usize) -> &[u8] {
         let from = (position - self.start) as usize;
         &self.buffer[from..from + bytes]
     }
 }
 
-/// A segment as it is gone through.
+/// The state of a scan over one segment.
 pub(crate) struct Scan<'f> {
     pub file: &'f dyn DiskFile,
     pub salt: u32,
-    /// `None`: unknown, because the header is damaged; the first record tells.
+    /// The segment's epoch. If the header is corrupt, this is `None` until the first record supplies it.
     pub epoch: Option<u32>,
-    /// Where the segment, or what may be read of it, ends.
+    /// Byte position of the end of the segment's readable part.
     pub end: u64,
-    /// Offsets from here on are another segment's.
+    /// The first offset that belongs to the next segment.
     pub limit_offset: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// A record of so many bytes, in the window. Its offset may be above the one expected.
+    /// A record of `bytes` bytes with the expected offset, now in the window.
     Record { bytes: usize, offset: u64 },
-    /// So many bytes that are no record, and behind them one with this offset.
-    Damage { bytes: u64, next_offset: u64 },
-    /// No record from here to the end. `written` bytes of it are not zeros, up to the last that is not.
+    /// A corrupt region of `bytes` bytes, followed by a record with offset `next_offset`.
+    Corruption { bytes: u64, next_offset: u64 },
+    /// No more records follow. `written` is the length of the remaining data up to its last non-zero byte.
     Tail { written: u64 },
-    /// The end, or the first record of another segment's.
+    /// The end of the segment, or an offset that belongs to the next segment.
     End,
 }
 
 impl Scan<'_> {
-    /// What stands at `position`, where the record with `offset` is expected.
+    /// Examines the data at `position`, where the record with `offset` is expected.
     pub fn step(&mut self, window: &mut Window, position: u64, offset: u64) -> io::Result<Step> {
         if position >= self.end || offset >= self.limit_offset {
             return Ok(Step::End);
@@ -88,7 +88,8 @@ impl Scan<'_> {
         self.search(window, position, offset)
     }
 
-    /// A record at `position` that may have an offset in `lowest..=highest`.
+    /// Returns the size and offset of the record at `position`, if it is intact and its offset is in
+    /// `lowest..=highest`.
     fn record_at(
         &mut self,
         window: &mut Window,
@@ -97,8 +98,9 @@ impl Scan<'_> {
         highest: u64,
     ) -> io::Result<Option<(usize, u64)>> {
         let Some(prefix) = self.plausible_at(window, position, lowest, highest)? else { return Ok(None) };
-        // A damaged length may make it seem long: that must not cost as much each time.
-        if prefix.bytes > READ_BYTES && !self.has_its_checksum(window, position, &prefix)? {
+        // A corrupt length can make a record appear huge. Check the running sums first, to avoid reading that much each
+        // time.
+        if prefix.bytes > READ_BYTES && !self.checksum_matches(window, position, &prefix)? {
             return Ok(None);
         }
         let bytes = window.get(self.file, position, prefix.bytes, self.end)?;
@@ -109,7 +111,7 @@ impl Scan<'_> {
         Ok(Some((prefix.bytes, prefix.offset)))
     }
 
-    /// What stands before a record, if one that may be there could begin with it.
+    /// Returns the prefix at `position`, if it could belong to a valid record.
     fn plausible_at(
         &self,
         window: &mut Window,
@@ -140,14 +142,14 @@ impl Scan<'_> {
             }
             if let Some(last) = word.iter().rposition(|byte| *byte != 0) {
                 last_written = at + last as u64 + 1;
-                // As many records as could have stood in between may be missing, and no more.
+                // The number of missing records is limited by how many would fit in the skipped bytes.
                 let missing_max = (at - position) / RECORD_BYTES_MIN as u64;
                 if at > position
                     && let Some(prefix) = self.plausible_at(window, at, offset, offset + missing_max)?
-                    && self.has_its_checksum(window, at, &prefix)?
+                    && self.checksum_matches(window, at, &prefix)?
                     && let Some((_, next_offset)) = self.record_at(window, at, offset, offset + missing_max)?
                 {
-                    return Ok(Step::Damage { bytes: at - position, next_offset });
+                    return Ok(Step::Corruption { bytes: at - position, next_offset });
                 }
             }
             at += RECORD_ALIGN as u64;
@@ -155,7 +157,7 @@ impl Scan<'_> {
         Ok(Step::Tail { written: last_written - position })
     }
 
-    fn has_its_checksum(&self, window: &mut Window, position: u64, prefix: &Prefix) -> io::Result<bool> {
+    fn checksum_matches(&self, window: &mut Window, position: u64, prefix: &Prefix) -> io::Result<bool> {
         let head = window.get(self.file, position + PREFIX_BYTES as u64, HEAD_BYTES, self.end)?;
         let Some(head) = head.first_chunk().copied() else { return Ok(false) };
         let (from, until) = (position + RECORD_BYTES_MIN as u64, position + prefix.bytes as u64);

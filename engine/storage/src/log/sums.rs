@@ -1,8 +1,8 @@
-//! Checksums of many overlapping parts of a file, in the time of one.
+//! Computes the checksums of many overlapping ranges of a file in a single pass.
 //!
-//! Behind damage a record may begin at every multiple of 8, and whoever sends events can fill a payload with what looks like
-//! the beginnings of long ones: a checksum of each would take years. So the file is summed up once, with the sum noted at
-//! every multiple of 8, and the checksum of a part is worked out from the sums at its two ends.
+//! After a corrupt region, a record can start at any multiple of 8. A sender could fill a payload with fake headers of
+//! long records, and checksumming each candidate separately would take years. Instead, the file is checksummed once,
+//! the running sum is recorded at every multiple of 8, and a range's checksum is derived from the sums at its two ends.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,17 +12,17 @@ use eventstream_core::memory::crc32c_append;
 use super::super::disk::DiskFile;
 use super::super::format::RECORD_ALIGN;
 
-/// Read in one go.
+/// Number of bytes read at a time.
 const READ_BYTES: u64 = 64 << 10;
 const ALIGN: u64 = RECORD_ALIGN as u64;
 
-/// The polynomial of CRC32C without its highest term; as in the checksums the lowest bit is the highest power.
+/// The CRC32C polynomial without its highest term, in reflected form: the lowest bit is the highest power.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
-/// By how much a checksum is multiplied for 1, 2, 4, … times 8 bytes that follow.
+/// Factors that advance a checksum over 1, 2, 4, … times 8 bytes.
 const STEPS: [u32; 32] = {
-    // x, the first power.
+    // Start with the polynomial x.
     let mut steps = [1 << 30; 32];
-    // x to the power of 64, the bits of 8 bytes.
+    // Square six times to get x^64, which corresponds to 8 bytes.
     let mut doubled = 0;
     while doubled < 6 {
         steps[0] = multiply(steps[0], steps[0]);
@@ -36,7 +36,7 @@ const STEPS: [u32; 32] = {
     steps
 };
 
-/// The product of two polynomials, modulo that of the checksum.
+/// Multiplies two polynomials modulo the CRC polynomial.
 const fn multiply(left: u32, mut right: u32) -> u32 {
     let (mut product, mut bit) = (0, 1 << 31);
     while bit != 0 {
@@ -49,7 +49,7 @@ const fn multiply(left: u32, mut right: u32) -> u32 {
     product
 }
 
-/// What a checksum becomes by so many bytes of zeros.
+/// Advances a checksum over `bytes` zero bytes.
 fn shifted(mut sum: u32, bytes: u64) -> u32 {
     let mut steps = bytes / ALIGN;
     while steps != 0 {
@@ -59,17 +59,18 @@ fn shifted(mut sum: u32, bytes: u64) -> u32 {
     sum
 }
 
-/// Of one file, asked for parts that begin ever further behind.
+/// Running checksums of one file, optimized for ranges with increasing start positions.
 #[derive(Debug, Default)]
 pub(super) struct Sums {
-    /// At `start` and at every multiple of 8 behind it, of what is between there and where it began.
+    /// The running checksum at `start` and at every following multiple of 8.
     sums: VecDeque<u32>,
     start: u64,
     buffer: Vec<u8>,
 }
 
 impl Sums {
-    /// The CRC32C of the bytes from `from` to `until`, both multiples of 8. `None` where the file ends before.
+    /// Returns the CRC32C of `from..until`, or `None` if the file ends before `until`. Both positions must be multiples
+    /// of 8.
     pub fn checksum(&mut self, file: &dyn DiskFile, from: u64, until: u64) -> io::Result<Option<u32>> {
         self.begin_at(from);
         let wanted = ((until - from) / ALIGN) as usize;
@@ -91,7 +92,7 @@ impl Sums {
         Ok(Some(shifted(first, until - from) ^ last))
     }
 
-    /// Forgets the file.
+    /// Discards the cached sums. Call this before switching to another file.
     pub fn clear(&mut self) {
         self.sums.clear();
     }
@@ -117,7 +118,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_part_has_the_checksum_that_it_has_by_itself(
+        fn range_checksums_match_direct_crc(
             seed in any::<u64>(),
             parts in prop::collection::vec((0..3000u64, 0..30_000u64), 1..20),
         ) {

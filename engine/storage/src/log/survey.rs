@@ -1,8 +1,8 @@
-//! What a stream's directory holds: looked at without changing anything.
+//! Scans a stream's directory without modifying it.
 //!
-//! Segments are taken from the newest to the oldest, as each ends where the next one begins, whatever stands behind. One with an
-//! index is taken at its word, others are gone through. What is found wrong at the end of the last is a torn tail, left by a
-//! crash while it was written; what is found before a record that is right is damage.
+//! Segments are processed from newest to oldest, because each ends at the offset where the next one starts, regardless
+//! of any further data. A segment with an index file is trusted, and the others are scanned. Invalid data at the end of
+//! the last segment is a torn tail left by a crash. Invalid data before a valid record is corruption.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -15,17 +15,17 @@ use super::index::{Index, Quarantined};
 use super::scan::{Scan, Step, Window};
 use super::view::{Segment, View};
 
-/// A part at the end of a segment that a crash left half written.
+/// A torn tail: data at the end of a segment that a crash left partially written.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Cut {
     pub segment: String,
     pub position: u64,
     pub bytes: u64,
-    /// The first offset that may have been there.
+    /// The first offset that the torn tail may have contained.
     pub offset: u64,
 }
 
-/// Damage, with the segment it is in.
+/// A corrupt range and the segment that contains it.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Damaged {
     pub segment: String,
@@ -33,46 +33,46 @@ pub struct Damaged {
     pub range: Quarantined,
 }
 
-/// Offsets that are in no segment: from `from` on, before `until`.
+/// A range of offsets, `from..until`, that no segment contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Missing {
     pub from: u64,
     pub until: u64,
 }
 
-/// What is not as it should be.
+/// The problems found in a stream's directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Findings {
     pub cut: Vec<Cut>,
     pub quarantined: Vec<Damaged>,
     pub missing: Vec<Missing>,
-    /// Segments whose header is damaged; what it said is in their names.
+    /// Segments with a corrupt header. The header's key fields are recovered from the file name.
     pub headers: Vec<String>,
-    /// Files of segments that came to nothing: without a whole header and without a record.
+    /// Segment files that have neither an intact header nor any record.
     pub discarded: Vec<String>,
-    /// Files of segments that later ones have replaced.
+    /// Segment files that have been superseded by later segments.
     pub superseded: Vec<String>,
 }
 
 impl Findings {
-    /// Records that had been written are not there any more.
+    /// Returns whether any previously written data is corrupt or missing.
     pub fn is_damage(&self) -> bool {
         !(self.quarantined.is_empty() && self.missing.is_empty() && self.headers.is_empty())
     }
 }
 
-/// How many of each kind are named in one line of a log; `eventstream log info` names all.
+/// Maximum number of findings of each kind listed in a log line. `eventstream log info` lists them all.
 const NAMED: usize = 3;
 
-/// What was found, in a line that does not grow with the damage.
+/// Formats the findings as a single line of bounded length.
 impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut said = false;
+        let mut has_output = false;
         let mut list = |what: &str, count: usize, named: Vec<String>| {
             if count == 0 {
                 return Ok(());
             }
-            let separator = if std::mem::replace(&mut said, true) { "; " } else { "" };
+            let separator = if std::mem::replace(&mut has_output, true) { "; " } else { "" };
             let more = if count > named.len() { format!(" and {} more", count - named.len()) } else { String::new() };
             write!(f, "{separator}{count} {what}: {}{more}", named.join(", "))
         };
@@ -82,17 +82,17 @@ impl fmt::Display for Findings {
         list("cut", self.cut.len(), few(&self.cut))?;
         list("quarantined", self.quarantined.len(), few(&self.quarantined))?;
         list("missing", self.missing.len(), few(&self.missing))?;
-        list("headers damaged", self.headers.len(), few(&self.headers))?;
+        list("corrupt headers", self.headers.len(), few(&self.headers))?;
         list("discarded", self.discarded.len(), few(&self.discarded))?;
         list("superseded", self.superseded.len(), few(&self.superseded))?;
-        if said { Ok(()) } else { f.write_str("nothing") }
+        if has_output { Ok(()) } else { f.write_str("nothing") }
     }
 }
 
-/// How much is believed.
+/// How much of the existing metadata a scan trusts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trust {
-    /// Segments with an index are not gone through.
+    /// Segments with an index file are not scanned.
     Indexes,
     /// Every record of every segment is verified.
     Nothing,
@@ -101,16 +101,16 @@ pub enum Trust {
 #[derive(Debug)]
 pub struct Surveyed {
     pub index: Index,
-    /// There is a file that says so.
+    /// Whether the segment has a valid index file.
     pub has_index_file: bool,
 }
 
 #[derive(Debug, Default)]
 pub struct Survey {
-    /// Oldest first.
+    /// The segments, oldest first.
     pub segments: Vec<Surveyed>,
     pub findings: Findings,
-    /// The highest number that any file has, also one of no use.
+    /// The highest segment number of any file, including unusable ones.
     pub last_number: Option<u64>,
 }
 
@@ -123,10 +123,10 @@ impl Survey {
         let mut this = Self { last_number: names.last().map(|name| name.number), ..Self::default() };
         let mut next_base = None;
         for name in names.into_iter().rev() {
-            let look = Look { disk, directory, stream, name, trust };
+            let inspector = SegmentInspector { disk, directory, stream, name, trust };
             if next_base.is_some_and(|next| next <= name.base_offset) {
                 this.findings.superseded.push(name.segment_file());
-            } else if let Some(surveyed) = look.segment(next_base, &mut this.findings)? {
+            } else if let Some(surveyed) = inspector.segment(next_base, &mut this.findings)? {
                 this.segments.push(surveyed);
                 next_base = Some(name.base_offset);
             } else {
@@ -142,7 +142,7 @@ impl Survey {
         Ok(this)
     }
 
-    /// The last segment was closed in order, and nothing was begun after it.
+    /// Returns whether the last segment was closed cleanly and no later segment was started.
     pub fn ended_cleanly(&self) -> bool {
         let last = self.segments.last().is_none_or(|last| last.has_index_file);
         last && self.findings.discarded.is_empty()
@@ -156,7 +156,7 @@ impl Survey {
         self.segments.last().map(|last| last.index.header.epoch)
     }
 
-    /// To read what is there, without a writer.
+    /// Converts the result into a read-only view that has no writer.
     pub fn into_view(self, disk: Arc<dyn Disk>, directory: PathBuf, stream: &str) -> (View, Findings) {
         let (epoch, end) = (self.epoch().unwrap_or_default(), self.next_offset());
         let segments = self.segments.into_iter().map(|surveyed| Arc::new(Segment::closed(surveyed.index))).collect();
@@ -164,8 +164,8 @@ impl Survey {
     }
 }
 
-/// One segment that is looked at.
-struct Look<'l> {
+/// Inspects one segment.
+struct SegmentInspector<'l> {
     disk: &'l dyn Disk,
     directory: &'l Path,
     stream: &'l str,
@@ -173,8 +173,8 @@ struct Look<'l> {
     trust: Trust,
 }
 
-impl Look<'_> {
-    /// `None` when there is nothing in it, not even a header.
+impl SegmentInspector<'_> {
+    /// Inspects the segment. Returns `None` if it has neither a header nor records.
     fn segment(&self, next_base: Option<u64>, findings: &mut Findings) -> Result<Option<Surveyed>, StorageError> {
         let path = self.directory.join(self.name.segment_file());
         let file = self.disk.open_to_read(&path).map_err(StorageError::at(&path, "open"))?;
@@ -184,11 +184,11 @@ impl Look<'_> {
         let mut bytes = [0; HEADER_BYTES];
         file.pread(&mut bytes, 0).map_err(StorageError::at(&path, "read"))?;
         if SegmentHeader::is_of_another_version(&bytes) {
-            return Err(StorageError::invalid(&path, "read", "it is of a format that this version does not know"));
+            return Err(StorageError::invalid(&path, "read", "its format is not supported by this version"));
         }
         let header = SegmentHeader::decode(&bytes).filter(|header| header.name == self.name);
         let is_header_damaged = header.is_none();
-        // An index says nothing of a file whose content has gone since.
+        // Trust the index only if the header is intact, because the file's contents may have been lost since.
         if self.trust == Trust::Indexes
             && !is_header_damaged
             && let Some(index) = indexed
@@ -197,33 +197,33 @@ impl Look<'_> {
             findings
                 .quarantined
                 .extend(known.map(|range| Damaged { segment: self.name.segment_file(), range: *range }));
-            self.tell_missing(index.next_offset, next_base, findings);
+            self.report_missing(index.next_offset, next_base, findings);
             return Ok(Some(Surveyed { index, has_index_file }));
         }
         let header = header.or_else(|| indexed.as_ref().map(|index| index.header.clone()));
-        // A closed segment ends where its index says; what is behind was never a part of it.
+        // A closed segment ends where its index records. Any later data was never part of it.
         let end = indexed.as_ref().map_or(length, |index| index.end);
-        let (index, tail) = self.go_through(&*file, header, (end, next_base), &path, findings)?;
+        let (index, tail) = self.scan_records(&*file, header, (end, next_base), &path, findings)?;
         findings.cut.extend(tail.filter(|_| indexed.is_none() && next_base.is_none()));
         if is_header_damaged {
-            // Where the next segment begins at a later offset, there were records.
+            // If the next segment starts at a higher offset, this one had records.
             let had_records = has_index_file || next_base.is_some_and(|next| next > self.name.base_offset);
             if index.records == 0 && !had_records {
                 return Ok(None);
             }
             findings.headers.push(self.name.segment_file());
         }
-        // What an index says was there, and is not any more.
+        // Report records that the index lists but the segment no longer contains.
         let expected = indexed.map_or(index.next_offset, |index| index.next_offset);
         if index.next_offset < expected {
             findings.missing.push(Missing { from: index.next_offset, until: expected });
         } else {
-            self.tell_missing(index.next_offset, next_base, findings);
+            self.report_missing(index.next_offset, next_base, findings);
         }
         Ok(Some(Surveyed { index, has_index_file }))
     }
 
-    fn tell_missing(&self, next_offset: u64, next_base: Option<u64>, findings: &mut Findings) {
+    fn report_missing(&self, next_offset: u64, next_base: Option<u64>, findings: &mut Findings) {
         if let Some(base) = next_base.filter(|base| *base > next_offset) {
             findings.missing.push(Missing { from: next_offset, until: base });
         }
@@ -236,8 +236,9 @@ impl Look<'_> {
         Index::decode(&bytes[..read]).filter(|index| index.header.name == self.name)
     }
 
-    /// Everything up to `end`, or the first offset of the next segment, and what is no record behind the last.
-    fn go_through(
+    /// Scans the records up to `end` or the next segment's first offset. Returns the rebuilt index and the torn tail,
+    /// if any.
+    fn scan_records(
         &self,
         file: &dyn DiskFile,
         header: Option<SegmentHeader>,
@@ -268,7 +269,7 @@ impl Look<'_> {
                     position += bytes as u64;
                     offset += 1;
                 }
-                Step::Damage { bytes, next_offset } => {
+                Step::Corruption { bytes, next_offset } => {
                     let range = Quarantined { position, bytes, from: offset, until: next_offset };
                     index.quarantined.push(range);
                     findings.quarantined.push(Damaged { segment: segment.clone(), range });
@@ -290,11 +291,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_found_is_said_in_a_line_that_does_not_grow() {
+    fn findings_display_has_bounded_length() {
         assert_eq!(Findings::default().to_string(), "nothing");
         let discarded = (1..=5).map(|number| format!("{number}.segment")).collect();
         let findings = Findings { discarded, headers: vec!["h".to_owned()], ..Findings::default() };
-        let said = findings.to_string();
-        assert_eq!(said, r#"1 headers damaged: "h"; 5 discarded: "1.segment", "2.segment", "3.segment" and 2 more"#);
+        let text = findings.to_string();
+        assert_eq!(text, r#"1 corrupt headers: "h"; 5 discarded: "1.segment", "2.segment", "3.segment" and 2 more"#);
     }
 }

@@ -1,10 +1,11 @@
-//! Syncs of the segment that is written, beside its writing: while the disk works, more is copied for it.
+//! Syncs the active segment in the background, so that writing can continue while the disk is busy.
 //!
-//! - **Thread**: one of a log, which is in the kernel for as long as a sync takes, and asleep otherwise.
-//! - **In**: a file that is written, one at a time. **Out**: what the sync of it came to, once.
-//! - **Overload**: none; whoever begins a sync waits for its end before the next.
-//! - **Invariant**: a file is never synced twice at a time. The kernel tells an error to one of them, and the other would take what
-//!   is lost for durable.
+//! - **Thread**: one per log. It blocks in the kernel during a sync and sleeps otherwise.
+//! - **In**: one file at a time.
+//! - **Out**: the result of each sync.
+//! - **Overload**: not possible, because the caller waits for one sync to finish before starting the next.
+//! - **Invariant**: a file is never synced by two threads at once. The kernel reports an error to only one of them, and
+//!   the other would treat lost data as durable.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use eventstream_core::runtime::waker::Waker;
 
 use super::super::disk::DiskFile;
 
-/// Syncs a file, and records what that took if it was done.
+/// Syncs a file, and records the duration if it succeeds.
 pub(super) fn timed(file: &dyn DiskFile, took_ns: &Histogram) -> io::Result<()> {
     let began = Instant::now();
     file.fdatasync()?;
@@ -27,21 +28,22 @@ pub(super) fn timed(file: &dyn DiskFile, took_ns: &Histogram) -> io::Result<()> 
 }
 
 pub(super) struct Syncer {
-    /// `None` from the end on.
+    /// Sends files to the sync thread. `None` once shutdown has started.
     work: Option<Sender<Arc<dyn DiskFile>>>,
     done: Receiver<io::Result<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Syncer {
-    /// Wakes who waits whenever a sync has ended. In the histogram nobody else records while one is under way.
+    /// Starts the sync thread, which calls `waker` after each sync. No other thread may record to `took_ns` while a
+    /// sync is running.
     pub fn new(waker: Option<Waker>, took_ns: Histogram) -> io::Result<Self> {
         let (work, files) = channel::<Arc<dyn DiskFile>>();
         let (ended, done) = channel();
         let sync = move || {
             threads::begin(ThreadWork::Data);
             for file in files {
-                // Without a receiver the log is gone.
+                // A closed channel means that the log has been dropped.
                 if ended.send(timed(&*file, &took_ns)).is_err() {
                     return;
                 }
@@ -52,12 +54,12 @@ impl Syncer {
         Ok(Self { work: Some(work), done, thread: Some(thread) })
     }
 
-    /// Begins to sync a file; none is being synced. False if the thread is gone.
+    /// Starts syncing a file. No other sync may be in progress. Returns `false` if the thread has exited.
     pub fn begin(&self, file: Arc<dyn DiskFile>) -> bool {
         self.work.as_ref().is_some_and(|work| work.send(file).is_ok())
     }
 
-    /// What the sync that is under way has come to; `None` if it has not ended.
+    /// Returns the result of the current sync, or `None` if it is still running.
     pub fn ended(&self) -> Option<io::Result<()>> {
         match self.done.try_recv() {
             Ok(ended) => Some(ended),
@@ -66,7 +68,7 @@ impl Syncer {
         }
     }
 
-    /// The same, once it has ended.
+    /// Waits for the current sync and returns its result.
     pub fn wait(&self) -> io::Result<()> {
         self.done.recv().unwrap_or_else(|_| Err(ErrorKind::BrokenPipe.into()))
     }

@@ -1,4 +1,4 @@
-//! Makes written records durable, on the writer's thread or on one of its own.
+//! Syncs written records, either on the writer's thread or on a background thread.
 
 use eventstream_core::clock::Nanos;
 use eventstream_core::counters::Histogram;
@@ -10,7 +10,7 @@ use super::options::Fsync;
 use super::pending::Unconfirmed;
 use super::syncer::{Syncer, timed};
 
-/// How far a segment is written.
+/// The position up to which a segment has been written.
 #[derive(Clone, Copy)]
 pub(super) struct Written {
     pending: Unconfirmed,
@@ -18,8 +18,8 @@ pub(super) struct Written {
 }
 
 impl EventLog {
-    /// When to call [`sync`](Self::sync), or after a failure [`write`](Self::write), at the latest. `None`: nothing is due before the next
-    /// record is appended, or before the current sync has ended.
+    /// Returns the deadline for the next call to [`sync`](Self::sync) or, after a failure, [`write`](Self::write).
+    /// Returns `None` if nothing is due until another record is appended or the current sync finishes.
     pub fn due(&self, now: Nanos) -> Option<Nanos> {
         if self.syncing.is_some() {
             return None;
@@ -30,8 +30,9 @@ impl EventLog {
         self.sync_due.map(|due| due.max(now))
     }
 
-    /// Under the policy `every`, starts a thread that syncs, and that wakes the caller of [`end_sync`](Self::end_sync). Under `always` the
-    /// writer syncs itself: a handover to another thread and back would take longer than writing meanwhile saves.
+    /// With the `every` policy, starts a background sync thread that uses `waker` to wake the caller of
+    /// [`end_sync`](Self::end_sync). With `always`, the writer syncs inline, because switching threads would cost more
+    /// than the overlap saves.
     pub fn sync_beside(&mut self, waker: Option<Waker>) -> std::io::Result<()> {
         if let Fsync::Every(_) = self.options.fsync {
             self.syncer = Some(Syncer::new(waker, self.sync_took_ns.clone())?);
@@ -49,7 +50,7 @@ impl EventLog {
         self.expedite_sync(now);
     }
 
-    /// Durations of successful syncs in nanoseconds. Only to be read.
+    /// Returns the histogram of successful sync durations, in nanoseconds. The caller must not record to it.
     pub fn sync_took_ns(&self) -> Histogram {
         self.sync_took_ns.clone()
     }
@@ -59,7 +60,7 @@ impl EventLog {
         self.sync_all().inspect_err(|_| self.abandon_segment(now))
     }
 
-    /// Starts the same on the [sync thread](Self::sync_beside), if there is one; otherwise syncs at once.
+    /// Starts a sync on the [sync thread](Self::sync_beside), or syncs inline if there is none.
     pub fn begin_sync(&mut self, now: Nanos) -> Result<(), StorageError> {
         let (Some(syncer), Some(active), None) = (&self.syncer, &self.active, self.syncing) else {
             return self.sync(now);
@@ -76,7 +77,7 @@ impl EventLog {
         Ok(())
     }
 
-    /// Finishes a sync that was begun, if it has ended, and returns its error.
+    /// Processes the result of the background sync if it has finished, and returns any error.
     pub fn end_sync(&mut self, now: Nanos) -> Result<(), StorageError> {
         let under_way = self.syncer.as_ref().filter(|_| self.syncing.is_some());
         match under_way.and_then(Syncer::ended) {
@@ -85,7 +86,7 @@ impl EventLog {
         }
     }
 
-    /// Waits for a sync that is under way, because the caller syncs or abandons the same file.
+    /// Waits for any background sync. Call this before syncing or abandoning the same file.
     pub(super) fn await_sync(&mut self) -> Result<(), StorageError> {
         let under_way = self.syncer.as_ref().filter(|_| self.syncing.is_some());
         under_way.map(Syncer::wait).map_or(Ok(()), |ended| self.synced(ended))
@@ -122,7 +123,7 @@ impl EventLog {
         }
     }
 
-    /// Shows durable records to readers.
+    /// Makes durable records visible to readers.
     fn confirm(&mut self, written: Written) {
         self.pending.confirm(written.pending);
         self.failures = 0;

@@ -1,7 +1,7 @@
-//! What the writer of a log and its readers share: the segments, and up to where each may be read.
+//! State shared between a log's writer and its readers: the list of segments and the readable range of each.
 //!
-//! The writer alone changes it. Readers on other threads see a segment's records only when the policy's point has been reached,
-//! and never one that may yet be written anew elsewhere.
+//! Only the writer modifies it. Records become visible to readers on other threads once they are durable as defined by
+//! the fsync policy, so a reader never sees a record that may still be rewritten to another segment.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -15,30 +15,31 @@ use super::super::format::{HEADER_BYTES, SegmentHeader};
 use super::index::{Entry, Index, Wanted};
 pub(super) use crate::format::Position;
 
-/// A segment as readers see it.
+/// The readers' view of a segment.
 #[derive(Debug)]
 pub struct Segment {
     pub header: SegmentHeader,
-    /// Where the last record that may be read ends.
+    /// Byte position of the end of the last readable record.
     end: AtomicU64,
     next_offset: AtomicU64,
-    /// Once it is closed: `end` does not change any more.
+    /// The segment's index, set when the segment is closed. `end` does not change after that.
     index: OnceLock<Arc<Index>>,
-    /// Until then: the entries of its index that lie before `end`.
+    /// The index entries before `end`, while the segment is open.
     open_index: Mutex<Vec<Entry>>,
-    /// A write or a sync of it has failed: it is not to be synced.
+    /// Whether a write or sync has failed, in which case the file must not be synced again.
     abandoned: AtomicBool,
-    /// Of the replicated stream.
+    /// Set only for segments of the replicated stream.
     pub(super) entries: Option<Entries>,
 }
 
-/// Where a segment of the replicated stream differs: its file has another name, and its records stand in entries.
+/// Extra state for a segment of the replicated stream, which has a different file name and wraps its records in raft
+/// entries.
 #[derive(Clone, Debug)]
 pub(super) struct Entries {
     pub file: Arc<str>,
-    /// Of the entries' heads. The records have none.
+    /// Salt for the entry header checksums. The records themselves are not salted.
     pub salt: u32,
-    /// Repairs corruption from other nodes. `None` while no node runs.
+    /// Used to request repairs from other nodes. `None` if no cluster node is running.
     pub maintenance: Option<Arc<Maintenance>>,
 }
 
@@ -56,7 +57,7 @@ impl Segment {
         }
     }
 
-    /// With room for all entries that the index can get, so that publishing them allocates nothing.
+    /// Creates a segment with the same entry capacity as `index`, so that publishing entries never allocates.
     pub(super) fn indexed_by(index: &Index) -> Self {
         let open_index = Mutex::new(Vec::with_capacity(index.entries.capacity()));
         Self { open_index, ..Self::begun(index.header.clone()) }
@@ -79,19 +80,20 @@ impl Segment {
 
     pub(super) fn publish(&self, end: u64, next_offset: u64) {
         self.next_offset.store(next_offset, Ordering::Relaxed);
-        // Release: paired with the Acquire in `end`. Who sees the end sees the offset, and the kernel the bytes.
+        // Release: pairs with the Acquire in `end`. A reader that sees this end also sees the offset and can read the
+        // bytes.
         self.end.store(end, Ordering::Release);
     }
 
-    /// Shows readers the entries of its index, as far as records are published. The writer never waits for a reader that looks at them:
-    /// the next call makes up for this one.
+    /// Publishes the index entries for all published records. Never blocks: if a reader holds the lock, the next call
+    /// catches up.
     pub(super) fn publish_index<T>(&self, all: &[T], entry: impl Fn(&T) -> Entry) {
         let Ok(mut shown) = self.open_index.try_lock() else { return };
         let (new, end) = (all.get(shown.len()..).unwrap_or_default(), self.end());
         shown.extend(new.iter().map(entry).take_while(|entry| entry.position < end));
     }
 
-    /// Where to begin to read in order to meet a record, and the offset that is there.
+    /// Returns the byte position from which to scan for a record, and the offset of the record at that position.
     pub(super) fn before(&self, wanted: Wanted) -> (u64, u64) {
         let shown = self.open_index.lock().unwrap_or_else(PoisonError::into_inner);
         wanted.among(self.index().map_or(&shown[..], |index| &index.entries), &self.header)
@@ -100,7 +102,7 @@ impl Segment {
     pub(super) fn close(&self, index: Index) {
         self.publish(index.end, index.next_offset);
         let _ = self.index.set(Arc::new(index));
-        // Only frees memory.
+        // This only frees memory, so skip it if a reader holds the lock.
         let _ = self.open_index.try_lock().map(|mut shown| *shown = Vec::new());
     }
 
@@ -118,7 +120,8 @@ impl Segment {
         self.end.load(Ordering::Acquire)
     }
 
-    /// Of the record behind the last one that may be read; at least that of the last [`end`](Self::end) seen.
+    /// Returns the offset following the last readable record. It is at least as recent as the last value returned by
+    /// [`end`](Self::end).
     pub fn next_offset(&self) -> u64 {
         self.next_offset.load(Ordering::Relaxed)
     }
@@ -132,12 +135,13 @@ impl Segment {
     }
 }
 
-/// A stream as readers see it.
+/// The readers' view of a stream.
 pub struct View {
     pub(super) disk: Arc<dyn Disk>,
     pub directory: PathBuf,
     pub stream: String,
-    /// The epoch when the stream was opened. Only that of the replicated stream changes afterwards: see [`View::last_epoch`].
+    /// The stream's epoch when it was opened. Only the replicated stream's epoch can change later; see
+    /// [`View::last_epoch`].
     pub epoch: u32,
     last_epoch: AtomicU32,
     segments: ArcSwap<Vec<Arc<Segment>>>,
@@ -161,14 +165,14 @@ impl View {
         Self { disk, directory, stream, epoch, last_epoch, segments: ArcSwap::from_pointee(segments), end_offset }
     }
 
-    /// Of some of its segments, however long it has the others.
+    /// Returns a view of only the given segments, which is unaffected by later changes to this view's list.
     pub(crate) fn of_segments(&self, segments: Vec<Arc<Segment>>) -> Self {
         let of = (self.disk.clone(), self.directory.clone(), self.stream.clone());
         let end = segments.last().map_or(0, |segment| segment.next_offset());
         Self::new(of, self.last_epoch(), segments, end)
     }
 
-    /// Oldest first.
+    /// Returns the segments, oldest first.
     pub fn segments(&self) -> Arc<Vec<Arc<Segment>>> {
         self.segments.load_full()
     }
@@ -182,24 +186,24 @@ impl View {
         self.end_offset.store(offset, Ordering::Release);
     }
 
-    /// Behind the last record that may be read.
+    /// Returns the offset following the last readable record.
     pub fn end_offset(&self) -> u64 {
         // Acquire: paired with the Release in `publish_end`.
         self.end_offset.load(Ordering::Acquire)
     }
 
-    /// To be called before records of the epoch are published.
+    /// Publishes a new epoch. Call this before publishing any of its records.
     pub(super) fn publish_epoch(&self, epoch: u32) {
-        // Relaxed: the publication of the records orders it.
+        // Relaxed: the Release store that publishes the records orders this store too.
         self.last_epoch.store(epoch, Ordering::Relaxed);
     }
 
-    /// The epoch of what is written now.
+    /// Returns the epoch that is currently being written.
     pub fn last_epoch(&self) -> u32 {
         self.last_epoch.load(Ordering::Relaxed)
     }
 
-    /// The position of an offset that the stream has now.
+    /// Returns the position of `offset` in the current epoch.
     pub fn position(&self, offset: u64) -> Position {
         Position { epoch: self.last_epoch(), offset }
     }
@@ -208,7 +212,7 @@ impl View {
         self.position(self.end_offset())
     }
 
-    /// The oldest record there is, or the end where there is none.
+    /// Returns the position of the oldest record, or the end of the stream if it is empty.
     pub fn earliest(&self) -> Position {
         let segments = self.segments.load();
         let first = segments.iter().find(|segment| segment.next_offset() > segment.base_offset());
@@ -218,8 +222,7 @@ impl View {
         )
     }
 
-    /// Where an epoch ended, and the position that came next. `None` for the one that is being written, and for one that
-    /// ended before all that is kept.
+    /// Returns the first retained position in an epoch after `epoch`, or `None` if there is no later epoch.
     pub(super) fn end_of_epoch(&self, epoch: u32) -> Option<Position> {
         let segments = self.segments.load();
         let next = segments.iter().find(|segment| segment.header.epoch > epoch)?;

@@ -1,15 +1,17 @@
-//! Dead letters of consumer groups go back to their groups. As events they would be duplicates of their own records in the event log.
+//! Replays a consumer group's dead letters directly to the group. Replayed as events, they would be dropped as
+//! duplicates of their own event log records.
 //!
-//! A letter that its group does not take goes the way of the others: its record may be gone, and with it the id that would make it a
-//! duplicate. If it is one all the same, it stays held. So does one of a replicated topic, which all groups would get again.
+//! If the group does not accept a dead letter, it is replayed as an ordinary event, because its record and its id may
+//! both have expired. If it is still a duplicate, it stays in the queue. A dead letter from a replicated topic also
+//! stays, because every group would receive it again.
 
 use eventstream_core::acks::REPLAY;
 use eventstream_core::frame::Class;
 
 use super::super::consumer_letters::{Answer, ConsumerLetterReceiver, Returned, ReturnedLetter};
-use super::{Next, Removal, Replayer};
+use super::{PreparedLetter, Removal, Replayer};
 
-/// The group of a letter, and what its record in the event log is found by.
+/// A dead letter's consumer group, and the fields that locate its record in the event log.
 pub(super) struct ToGroup {
     pub name: String,
     pub class: Class,
@@ -17,8 +19,12 @@ pub(super) struct ToGroup {
 }
 
 impl Replayer {
-    /// Hands a letter of a group back to it. Returns what is to go in as an event.
-    pub(super) fn give_to_group(&mut self, mut next: Next, consumers: Option<&ConsumerLetterReceiver>) -> Option<Next> {
+    /// Sends a dead letter back to its consumer group, if it has one. Otherwise returns it to be replayed as an event.
+    pub(super) fn give_to_group(
+        &mut self,
+        mut next: PreparedLetter,
+        consumers: Option<&ConsumerLetterReceiver>,
+    ) -> Option<PreparedLetter> {
         let (Some(ToGroup { name, class, arrival_ns }), Some(consumers)) = (next.group.take(), consumers) else {
             return Some(next);
         };
@@ -29,8 +35,8 @@ impl Replayer {
         }
     }
 
-    /// Takes note of what groups have taken. Returns how many letters that was.
-    pub(super) fn hear_groups(&mut self, consumers: Option<&ConsumerLetterReceiver>) -> usize {
+    /// Processes the consumer groups' responses, and returns their number.
+    pub(super) fn process_group_responses(&mut self, consumers: Option<&ConsumerLetterReceiver>) -> usize {
         let mut count = 0;
         while let Some(answer) = consumers.and_then(ConsumerLetterReceiver::take_answer) {
             count += 1;
@@ -55,11 +61,11 @@ impl Replayer {
         count
     }
 
-    fn event_of(&mut self, letter: ReturnedLetter) -> Option<Next> {
+    fn event_of(&mut self, letter: ReturnedLetter) -> Option<PreparedLetter> {
         let ReturnedLetter { number, frame, .. } = letter;
-        // It was parsed before.
+        // This cannot fail, because the frame has been parsed before.
         let _ = self.source.parser.datagram(&frame, &mut self.parsed);
         let parsed = self.parsed.first().copied()?;
-        Some(Next { parsed, number, connection: REPLAY, frame, group: None })
+        Some(PreparedLetter { parsed, number, connection: REPLAY, frame, group: None })
     }
 }

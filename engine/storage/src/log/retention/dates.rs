@@ -1,12 +1,12 @@
-//! When segments were written last, as far as the times of their records can be believed.
+//! Estimates when each segment was last written, ignoring implausible record timestamps.
 //!
-//! A record that the wall clock dates into the future says nothing: neither that its segment is young for as long, nor that those
-//! behind it are. Such a segment is as old as the first record behind it, and no older than when it was first looked at.
+//! A timestamp in the future must not keep its segment, or any later one, from expiring. Such a segment is dated by the
+//! first record after it, or by the time at which retention first saw it if that is earlier.
 //!
 //! ```text
 //!   segment       1        2                  3       4
 //!   last record   Monday   Tuesday next year  Friday  Saturday
-//!   date          Monday   Wednesday          Friday  Saturday      the first record of 3 is of Wednesday
+//!   date          Monday   Wednesday          Friday  Saturday      segment 3 starts on Wednesday
 //! ```
 
 use std::collections::HashMap;
@@ -14,12 +14,13 @@ use std::collections::HashMap;
 use super::super::event_log::EventLog;
 use super::super::index::Index;
 
-/// Segments from the future, by their numbers: with the next offset and the age clock's time when that was first seen.
+/// Tracks segments with future timestamps. Maps each segment number to its next offset and the age clock's time when
+/// that offset was first seen.
 #[derive(Debug, Default)]
 pub struct SegmentDates(HashMap<u64, (u64, u64)>);
 
 impl SegmentDates {
-    /// `behind_ns`: a time at which the segment was no longer written.
+    /// Returns a segment's date. `behind_ns` is a time at which the segment was no longer being written.
     fn date(&mut self, index: &Index, behind_ns: u64, (time_ns, wall_ns): (u64, u64)) -> u64 {
         if index.last_time_ns <= wall_ns {
             return index.last_time_ns;
@@ -33,7 +34,7 @@ impl SegmentDates {
 }
 
 impl EventLog {
-    /// The date of each segment, oldest first. No segment is older than those before it, whatever the clock was when it was written.
+    /// Returns the date of each segment, oldest first. The dates never decrease, even if the wall clock went backward.
     pub(super) fn date_segments(&mut self, time_ns: u64, wall_ns: u64) -> Vec<u64> {
         let segments = self.view.segments();
         let active = self.active.as_ref().map(|active| &active.index);

@@ -1,4 +1,4 @@
-//! What the log promises, on a disk that does as it is told and on one that does not.
+//! Tests the log's guarantees on healthy and faulty disks.
 
 mod failing;
 mod model;
@@ -20,13 +20,13 @@ use super::super::testing::frame;
 use super::super::topics::TopicFilter;
 use super::*;
 
-/// A folder for a stream, and a disk with a journal beside it.
-struct Place {
+/// A temporary stream directory on a journaling `FaultyDisk`.
+struct Fixture {
     scratch: TempDir,
     disk: FaultyDisk,
 }
 
-impl Place {
+impl Fixture {
     fn new() -> Self {
         let scratch = TempDir::new().unwrap();
         let disk = FaultyDisk::new(&scratch.path().join("journal")).unwrap();
@@ -57,10 +57,10 @@ fn files(directory: &Path, ending: &str) -> Vec<PathBuf> {
     files
 }
 
-/// Bytes of the records that [`put`] makes.
+/// Size of the records that [`put`] writes, in bytes.
 const RECORD: u64 = 48;
 
-/// Small segments and buffers, so that little fills them.
+/// Returns options with small segments and buffers, which fill up quickly.
 fn options(fsync: Fsync) -> LogOptions {
     LogOptions { fsync, segment_bytes: 4096, buffer_bytes: 2048, ..LogOptions::new("test") }
 }
@@ -69,7 +69,7 @@ fn append(log: &mut EventLog, time_ns: u64, topic: &str, payload: &[u8]) -> Resu
     log.append(&Record::event(time_ns, Class::Transactional, &frame(topic, payload)))
 }
 
-/// Appends a record that says its number, and makes it durable.
+/// Appends a record whose payload is `number`, and syncs it.
 fn put(log: &mut EventLog, number: u64) -> u64 {
     let offset = append(log, number, "t", &number.to_be_bytes()).unwrap();
     log.write(number).unwrap();
@@ -83,7 +83,7 @@ fn put_all(log: &mut EventLog, numbers: std::ops::Range<u64>) {
     }
 }
 
-/// What a reader gave: a record's offset and payload, or a gap.
+/// An item returned by a reader: a record's offset and payload, or a gap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Seen {
     Record(u64, Vec<u8>),
@@ -110,42 +110,42 @@ fn numbered(numbers: impl IntoIterator<Item = u64>) -> Vec<Seen> {
 }
 
 #[test]
-fn offsets_go_on_after_an_end_in_order_and_a_crash_begins_an_epoch() {
-    let place = Place::new();
-    let (mut log, recovery) = place.open(&options(Fsync::Always));
+fn offsets_continue_after_restart_and_a_crash_starts_an_epoch() {
+    let fixture = Fixture::new();
+    let (mut log, recovery) = fixture.open(&options(Fsync::Always));
     assert_eq!((recovery.clean, recovery.epoch, recovery.next_offset), (true, 1, 0));
     put_all(&mut log, 0..5);
     log.close(9).unwrap();
-    let (mut log, recovery) = place.open(&options(Fsync::Always));
+    let (mut log, recovery) = fixture.open(&options(Fsync::Always));
     assert_eq!((recovery.clean, recovery.epoch, recovery.next_offset), (true, 1, 5));
     put_all(&mut log, 5..8);
     drop(log);
-    let (mut log, recovery) = place.open(&options(Fsync::Always));
+    let (mut log, recovery) = fixture.open(&options(Fsync::Always));
     assert_eq!((recovery.clean, recovery.epoch, recovery.next_offset), (false, 2, 8));
     assert_eq!(put(&mut log, 8), 8);
     assert_eq!(all(&log.view()), numbered(0..9));
-    // Before anything is written a log can end and begin, and keeps its epoch.
+    // Opening and closing the log without writing does not change the epoch.
     log.close(9).unwrap();
-    drop(place.open(&options(Fsync::Always)).0.close(9));
-    let (log, recovery) = place.open(&options(Fsync::Always));
+    drop(fixture.open(&options(Fsync::Always)).0.close(9));
+    let (log, recovery) = fixture.open(&options(Fsync::Always));
     assert_eq!((recovery.clean, recovery.epoch, recovery.next_offset), (true, 2, 9));
     assert_eq!(all(&log.view()), numbered(0..9));
-    // What the run file knows counts as well.
-    let (_, recovery) = place.open(&LogOptions { after_crash: true, ..options(Fsync::Always) });
+    // A crash recorded in the run file also starts a new epoch.
+    let (_, recovery) = fixture.open(&LogOptions { after_crash: true, ..options(Fsync::Always) });
     assert_eq!((recovery.clean, recovery.epoch), (false, 3));
 }
 
 #[test]
-fn a_position_that_was_cut_is_told_from_one_that_was_not() {
-    let place = Place::new();
-    let (mut log, _) = place.open(&options(Fsync::Never));
+fn truncated_positions_are_rejected() {
+    let fixture = Fixture::new();
+    let (mut log, _) = fixture.open(&options(Fsync::Never));
     put_all(&mut log, 0..10);
     drop(log);
     // The last records never reached the disk.
-    let segment = place.files(".segment").pop().unwrap();
+    let segment = fixture.files(".segment").pop().unwrap();
     let file = std::fs::OpenOptions::new().write(true).open(segment).unwrap();
     file.set_len(128 + RECORD * 6 + 10).unwrap();
-    let (mut log, recovery) = place.open(&options(Fsync::Never));
+    let (mut log, recovery) = fixture.open(&options(Fsync::Never));
     assert_eq!((recovery.next_offset, recovery.findings.cut.len()), (6, 1), "{recovery:?}");
     assert_eq!(put(&mut log, 6), 6);
     let view = log.view();
@@ -160,46 +160,46 @@ fn a_position_that_was_cut_is_told_from_one_that_was_not() {
 }
 
 #[test]
-fn segments_are_closed_with_an_index_that_is_made_anew_when_missing() {
-    let place = Place::new();
-    let (mut log, _) = place.open(&options(Fsync::Always));
+fn missing_index_files_are_rebuilt() {
+    let fixture = Fixture::new();
+    let (mut log, _) = fixture.open(&options(Fsync::Always));
     put_all(&mut log, 0..200);
-    let (segments, indexes) = (place.files(".segment"), place.files(".index"));
+    let (segments, indexes) = (fixture.files(".segment"), fixture.files(".index"));
     assert!(segments.len() > 2 && indexes.len() == segments.len() - 1, "{segments:?} {indexes:?}");
     assert_eq!(all(&log.view()), numbered(0..200));
     log.close(200).unwrap();
     std::fs::remove_file(&indexes[0]).unwrap();
     std::fs::write(&indexes[1], b"esc-idx\nwhatever").unwrap();
-    let (log, recovery) = place.open(&options(Fsync::Always));
+    let (log, recovery) = fixture.open(&options(Fsync::Always));
     assert!(recovery.clean && recovery.findings == Findings::default(), "{recovery:?}");
     assert_eq!(all(&log.view()), numbered(0..200));
-    // They are written by the next recovery.
+    // The next recovery rewrites the index files.
     drop(log);
-    let _ = place.open(&LogOptions { after_crash: true, ..options(Fsync::Always) });
+    let _ = fixture.open(&LogOptions { after_crash: true, ..options(Fsync::Always) });
     assert!(Index::decode(&std::fs::read(&indexes[0]).unwrap()).is_some());
     assert!(Index::decode(&std::fs::read(&indexes[1]).unwrap()).is_some());
 }
 
 #[test]
-fn the_oldest_segments_go_by_bytes_and_by_age() {
-    let place = Place::new();
+fn retention_deletes_by_size_and_by_age() {
+    let fixture = Fixture::new();
     let hour = 3_600_000_000_000;
     let by_bytes = LogOptions { retention_bytes: 9000, ..options(Fsync::Always) };
-    let (mut log, _) = place.open(&by_bytes);
+    let (mut log, _) = fixture.open(&by_bytes);
     put_all(&mut log, 0..300);
     let mut removed = 0;
     log.retain(0, 0, |segment| removed += segment.next_offset() - segment.base_offset()).unwrap();
-    let bytes: u64 = place.files(".segment").iter().map(|file| file.metadata().unwrap().len()).sum();
+    let bytes: u64 = fixture.files(".segment").iter().map(|file| file.metadata().unwrap().len()).sum();
     assert!(removed > 100 && bytes <= 9000 + 4096, "{removed} {bytes}");
     assert_eq!(log.view().earliest().offset, removed);
     assert_eq!(all(&log.view()), numbered(removed..300));
-    // Who comes from before is told.
+    // A reader that starts at a deleted offset gets a gap.
     let mut reader = log.view().reader(Start::At(Position { epoch: 1, offset: 3 }), None).unwrap();
     assert_eq!(drain(&mut reader)[0], Seen::Gap(3, removed));
     log.close(0).unwrap();
 
     let by_age = LogOptions { retention_age: Some(std::time::Duration::from_secs(3600)), ..options(Fsync::Always) };
-    let (mut log, _) = place.open(&by_age);
+    let (mut log, _) = fixture.open(&by_age);
     let kept = log.view().segments().len();
     log.retain(hour, 0, |_| panic!("young")).unwrap();
     append(&mut log, 3 * hour, "t", &300_u64.to_be_bytes()).unwrap();
@@ -209,14 +209,14 @@ fn the_oldest_segments_go_by_bytes_and_by_age() {
     log.retain(2 * hour, 0, |_| gone += 1).unwrap();
     assert_eq!(gone, kept);
     assert_eq!(all(&log.view()), numbered(300..301));
-    // Where nothing comes in any more the last one goes as well. Offsets go on, also after a restart.
+    // The last segment of an idle stream also expires. Offsets continue, even after a restart.
     let mut gone = 0;
     log.retain(5 * hour, 0, |segment| gone += segment.next_offset() - segment.base_offset()).unwrap();
-    log.retain(9 * hour, 0, |_| panic!("an empty one stays")).unwrap();
+    log.retain(9 * hour, 0, |_| panic!("an empty segment must not be deleted")).unwrap();
     assert_eq!((gone, all(&log.view()), log.last_record_ns()), (1, vec![], None));
     log.close(0).unwrap();
-    let (mut log, recovery) = place.open(&by_age);
-    assert!(recovery.clean && place.files(".segment").len() == 1, "{recovery:?}");
+    let (mut log, recovery) = fixture.open(&by_age);
+    assert!(recovery.clean && fixture.files(".segment").len() == 1, "{recovery:?}");
     assert_eq!(append(&mut log, 9 * hour, "t", &301_u64.to_be_bytes()), Ok(301));
     log.write(0).unwrap();
     log.sync(0).unwrap();
@@ -225,13 +225,13 @@ fn the_oldest_segments_go_by_bytes_and_by_age() {
 }
 
 #[test]
-fn a_record_from_the_future_keeps_nothing_and_hides_nothing() {
+fn future_timestamp_affects_neither_retention_nor_seeks() {
     const HOUR: u64 = 3_600_000_000_000;
-    let place = Place::new();
+    let fixture = Fixture::new();
     let by_age = LogOptions { retention_age: Some(std::time::Duration::from_secs(7200)), ..options(Fsync::Always) };
-    let (mut log, _) = place.open(&by_age);
+    let (mut log, _) = fixture.open(&by_age);
     let now = eventstream_core::clock::unix_now();
-    // The records of twenty hours; the clock was a year ahead for one of them.
+    // Write twenty hours of records, one of them dated a year in the future.
     let time = |number: u64| now - 20 * HOUR + number * HOUR / 10;
     for number in 0..200 {
         let time_ns = if number == 20 { now + 365 * 24 * HOUR } else { time(number) };
@@ -239,7 +239,7 @@ fn a_record_from_the_future_keeps_nothing_and_hides_nothing() {
         log.write(0).unwrap();
         log.sync(0).unwrap();
     }
-    assert!(log.view().segments().len() > 2, "one segment shows nothing");
+    assert!(log.view().segments().len() > 2, "the test needs several segments");
     for from in [0, 10, 21, 90, 199] {
         let mut reader = log.view().reader(Start::Time(time(from)), None).unwrap();
         let first = drain(&mut reader).into_iter().next();
@@ -248,7 +248,7 @@ fn a_record_from_the_future_keeps_nothing_and_hides_nothing() {
     log.retain(now, 0, |_| {}).unwrap();
     let left = log.view().earliest().offset;
     assert!((21..=180).contains(&left), "{left}");
-    // It is the last one, too, and says nothing of when its segment was written.
+    // A future timestamp on the very last record must not keep its segment from expiring either.
     append(&mut log, now + 365 * 24 * HOUR, "t", &200_u64.to_be_bytes()).unwrap();
     log.write(0).unwrap();
     log.sync(0).unwrap();
@@ -259,13 +259,13 @@ fn a_record_from_the_future_keeps_nothing_and_hides_nothing() {
 }
 
 #[test]
-fn a_closed_segment_full_of_zeros_is_damage() {
-    let place = Place::new();
-    let (mut log, _) = place.open(&options(Fsync::Always));
+fn zeroed_closed_segment_is_reported_as_corrupt() {
+    let fixture = Fixture::new();
+    let (mut log, _) = fixture.open(&options(Fsync::Always));
     put_all(&mut log, 0..200);
     log.close(0).unwrap();
     let bases: Vec<u64> = log.view().segments().iter().map(|segment| segment.base_offset()).collect();
-    let (segments, indexes) = (place.files(".segment"), place.files(".index"));
+    let (segments, indexes) = (fixture.files(".segment"), fixture.files(".index"));
     for closed in 0..2 {
         let whole = std::fs::read(&segments[closed]).unwrap();
         std::fs::write(&segments[closed], vec![0; whole.len()]).unwrap();
@@ -275,7 +275,7 @@ fn a_closed_segment_full_of_zeros_is_damage() {
                 std::fs::remove_file(&indexes[closed]).unwrap();
             }
             for trust in [Trust::Indexes, Trust::Nothing] {
-                let survey = Survey::of(&*place.disk(), &place.directory(), "test", trust).unwrap();
+                let survey = Survey::of(&*fixture.disk(), &fixture.directory(), "test", trust).unwrap();
                 let missing = [Missing { from: bases[closed], until: bases[closed + 1] }];
                 assert_eq!(survey.findings.missing, missing, "segment {closed}, index {has_index}, {trust:?}");
                 assert!(survey.findings.discarded.is_empty() && survey.findings.headers.len() == 1);
@@ -287,25 +287,25 @@ fn a_closed_segment_full_of_zeros_is_damage() {
 }
 
 #[test]
-fn a_new_stream_is_there_after_a_power_cut() {
-    let place = Place::new();
+fn new_stream_survives_a_power_failure() {
+    let fixture = Fixture::new();
     for seed in 0..16 {
-        let root = place.scratch.path().join(format!("data-{seed}"));
-        let journal = place.scratch.path().join(format!("journal-{seed}"));
+        let root = fixture.scratch.path().join(format!("data-{seed}"));
+        let journal = fixture.scratch.path().join(format!("journal-{seed}"));
         let disk = Arc::new(FaultyDisk::new(&journal).unwrap());
         let (mut log, _) = EventLog::open(disk, &root.join("log/orders"), options(Fsync::Always)).unwrap();
         put_all(&mut log, 0..3);
         drop(log);
         power_cut(&journal, &root, seed).unwrap();
-        let (log, _) = EventLog::open(place.disk(), &root.join("log/orders"), options(Fsync::Always)).unwrap();
+        let (log, _) = EventLog::open(fixture.disk(), &root.join("log/orders"), options(Fsync::Always)).unwrap();
         assert_eq!(all(&log.view()), numbered(0..3), "seed {seed}");
     }
 }
 
 #[test]
-fn what_is_larger_than_a_segment_or_a_buffer_is_refused() {
-    let place = Place::new();
-    let (mut log, _) = place.open(&options(Fsync::Always));
+fn oversized_records_are_refused() {
+    let fixture = Fixture::new();
+    let (mut log, _) = fixture.open(&options(Fsync::Always));
     assert_eq!(append(&mut log, 0, "t", &[0; 3000]), Err(Refused::TooLarge));
     assert_eq!(append(&mut log, 0, "t", &[0; 1900]), Ok(0));
     assert_eq!(append(&mut log, 0, "t", &[0; 1900]), Err(Refused::Full));
@@ -316,11 +316,11 @@ fn what_is_larger_than_a_segment_or_a_buffer_is_refused() {
 }
 
 #[test]
-fn syncs_are_due_as_the_policy_says() {
-    let place = Place::new();
+fn sync_deadline_follows_the_policy() {
+    let fixture = Fixture::new();
     for (number, fsync) in [Fsync::Always, Fsync::Every(50), Fsync::Never].into_iter().enumerate() {
-        let directory = place.scratch.path().join(format!("due-{number}"));
-        let (mut log, _) = EventLog::open(place.disk(), &directory, options(fsync)).unwrap();
+        let directory = fixture.scratch.path().join(format!("due-{number}"));
+        let (mut log, _) = EventLog::open(fixture.disk(), &directory, options(fsync)).unwrap();
         assert_eq!(log.due(100), None);
         append(&mut log, 0, "t", b"").unwrap();
         log.write(100).unwrap();
@@ -334,18 +334,18 @@ fn syncs_are_due_as_the_policy_says() {
 }
 
 #[test]
-fn an_interval_is_cut_short_when_much_waits_or_somebody_asks() {
-    let place = Place::new();
-    let (mut log, _) = EventLog::open(place.disk(), place.scratch.path(), options(Fsync::Every(50))).unwrap();
+fn sync_is_early_on_request_or_half_full_buffer() {
+    let fixture = Fixture::new();
+    let (mut log, _) = EventLog::open(fixture.disk(), fixture.scratch.path(), options(Fsync::Every(50))).unwrap();
     log.expedite_sync(90);
-    assert_eq!(log.due(90), None, "nothing is written");
+    assert_eq!(log.due(90), None, "nothing has been written");
     append(&mut log, 0, "t", b"").unwrap();
     log.write(100).unwrap();
     assert_eq!(log.due(100), Some(150));
     log.expedite_sync(120);
     assert_eq!(log.due(120), Some(120));
     log.sync(120).unwrap();
-    // Two of these are more than half of the buffer.
+    // Two of these records fill more than half of the buffer.
     for (now, due) in [(200, 250), (210, 210)] {
         append(&mut log, 0, "t", &[0; 500]).unwrap();
         log.write(now).unwrap();

@@ -1,4 +1,4 @@
-//! The log against a list of what was appended, through failures, crashes and ends in order.
+//! Compares the log with a model of the appended records, across failures, crashes and clean shutdowns.
 
 use proptest::prelude::*;
 use rustix::io::Errno;
@@ -36,7 +36,8 @@ fn action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// What was appended, by offset; what is before `first` has been deleted, what is before `durable` is past the policy's point.
+/// The appended records, indexed by offset. Those below `first` have been deleted, and those below `durable` are
+/// durable.
 #[derive(Default)]
 struct Model {
     records: Vec<Vec<u8>>,
@@ -54,7 +55,7 @@ impl Model {
         seen.collect()
     }
 
-    /// After a start: what was deleted last may be back, where the disk failed in between.
+    /// Updates the model after a restart. Recently deleted segments may reappear if the disk failed during deletion.
     fn opened(&mut self, log: &EventLog) {
         let first = log.view().earliest().offset;
         assert!(first <= self.first.max(self.durable));
@@ -66,16 +67,16 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn the_log_is_what_was_appended(
+    fn log_matches_the_model(
         actions in prop::collection::vec(action(), 1..150),
         beside in any::<bool>(),
         fsync in prop_oneof![Just(Fsync::Always), Just(Fsync::Every(100)), Just(Fsync::Never)],
     ) {
-        let place = Place::new();
-        let faults = place.disk.faults();
+        let fixture = Fixture::new();
+        let faults = fixture.disk.faults();
         let options = LogOptions { retention_bytes: 8192, ..options(fsync) };
         let open = || {
-            let (mut log, recovery) = place.open(&options);
+            let (mut log, recovery) = fixture.open(&options);
             if beside {
                 log.sync_beside(None).unwrap();
             }

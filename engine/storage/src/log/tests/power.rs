@@ -1,13 +1,13 @@
-//! Power cuts: what was told to be durable is there afterwards.
+//! Tests that records reported as durable survive a power failure.
 
 use super::super::super::disk::power_cut;
 use super::*;
 
-/// Writes in bursts with faults in between, cuts the power, and opens what is left. Gives the offset below which all was
-/// durable, the next offset afterwards, and the offsets that are missing below it.
+/// Writes bursts with injected faults, cuts the power and reopens the log. Returns the durable offset before the cut,
+/// the next offset after it, and any durable offsets that are missing.
 fn after_cut(seed: u64, fsync: Fsync) -> (u64, u64, Vec<u64>) {
-    let place = Place::new();
-    let (mut log, _) = place.open(&LogOptions { prewrites: seed.is_multiple_of(2), ..options(fsync) });
+    let fixture = Fixture::new();
+    let (mut log, _) = fixture.open(&LogOptions { prewrites: seed.is_multiple_of(2), ..options(fsync) });
     let mut number = 0u64;
     for burst in 0..12u64 {
         for _ in 0..(seed * 7 + burst * 5) % 9 + 1 {
@@ -15,20 +15,20 @@ fn after_cut(seed: u64, fsync: Fsync) -> (u64, u64, Vec<u64>) {
             number += 1;
         }
         if burst % 5 == seed % 5 {
-            place.disk.faults().fail_syncs(1);
+            fixture.disk.faults().fail_syncs(1);
         }
         let _ = log.write(burst * 1_000_000_000);
-        // Some cuts come before the last burst is synced.
+        // In some runs, the power fails before the last burst is synced.
         if burst < 11 || !seed.is_multiple_of(3) {
             let _ = log.sync(burst * 1_000_000_000);
         }
     }
     let durable = log.durable_offset();
     drop(log);
-    power_cut(&place.scratch.path().join("journal"), &place.directory(), seed).unwrap();
+    power_cut(&fixture.scratch.path().join("journal"), &fixture.directory(), seed).unwrap();
     let disk = Arc::new(super::super::super::disk::RealDisk);
-    let (log, recovery) = EventLog::open(disk, &place.directory(), options(fsync)).unwrap();
-    // Where the cut came between two segments, nothing has begun that could have been lost.
+    let (log, recovery) = EventLog::open(disk, &fixture.directory(), options(fsync)).unwrap();
+    // If the power failed between two segments, nothing can have been lost and the epoch is unchanged.
     assert_eq!(log.epoch(), 1 + u32::from(!recovery.clean));
     let mut found = Vec::new();
     for seen in all(&log.view()) {
@@ -42,7 +42,7 @@ fn after_cut(seed: u64, fsync: Fsync) -> (u64, u64, Vec<u64>) {
 }
 
 #[test]
-fn with_always_and_at_intervals_no_durable_record_is_ever_missing() {
+fn synced_records_survive_power_failures() {
     for fsync in [Fsync::Always, Fsync::Every(1)] {
         for seed in 0..150 {
             let (durable, next, missing) = after_cut(seed, fsync);
@@ -51,9 +51,9 @@ fn with_always_and_at_intervals_no_durable_record_is_ever_missing() {
     }
 }
 
-/// The same cuts under `never` cost records: the test above can fail.
+/// With `never`, the same power failures lose records, which proves that the previous test can fail.
 #[test]
-fn with_never_some_are() {
+fn fsync_never_loses_records_in_power_failures() {
     let lossy = (0..60).filter(|seed| !after_cut(*seed, Fsync::Never).2.is_empty()).count();
     assert!(lossy > 5, "{lossy}");
 }

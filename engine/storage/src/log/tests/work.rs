@@ -1,4 +1,5 @@
-//! How much is read: to find a record, little; to find out what is damaged, in proportion to the bytes there are, whatever is in them.
+//! Tests bounds on the amount of data read. Seeking must read little, and scanning past corruption must take linear
+//! time for any contents.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +9,7 @@ use super::super::super::format::{HEADER_BYTES, SegmentName};
 use super::super::scan::{Scan, Step, Window};
 use super::*;
 
-/// A file of which is counted what is read.
+/// A file wrapper that counts the bytes read.
 struct Counting {
     file: Box<dyn DiskFile>,
     read: Arc<AtomicU64>,
@@ -46,7 +47,7 @@ impl DiskFile for Counting {
     }
 }
 
-/// The real disk, which counts what readers read.
+/// A wrapper around the real disk that counts the bytes read by readers.
 struct CountingDisk(Arc<AtomicU64>);
 
 impl Disk for CountingDisk {
@@ -83,18 +84,18 @@ impl Disk for CountingDisk {
     }
 }
 
-/// Each redelivery and each subscriber that comes back looks for a record, mostly in the last segment.
+/// Every redelivery and every reconnecting subscriber seeks to a record, usually in the last segment.
 #[test]
-fn a_record_of_the_open_segment_is_found_without_reading_those_before_it() {
+fn seek_in_the_open_segment_uses_the_index() {
     const RECORDS: u64 = 50_000;
-    let (place, read) = (Place::new(), Arc::new(AtomicU64::new(0)));
+    let (fixture, read) = (Fixture::new(), Arc::new(AtomicU64::new(0)));
     let options = LogOptions { segment_bytes: 16 << 20, buffer_bytes: 4 << 20, ..options(Fsync::Always) };
-    let (mut log, _) = EventLog::open(Arc::new(CountingDisk(read.clone())), &place.directory(), options).unwrap();
+    let (mut log, _) = EventLog::open(Arc::new(CountingDisk(read.clone())), &fixture.directory(), options).unwrap();
     for number in 0..RECORDS + 1000 {
         append(&mut log, number, "t", &number.to_be_bytes().repeat(25)).unwrap();
         if number % 1000 == 999 {
             log.write(0).unwrap();
-            // The last records stay written and not durable.
+            // Leave the last records written but not synced.
             (number < RECORDS).then(|| log.sync(0).unwrap());
         }
     }
@@ -111,33 +112,34 @@ fn a_record_of_the_open_segment_is_found_without_reading_those_before_it() {
     }
 }
 
-/// Goes through a segment as recovery and readers do. Returns records, damaged parts, and bytes read for each byte of it.
-fn go_through(segment: &Path) -> (u64, u64, f64) {
+/// Scans a segment as recovery and readers do. Returns the number of records, the number of corrupt regions, and the
+/// read amplification.
+fn scan_records(segment: &Path) -> (u64, u64, f64) {
     let read = Arc::new(AtomicU64::new(0));
     let file = Counting { file: RealDisk.open_to_read(segment).unwrap(), read: read.clone() };
     let name = SegmentName::of_file(segment.file_name().unwrap().to_str().unwrap(), SegmentName::SEGMENT).unwrap();
     let end = file.length().unwrap();
     let mut scan = Scan { file: &file, salt: name.salt, epoch: Some(1), end, limit_offset: u64::MAX };
     let (mut window, mut position, mut offset) = (Window::default(), HEADER_BYTES as u64, 0);
-    let (mut records, mut damaged) = (0, 0);
+    let (mut records, mut corrupt) = (0, 0);
     loop {
         match scan.step(&mut window, position, offset).unwrap() {
             Step::Record { bytes, .. } => {
                 (position, offset, records) = (position + bytes as u64, offset + 1, records + 1);
             }
-            Step::Damage { bytes, next_offset } => {
-                (position, offset, damaged) = (position + bytes, next_offset, damaged + 1);
+            Step::Corruption { bytes, next_offset } => {
+                (position, offset, corrupt) = (position + bytes, next_offset, corrupt + 1);
             }
             Step::Tail { .. } | Step::End => break,
         }
     }
-    (records, damaged, read.load(Ordering::Relaxed) as f64 / end as f64)
+    (records, corrupt, read.load(Ordering::Relaxed) as f64 / end as f64)
 }
 
-/// A segment with records of these payloads, as a killed engine leaves it, and where it is.
-fn written(place: &Place, segment_bytes: u64, payloads: impl Iterator<Item = Vec<u8>>) -> PathBuf {
+/// Writes a segment with these payloads without closing it, as if the engine had been killed. Returns its path.
+fn written(fixture: &Fixture, segment_bytes: u64, payloads: impl Iterator<Item = Vec<u8>>) -> PathBuf {
     let options = LogOptions { segment_bytes, buffer_bytes: 4 << 20, ..options(Fsync::Always) };
-    let (mut log, _) = place.open(&options);
+    let (mut log, _) = fixture.open(&options);
     for payload in payloads {
         while append(&mut log, 1, "t", &payload).is_err() {
             log.write(0).unwrap();
@@ -146,7 +148,7 @@ fn written(place: &Place, segment_bytes: u64, payloads: impl Iterator<Item = Vec
     }
     log.write(0).unwrap();
     log.sync(0).unwrap();
-    place.files(".segment").remove(0)
+    fixture.files(".segment").remove(0)
 }
 
 fn flip(segment: &Path, positions: impl Iterator<Item = usize>) {
@@ -156,28 +158,28 @@ fn flip(segment: &Path, positions: impl Iterator<Item = usize>) {
 }
 
 #[test]
-fn thousands_of_damaged_places_are_gone_through_once() {
+fn many_corrupt_regions_are_scanned_in_one_pass() {
     const RECORDS: usize = 60_000;
-    let place = Place::new();
+    let fixture = Fixture::new();
     let payloads = (0..RECORDS).map(|number| vec![number as u8; 40 + number % 300]);
-    let segment = written(&place, 16 << 20, payloads);
+    let segment = written(&fixture, 16 << 20, payloads);
     let bytes = std::fs::metadata(&segment).unwrap().len() as usize;
-    // A prime, so that every part of a record is hit.
+    // The step is a prime, so that every field of a record gets corrupted somewhere.
     let places = (HEADER_BYTES + 5..bytes * 8 / 10).step_by(2999);
     let hit = places.clone().count() as u64;
     flip(&segment, places);
-    let (records, damaged, read) = go_through(&segment);
-    println!("{records} records, {damaged} damaged places, {read:.2} bytes read for each that there is");
-    assert!(damaged > hit * 9 / 10 && damaged <= hit && hit > 4000, "{damaged} of {hit}");
-    assert_eq!(records + hit, RECORDS as u64, "no more is lost than was hit");
+    let (records, corrupt, read) = scan_records(&segment);
+    println!("{records} records, {corrupt} corrupt regions, read amplification {read:.2}");
+    assert!(corrupt > hit * 9 / 10 && corrupt <= hit && hit > 4000, "{corrupt} of {hit}");
+    assert_eq!(records + hit, RECORDS as u64, "only the corrupted records may be lost");
     assert!(read < 2.5, "{read}");
 }
 
-/// A payload that looks like the beginnings of long records does not make a checksum of each be worked out.
+/// A payload full of fake headers of long records must not cause a separate checksum pass for each one.
 #[test]
-fn nothing_in_a_payload_makes_it_take_longer() {
+fn crafted_payload_does_not_slow_the_scan() {
     const BYTES: usize = 1 << 20;
-    // What a publisher may know: the epoch, and about which offset its event gets.
+    // A publisher can guess the epoch and the approximate offset of its event.
     let mut prefix = Vec::new();
     prefix.extend_from_slice(&(BYTES as u32 * 3 / 4).to_be_bytes());
     prefix.extend_from_slice(b"sum.");
@@ -185,15 +187,15 @@ fn nothing_in_a_payload_makes_it_take_longer() {
     prefix.extend_from_slice(&[7; 8]);
     prefix.extend_from_slice(&1u32.to_be_bytes());
     prefix.resize(32, 1);
-    // With one of these in front the prefixes begin where records may.
+    // One of these padding lengths aligns the fake headers with record boundaries.
     for aligned in 0..8 {
-        let place = Place::new();
+        let fixture = Fixture::new();
         let payload = [vec![0; aligned], prefix.repeat(BYTES / 32)].concat();
         let payloads = [payload, b"behind".to_vec()];
-        let segment = written(&place, 4 << 20, payloads.into_iter());
+        let segment = written(&fixture, 4 << 20, payloads.into_iter());
         flip(&segment, std::iter::once(HEADER_BYTES + 40));
-        let (records, damaged, read) = go_through(&segment);
-        assert_eq!((records, damaged), (1, 1));
+        let (records, corrupt, read) = scan_records(&segment);
+        assert_eq!((records, corrupt), (1, 1));
         assert!(read < 4.0, "{read}");
     }
 }

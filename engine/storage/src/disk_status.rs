@@ -1,6 +1,6 @@
-//! What cannot be written to disk at the moment: for the log, which says it once, and for whoever asks how the engine is.
+//! Tracks current disk write failures, so that each is logged only once and appears in status reports.
 //!
-//! - **Threads**: the log writer's notes failures; any thread reads them.
+//! - **Threads**: the log writer's thread records failures, and any thread can read them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,20 +10,20 @@ use serde::{Deserialize, Serialize};
 
 use super::error::StorageError;
 
-/// One thing that the disk does not take.
+/// A storage component that currently cannot write to disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskTrouble {
-    /// `event log STREAM`, or `dead letters`.
+    /// The affected component, such as `event log STREAM` or `dead letters`.
     pub what: String,
     pub disk_full: bool,
     pub error: String,
 }
 
-/// What has changed since the last attempt.
+/// The change in a component's status since the previous attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     Nothing,
-    /// It fails, or it fails in another way.
+    /// The component started failing, or its error changed.
     Fails,
     Works,
 }
@@ -41,7 +41,7 @@ impl DiskTroubles {
     }
 
     pub fn failed(&self, what: &str, error: &StorageError) -> Change {
-        // The path may be that of another file each time.
+        // Compare only the error code, because the path may differ between attempts.
         let errno = Errno::from_io_error(&error.error).unwrap_or(Errno::IO);
         let disk_full = error.is_disk_full();
         let trouble = DiskTrouble { what: what.to_owned(), disk_full, error: error.to_string() };
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_news_once_and_again_when_it_is_another() {
+    fn failure_is_reported_once_per_error_code() {
         let troubles = DiskTroubles::default();
         let error = |file: &str, errno: Errno| StorageError::new(Path::new(file), "write", errno.into());
         assert_eq!(troubles.failed("log", &error("1", Errno::NOSPC)), Change::Fails);
