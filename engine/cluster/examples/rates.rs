@@ -1,6 +1,8 @@
-//! How fast three nodes in one process log events, beside what the disk can do: three nodes need three syncs at the same time.
+//! Measures how fast three nodes in one process commit events. The baseline is three concurrent syncs, because each
+//! node syncs its own log.
 //!
-//! `cargo run --release --package eventstream-cluster --example rates -- FOLDER`, with a folder on the disk to be measured.
+//! Run `cargo run --release --package eventstream-cluster --example rates -- DIR`, where `DIR` is on the disk to
+//! measure.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -19,14 +21,14 @@ use eventstream_cluster::transport::PROTOCOL;
 use eventstream_cluster::{Claim, EventId, LogOptions, NodeOptions, Records, create};
 
 const RECORD_BYTES: usize = 64;
-/// Of an entry.
+/// Number of events per log entry.
 const EVENTS: usize = 1024;
-/// Entries under way at a time.
+/// Number of log entries in flight at a time.
 const ENTRIES: usize = 16;
 const SAMPLES: usize = 500;
 const TIME: Duration = Duration::from_secs(5);
 
-/// An offset, a time, an id, and zeros.
+/// A minimal record format: an offset, a timestamp, an event id and zero padding.
 #[derive(Clone)]
 struct Plain;
 
@@ -43,18 +45,19 @@ impl Records for Plain {
     }
 }
 
-fn start(folder: &Path) -> Vec<Driver> {
-    let listeners: Vec<_> = (0..3).map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port")).collect();
+fn start(root: &Path) -> Vec<Driver> {
+    let listeners: Vec<_> = (0..3).map(|_| TcpListener::bind("127.0.0.1:0").expect("failed to bind a port")).collect();
     let address = |at: usize| listeners[at].local_addr().expect("bound").to_string();
     let member = |at| (at as u64 + 1, Member { votes: true, address: address(at), directory: at as u64 + 1 });
     let members = (0..3).map(member).collect();
     let state = State { tip: Tip { index: 1, term: 1, ..Tip::default() }, members, ..State::default() };
-    let directories: Vec<PathBuf> = (1..=3).map(|node| folder.join(format!("node-{node}"))).collect();
+    let directories: Vec<PathBuf> = (1..=3).map(|node| root.join(format!("node-{node}"))).collect();
     let addresses: Vec<String> = (0..3).map(address).collect();
     let options =
         (1..).zip(listeners).zip(&directories).zip(addresses).map(|(((node, listener), directory), address)| {
             let identity = Identity { cluster: 1, node, epoch: 1, directory: node };
-            create(&mut FileDisk::new(directory).expect("a folder"), &identity, &state).expect("a disk with room");
+            create(&mut FileDisk::new(directory).expect("failed to create the directory"), &identity, &state)
+                .expect("failed to create the log");
             DriverOptions {
                 directory: directory.clone(),
                 node: NodeOptions {
@@ -84,17 +87,17 @@ fn start(folder: &Path) -> Vec<Driver> {
                 forwarded: Arc::new(|| {}),
             }
         });
-    options.map(|options| Driver::start(options, Plain).expect("a node").0).collect()
+    options.map(|options| Driver::start(options, Plain).expect("failed to start a node").0).collect()
 }
 
 fn ask<T: Send + 'static>(handle: &Handle, request: impl FnOnce(Answer<T>) -> Request) -> T {
     let (answer, answered) = channel();
     let asked = handle.ask(request(Box::new(move |value| drop(answer.send(value)))));
-    assert!(asked.is_ok(), "the node has room for a request");
-    answered.recv().expect("the node runs")
+    assert!(asked.is_ok(), "the node's request queue is full");
+    answered.recv().expect("the node has stopped")
 }
 
-/// Claims the ids of new events, logs these, and waits until two nodes have them on disk.
+/// Claims ids for new events, appends the events, and waits until two nodes have synced them.
 fn log(handle: &Handle, next_id: &AtomicU64, events: usize) {
     let first = next_id.fetch_add(events as u64, Ordering::Relaxed);
     let ids: Vec<EventId> = (first..first + events as u64).map(|id| u128::from(id).to_be_bytes()).collect();
@@ -111,16 +114,18 @@ fn log(handle: &Handle, next_id: &AtomicU64, events: usize) {
     }
 }
 
-/// The median time of small writes with a sync that three threads begin together.
-fn three_syncs(folder: &Path) -> Duration {
+/// Returns the median latency of a small write plus sync when three threads run them concurrently.
+fn three_syncs(root: &Path) -> Duration {
     let barrier = Barrier::new(3);
     let write = |number: usize| {
-        let file = File::create(folder.join(format!("sync-{number}"))).expect("a file");
-        file.write_all_at(&vec![0; SAMPLES * 128], 0).and_then(|()| file.sync_all()).expect("a disk with room");
+        let file = File::create(root.join(format!("sync-{number}"))).expect("failed to create a file");
+        file.write_all_at(&vec![0; SAMPLES * 128], 0).and_then(|()| file.sync_all()).expect("failed to fill the file");
         let one = |at: usize| {
             barrier.wait();
             let begun = Instant::now();
-            file.write_all_at(&[1; 128], at as u64 * 128).and_then(|()| file.sync_data()).expect("a disk with room");
+            file.write_all_at(&[1; 128], at as u64 * 128)
+                .and_then(|()| file.sync_data())
+                .expect("failed to write and sync");
             barrier.wait();
             begun.elapsed()
         };
@@ -128,7 +133,7 @@ fn three_syncs(folder: &Path) -> Duration {
     };
     scope(|scope| {
         let threads = [0, 1, 2].map(|number| scope.spawn(move || write(number)));
-        threads.map(|thread| median(thread.join().expect("it writes")))[0]
+        threads.map(|thread| median(thread.join().expect("a writer thread panicked")))[0]
     })
 }
 
@@ -138,14 +143,14 @@ fn median(mut times: Vec<Duration>) -> Duration {
 }
 
 fn main() {
-    let folder = PathBuf::from(std::env::args().nth(1).expect("the first argument is a folder")).join("rates");
-    fs::create_dir_all(&folder).expect("a folder that can be written");
-    let syncs = three_syncs(&folder);
-    let nodes = start(&folder);
+    let root = PathBuf::from(std::env::args().nth(1).expect("usage: rates DIR")).join("rates");
+    fs::create_dir_all(&root).expect("failed to create the directory");
+    let syncs = three_syncs(&root);
+    let nodes = start(&root);
     let leader = loop {
         let ready = |node: &&Driver| {
             let status = node.handle().status();
-            // Its first entry is committed.
+            // The leader is ready once the first entry of its term is committed.
             status.leader == Some(status.node) && status.applied.term == status.term
         };
         match nodes.iter().find(ready) {
@@ -161,7 +166,7 @@ fn main() {
     };
     let commit = median((0..SAMPLES).map(one).collect());
     println!(
-        "one event: {:.0} us, {:.1} x three syncs at a time ({:.0} us)",
+        "commit latency: {:.0} us, {:.1} x the latency of three concurrent syncs ({:.0} us)",
         commit.as_secs_f64() * 1e6,
         commit.as_secs_f64() / syncs.as_secs_f64(),
         syncs.as_secs_f64() * 1e6
@@ -181,5 +186,5 @@ fn main() {
     let events = next_id.load(Ordering::Relaxed) - before;
     println!("{:.2} M events/s of {RECORD_BYTES} bytes", events as f64 / begun.elapsed().as_secs_f64() / 1e6);
     nodes.into_iter().for_each(Driver::stop);
-    fs::remove_dir_all(folder).expect("the folder is ours");
+    fs::remove_dir_all(root).expect("failed to remove the directory");
 }

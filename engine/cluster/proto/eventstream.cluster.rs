@@ -3,37 +3,37 @@
 pub struct Operation {
     #[prost(message, optional, tag = "1")]
     pub hello: ::core::option::Option<Hello>,
-    /// Without it, only the state is wanted.
+    /// The requested operation. If unset, only the node's state is returned.
     #[prost(oneof = "operation::What", tags = "2, 3, 4, 5, 30, 6, 7, 20")]
     pub what: ::core::option::Option<operation::What>,
 }
 /// Nested message and enum types in `Operation`.
 pub mod operation {
-    /// Without it, only the state is wanted.
+    /// The requested operation. If unset, only the node's state is returned.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum What {
-        /// Lets a node receive the log.
+        /// Adds a node as a learner.
         #[prost(message, tag = "2")]
         Add(super::Newcomer),
-        /// Gives this node a vote, once it has caught up.
+        /// Promotes this learner to a voter, provided that it has caught up.
         #[prost(uint64, tag = "3")]
         Promote(u64),
-        /// Takes this node out.
+        /// Removes this node from the cluster.
         #[prost(uint64, tag = "4")]
         Remove(u64),
-        /// Lets this node lead. 0: any.
+        /// Transfers leadership to this node, or to any voter if 0.
         #[prost(uint64, tag = "5")]
         TransferLead(u64),
-        /// Passes a request to the program that runs the node.
+        /// Passes a request to the application that runs the node.
         #[prost(bytes, tag = "30")]
         ProgramRequest(::prost::bytes::Bytes),
-        /// Logs an entry without events.
+        /// Appends an empty entry, to check for a quorum.
         #[prost(bool, tag = "6")]
         Probe(bool),
-        /// Asks for the checksum of the log up to this entry.
+        /// Requests the checksum of the log up to this index.
         #[prost(uint64, tag = "7")]
         Compare(u64),
-        /// Reads committed entries from the disk. An older node ignores this and returns only its state.
+        /// Reads committed entries from disk. An older node ignores this and returns only its state.
         #[prost(message, tag = "20")]
         Read(super::ReadRange),
     }
@@ -50,12 +50,12 @@ pub struct ReadRange {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RangeRead {
-    /// The entries that were covered: those of the range that the node has, up to a size limit. None if `last` is less than `first`.
+    /// The part of the requested range that the node has, up to a size limit. Empty if `last` is less than `first`.
     #[prost(uint64, tag = "1")]
     pub first: u64,
     #[prost(uint64, tag = "2")]
     pub last: u64,
-    /// Of the terms, kinds and payloads of these entries. It has no meaning if there is corruption.
+    /// Checksum of the terms, kinds and payloads of these entries. Meaningless if there is corruption.
     #[prost(fixed32, tag = "3")]
     pub checksum: u32,
     /// Descriptions of the corrupt parts.
@@ -76,34 +76,34 @@ pub struct Newcomer {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeState {
-    /// leader, candidate, follower or learner.
+    /// The node's role: leader, candidate, follower or learner.
     #[prost(string, tag = "1")]
     pub role: ::prost::alloc::string::String,
-    /// To `program_request`, in place of all other fields. Empty from a node that does not know the request.
+    /// The response to `program_request`, which sets no other field. Empty if the node does not support the request.
     #[prost(bytes = "bytes", tag = "30")]
     pub program_response: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// Entries: the last one in the log, the last that is known to be committed, and the last applied one.
+    /// Indexes of the last entry in the log, the last entry known to be committed, and the last applied entry.
     #[prost(uint64, tag = "3")]
     pub last: u64,
     #[prost(uint64, tag = "4")]
     pub committed: u64,
     #[prost(uint64, tag = "5")]
     pub applied: u64,
-    /// Of the next event.
+    /// The offset of the next event.
     #[prost(uint64, tag = "6")]
     pub next_offset: u64,
-    /// Of the latest 1,024 writes, with their fdatasync.
+    /// The 99th percentile latency of the last 1,024 writes, including fdatasync, in microseconds.
     #[prost(uint64, tag = "7")]
     pub write_p99_us: u64,
-    /// As asked for by `compare`. Missing if the node does not have it, or not any more.
+    /// The checksum requested by `compare`. Unset if the node does not have it yet, or no longer has it.
     #[prost(fixed32, optional, tag = "8")]
     pub checksum: ::core::option::Option<u32>,
     /// The response to `read`, which sets no other field.
     #[prost(message, optional, tag = "20")]
     pub read: ::core::option::Option<RangeRead>,
-    /// The first entry that retention has kept. 0 from older nodes.
+    /// Index of the first retained entry. Older nodes report 0.
     #[prost(uint64, tag = "21")]
     pub first: u64,
 }
@@ -113,19 +113,19 @@ pub struct Founding {
     pub protocol: u32,
     #[prost(uint64, tag = "2")]
     pub node: u64,
-    /// The number that the node's data directory has, or will have.
+    /// The id of the node's data directory.
     #[prost(fixed64, tag = "3")]
     pub directory: u64,
-    /// Addresses of the first members, by id, as they stand in the node's configuration.
+    /// Addresses of the initial members from the node's configuration, keyed by node id.
     #[prost(btree_map = "uint64, string", tag = "4")]
     pub nodes: ::prost::alloc::collections::BTreeMap<
         u64,
         ::prost::alloc::string::String,
     >,
-    /// The first members, once there is a cluster.
+    /// The initial members, once the cluster exists.
     #[prost(message, optional, tag = "5")]
     pub founded: ::core::option::Option<Membership>,
-    /// The present ones, as far as a member knows.
+    /// The current members, if the responding node is a member.
     #[prost(message, optional, tag = "6")]
     pub members: ::core::option::Option<Membership>,
 }
@@ -134,10 +134,10 @@ pub struct Founding {
 pub struct Membership {
     #[prost(fixed64, tag = "1")]
     pub cluster: u64,
-    /// Numbers of their data directories, by id.
+    /// The ids of the members' data directories, keyed by node id.
     #[prost(btree_map = "uint64, fixed64", tag = "2")]
     pub directories: ::prost::alloc::collections::BTreeMap<u64, u64>,
-    /// Of the stream's offsets.
+    /// The stream's epoch.
     #[prost(uint32, tag = "3")]
     pub epoch: u32,
 }
@@ -152,7 +152,7 @@ pub mod raft_frame {
     pub enum Content {
         #[prost(message, tag = "1")]
         Hello(super::Hello),
-        /// An eraftpb.Message of raft-rs.
+        /// An encoded eraftpb.Message from raft-rs.
         #[prost(bytes, tag = "2")]
         Message(::prost::bytes::Bytes),
     }
@@ -176,23 +176,23 @@ pub mod forward_frame {
 pub struct Batch {
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// As the program that runs the nodes encodes them.
+    /// The events, in an encoding defined by the application.
     #[prost(bytes = "bytes", tag = "2")]
     pub events: ::prost::bytes::Bytes,
-    /// Missing from older nodes, whose events count as new.
+    /// Not set by older nodes, whose events are treated as having just arrived.
     #[prost(message, optional, tag = "3")]
     pub waited: ::core::option::Option<Waited>,
 }
 /// How long a batch's events have waited at the calling node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Waited {
-    /// From the arrival of the oldest event until the batch was sent.
+    /// Time from the arrival of the oldest event until the batch was sent.
     #[prost(uint64, tag = "1")]
     pub waited_ns: u64,
-    /// From the start of the call until the batch was sent. The leader derives the time in transit from it.
+    /// Time from the start of the call until the batch was sent. The leader uses it to derive the transit time.
     #[prost(uint64, tag = "2")]
     pub sent_ns: u64,
-    /// The log's time, as the calling node knew it at the arrival.
+    /// The log time known to the calling node when the events arrived.
     #[prost(uint64, tag = "3")]
     pub log_time_ns: u64,
 }
@@ -213,33 +213,33 @@ pub mod forward_answer {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Answer {
-    /// Of the batch.
+    /// The sequence number of the acknowledged batch.
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// As the leader's program encodes it.
+    /// The response, in an encoding defined by the application.
     #[prost(bytes = "bytes", tag = "2")]
     pub answer: ::prost::bytes::Bytes,
 }
-/// Who a node is. Nodes that differ in protocol, cluster, epoch or settings do not talk to each other.
+/// The handshake that identifies a node. Nodes with a different protocol, cluster, epoch or settings reject each other.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Hello {
-    /// Grows with each change that older nodes cannot follow.
+    /// The protocol version, incremented for every change that is incompatible with older nodes.
     #[prost(uint32, tag = "1")]
     pub protocol: u32,
     #[prost(fixed64, tag = "2")]
     pub cluster: u64,
-    /// Of the stream's offsets.
+    /// The stream's epoch.
     #[prost(uint32, tag = "3")]
     pub epoch: u32,
     #[prost(uint64, tag = "4")]
     pub node: u64,
-    /// The number of the node's data directory: with it, a node id stands for one directory.
+    /// The id of the node's data directory, which ties the node id to a single directory.
     #[prost(fixed64, tag = "5")]
     pub directory: u64,
-    /// Where the node takes calls, for one that does not know it as a member yet.
+    /// The address at which the node listens, for peers that do not have it as a member yet.
     #[prost(string, tag = "6")]
     pub address: ::prost::alloc::string::String,
-    /// What is set for the cluster and not for a node, as it stands in the configuration.
+    /// The cluster-wide settings from the node's configuration.
     #[prost(btree_map = "string, string", tag = "7")]
     pub settings: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
@@ -258,7 +258,7 @@ pub mod peer_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// What the nodes of a cluster ask of each other.
+    /// The service that cluster nodes use to communicate with each other.
     #[derive(Debug, Clone)]
     pub struct PeerClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -339,13 +339,13 @@ pub mod peer_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Brings raft's messages from the calling node, whose first frame is its Hello.
+        /// Streams raft messages from the calling node. The first frame is the caller's Hello.
         ///
-        /// The called node answers with its own Hello, and nothing more. The caller sends no message before it has that. A node that refuses the
-        /// other ends the call with FAILED_PRECONDITION and the reason.
+        /// The server responds with its own Hello and nothing else. The caller waits for it before sending any message. A node
+        /// that rejects its peer closes the call with FAILED_PRECONDITION and the reason.
         ///
-        /// A node calls each of the others twice, on connections of their own: once for entries and snapshots, once for everything else, so that
-        /// heartbeats and votes never wait behind data.
+        /// Each node makes two calls to every peer, on separate connections: one for entries and snapshots, and one for all
+        /// other messages. Heartbeats and votes therefore never queue behind data.
         pub async fn raft(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::RaftFrame>,
@@ -370,10 +370,10 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("eventstream.cluster.Peer", "Raft"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Brings events to the leader, on a connection of its own. Both sides begin with their Hello here, too.
+        /// Forwards events to the leader on a dedicated connection. Both sides send their Hello first.
         ///
-        /// The caller numbers its batches from 0 on, and the leader takes only the next number. It answers each batch once its events are logged, in
-        /// any order. When it gives one up, it ends the call: the caller keeps each batch until it is answered, and brings the others to the next leader.
+        /// The caller numbers its batches from 0, and the leader accepts them only in sequence. It acknowledges each batch once
+        /// committed, in any order, and closes the call if it drops one. The caller resends unacknowledged batches to the next leader.
         pub async fn forward(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::ForwardFrame>,
@@ -398,7 +398,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("eventstream.cluster.Peer", "Forward"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Asked by a node that has never been a member of any cluster. Both sides say what they know; see founding.rs.
+        /// Exchanges bootstrap state. Called by a node that has never been a member of a cluster; see bootstrap.rs.
         pub async fn found(
             &mut self,
             request: impl tonic::IntoRequest<super::Founding>,
@@ -420,9 +420,9 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("eventstream.cluster.Peer", "Found"));
             self.inner.unary(req, path, codec).await
         }
-        /// Asks a node for its state, and the leader for what an operator wants changed.
+        /// Queries a node's state, or requests a change from the leader on behalf of an operator.
         ///
-        /// FAILED_PRECONDITION: it cannot be done. UNAVAILABLE: another try may succeed.
+        /// FAILED_PRECONDITION means that the request is invalid. UNAVAILABLE means that a retry may succeed.
         pub async fn operate(
             &mut self,
             request: impl tonic::IntoRequest<super::Operation>,
@@ -466,13 +466,13 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// Brings raft's messages from the calling node, whose first frame is its Hello.
+        /// Streams raft messages from the calling node. The first frame is the caller's Hello.
         ///
-        /// The called node answers with its own Hello, and nothing more. The caller sends no message before it has that. A node that refuses the
-        /// other ends the call with FAILED_PRECONDITION and the reason.
+        /// The server responds with its own Hello and nothing else. The caller waits for it before sending any message. A node
+        /// that rejects its peer closes the call with FAILED_PRECONDITION and the reason.
         ///
-        /// A node calls each of the others twice, on connections of their own: once for entries and snapshots, once for everything else, so that
-        /// heartbeats and votes never wait behind data.
+        /// Each node makes two calls to every peer, on separate connections: one for entries and snapshots, and one for all
+        /// other messages. Heartbeats and votes therefore never queue behind data.
         async fn raft(
             &self,
             request: tonic::Request<tonic::Streaming<super::RaftFrame>>,
@@ -483,28 +483,28 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// Brings events to the leader, on a connection of its own. Both sides begin with their Hello here, too.
+        /// Forwards events to the leader on a dedicated connection. Both sides send their Hello first.
         ///
-        /// The caller numbers its batches from 0 on, and the leader takes only the next number. It answers each batch once its events are logged, in
-        /// any order. When it gives one up, it ends the call: the caller keeps each batch until it is answered, and brings the others to the next leader.
+        /// The caller numbers its batches from 0, and the leader accepts them only in sequence. It acknowledges each batch once
+        /// committed, in any order, and closes the call if it drops one. The caller resends unacknowledged batches to the next leader.
         async fn forward(
             &self,
             request: tonic::Request<tonic::Streaming<super::ForwardFrame>>,
         ) -> std::result::Result<tonic::Response<Self::ForwardStream>, tonic::Status>;
-        /// Asked by a node that has never been a member of any cluster. Both sides say what they know; see founding.rs.
+        /// Exchanges bootstrap state. Called by a node that has never been a member of a cluster; see bootstrap.rs.
         async fn found(
             &self,
             request: tonic::Request<super::Founding>,
         ) -> std::result::Result<tonic::Response<super::Founding>, tonic::Status>;
-        /// Asks a node for its state, and the leader for what an operator wants changed.
+        /// Queries a node's state, or requests a change from the leader on behalf of an operator.
         ///
-        /// FAILED_PRECONDITION: it cannot be done. UNAVAILABLE: another try may succeed.
+        /// FAILED_PRECONDITION means that the request is invalid. UNAVAILABLE means that a retry may succeed.
         async fn operate(
             &self,
             request: tonic::Request<super::Operation>,
         ) -> std::result::Result<tonic::Response<super::NodeState>, tonic::Status>;
     }
-    /// What the nodes of a cluster ask of each other.
+    /// The service that cluster nodes use to communicate with each other.
     #[derive(Debug)]
     pub struct PeerServer<T> {
         inner: Arc<T>,

@@ -1,31 +1,33 @@
-//! Tracks the events of one forwarded batch at the leader, from their claims to their outcomes. The engine and the simulator share it.
+//! Tracks the events of one forwarded batch on the leader, from claiming their ids to their outcomes. Used by both the
+//! engine and the simulator.
 //!
-//! - **Invariant**: a batch has one term. All its claims are of that term, and all its events are proposed in it, with or without an id.
+//! - **Invariant**: a batch belongs to a single term. All of its claims are made in that term, and all of its events,
+//!   with or without an id, are proposed in that term.
 
-use crate::mend::{Mend, in_place};
 use crate::node::Claim;
+use crate::safeguard::{Safeguard, is_enabled};
 
 /// The progress of one event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// Waits for the response to its claim, or to claim again.
+    /// The event is waiting for the response to its claim, or for the claim to be retried.
     Unclaimed,
-    /// Ready to be handled and proposed.
+    /// The event is ready to be handled and proposed.
     Admitted,
     AtWorker,
     Ended,
 }
 
-/// What the caller has to do after a claim.
+/// The action that the caller must take after a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nothing: the event is admitted, or has to be claimed again.
+    /// No action is needed. The event was admitted, or its claim must be retried.
     Continue,
     /// Acknowledge the event as a duplicate.
     Duplicate,
-    /// Tell the event's node that it cannot be checked for duplicates any more.
+    /// Report to the forwarding node that the event is too old to be checked for duplicates.
     Expired,
-    /// Return the batch to its node, and release this event's claim in the given term, if there is one.
+    /// Return the batch to the forwarding node. If `release` is set, release this event's claim in that term.
     Return { release: Option<u64> },
 }
 
@@ -37,10 +39,10 @@ pub struct BatchProgress {
 }
 
 impl BatchProgress {
-    /// `term` is the node's term as last published. Events without an id need no claim.
+    /// Starts tracking a batch. `term` is the node's most recently published term. Events without an id need no claim.
     pub fn new(have_ids: impl Iterator<Item = bool>, term: u64) -> Self {
         let stages: Vec<_> = have_ids.map(|has_id| if has_id { Stage::Unclaimed } else { Stage::Admitted }).collect();
-        let is_known = in_place(Mend::BatchesHaveTerms) || !stages.contains(&Stage::Unclaimed);
+        let is_known = is_enabled(Safeguard::BatchesHaveTerms) || !stages.contains(&Stage::Unclaimed);
         Self { stages, term: if is_known { term } else { 0 }, has_claims: false }
     }
 
@@ -49,7 +51,7 @@ impl BatchProgress {
         self.term
     }
 
-    /// Returns the indexes of the events at a stage.
+    /// Returns the indexes of the events that are in `stage`.
     pub fn at(&self, stage: Stage) -> impl Iterator<Item = usize> {
         self.stages.iter().enumerate().filter(move |(_, at)| **at == stage).map(|(event, _)| event)
     }
@@ -61,7 +63,7 @@ impl BatchProgress {
     /// Applies the response to an event's claim.
     pub fn claimed(&mut self, event: usize, claim: Claim) -> Verdict {
         match claim {
-            // The earlier claims ended with their term, so their events must not be proposed in this one.
+            // The earlier claims expired with their term, so their events must not be proposed in the new term.
             Claim::New { term } if self.has_claims && term != self.term => Verdict::Return { release: Some(term) },
             Claim::New { term } => {
                 (self.term, self.has_claims) = (term, true);

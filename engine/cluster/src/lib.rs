@@ -1,29 +1,29 @@
-//! The replicated stream: three or five nodes keep one log, and an event that is answered survives the loss of a node.
+//! The replicated stream: three or five nodes share one log, and an acknowledged event survives the loss of a node.
 //!
-//! The core is deterministic. It has no threads, clocks, sockets or random source of its own: its caller gives a [`Node`] the time, the
-//! messages of other nodes and the results of the disk, and takes from it messages to send and [`Job`]s to perform. So a test runs a whole
-//! cluster on one thread from one seed, and what it found once it finds again. A [`Driver`](driver::Driver) is the caller that a program uses: it
-//! runs one node on real threads, files and connections.
+//! The core is deterministic: it has no threads, clocks, sockets or source of randomness. The caller feeds a [`Node`]
+//! the time, peer messages and disk results, and collects the messages to send and the [`Job`]s to run. A test can
+//! therefore run a whole cluster on one thread and reproduce any failure from its seed. In production, a
+//! [`Driver`](driver::Driver) runs one node with real threads, files and connections.
 //!
 //! ```text
-//! format      segments, entries and the small files beside them, byte by byte
-//! disk        what the log asks of a file system
-//! log         the log of one node: planning writes, reading back, recovery
+//! format      on-disk layout of segments, entries and metadata files
+//! disk        the file system operations that the log needs
+//! log         one node's log: write planning, reads and crash recovery
 //! ids         ids of committed events
-//! node        raft, claims, answers, members
-//! admission   the events of a forwarded batch at the leader
-//! driver      runs one node: its threads, requests and status
-//! founding    how the first members agree on each other
-//! recovery    makes a new cluster of one node when the majority is lost for good
-//! transport   connections between nodes, and which of them may talk to each other
-//! mend        guards that tests take out
-//! simulator   clusters under faults, from a seed (only in tests)
+//! node        raft, id claims, acknowledgements and membership
+//! admission   tracks the events of a forwarded batch on the leader
+//! driver      runs one node: threads, requests and status
+//! bootstrap   agreement on the initial membership
+//! recovery    creates a new one-node cluster after the permanent loss of a majority
+//! transport   connections between nodes, and their authorization
+//! safeguard   safeguards that tests can disable
+//! simulator   seeded cluster simulation with fault injection (tests only)
 //! ```
 //!
-//! The way of an event through the leader: [`claim`](Node::claim) its id, handle it, [`propose`](Node::propose) it with others as one entry, and
-//! answer it when the entry is among [`settled`](Output::settled).
+//! For each event, the leader [`claim`](Node::claim)s its id, handles it, [`propose`](Node::propose)s it with other
+//! events as one entry, and acknowledges it once the entry appears in [`settled`](Output::settled).
 //!
-//! To look for failures beyond what the tests run, or to replay one:
+//! To run more seeds than the tests do by default, or to replay one seed:
 //!
 //! ```text
 //! SEEDS=1000000 cargo test -p eventstream-cluster --lib simulator::tests::seeds
@@ -32,19 +32,21 @@
 #![forbid(unsafe_code)]
 
 pub mod admission;
+pub mod bootstrap;
 pub mod disk;
 pub mod driver;
 pub mod format;
-pub mod founding;
 mod ids;
 pub mod log;
-mod mend;
 mod node;
 pub mod recovery;
+mod safeguard;
 #[cfg(test)]
 mod simulator;
 pub mod transport;
 
+#[doc(hidden)]
+pub use bootstrap as founding;
 pub use ids::{Age, EventId};
 pub use log::{Extent, Job, Log, LogOptions, OpenError, Retention, create, read_identity};
 pub use node::{Change, Claim, Node, NodeOptions, Output, Place, Records, Refused, Role, Stopped};

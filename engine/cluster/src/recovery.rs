@@ -1,11 +1,12 @@
-//! Makes a new cluster of one node, when the majority of its cluster is lost for good.
+//! Creates a new single-node cluster after a majority of the nodes has been permanently lost.
 //!
-//! All that the node's log has counts as committed: the lost nodes may have answered for it. Entries that take the other members out
-//! follow, in a new [epoch](crate::format::epoch_of). Nodes that join later receive the log as it is, these entries included.
+//! Every entry in the surviving node's log is treated as committed, because the lost nodes may have acknowledged it.
+//! Entries that remove the other members are then appended in a new [epoch](crate::format::epoch_of). Nodes that join
+//! later receive the whole log, including those entries.
 //!
-//! - **Thread**: the caller's, which has the directory to itself.
-//! - **Invariant**: the new identity is durable before the log changes, so a changed log never meets a node of the former cluster. A recovery
-//!   that is interrupted can be repeated.
+//! - **Thread**: the caller's, which must have exclusive access to the directory.
+//! - **Invariant**: the new identity is durable before the log changes, so the modified log is never exchanged with a
+//!   node of the old cluster. An interrupted recovery can be repeated.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
@@ -13,24 +14,24 @@ use std::{fmt, fs, io};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
 
+use crate::bootstrap::{self, random_number};
 use crate::disk::{Disk as _, FileDisk};
 use crate::format::{IDENTITY_FILE, Identity, State, first_term};
-use crate::founding::{self, random_number};
 use crate::log::{Log, LogOptions, OpenError};
 
-/// A recovery writes a few small entries, needs no ids, and deletes nothing.
+/// Log options for recovery, which writes a few small entries, needs no event ids and deletes nothing.
 const OPTIONS: LogOptions =
     LogOptions { segment_bytes: 1 << 20, retention_bytes: u64::MAX, window_ns: 0, tail_bytes: 0 };
 const NEW_IDENTITY_FILE: &str = "identity.new";
 
-/// Why a node cannot become a new cluster.
+/// An error that prevents a node from being recovered as a new cluster.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum RecoveryError {
     Open(OpenError),
     /// The node with this id has received nothing from its cluster.
     Empty(u64),
-    /// The node with this id was taken out of its cluster.
+    /// The node with this id was removed from its cluster.
     Removed(u64),
 }
 
@@ -38,7 +39,7 @@ impl fmt::Display for RecoveryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Open(error) => error.fmt(f),
-            Self::Empty(node) => write!(f, "node {node} has received nothing of the log; recover another node"),
+            Self::Empty(node) => write!(f, "node {node} has not received any log entries; recover another node"),
             Self::Removed(node) => write!(f, "node {node} was removed from the cluster; recover one of its members"),
         }
     }
@@ -52,7 +53,7 @@ impl<E: Into<OpenError>> From<E> for RecoveryError {
     }
 }
 
-/// The directory of a node that does not run.
+/// The data directory of a stopped node that is to be recovered.
 pub struct Survivor {
     directory: PathBuf,
     disk: FileDisk,
@@ -61,7 +62,7 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Opens the directory as a start does. The node stays a member of its cluster.
+    /// Opens the directory in the same way as at startup. This does not change the node's membership.
     pub fn open(directory: &Path) -> Result<Self, RecoveryError> {
         if !directory.try_exists()? {
             return Err(OpenError::NoIdentity.into());
@@ -88,19 +89,19 @@ impl Survivor {
         self.log.identity()
     }
 
-    /// After the last entry, whether that is known to be committed or not.
+    /// Returns the state after the last entry, whether or not that entry is known to be committed.
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// Makes the node the only member of a new cluster, whose later members reach it at `address`.
+    /// Makes the node the only member of a new cluster. Future members will reach it at `address`.
     pub fn recover(mut self, address: &str) -> Result<Identity, RecoveryError> {
         let identity = Identity { cluster: random_number(), epoch: self.identity().epoch + 1, ..*self.identity() };
         self.replace_identity(&identity)?;
         let term = first_term(identity.epoch);
         self.log.set_vote(term, 0);
-        // The node's own vote comes first: it may be a learner, and raft refuses a cluster without voters.
-        let own = change(ConfChangeType::AddNode, identity.node, State::encode_home(address, identity.directory));
+        // Make this node a voter first. It may be a learner, and raft rejects a configuration without voters.
+        let own = change(ConfChangeType::AddNode, identity.node, State::encode_location(address, identity.directory));
         let others = self.state.members.keys().filter(|node| **node != identity.node);
         let removals = others.map(|node| change(ConfChangeType::RemoveNode, *node, Vec::new()));
         for change in std::iter::once(own).chain(removals) {
@@ -116,8 +117,8 @@ impl Survivor {
 
     fn replace_identity(&mut self, identity: &Identity) -> io::Result<()> {
         let Self { directory, disk, .. } = self;
-        // It would tell new nodes of the former cluster.
-        disk.remove(founding::FILE)?;
+        // The bootstrap file would advertise the old cluster to new nodes.
+        disk.remove(bootstrap::FILE)?;
         disk.create(NEW_IDENTITY_FILE, 0)?;
         disk.write(NEW_IDENTITY_FILE, 0, &identity.encode())?;
         disk.sync(NEW_IDENTITY_FILE)?;

@@ -1,4 +1,4 @@
-//! A cluster of one on real files, driven as a program drives it.
+//! Tests a single-node cluster on real files, through the public API.
 
 mod common;
 
@@ -25,7 +25,7 @@ fn open(directory: &Path) -> Node<Plain> {
     Node::open(&mut disk, reader, Plain, options(4096)).unwrap()
 }
 
-/// The thread that writes: the node's own never waits for the disk.
+/// Runs disk jobs on a separate thread, as in production.
 struct DiskThread {
     jobs: Sender<Job>,
     results: Receiver<(u64, std::io::Result<()>)>,
@@ -39,7 +39,7 @@ impl DiskThread {
         Self { jobs, results }
     }
 
-    /// Does what the node asks for until it asks for nothing more, and gives the entries that were settled.
+    /// Runs the node's jobs until none remain, and returns the entries that were committed.
     fn work(&self, node: &mut Node<Plain>) -> Vec<Place> {
         let mut settled = Vec::new();
         loop {
@@ -61,14 +61,14 @@ fn lead(node: &mut Node<Plain>, disk: &DiskThread) -> u64 {
             return node.term();
         }
     }
-    panic!("a node without others does not lead after two election timeouts");
+    panic!("a single node did not become the leader within two election timeouts");
 }
 
 fn make() -> TempDir {
     make_among(&[(9, true)], &[])
 }
 
-/// The directory of node 9, whose cluster has these members, each with or without a vote.
+/// Creates the directory of node 9. `members` lists each member's id and whether it is a voter.
 fn make_among(members: &[(u64, bool)], removed: &[u64]) -> TempDir {
     let directory = TempDir::new().unwrap();
     let member = |&(node, votes)| (node, Member { votes, address: "127.0.0.1:7000".into(), directory: 5 });
@@ -80,7 +80,7 @@ fn make_among(members: &[(u64, bool)], removed: &[u64]) -> TempDir {
 }
 
 #[test]
-fn an_event_is_logged_answered_and_known_after_a_restart() {
+fn committed_ids_are_remembered_after_a_restart() {
     let directory = make();
     let (mut node, disk) = (open(directory.path()), DiskThread::new(directory.path()));
     let term = lead(&mut node, &disk);
@@ -97,7 +97,7 @@ fn an_event_is_logged_answered_and_known_after_a_restart() {
     drop((node, disk));
 
     let (mut node, disk) = (open(directory.path()), DiskThread::new(directory.path()));
-    // The last entry is known to be committed once the node leads again.
+    // The last entry is known to be committed only after the node is re-elected.
     assert!(node.state().tip.index >= tip.index - 1);
     lead(&mut node, &disk);
     assert!((0..200).all(|number| node.claim(&[number; 16], Age::default()) == Claim::Duplicate));
@@ -126,7 +126,7 @@ fn an_interrupted_recovery_mixes_no_epochs_and_can_be_repeated() {
         node
     };
     let first = *log_one(0).identity();
-    // Only the new identity has reached the disk.
+    // Simulate an interruption after only the new identity was written.
     std::fs::write(directory.path().join(IDENTITY_FILE), Identity { cluster: 2, epoch: 2, ..first }.encode()).unwrap();
     log_one(1);
     Survivor::open(directory.path()).unwrap().recover("127.0.0.1:7000").unwrap();
@@ -139,8 +139,8 @@ fn an_interrupted_recovery_mixes_no_epochs_and_can_be_repeated() {
 
 #[test]
 fn only_a_member_with_a_log_can_be_recovered() {
-    let refusal = |directory: &Path| Survivor::open(directory).err().expect("it is refused").to_string();
-    for (members, removed, why) in [(&[(1, true)][..], &[9][..], "was removed"), (&[], &[], "has received nothing")] {
+    let refusal = |directory: &Path| Survivor::open(directory).err().expect("recovery should fail").to_string();
+    for (members, removed, why) in [(&[(1, true)][..], &[9][..], "was removed"), (&[], &[], "has not received any")] {
         let directory = make_among(members, removed);
         assert!(refusal(directory.path()).contains(why), "{}", refusal(directory.path()));
         let path = directory.path().to_owned();
@@ -149,7 +149,7 @@ fn only_a_member_with_a_log_can_be_recovered() {
     }
 }
 
-/// Also gives the offsets of events as they become readable.
+/// Starts a driver, and returns it with a channel that yields each event's offset once it is readable.
 fn start(directory: &Path) -> Result<(Driver, Receiver<u64>), StartError> {
     let (offsets, readable) = channel();
     let mut follower = Follower::new(directory.to_owned());
@@ -174,7 +174,7 @@ fn start(directory: &Path) -> Result<(Driver, Receiver<u64>), StartError> {
     Ok((Driver::start(options, Plain)?.0, readable))
 }
 
-/// Logs an event as soon as the node leads.
+/// Appends one event, retrying until the node is the leader.
 fn log(driver: &Driver, number: u8) -> Place {
     loop {
         let (answer, answered) = channel();
@@ -189,7 +189,7 @@ fn log(driver: &Driver, number: u8) -> Place {
 }
 
 #[test]
-fn what_is_committed_can_be_read_from_the_files_also_after_a_restart() {
+fn committed_events_are_readable_from_files_across_a_restart() {
     let directory = make();
     let (driver, readable) = start(directory.path()).unwrap();
     let places: Vec<Place> = (0..200).map(|number| log(&driver, number)).collect();
@@ -198,7 +198,7 @@ fn what_is_committed_can_be_read_from_the_files_also_after_a_restart() {
     assert_eq!(readable.iter().take(200).collect::<Vec<_>>(), (0..200).collect::<Vec<u64>>());
     assert!(matches!(start(directory.path()), Err(StartError::InUse(_))));
     driver.stop();
-    assert!(readable.recv().is_err(), "the node has ended");
+    assert!(readable.recv().is_err(), "the node should have stopped");
 
     let (driver, readable) = start(directory.path()).unwrap();
     log(&driver, 200);

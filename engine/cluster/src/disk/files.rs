@@ -1,4 +1,4 @@
-//! A directory of the kernel's file system.
+//! The [`Disk`] implementation for the real file system.
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
@@ -10,20 +10,20 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use super::Disk;
 
-/// Files that stay open for writing. A job writes to no more than two segments, the vote and an index before it syncs them, and a log may have
-/// more segments than a process may have descriptors.
+/// Maximum number of files kept open for writing. A job writes to at most two segments, the vote file and an index
+/// before syncing them. The limit is needed because a log can have more segments than the process has file descriptors.
 const OPEN_MAX: usize = 4;
 
-/// Another `FileDisk` of the same directory may read the files at the same time.
+/// A [`Disk`] backed by a real directory. Another `FileDisk` for the same directory may read the files concurrently.
 #[derive(Debug)]
 pub struct FileDisk {
     directory: PathBuf,
-    /// The one used last is the last one.
+    /// Open files, with the most recently used last.
     open: VecDeque<(String, File)>,
 }
 
 impl FileDisk {
-    /// The directory is made if it is missing.
+    /// Opens `directory`, creating it if necessary.
     pub fn new(directory: &Path) -> io::Result<Self> {
         fs::create_dir_all(directory)?;
         Ok(Self { directory: directory.to_owned(), open: VecDeque::new() })
@@ -49,15 +49,15 @@ impl FileDisk {
 impl Disk for FileDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let names = fs::read_dir(&self.directory)?.map(|entry| Ok(entry?.file_name().into_string()));
-        // A name that is not UTF-8 is not one of the log's.
+        // Skip names that are not UTF-8: they cannot belong to the log.
         Ok(names.collect::<io::Result<Vec<_>>>()?.into_iter().flatten().collect())
     }
 
-    fn create(&mut self, name: &str, room: u64) -> io::Result<()> {
+    fn create(&mut self, name: &str, preallocate_bytes: u64) -> io::Result<()> {
         let file = self.file(name, true)?;
-        if room > 0 {
-            // A file system without this call takes the file all the same; its syncs are slower.
-            match fallocate(file, FallocateFlags::empty(), 0, room) {
+        if preallocate_bytes > 0 {
+            // The file is still usable if the file system does not support `fallocate`, but syncs are slower.
+            match fallocate(file, FallocateFlags::empty(), 0, preallocate_bytes) {
                 Err(rustix::io::Errno::OPNOTSUPP) | Ok(()) => {}
                 Err(error) => return Err(error.into()),
             }

@@ -1,4 +1,4 @@
-//! Performs the jobs of one node, so that a slow disk never stops heartbeats.
+//! Runs a node's disk jobs on a separate thread, so that a slow disk never delays heartbeats.
 
 use std::io;
 use std::path::Path;
@@ -13,10 +13,10 @@ use super::write_times::WriteTimes;
 use crate::disk::FileDisk;
 use crate::log::Job;
 
-/// Dropped, it waits for the job that is being performed: afterwards nobody writes to the directory.
+/// Handle to the disk thread. Dropping it waits for the current job, after which nothing writes to the directory.
 pub struct DiskThread {
     jobs: Option<Sender<Job>>,
-    /// Numbers of jobs that have ended, and how.
+    /// The number and result of each completed job.
     pub done: Receiver<(u64, io::Result<()>)>,
     pub times: Arc<WriteTimes>,
     thread: Option<JoinHandle<()>>,
@@ -25,7 +25,7 @@ pub struct DiskThread {
 impl DiskThread {
     pub fn start(directory: &Path) -> io::Result<Self> {
         let mut disk = FileDisk::new(directory)?;
-        // There is one job at a time.
+        // Only one job is in flight at a time.
         let ((jobs, to_do), (results, done)) = (channel::<Job>(), bounded(1));
         let times = Arc::new(WriteTimes::default());
         let written = times.clone();
@@ -44,7 +44,8 @@ impl DiskThread {
     }
 
     pub fn perform(&self, job: Job) {
-        // Without the thread no result comes, and the node hands over or ends as with a disk that hangs.
+        // If the thread has exited, no result arrives, and the node transfers leadership or stops as if the disk had
+        // hung.
         let _ = self.jobs.as_ref().map(|jobs| jobs.send(job));
     }
 }
@@ -53,7 +54,7 @@ impl Drop for DiskThread {
     fn drop(&mut self) {
         self.jobs = None;
         if let Some(thread) = self.thread.take() {
-            // The panic hook has told of a panic.
+            // The panic hook has already logged any panic.
             let _ = thread.join();
         }
     }

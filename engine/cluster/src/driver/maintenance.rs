@@ -1,4 +1,5 @@
-//! The state that a program and a node's threads share to keep the log's files in order: retention, and requests for repairs.
+//! Log maintenance state shared between the application and the node's threads: the retention policy and repair
+//! requests.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -6,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use crate::log::{Archive, Retention};
 
-/// Set after the next attempt to repair a segment. True: the attempt changed nothing and no other node can help, so a reader may skip what
-/// it still cannot read.
+/// The result of the next attempt to repair a segment. `true` means that the attempt changed nothing and no other node
+/// can help, so a reader may skip any data that is still unreadable.
 pub type RepairTicket = Arc<OnceLock<bool>>;
 
 #[derive(Debug, Default)]
@@ -15,25 +16,25 @@ pub struct Maintenance(Mutex<State>);
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// Replaces the retention of the node's options.
+    /// Overrides the retention policy in the node's options.
     pub retention: Option<Retention>,
-    /// Segments that wait for a check, by number.
+    /// Segments waiting to be checked, keyed by segment number.
     pub suspects: BTreeMap<u64, RepairTicket>,
     /// Corruption that could not be repaired, by segment number.
     pub unrepaired: BTreeMap<u64, String>,
-    /// Offsets of which no node has an intact copy, by segment number.
+    /// Offsets for which no node has an intact copy, keyed by segment number.
     pub lost: BTreeMap<u64, Vec<Range<u64>>>,
-    /// While the log is not open: the cause, and the files once they are surveyed.
+    /// Set while the log is closed. Holds the cause and, once the directory has been scanned, the log's files.
     pub outage: Option<(String, Option<Arc<Archive>>)>,
 }
 
 impl Maintenance {
-    /// Takes effect within a second, also while the disk is full.
+    /// Sets the retention policy. The change takes effect within a second, even if the disk is full.
     pub fn set_retention(&self, retention: Retention) {
         self.lock().retention = Some(retention);
     }
 
-    /// Requests a check of a segment, and the repair of any corruption in it.
+    /// Requests that a segment be checked and any corruption in it repaired.
     pub fn suspect(&self, segment: u64) -> RepairTicket {
         self.lock().suspects.entry(segment).or_default().clone()
     }
@@ -43,7 +44,7 @@ impl Maintenance {
         self.lock().lost.get(&segment).is_some_and(|lost| lost.iter().any(|offsets| offsets.contains(&offset)))
     }
 
-    /// Describes corruption that was found and could not be repaired so far.
+    /// Returns a description of each known corruption that has not been repaired yet.
     pub fn unrepaired(&self) -> Vec<String> {
         self.lock().unrepaired.values().cloned().collect()
     }

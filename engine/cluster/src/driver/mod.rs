@@ -1,14 +1,15 @@
-//! One real node: its threads, files and connections.
+//! Runs a cluster node with real threads, files and connections.
 //!
 //! ```text
-//! program --requests--> raft thread --jobs--> disk thread --results--> raft thread
-//!         <--answers---      |
-//!         <--applied----     +--messages--> transport's thread <--> other nodes
+//! application --requests---> raft thread --jobs--> disk thread --results--> raft thread
+//!             <--responses--      |
+//!             <--applied----      +--messages--> transport thread <--> other nodes
 //! ```
 //!
-//! - **In**: [`Request`]s, and events for whichever node leads. **Out**: their answers, events to be logged while this node leads, and a
-//!   [`Status`] that any thread can read at any time. Committed events are read from the log's files, as far as [`Applied`] says.
-//! - **Overload**: a request that finds the queue full comes back to its sender.
+//! - **In**: [`Request`]s, and events to forward to the current leader.
+//! - **Out**: responses, forwarded events to append while this node is the leader, and a [`Status`] that any thread can
+//!   read at any time. Committed events are read from the log files, up to the position reported through [`Applied`].
+//! - **Overload**: if the queue is full, the request is returned to the caller.
 
 mod disk_thread;
 mod maintenance;
@@ -56,82 +57,86 @@ use outage::{Opener, Outage};
 use raft_thread::{Clock, RaftThread};
 use repair::{RepairThreads, Repairer};
 
-/// Messages of other nodes that wait for the raft thread. A leader has fewer under way to a follower, so only a thread that is stuck drops any.
+/// Capacity of the queue of peer messages for the raft thread. A leader keeps fewer messages than this in flight to a
+/// follower, so messages are dropped only if the thread is stuck.
 const INBOX_MESSAGES: usize = 4096;
 const REQUESTS: usize = 1024;
 const READS: usize = 16;
 
 pub struct DriverOptions {
-    /// Made by [`create`](crate::create).
+    /// The node's data directory, initialized by [`create`](crate::create).
     pub directory: PathBuf,
     pub node: NodeOptions,
-    /// Time between two ticks: an election takes some hundred of them.
+    /// Interval between ticks. An election takes on the order of a hundred ticks.
     pub tick: Duration,
-    /// Where other nodes call.
+    /// Listener for connections from other nodes.
     pub listener: TcpListener,
-    /// Host and port at which they reach it.
+    /// The host and port at which other nodes reach this node.
     pub address: String,
     pub tls: Option<PeerTls>,
-    /// Of the cluster, beyond those in [`NodeOptions`]: by name, as an operator knows them. Nodes that differ refuse each other.
+    /// Cluster-wide settings in addition to those in [`NodeOptions`], keyed by the name shown to operators. Nodes with
+    /// different settings reject each other's connections.
     pub settings: BTreeMap<String, String>,
-    /// [`PROTOCOL`](crate::transport::PROTOCOL), but for tests of what nodes of another version are told.
+    /// The protocol version. Always [`PROTOCOL`](crate::transport::PROTOCOL), except in tests of version mismatches.
     pub protocol: u32,
     pub applied: Applied,
     pub maintenance: Arc<Maintenance>,
-    /// Called when there are [`ForwardedEvents`] to be taken.
+    /// Called when [`ForwardedEvents`] has new events available.
     pub forwarded: Notify,
 }
 
-/// Told on the raft thread how far the log's files may be read: up to this tip. It must not wait for anything.
+/// Callback that receives the tip up to which the log files may be read. It runs on the raft thread and must not block.
 pub type Applied = Box<dyn FnMut(&Log, &Tip) + Send>;
 
-/// Called on the raft thread, so it must not wait for anything. Dropped without a call when the node ends.
+/// Callback that receives the response to a request. It runs on the raft thread and must not block. If the node stops,
+/// the callback is dropped without being called.
 pub type Answer<T> = Box<dyn FnOnce(T) + Send>;
 
 pub enum Request {
-    /// See [`Node::claim`]. Events without an arrival count as new.
+    /// See [`Node::claim`]. Events without an arrival time are treated as having just arrived.
     Claim { ids: Vec<EventId>, arrival: Option<Arrival>, answer: Answer<Vec<Claim>> },
     /// See [`Node::release`].
     Release { term: u64, ids: Vec<EventId> },
-    /// See [`Node::propose`]. The answer comes once it is decided what became of the entry.
+    /// See [`Node::propose`]. The response is sent once the entry's outcome is known.
     Propose { term: u64, records: Vec<u8>, events: u32, answer: Answer<Proposed> },
-    /// See [`Node::propose_change`], which also says when a removed node may be switched off.
+    /// See [`Node::propose_change`], which also explains when a removed node may be shut down.
     Change { change: Change, answer: Answer<Proposed> },
     /// See [`Node::propose_position`].
     Keep { term: u64, name: String, position: Vec<u8>, answer: Answer<Proposed> },
     /// See [`Node::positions`].
     Kept { answer: Answer<Option<Kept>> },
-    /// Describes the files with applied entries, and tells whether [`Applied`] has been told of the same ones.
+    /// Returns the files that contain applied entries, and whether the same state has been reported through
+    /// [`Applied`].
     Archive { answer: Answer<(Archive, bool)> },
     /// See [`Node::hand_over`].
     HandOver,
-    /// What any node asks of this one for an operator. Without `what`, only the state.
+    /// An operator request, which may come from any node. If `what` is `None`, only the node's state is returned.
     Operate { what: Option<What>, answer: oneshot::Sender<Operated> },
 }
 
-/// Where durable names are.
+/// The stored positions of all durable subscriptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Kept {
-    /// In which the leader may log other positions.
+    /// The term in which the leader may propose new positions.
     pub term: u64,
     pub positions: BTreeMap<String, Vec<u8>>,
 }
 
-/// What became of a proposed entry.
+/// The outcome of a proposal.
 #[derive(Debug)]
 pub enum Proposed {
-    /// A majority has it: its events can be answered.
+    /// A majority of nodes has stored the entry, so its events can be acknowledged.
     Replicated(Place),
-    /// It is not in the log. The claims on its ids hold.
+    /// The entry was not appended. The claims on its ids remain valid.
     Refused(Refused),
-    /// The node does not lead any more. The entry may be committed or not, so its events have to be sent again with the same ids.
+    /// The node lost leadership. The entry may or may not be committed, so its events must be resent with the same ids.
     TermLost,
 }
 
-/// Why a node cannot start.
+/// An error that prevents a node from starting.
 #[derive(Debug)]
 pub enum StartError {
-    /// Another process runs with the same directory.
+    /// Another process is using the same directory.
     InUse(PathBuf),
     Open(OpenError),
     Io(io::Error),
@@ -155,7 +160,7 @@ impl From<io::Error> for StartError {
     }
 }
 
-/// Gives requests to a node, from any thread.
+/// A handle for sending requests to a node from any thread.
 #[derive(Clone)]
 pub struct Handle {
     requests: Sender<Request>,
@@ -165,12 +170,12 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Brings events to the leader. See [`Forwarder::forward`].
+    /// Forwards events to the leader. See [`Forwarder::forward`].
     pub fn forward(&self, events: Bytes, arrival: Arrival, answer: Answer<Bytes>) -> Result<(), Bytes> {
         self.forwarder.forward(events, arrival, answer)
     }
 
-    /// Never waits. The request comes back if too many wait already, or the node has ended.
+    /// Sends a request without blocking. Returns the request if the queue is full or the node has stopped.
     pub fn ask(&self, request: Request) -> Result<(), Request> {
         self.requests.try_send(request).map_err(crossbeam_channel::TrySendError::into_inner)
     }
@@ -184,7 +189,7 @@ impl Handle {
     }
 }
 
-/// A node that runs. Dropped, it stops.
+/// A running node. Dropping it stops the node.
 pub struct Driver {
     handle: Handle,
     stop: Option<Sender<()>>,
@@ -192,9 +197,11 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Opens the directory and takes part in the cluster. The program logs the forwarded events while this node leads.
+    /// Opens the directory and starts participating in the cluster. The application must append the forwarded events
+    /// while this node is the leader.
     ///
-    /// A full disk or a corrupt log is no error: the status reports it, and the node keeps trying.
+    /// A full disk or a corrupt log does not cause an error. The problem is reported in the status, and the node keeps
+    /// retrying.
     pub fn start<R: Records + Clone + Send + 'static>(
         options: DriverOptions,
         records: R,
@@ -219,7 +226,8 @@ impl Driver {
         &self.handle
     }
 
-    /// Hands the lead over if there is another node for it, and ends. Afterwards nothing writes to the directory.
+    /// Transfers leadership if another node can take over, and stops. Nothing writes to the directory after this
+    /// returns.
     pub fn stop(mut self) {
         self.end();
     }
@@ -227,7 +235,7 @@ impl Driver {
     fn end(&mut self) {
         self.stop = None;
         if let Some(thread) = self.thread.take() {
-            // The panic hook has told of a panic.
+            // The panic hook has already logged any panic.
             let _ = thread.join();
         }
     }
@@ -239,7 +247,7 @@ impl Drop for Driver {
     }
 }
 
-/// Keeps other processes out of the directory for as long as it is open, and no longer if this one is killed.
+/// Locks the directory against other processes. The lock is released when the file is closed or the process is killed.
 fn lock(directory: &Path) -> Result<File, StartError> {
     let file = File::open(directory)?;
     match file.try_lock() {
@@ -249,7 +257,8 @@ fn lock(directory: &Path) -> Result<File, StartError> {
     }
 }
 
-/// To be called on the raft thread, which the node never leaves. `on_start` is called once the node can be reached.
+/// Opens and runs the node. Must be called on the raft thread, because the node cannot move between threads. Calls
+/// `on_start` once the node is reachable.
 fn open_and_run<R: Records + Clone>(
     options: DriverOptions,
     records: R,
@@ -260,7 +269,7 @@ fn open_and_run<R: Records + Clone>(
     let DriverOptions { directory, node: node_options, tick, listener, address, tls, settings, protocol, .. } = options;
     let (mut applied, notify, maintenance) = (options.applied, options.forwarded, options.maintenance);
     let disk = FileDisk::new(&directory)?;
-    // Declared before the threads, which write until they are dropped.
+    // Declared before the threads so that the lock outlives them: they can write until they are dropped.
     let _lock = lock(&directory)?;
     let seed = node_options.seed;
     let entry_bytes_max = node_options.entry_bytes_max.max(node_options.message_bytes as usize);
@@ -273,13 +282,13 @@ fn open_and_run<R: Records + Clone>(
             let members = node.state().members.clone();
             (Ok(node), members)
         }
-        Err(error @ (OpenError::Io(_) | OpenError::Damaged(_))) => {
+        Err(error @ (OpenError::Io(_) | OpenError::Corrupt(_))) => {
             (Err(Stopped::from(error)), Archive::survey(&disk).map(|archive| archive.members).unwrap_or_default())
         }
         Err(error) => return Err(StartError::Open(error)),
     };
     if identity.epoch != FIRST_EPOCH {
-        // Keeps out versions that would give all records the first epoch.
+        // Rejects older versions, which would assign the first epoch to all records.
         settings.insert("support for recovered clusters".into(), "needed".into());
     }
     let hello = Hello {
@@ -294,7 +303,7 @@ fn open_and_run<R: Records + Clone>(
     let (inbox, incoming) = bounded(INBOX_MESSAGES);
     let founded = Membership::read(&disk)?.filter(|founded| founded.cluster != 0);
     let ((to_reader, reads), shared, to_raft) = (bounded(READS), maintenance.clone(), to_node.clone());
-    // What finds no room has no answer, and its sender is told so.
+    // If a queue is full, the response channel is dropped, which the caller sees as an error.
     let operate = Box::new(move |what, answer: oneshot::Sender<Operated>| {
         let outage = shared.lock().outage.as_ref().map(|(cause, _)| cause.clone());
         match (what, outage) {
@@ -315,7 +324,7 @@ fn open_and_run<R: Records + Clone>(
     let repairer =
         Repairer { directory, node: identity.node, maintenance, operator, requests: to_node, stop: stop.clone() };
     let _repair_threads = RepairThreads::start(&repairer, reads)?;
-    // The raft thread tells it again in its first cycle, which covers a log that is opened later.
+    // The raft thread reports the tip again in its first cycle, in case the log is opened later.
     node.iter().for_each(|node| applied(node.log(), &node.state().tip));
     on_start((status.clone(), forwarder, operator_of_handle, forwarded));
     let outage = Outage {
@@ -338,7 +347,7 @@ fn open_and_run<R: Records + Clone>(
         requests,
         stop,
         applied,
-        told: (Tip::default(), 0),
+        reported: (Tip::default(), 0),
         status,
         clock: Clock::new(tick),
         hand_over_time,
@@ -348,7 +357,7 @@ fn open_and_run<R: Records + Clone>(
     Ok(())
 }
 
-/// Adds what nodes have to agree on so that they have the same ids in mind, and take each other's entries.
+/// Adds the settings that nodes must agree on in order to remember the same event ids and accept each other's entries.
 fn with_settings_of_node(mut settings: BTreeMap<String, String>, options: &NodeOptions) -> BTreeMap<String, String> {
     let window = Duration::from_nanos(options.log.window_ns);
     settings.extend([
@@ -361,13 +370,14 @@ fn with_settings_of_node(mut settings: BTreeMap<String, String>, options: &NodeO
 }
 
 fn run<R: Records + Clone>(mut thread: RaftThread<R>) {
-    // Raft panics where a log is not what it must be. The program has more to do than this, and an operator has to learn of it.
+    // Raft panics if the log is inconsistent. Catch the panic so that the rest of the process keeps running and the
+    // operator sees the failure.
     let failure = match catch_unwind(AssertUnwindSafe(|| thread.run())) {
-        Ok(ended) => ended.err().map(|error| format!("cannot start the thread that writes the log: {error}")),
+        Ok(ended) => ended.err().map(|error| format!("cannot start the log writer thread: {error}")),
         Err(_) => Some("the raft thread has panicked".into()),
     };
     if let Some(why) = &failure {
-        tracing::error!("this node takes no part in the cluster any more: {why}");
+        tracing::error!("this node has stopped participating in the cluster: {why}");
     }
     let status = &thread.status;
     status.store(Arc::new(Status { role: Role::Follower, failure, ..Status::clone(&status.load()) }));

@@ -1,4 +1,4 @@
-//! What operators ask of a node.
+//! Handles operator requests on the raft thread.
 
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -14,7 +14,7 @@ impl<R: Records> RaftThread<R> {
     pub(super) fn operate(&mut self, what: Option<What>, answer: oneshot::Sender<Operated>) -> Result<(), Stopped> {
         let mut state = self.state();
         let change = match what {
-            // The transport passes reads and requests for the program to other threads.
+            // The transport routes reads and application requests to other threads.
             None | Some(What::Read(_) | What::ProgramRequest(_)) => return done(answer, Ok(state)),
             Some(What::Compare(index)) => {
                 state.checksum = self.node.log().tip_at(index).map(|tip| tip.running);
@@ -72,16 +72,16 @@ impl<R: Records> RaftThread<R> {
 }
 
 fn done(answer: oneshot::Sender<Operated>, outcome: Operated) -> Result<(), Stopped> {
-    // The operator may have given up.
+    // The operator's request may have timed out.
     let _ = answer.send(outcome);
     Ok(())
 }
 
 fn refusal(refused: Refused) -> Status {
     match refused {
-        Refused::NotLeading => Status::unavailable("the node does not lead, or has just begun to"),
-        Refused::Busy => Status::unavailable("the leader has too much to do, or hands the lead over"),
-        Refused::ChangeUnderWay => Status::unavailable("an earlier change of members is not finished"),
+        Refused::NotLeading => Status::unavailable("the node is not the leader, or has only just been elected"),
+        Refused::Busy => Status::unavailable("the leader is overloaded or is transferring leadership"),
+        Refused::ChangeUnderWay => Status::unavailable("an earlier membership change is still in progress"),
         Refused::TooLarge => Status::failed_precondition("the entry is too large"),
         Refused::Pointless(why) => Status::failed_precondition(why),
         Refused::Stopped(stopped) => Status::unavailable(stopped.to_string()),

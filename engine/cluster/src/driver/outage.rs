@@ -1,8 +1,8 @@
-//! Brings a node back whose log cannot be written or read: frees space, repairs corruption, and opens the log again.
+//! Recovers a node whose log cannot be written or read: frees disk space, repairs corruption and reopens the log.
 //!
-//! - **Thread**: the raft thread. The node takes no part in raft meanwhile, but it keeps its connections, reports the cause, supplies
-//!   entries for repairs, and forwards events to the leader.
-//! - **Invariant**: nothing in memory survives a failed write. The log is opened as after a crash.
+//! - **Thread**: the raft thread. During the outage the node does not participate in raft, but it keeps its
+//!   connections, reports the cause, serves entries for repairs and forwards events to the leader.
+//! - **Invariant**: all in-memory state is discarded after a failed write. The log is reopened as if after a crash.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,16 +20,16 @@ use crate::log::{Archive, Log, OpenError, Retention};
 use crate::node::{Node, NodeOptions, Records, Role, Stopped};
 use crate::transport::{Incoming, Peers};
 
-const PAUSE_MIN: Duration = Duration::from_millis(500);
-const PAUSE_MAX: Duration = Duration::from_secs(4);
-/// A node that fails again sooner than this waits longer each time, because each return may cause an election.
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_secs(4);
+/// If the node fails again within this time, its backoff grows, because every rejoin can trigger an election.
 const STABLE_TIME: Duration = Duration::from_secs(10);
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
-/// Space for the small files that opening writes, beside a new segment.
+/// Free space needed, in addition to a new segment, for the small files written when the log is opened.
 const SPARE_BYTES: u64 = 128 << 10;
 const REPLACE: &str = "no repair is possible; if this persists, replace the node with `eventstream cluster replace`";
 
-/// Opens a node, as often as needed.
+/// Holds the parameters needed to open and reopen a node.
 pub struct Opener<R> {
     records: R,
     options: NodeOptions,
@@ -39,7 +39,7 @@ pub struct Opener<R> {
 
 impl<R: Records + Clone> Opener<R> {
     pub fn new(records: R, options: NodeOptions) -> Self {
-        Self { records, options, opened_at: Instant::now(), pause: PAUSE_MIN }
+        Self { records, options, opened_at: Instant::now(), pause: BACKOFF_MIN }
     }
 
     pub fn open(&mut self, directory: &Path) -> Result<Node<R>, OpenError> {
@@ -51,7 +51,7 @@ impl<R: Records + Clone> Opener<R> {
     }
 }
 
-/// The parts of the raft thread that work without a node.
+/// The parts of the raft thread that remain usable while the log is closed.
 pub struct Outage<'t, R> {
     pub opener: &'t mut Opener<R>,
     pub repairer: &'t Repairer,
@@ -62,10 +62,10 @@ pub struct Outage<'t, R> {
 }
 
 impl<R: Records + Clone> Outage<'_, R> {
-    /// Returns the node once its log is open again, or `None` if it is told to stop first.
+    /// Returns the node once its log has been reopened, or `None` if shutdown is requested first.
     pub fn run(mut self, mut cause: Stopped) -> Option<Node<R>> {
         let is_flapping = self.opener.opened_at.elapsed() < STABLE_TIME;
-        self.opener.pause = if is_flapping { PAUSE_MAX.min(self.opener.pause * 2) } else { PAUSE_MIN };
+        self.opener.pause = if is_flapping { BACKOFF_MAX.min(self.opener.pause * 2) } else { BACKOFF_MIN };
         let (begun, mut logged) = (Instant::now(), String::new());
         self.peers.follow(&self.status.load().members, None);
         self.report(cause.to_string(), None);
@@ -76,18 +76,18 @@ impl<R: Records + Clone> Outage<'_, R> {
             let known = self.status.load().failure.clone().unwrap_or_default();
             self.report(known, archive.clone());
             let (has_repaired, advice) = match (&cause, &archive) {
-                (Stopped::Damaged(_), Some(archive)) => self.repair(archive),
-                (Stopped::Damaged(_), None) => (false, REPLACE.to_owned()),
-                (Stopped::Disk(_), _) => (false, self.make_room(begun.elapsed())),
+                (Stopped::Corrupt(_), Some(archive)) => self.repair(archive),
+                (Stopped::Corrupt(_), None) => (false, REPLACE.to_owned()),
+                (Stopped::Disk(_), _) => (false, self.free_space(begun.elapsed())),
             };
             let text = format!("{cause}; {advice}");
             if text != logged {
-                tracing::error!("this node takes no part in the cluster for now: {text}");
+                tracing::error!("this node is temporarily not participating in the cluster: {text}");
                 logged.clone_from(&text);
             }
             self.report(text, None);
             if !has_repaired {
-                // An attempt may read the whole log, which must not keep the disk busy.
+                // An attempt may read the whole log, so pause at least as long to avoid saturating the disk.
                 self.wait(self.opener.pause.max(attempt.elapsed()));
             }
             if self.repairer.is_stopping() || matches!(cause, Stopped::Disk(_)) && !self.has_room() {
@@ -95,7 +95,7 @@ impl<R: Records + Clone> Outage<'_, R> {
             }
             match self.opener.open(&self.repairer.directory) {
                 Ok(node) => {
-                    tracing::info!("the replicated log is open again; this node rejoins the cluster");
+                    tracing::info!("reopened the replicated log; this node is rejoining the cluster");
                     let mut shared = self.repairer.maintenance.lock();
                     shared.outage = None;
                     let unrepaired: Vec<u64> = shared.unrepaired.keys().copied().collect();
@@ -108,7 +108,7 @@ impl<R: Records + Clone> Outage<'_, R> {
         None
     }
 
-    /// Publishes the cause, and the files if they were surveyed again.
+    /// Publishes the cause of the outage, and the log's files if they were rescanned.
     fn report(&self, failure: String, archive: Option<Arc<Archive>>) {
         let mut shared = self.repairer.maintenance.lock();
         let archive = archive.or(shared.outage.take().and_then(|(_, archive)| archive));
@@ -117,8 +117,8 @@ impl<R: Records + Clone> Outage<'_, R> {
         self.status.store(Arc::new(Status { role: Role::Follower, leader: None, failure: Some(failure), ..status }));
     }
 
-    /// Repairs the newest segment that is corrupt and can be repaired: opening reads only the newest ones. Returns whether there was
-    /// one, and what happens next.
+    /// Repairs the newest corrupt segment that can be repaired, because opening the log reads only the newest segments.
+    /// Returns whether a segment was repaired, and a message that describes the next step.
     fn repair(&self, archive: &Archive) -> (bool, String) {
         let created = FileDisk::new(&self.repairer.directory).and_then(|mut disk| archive.create_missing(&mut disk));
         if let Err(error) = created {
@@ -135,7 +135,7 @@ impl<R: Records + Clone> Outage<'_, R> {
         (false, advice.map_or_else(|| REPLACE.to_owned(), |why| why.to_string()))
     }
 
-    /// Whether the file system has space for a new segment. If that is unknown, opening will tell.
+    /// Returns whether the file system has space for a new segment. Returns `true` if the free space is unknown.
     fn has_room(&self) -> bool {
         let needed = self.opener.options.log.segment_bytes + SPARE_BYTES;
         let free =
@@ -143,10 +143,10 @@ impl<R: Records + Clone> Outage<'_, R> {
         free.ok().is_none_or(|free| free >= needed)
     }
 
-    /// Applies the retention if the disk is full. Returns what happens next.
-    fn make_room(&self, idle: Duration) -> String {
+    /// Applies the retention policy if the disk is full. Returns a message that describes the next step.
+    fn free_space(&self, idle: Duration) -> String {
         if self.has_room() {
-            return "the node keeps trying".to_owned();
+            return "the node will keep retrying".to_owned();
         }
         let (directory, options) = (&self.repairer.directory, &self.opener.options.log);
         let configured = Retention { bytes: options.retention_bytes, age_ns: None };
@@ -163,7 +163,7 @@ impl<R: Records + Clone> Outage<'_, R> {
         )
     }
 
-    /// Refuses requests for a while, and follows the leader's heartbeats so that events are still forwarded.
+    /// Rejects requests for `time`, while tracking the leader's heartbeats so that events are still forwarded.
     fn wait(&mut self, time: Duration) {
         let (until, mut term) = (Instant::now() + time, self.status.load().term);
         let mut refresh_at = Instant::now();
@@ -175,10 +175,10 @@ impl<R: Records + Clone> Outage<'_, R> {
             }
             select! {
                 recv(self.repairer.stop) -> _ => return,
-                // Its sender learns from the dropped response that the request was not served.
+                // Dropping the request signals to the caller that it was not served.
                 recv(self.requests) -> _ => {}
                 recv(self.inbox) -> incoming => {
-                    let message = incoming.ok().and_then(|incoming| self.peers.hear(incoming));
+                    let message = incoming.ok().and_then(|incoming| self.peers.accept_message(incoming));
                     if let Some(message) = message.filter(|message| message.get_msg_type() == MessageType::MsgHeartbeat)
                         && message.term >= term
                     {

@@ -1,8 +1,9 @@
-//! The thread that runs a node: it gives the node time, messages, results and requests, and does what the node asks for.
+//! The thread that drives a node. It feeds the node ticks, messages, disk results and requests, and acts on the node's
+//! output.
 //!
-//! - **Overload**: all queues into it are bounded. Results of the disk come first, then messages of other nodes, then requests.
-//! - **Invariant**: it waits for nothing but its own queues. The one exception is reading what is not in memory any more, for a follower that is
-//!   far behind.
+//! - **Overload**: all input queues are bounded. Disk results are handled first, then peer messages, then requests.
+//! - **Invariant**: the thread blocks only on its own queues, except when it reads entries from disk for a follower
+//!   that is far behind.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,7 +22,7 @@ use crate::format::Tip;
 use crate::node::{Node, Place, Records, Refused, Role, Stopped};
 use crate::transport::{Incoming, Peers, Transport};
 
-/// What is taken from a queue before the others have their turn.
+/// Maximum number of items taken from one queue before moving to the next.
 const BURST: usize = 64;
 
 pub struct RaftThread<R> {
@@ -33,20 +34,20 @@ pub struct RaftThread<R> {
     pub transport: Transport,
     pub inbox: Receiver<Incoming>,
     pub requests: Receiver<Request>,
-    /// Nothing comes here. Its other end is dropped when the node is to stop.
+    /// Carries no messages. The sender is dropped to request shutdown.
     pub stop: Receiver<()>,
     pub applied: Applied,
-    /// How far that knows, and [`Log::changes`](crate::Log::changes) at that time.
-    pub told: (Tip, u64),
+    /// The tip last reported to `applied`, and the value of [`Log::changes`](crate::Log::changes) at that time.
+    pub reported: (Tip, u64),
     pub status: Arc<ArcSwap<Status>>,
     pub clock: Clock,
-    /// How long a leader that is to stop looks for a successor.
+    /// How long a leader that is shutting down tries to transfer leadership.
     pub hand_over_time: Duration,
-    /// Proposed entries that are not committed yet, in the order of the log.
+    /// Proposed entries that are not yet committed, in log order.
     pub open: VecDeque<(Place, Answer<Proposed>)>,
 }
 
-/// Time since the start, and the next tick.
+/// Tracks the time since startup and when the next tick is due.
 pub struct Clock {
     started: Instant,
     interval: Duration,
@@ -63,8 +64,8 @@ impl Clock {
         u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Whether it is time for a tick. Those that were missed do not come later: after a pause of the whole process they would make the node
-    /// stand for election before it has read what others sent.
+    /// Returns whether a tick is due. Missed ticks are skipped. Otherwise, after a process pause, the node would start
+    /// an election before reading its pending messages.
     fn ticks(&mut self) -> bool {
         let now = Instant::now();
         let is_due = now >= self.next;
@@ -76,11 +77,11 @@ impl Clock {
 }
 
 impl<R: Records + Clone> RaftThread<R> {
-    /// Runs until the node is told to stop. After a disk fault it opens the log again.
+    /// Runs until shutdown is requested. Reopens the log after a disk fault.
     pub fn run(&mut self) -> io::Result<()> {
-        while let Err(cause) = self.take_part() {
+        while let Err(cause) = self.participate() {
             self.open.drain(..).for_each(|(_, answer)| answer(Proposed::TermLost));
-            // Dropping the former thread waits for its job.
+            // Dropping the old thread waits for its current job.
             self.disk = DiskThread::start(&self.repairer.directory)?;
             let Self { opener, repairer, peers, inbox, requests, status, .. } = self;
             let outage = Outage { opener, repairer, peers, inbox, requests, status };
@@ -92,8 +93,8 @@ impl<R: Records + Clone> RaftThread<R> {
 }
 
 impl<R: Records> RaftThread<R> {
-    /// Runs until the node is told to stop, or cannot go on.
-    fn take_part(&mut self) -> Result<(), Stopped> {
+    /// Runs until shutdown is requested or a fault stops the node.
+    fn participate(&mut self) -> Result<(), Stopped> {
         let mut ends_at = None;
         loop {
             self.wait(ends_at.is_some());
@@ -107,7 +108,7 @@ impl<R: Records> RaftThread<R> {
             }
             for _ in 0..BURST {
                 let Ok(incoming) = self.inbox.try_recv() else { break };
-                if let Some(message) = self.peers.hear(incoming) {
+                if let Some(message) = self.peers.accept_message(incoming) {
                     self.node.step(message)?;
                     self.collect();
                 }
@@ -117,7 +118,7 @@ impl<R: Records> RaftThread<R> {
                 self.serve(request)?;
                 self.collect();
             }
-            self.tell_applied();
+            self.report_applied();
             let is_over = |ends_at: Instant| self.node.role() != Role::Leader || Instant::now() >= ends_at;
             if ends_at.is_some_and(is_over) {
                 return Ok(());
@@ -137,12 +138,12 @@ impl<R: Records> RaftThread<R> {
         let _ = select.ready_timeout(self.clock.next.saturating_duration_since(Instant::now()));
     }
 
-    fn tell_applied(&mut self) {
+    fn report_applied(&mut self) {
         let now = (self.node.state().tip, self.node.log().changes());
-        // A log that was opened again knows of fewer committed entries at first. Readers never go back.
-        if now != self.told && now.0.index >= self.told.0.index {
+        // A reopened log initially has a lower commit index. The position reported to readers must never decrease.
+        if now != self.reported && now.0.index >= self.reported.0.index {
             (self.applied)(self.node.log(), &now.0);
-            self.told = now;
+            self.reported = now;
         }
     }
 
@@ -161,13 +162,13 @@ impl<R: Records> RaftThread<R> {
         Ok(())
     }
 
-    /// Takes the result of the disk, if there is one.
+    /// Handles the result of a disk job, if one is available.
     fn finish_job(&mut self) -> Result<(), Stopped> {
         match self.disk.done.try_recv() {
             Ok((number, result)) => self.node.job_done(number, result)?,
             Err(TryRecvError::Empty) => return Ok(()),
             Err(TryRecvError::Disconnected) => {
-                return Err(Stopped::Disk(io::Error::other("the thread that writes has panicked")));
+                return Err(Stopped::Disk(io::Error::other("the log writer thread has panicked")));
             }
         }
         self.collect();
@@ -194,15 +195,15 @@ impl<R: Records> RaftThread<R> {
                 return self.answer_later(proposed, answer);
             }
             Request::Kept { answer } => {
-                // The positions are of events that can be read.
-                self.tell_applied();
+                // Update readers first, so that the positions refer to readable events.
+                self.report_applied();
                 let kept = self.node.positions().map(|(term, positions)| Kept { term, positions: positions.clone() });
                 answer(kept);
             }
             Request::Archive { answer } => {
-                self.tell_applied();
+                self.report_applied();
                 let state = self.node.state();
-                answer((self.node.log().archive(state.tip.index, state.members.clone()), state.tip == self.told.0));
+                answer((self.node.log().archive(state.tip.index, state.members.clone()), state.tip == self.reported.0));
             }
             Request::HandOver => self.node.hand_over()?,
             Request::Operate { what, answer } => return self.operate(what, answer),
@@ -223,7 +224,7 @@ impl<R: Records> RaftThread<R> {
         Ok(())
     }
 
-    /// Does what the node has asked for since the last call.
+    /// Acts on the output that the node has produced since the last call.
     fn collect(&mut self) {
         let output = self.node.take_output();
         output.messages.into_iter().for_each(|message| self.peers.send(message));
@@ -242,12 +243,12 @@ impl<R: Records> RaftThread<R> {
         }
     }
 
-    /// Makes the state known to other threads.
+    /// Publishes the node's status to other threads.
     fn publish(&self) {
         let was_catching_up = self.status.load().failure.as_deref() == Some(CATCHING_UP);
         match (was_catching_up, self.node.log().is_catching_up()) {
             (false, true) => tracing::error!("{CATCHING_UP}"),
-            (true, false) => tracing::info!("this node has caught up, and votes again"),
+            (true, false) => tracing::info!("this node has caught up and can vote again"),
             _ => {}
         }
         self.status.store(Arc::new(Status::of(&self.node, &self.peers, &self.transport)));

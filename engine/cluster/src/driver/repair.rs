@@ -1,7 +1,9 @@
-//! Reads the log for `cluster verify` and for other nodes, and repairs corrupt entries with theirs.
+//! Reads the log for `cluster verify` and for other nodes, and repairs corrupt entries using copies from other nodes.
 //!
-//! - **Threads**: `cluster-read` and `cluster-repair`. They are separate so that two nodes can repair from each other at the same time.
-//! - **Overload**: a read covers a bounded number of bytes. A request that finds the queue full is dropped, and its sender tries again.
+//! - **Threads**: `cluster-read` and `cluster-repair`. They are separate so that two nodes can repair from each other
+//!   at the same time.
+//! - **Overload**: each read covers a bounded number of bytes. If the queue is full, the request is dropped and the
+//!   caller retries.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,18 +27,18 @@ use crate::transport::wire::operation::What;
 use crate::transport::wire::{NodeState, RangeRead, ReadRange};
 use crate::transport::{Objection, Operated, Operator};
 
-/// Bytes that one request covers, so that a slow disk still responds before the caller's timeout.
+/// Maximum number of bytes checked per request, so that even a slow disk responds before the caller times out.
 const CHECKED_BYTES: usize = 16 << 20;
 const RETURNED_BYTES: usize = 512 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Each attempt reads the whole segment.
+/// Delay between repair attempts, each of which reads the whole segment.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 const LOST_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 pub type ReadRequest = (ReadRange, oneshot::Sender<Operated>);
 
-/// Everything that reading and repairing need.
+/// State used by the read and repair threads.
 #[derive(Clone)]
 pub struct Repairer {
     pub directory: PathBuf,
@@ -44,11 +46,11 @@ pub struct Repairer {
     pub maintenance: Arc<Maintenance>,
     pub operator: Operator,
     pub requests: Sender<Request>,
-    /// Disconnected when the node is to stop.
+    /// Disconnected to request shutdown.
     pub stop: Receiver<()>,
 }
 
-/// Dropped, it stops both threads and waits for them.
+/// Handle to the read and repair threads. Dropping it stops and joins both.
 pub struct RepairThreads {
     stop: Option<Sender<()>>,
     threads: Vec<JoinHandle<()>>,
@@ -100,7 +102,7 @@ impl Repairer {
                 recv(self.stop) -> _ => return,
             };
             let state = self.read(&range).map(|read| NodeState { read: Some(read), ..NodeState::default() });
-            // The caller may have given up.
+            // The caller may have timed out.
             let _ = answer.send(state.map_err(|error| Status::unavailable(format!("cannot read the log: {error}"))));
         }
     }
@@ -111,7 +113,7 @@ impl Repairer {
         let mut read = RangeRead { first, last, ..RangeRead::default() };
         let mut bytes_left = if range.wants_entries { RETURNED_BYTES } else { CHECKED_BYTES };
         let found = archive.check(&FileDisk::new(&self.directory)?, first..=last, |head, payload| {
-            // Without the time and the running checksum, which older releases let differ between intact nodes.
+            // Exclude the timestamp and the running checksum. In older releases they could differ between intact nodes.
             let fields =
                 [head.tip.index, head.tip.term, head.tip.next_offset, head.kind as u64, head.payload_checksum.into()];
             read.checksum = crc32c::crc32c_append(read.checksum, fields.map(u64::to_be_bytes).as_flattened());
@@ -125,7 +127,7 @@ impl Repairer {
             bytes_left > 0
         })?;
         if !found.is_empty() {
-            // Retention may have deleted a segment meanwhile.
+            // Retention may have deleted a segment during the check.
             let now = self.archive()?;
             if found.iter().any(|corruption| !now.has_segment(corruption.segment)) {
                 return self.read(range);
@@ -139,7 +141,8 @@ impl Repairer {
     }
 
     fn serve_suspects(&self) {
-        // By segment: when to try next, whether a new request may hasten that, and the tickets that wait.
+        // For each segment: the time of the next attempt, whether a new request may bring it forward, and the waiting
+        // tickets.
         let mut pending: BTreeMap<u64, (Instant, bool, Vec<RepairTicket>)> = BTreeMap::new();
         while self.stop.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             let suspects = std::mem::take(&mut self.maintenance.lock().suspects);
@@ -201,7 +204,7 @@ impl Repairer {
         results
     }
 
-    /// Asks the other members, one after the other, for committed entries.
+    /// Requests committed entries from each of the other members in turn.
     fn fetch(&self, archive: &Archive, range: RangeInclusive<u64>) -> Result<Vec<Entry>, Unavailable> {
         let (first, last) = range.into_inner();
         let mut reasons = Vec::new();
@@ -214,10 +217,10 @@ impl Repairer {
             let why = match response.map(|state| state.read) {
                 Err(Objection::Later(why) | Objection::Refused(why)) => why,
                 Ok(None) => "it runs an older version, which cannot send entries for a repair".into(),
-                // Its retention has deleted the entry.
+                // Retention has already deleted the entry on that node.
                 Ok(Some(read)) if read.first > first => continue,
                 Ok(Some(read)) if read.last < first => "it has not applied the entry yet".into(),
-                // Its copy is corrupt, too.
+                // That node's copy is also corrupt.
                 Ok(Some(read)) if read.entries.is_empty() => continue,
                 Ok(Some(read)) => match read.entries.iter().map(Entry::parse_from_carllerche_bytes).collect() {
                     Ok(entries) => return Ok(entries),

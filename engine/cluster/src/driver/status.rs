@@ -1,4 +1,4 @@
-//! What a node says of itself, without asking any other.
+//! A node's local view of its own state and of the cluster.
 
 use std::time::Instant;
 
@@ -9,41 +9,44 @@ use crate::transport::{PeerStatus, Peers, Transport};
 pub(super) const CATCHING_UP: &str = "the replicated log has lost entries that were synced; this node does not vote until it has caught up \
     with a leader that the other nodes elect";
 
-/// The state of a node at its last tick. It is there without a leader or a quorum, and after the end of the node.
+/// The state of a node as of its last tick. It is available without a leader or a quorum, and after the node has
+/// stopped.
 #[derive(Clone, Debug)]
 pub struct Status {
-    /// When the raft thread wrote this. One that is old has a raft thread that is stuck.
+    /// The time at which the raft thread published this status. An old value means that the thread is stuck.
     pub at: Instant,
-    /// The cluster's identity, the same on all nodes.
+    /// The cluster id, which is the same on all nodes.
     pub cluster: u64,
     pub node: u64,
     pub role: Role,
     pub term: u64,
-    /// As far as the node knows.
+    /// The current leader, if known.
     pub leader: Option<u64>,
-    /// The first entry in its log. A node that lacks earlier ones gets the state before it, and goes on from there.
+    /// Index of the first entry in the log. A peer that needs earlier entries receives a snapshot and continues from
+    /// this index.
     pub first: u64,
-    /// The last entry in its log.
+    /// Index of the last entry in the log.
     pub last: u64,
-    /// The last entry that it knows to be committed.
+    /// Index of the last entry known to be committed.
     pub committed: u64,
-    /// Where the log stands after the last applied entry. Nodes with equal tips have equal logs.
+    /// The log's tip after the last applied entry. Nodes with equal tips have identical logs.
     pub applied: Tip,
     pub members: Members,
     pub peers: Vec<Peer>,
-    /// Messages of other nodes that the raft thread had no room for.
+    /// Number of peer messages dropped because the raft thread's queue was full.
     pub inbox_full: u64,
-    /// Nodes that this one refused, and why.
+    /// Nodes whose connections this node rejected, with the reasons.
     pub refusals: Vec<String>,
-    /// Why the node takes no part in the cluster, or does not vote. A disk fault clears once the node has recovered from it.
+    /// The reason why the node is not participating in the cluster or is not voting. A disk fault is cleared once the
+    /// node recovers.
     pub failure: Option<String>,
 }
 
-/// Another node, as this one sees it.
+/// This node's view of a peer.
 #[derive(Clone, Debug)]
 pub struct Peer {
     pub link: PeerStatus,
-    /// Entries that it has not confirmed, if this node leads.
+    /// Number of entries that the peer has not acknowledged. Set only on the leader.
     pub lag: Option<u64>,
 }
 

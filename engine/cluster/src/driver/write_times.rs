@@ -1,19 +1,19 @@
-//! How long the disk has taken for the latest jobs.
+//! Latency statistics for recent disk jobs.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// Enough for a 99th percentile with ten jobs above it.
+/// Number of samples kept, chosen so that ten samples lie above the 99th percentile.
 const JOBS: usize = 1024;
 
-/// Written by the disk thread, and read when an operator asks.
+/// Latencies of recent disk jobs. Written by the disk thread and read for operator requests.
 #[derive(Default)]
 pub struct WriteTimes(Mutex<Latest>);
 
 #[derive(Default)]
 struct Latest {
     times_us: Vec<u64>,
-    /// The oldest one, once all places are taken.
+    /// Index of the oldest sample, once the buffer is full.
     next: usize,
 }
 
@@ -30,7 +30,7 @@ impl WriteTimes {
         }
     }
 
-    /// 0 if there was no job.
+    /// Returns the 99th percentile latency in microseconds, or 0 if no job has run.
     pub fn p99_us(&self) -> u64 {
         let mut times_us = self.0.lock().unwrap_or_else(PoisonError::into_inner).times_us.clone();
         times_us.sort_unstable();

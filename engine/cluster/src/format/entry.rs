@@ -1,4 +1,4 @@
-//! An entry in a segment: a head, then the payload.
+//! The format of a log entry in a segment: a header followed by the payload.
 
 use raft::eraftpb::{Entry, EntryType};
 
@@ -11,12 +11,12 @@ const _: () = assert!(HEAD_BYTES.is_multiple_of(ALIGN));
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
-    /// The first entry of each leader, and what raft leaves of a change of members that it refused.
+    /// An entry without a payload: a leader's first entry, or a membership change that raft rejected.
     #[default]
     Empty = 0,
     Events = 1,
     Members = 2,
-    /// How far a durable name has read.
+    /// The read position of a durable subscription.
     Position = 3,
 }
 
@@ -26,7 +26,7 @@ impl Kind {
     }
 }
 
-/// What the leader says of an entry beside its payload. It travels as the context of raft's entry.
+/// Metadata that the leader attaches to an entry. It is carried in the raft entry's context field.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stamp {
     pub kind: Kind,
@@ -43,7 +43,7 @@ impl Stamp {
         bytes
     }
 
-    /// Raft also makes entries, which have no context.
+    /// Decodes the metadata of `entry`. Entries created by raft itself have no context and get the defaults.
     pub fn of(entry: &Entry) -> Self {
         let mut fields = Fields(&entry.context);
         let mut decode = || {
@@ -63,7 +63,7 @@ pub struct Head {
     pub payload_bytes: u32,
     pub payload_checksum: u32,
     pub events: u32,
-    /// Where the log stands after this entry.
+    /// The log's tip after this entry.
     pub tip: Tip,
     pub kind: Kind,
     /// The highest index that the writer knew to be committed.
@@ -86,7 +86,7 @@ impl Head {
         out[start..start + 4].copy_from_slice(&checksum.to_be_bytes());
     }
 
-    /// `None` when a byte is not as it was written.
+    /// Decodes an entry header. Returns `None` if it is truncated or corrupt.
     pub fn decode(bytes: &[u8], salt: u32) -> Option<Self> {
         let bytes = bytes.first_chunk::<HEAD_BYTES>()?;
         let mut fields = Fields(bytes);
@@ -100,19 +100,19 @@ impl Head {
         Some(Self { payload_bytes, payload_checksum, events, tip, kind, commit: fields.u64()?, synced: fields.u64()? })
     }
 
-    /// Bytes of the whole entry.
+    /// Returns the size of the whole entry, in bytes.
     pub fn entry_bytes(&self) -> usize {
         entry_bytes(self.payload_bytes as usize)
     }
 
-    /// Raft's entry, from its payload.
+    /// Builds a raft entry from this header and its payload.
     pub fn to_entry(self, payload: &[u8]) -> Entry {
         let stamp = Stamp { kind: self.kind, events: self.events, time_ns: self.tip.time_ns };
         let mut entry = Entry::new();
         entry.index = self.tip.index;
         entry.term = self.tip.term;
         entry.data = payload.to_vec().into();
-        // Also without events: the time is part of the running checksum.
+        // Set the context even if there are no events, because the timestamp is part of the running checksum.
         entry.context = stamp.encode().into();
         if self.kind == Kind::Members {
             entry.set_entry_type(EntryType::EntryConfChangeV2);
@@ -125,7 +125,7 @@ pub const fn entry_bytes(payload_bytes: usize) -> usize {
     HEAD_BYTES + payload_bytes.next_multiple_of(ALIGN)
 }
 
-/// Appends an entry as it stands in a segment, and gives the tip after it.
+/// Appends an entry to `out` in the segment format, and returns the new tip.
 pub fn encode_entry(out: &mut Vec<u8>, entry: &Entry, before: &Tip, (commit, synced): (u64, u64), salt: u32) -> Tip {
     let stamp = Stamp::of(entry);
     let payload_checksum = crc32c::crc32c(&entry.data);
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_reads_back_and_no_bit_of_it_may_be_wrong() {
+    fn entry_round_trips_and_detects_bit_flips() {
         let before = Tip { index: 7, term: 3, time_ns: 50, next_offset: 100, running: 9 };
         let mut bytes = Vec::new();
         let tip = encode_entry(&mut bytes, &entry(), &before, (6, 5), 77);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn the_running_checksum_tells_logs_apart_that_differ_in_any_entry_before() {
+    fn running_checksum_covers_all_earlier_entries() {
         let tip_after = |first: &[u8], time_ns| {
             let mut tip = Tip::default();
             for (index, data) in [first, b"same", b"same"].into_iter().enumerate() {
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn time_never_goes_back_and_raft_s_own_entries_take_that_of_the_entry_before() {
+    fn log_time_never_decreases() {
         let before = Tip { time_ns: 50, ..Tip::default() };
         assert_eq!(before.after(1, 1, &Stamp::default(), 0).time_ns, 50);
         assert_eq!(before.after(1, 1, &Stamp { time_ns: 20, ..Stamp::default() }, 0).time_ns, 50);

@@ -1,6 +1,6 @@
-//! Reading and writing fields one after the other.
+//! Helpers for encoding and decoding sequences of fields.
 
-/// What is left of some bytes. Each method takes the next field, or gives `None` where the bytes end too early.
+/// A cursor over encoded bytes. Each method consumes the next field, or returns `None` if too few bytes remain.
 pub struct Fields<'a>(pub &'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -26,7 +26,7 @@ impl<'a> Fields<'a> {
         self.array().map(u64::from_be_bytes)
     }
 
-    /// A text with its length before it.
+    /// Reads a length-prefixed string.
     pub fn text(&mut self) -> Option<String> {
         let count = self.u32()? as usize;
         String::from_utf8(self.bytes(count)?.to_vec()).ok()
@@ -46,14 +46,14 @@ pub fn put_text(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(text.as_bytes());
 }
 
-/// Appends the CRC32C of everything before.
+/// Appends a CRC32C checksum of `bytes`.
 pub fn seal(mut bytes: Vec<u8>) -> Vec<u8> {
     let checksum = crc32c::crc32c(&bytes);
     put_u32(&mut bytes, checksum);
     bytes
 }
 
-/// What [`seal`] was given. `None` where a byte has changed since.
+/// Verifies and strips the checksum added by [`seal`]. Returns `None` on a mismatch.
 pub fn unseal(bytes: &[u8]) -> Option<Fields<'_>> {
     let (sealed, checksum) = bytes.split_last_chunk()?;
     (crc32c::crc32c(sealed) == u32::from_be_bytes(*checksum)).then_some(Fields(sealed))

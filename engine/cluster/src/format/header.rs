@@ -1,11 +1,11 @@
-//! A segment's header, and its name.
+//! Segment headers and segment file names.
 
 use std::fmt;
 
 use super::fields::{Fields, put_u32, put_u64, seal, unseal};
 use super::{ALIGN, Tip};
 
-/// Where the first entry begins.
+/// Size of the segment header, which is also the position of the first entry.
 pub const HEADER_BYTES: usize = 128;
 const _: () = assert!(HEADER_BYTES.is_multiple_of(ALIGN));
 
@@ -16,16 +16,16 @@ const VERSION: u32 = 3;
 pub struct SegmentHeader {
     pub name: SegmentName,
     pub epoch: u32,
-    /// Where the log stands before the first entry.
+    /// The log's tip before the segment's first entry.
     pub before: Tip,
 }
 
-/// What tells a segment from every other on the same node.
+/// Uniquely identifies a segment on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentName {
-    /// Counts the node's segments and the snapshots that it received.
+    /// Sequence number, incremented for each new segment and each received snapshot.
     pub number: u64,
-    /// Index of its first entry. What an earlier segment has from this index on is superseded.
+    /// Index of the segment's first entry. Entries at or after this index in earlier segments are superseded.
     pub base_index: u64,
     pub salt: u32,
 }
@@ -45,7 +45,7 @@ impl SegmentName {
             base_index: base.parse().ok()?,
             salt: u32::from_str_radix(salt, 16).ok()?,
         };
-        // One name for one segment: no shorter spellings.
+        // Accept only the canonical spelling, so that each segment has exactly one name.
         (this.to_string() == name).then_some(this)
     }
 }
@@ -64,7 +64,7 @@ impl SegmentHeader {
         seal(bytes)
     }
 
-    /// `None` when the bytes are not a whole header of this version.
+    /// Decodes a header. Returns `None` if it is truncated, corrupt or of another version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut fields = unseal(bytes.first_chunk::<HEADER_BYTES>()?)?;
         if fields.bytes(MAGIC.len())? != MAGIC || fields.u32()? != VERSION {
@@ -76,7 +76,7 @@ impl SegmentHeader {
         Some(Self { name, epoch, before })
     }
 
-    /// The version of a whole header that this program does not know.
+    /// Returns the format version if the header is intact but its version is unsupported.
     pub fn other_version(bytes: &[u8]) -> Option<u32> {
         let Fields(sealed) = unseal(bytes.first_chunk::<HEADER_BYTES>()?)?;
         let version = Fields(sealed.strip_prefix(&MAGIC)?).u32()?;
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_reads_back_and_no_bit_of_it_may_be_wrong() {
+    fn header_round_trips_and_detects_bit_flips() {
         let mut bytes = header().encode();
         assert_eq!((bytes.len(), SegmentHeader::decode(&bytes)), (HEADER_BYTES, Some(header())));
         for bit in 0..HEADER_BYTES * 8 {
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_is_told_from_damage() {
+    fn unsupported_version_is_not_reported_as_corruption() {
         let bytes = header().encode();
         assert_eq!(SegmentHeader::other_version(&bytes), None);
         let mut later = bytes[..HEADER_BYTES - 4].to_vec();
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_the_file_s() {
+    fn segment_file_name_round_trips() {
         let name = header().name;
         assert_eq!(name.to_string(), "00000000000000000007-00000000000000000041-000000ab.segment");
         assert_eq!(SegmentName::of_file(&name.to_string()), Some(name));

@@ -1,19 +1,22 @@
-//! Which node of which cluster a directory belongs to.
+//! The identity file, which records the cluster and node that a directory belongs to.
 
 use super::fields::{put_u32, put_u64, seal, unseal};
 
 pub const IDENTITY_FILE: &str = "identity";
 
-/// Written last of all that a new directory gets: a directory without it has never been a member's. Only a recovery replaces it.
+/// The identity of a data directory. This file is written last when a directory is initialized, so a directory without
+/// it has never belonged to a member. Only a recovery replaces it.
 ///
-/// Raft counts votes by node id. So an id belongs to one directory for ever: a node that has lost its disk comes back with a new one.
+/// Raft counts votes by node id, so an id is permanently tied to one directory. A node that loses its disk must rejoin
+/// with a new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub cluster: u64,
     pub node: u64,
-    /// The epoch of the stream, the same on all nodes. A restart does not change it.
+    /// The stream's epoch. It is the same on all nodes and does not change on restart.
     pub epoch: u32,
-    /// A random number that the directory got when it was made. It tells the directory from any other that is given the same node id.
+    /// A random number assigned when the directory was created. It distinguishes directories that were given the same
+    /// node id.
     pub directory: u64,
 }
 

@@ -1,24 +1,24 @@
-//! Format 3 of a segment, byte by byte, and the small files beside the segments. All integers are big-endian.
+//! The on-disk layout of segments (format 3) and of the metadata files next to them. All integers are big-endian.
 //!
 //! ```text
 //!   segment header, 128 bytes                        entry
-//!     8   magic                                        u32 checksum   of the head's rest, begun with the salt
+//!     8   magic                                        u32 checksum   of the rest of the header, seeded with the salt
 //!     u32 version        3                             u32 length     of the payload
 //!     u32 epoch          of all its entries            u32 checksum   of the payload
-//!     u64 number         of the segment                u32 events     how many offsets the entry takes
-//!     u64 base index     of its first entry            36  tip        where the log stands after the entry
+//!     u64 number         of the segment                u32 events     number of offsets that the entry occupies
+//!     u64 base index     of its first entry            36  tip        state of the log after the entry
 //!     u32 salt                                         u8  kind
 //!     36  tip            before its first entry        3   zeros
 //!     zeros                                            u64 commit     the highest index known to be committed
 //!     u32 checksum       CRC32C of the above           u64 synced     the last index that was durable before this write
-//!                                                      payload, and zeros up to a multiple of 8
+//!                                                      payload, zero-padded to a multiple of 8
 //! ```
 //!
-//! Magic, version and checksum stand where format 2 has them, so a program that knows only format 2 says that the segment is of a later
-//! version, and does not take it for damaged.
+//! The magic, version and checksum are at the same positions as in format 2, so a binary that supports only format 2
+//! reports a newer version instead of corruption.
 //!
-//! The head has a checksum of its own. A search for entries behind damage therefore costs the same at each position, whatever length a
-//! forged head claims, and the random salt keeps a payload from forging one.
+//! The entry header has its own checksum. Scanning for entries after a corrupt region therefore has a constant cost per
+//! position, whatever length a forged header claims. The random salt prevents a payload from forging a header.
 
 mod entry;
 mod epoch;
@@ -40,5 +40,5 @@ pub use synced::{CATCHING_UP_FILE, SYNCED_FILE, Synced};
 pub use tip::Tip;
 pub use vote::{VOTE_COPY_POSITIONS, VOTE_FILE, Vote};
 
-/// Entries begin at multiples of this.
+/// Alignment of entries within a segment, in bytes.
 pub const ALIGN: usize = 8;

@@ -1,4 +1,4 @@
-//! What committed entries add up to, without the events: the members, and where durable names are.
+//! The replicated state other than events: cluster membership and the positions of durable subscriptions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,38 +10,41 @@ use super::{Kind, Tip};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// A learner receives the log and does not vote.
+    /// Whether the member is a voter. A learner receives the log but does not vote.
     pub votes: bool,
     pub address: String,
-    /// As its [`Identity`](super::Identity) has it. Another directory with the member's id is not the member.
+    /// The directory id from the member's [`Identity`](super::Identity). A different directory with the same node id is
+    /// not accepted as this member.
     pub directory: u64,
 }
 
-/// By node id.
+/// Cluster members, keyed by node id.
 pub type Members = BTreeMap<u64, Member>;
 
-/// Names and positions together. A node that is far behind gets the state as one message.
+/// Maximum total size of all subscription names and positions. It is limited because a lagging node receives the whole
+/// state in one message.
 pub const POSITIONS_BYTES_MAX: usize = 1 << 20;
 
-/// The state after the entry at `tip`. It is also raft's snapshot.
+/// The state after applying the entry at `tip`. Also used as the raft snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
     pub tip: Tip,
     pub members: Members,
-    /// Ids of nodes that were taken out. None comes back: others may still hold what an earlier node with its id has promised.
+    /// Ids of removed nodes. They are never reused, because peers may still rely on the old node's votes and acks.
     pub removed: BTreeSet<u64>,
-    /// Of each durable name, as the program encodes it.
+    /// The position of each durable subscription, in an encoding defined by the application.
     pub positions: BTreeMap<String, Vec<u8>>,
 }
 
 impl State {
-    /// The members as raft has them. There are no joint configurations, because members change one at a time.
+    /// Returns the membership in raft's representation. Members change one at a time, so there are no joint
+    /// configurations.
     pub fn conf_state(&self) -> ConfState {
         let of = |votes| self.members.iter().filter(move |(_, member)| member.votes == votes).map(|(id, _)| *id);
         ConfState { voters: of(true).collect(), learners: of(false).collect(), ..ConfState::default() }
     }
 
-    /// Applies an entry, except for its tip.
+    /// Applies an entry's payload. Does not update the tip.
     pub fn apply(&mut self, kind: Kind, payload: &[u8]) {
         match kind {
             Kind::Members => {
@@ -54,7 +57,7 @@ impl State {
         }
     }
 
-    /// Applies a change of members, whose context says where a new one is.
+    /// Applies a membership change. For a new member, the change's context holds its address and directory id.
     pub fn change_members(&mut self, change: &ConfChangeV2) {
         for single in change.get_changes() {
             match single.get_change_type() {
@@ -65,7 +68,7 @@ impl State {
                 kind => {
                     let member = self.members.entry(single.node_id).or_default();
                     member.votes = kind == ConfChangeType::AddNode;
-                    if let Some((address, directory)) = Self::decode_home(change.get_context()) {
+                    if let Some((address, directory)) = Self::decode_location(change.get_context()) {
                         (member.address, member.directory) = (address, directory);
                     }
                 }
@@ -73,20 +76,20 @@ impl State {
         }
     }
 
-    /// Where a member is.
-    pub fn encode_home(address: &str, directory: u64) -> Vec<u8> {
+    /// Encodes a member's address and directory id.
+    pub fn encode_location(address: &str, directory: u64) -> Vec<u8> {
         let mut bytes = Vec::new();
         put_text(&mut bytes, address);
         put_u64(&mut bytes, directory);
         bytes
     }
 
-    fn decode_home(context: &[u8]) -> Option<(String, u64)> {
+    fn decode_location(context: &[u8]) -> Option<(String, u64)> {
         let mut fields = Fields(context);
         Some((fields.text()?, fields.u64()?))
     }
 
-    /// An empty position removes the name.
+    /// Encodes a position update. An empty position deletes the subscription.
     pub fn encode_position(name: &str, position: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::new();
         put_text(&mut bytes, name);
@@ -94,7 +97,7 @@ impl State {
         bytes
     }
 
-    /// Applies an entry with a position.
+    /// Applies a position update.
     pub fn change_position(&mut self, payload: &[u8]) {
         let mut fields = Fields(payload);
         match fields.text() {
@@ -115,7 +118,7 @@ impl State {
         for (id, member) in &self.members {
             put_u64(&mut bytes, *id);
             bytes.push(u8::from(member.votes));
-            bytes.extend_from_slice(&Self::encode_home(&member.address, member.directory));
+            bytes.extend_from_slice(&Self::encode_location(&member.address, member.directory));
         }
         put_u32(&mut bytes, self.removed.len() as u32);
         self.removed.iter().for_each(|id| put_u64(&mut bytes, *id));
@@ -148,26 +151,27 @@ impl State {
     }
 }
 
-/// Where an entry begins, for readers that look for an offset.
+/// The start of an entry in a segment. Readers use marks to seek to an offset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
     pub index: u64,
-    /// Of the first event that is not before the entry.
+    /// Offset of the first event in or after the entry.
     pub offset: u64,
     pub position: u64,
 }
 
-/// The file beside a segment. It is written once all of the segment is applied, and makes it needless to go through the segment at a start.
+/// A segment's index file. It is written once the whole segment has been applied, so that startup does not have to scan
+/// the segment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Index {
-    /// Nothing before this state counts: a new directory begins with it, and a node that received a snapshot goes on from it.
+    /// Whether this state supersedes everything before it. True for a new directory and after receiving a snapshot.
     pub resets: bool,
-    /// After the last entry of the segment.
+    /// The state after the segment's last entry.
     pub state: State,
-    /// Where the segment's last entry ends.
+    /// Byte position of the end of the segment's last entry.
     pub end: u64,
     pub marks: Vec<Mark>,
-    /// First index and term of each run of entries of one term.
+    /// The first index and the term of each run of entries with the same term.
     pub terms: Vec<(u64, u64)>,
 }
 
@@ -206,7 +210,7 @@ impl Index {
     }
 }
 
-/// The change of members in an entry. `None` where the entry has none that can be read.
+/// Decodes the membership change in an entry's payload. Returns `None` if the payload is invalid.
 pub fn decode_change(payload: &[u8]) -> Option<ConfChangeV2> {
     let mut change = ConfChangeV2::new();
     change.merge_from_bytes(payload).ok()?;
@@ -218,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_index_reads_back_and_no_byte_of_it_may_be_wrong() {
+    fn index_round_trips_and_detects_corruption() {
         let member = |votes| Member { votes, address: "10.0.0.1:7000".into(), directory: 11 };
         let state = State {
             tip: Tip { index: 9, term: 2, time_ns: 3, next_offset: 4, running: 5 },

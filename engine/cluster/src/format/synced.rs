@@ -1,15 +1,19 @@
-//! The files that let a node notice that its log has lost its end. A shortened segment alone looks like a write that never finished.
+//! Files that let a node detect that the end of its log has been lost. Without them, a truncated segment looks like an
+//! unfinished write.
 //!
-//! Releases that do not know these files ignore them.
+//! Older releases ignore these files.
 
 use super::fields::{put_u64, seal, unseal};
 
-/// Overwritten after each sync of the log, and not synced itself: an older or a torn copy only proves less.
+/// Name of the file that records the last synced position. It is overwritten after each log sync but is not synced
+/// itself, because a stale or torn copy only weakens the check.
 pub const SYNCED_FILE: &str = "synced";
-/// An empty file that exists from the loss of entries until the node has caught up. The node does not vote meanwhile.
+/// Name of an empty marker file that exists from the loss of entries until the node has caught up. The node does not
+/// vote while it exists.
 pub const CATCHING_UP_FILE: &str = "catching-up";
 
-/// How far the log has been durable. Segment and index together never decrease: entries that replace others begin a new segment.
+/// The position up to which the log has been synced. The pair of segment and index never decreases, because replacing
+/// entries starts a new segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Synced {
     /// The number of the last segment, or of the base if there is no segment.

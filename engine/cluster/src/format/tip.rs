@@ -1,16 +1,16 @@
-//! Where the log stands after an entry.
+//! The tip: a summary of the log up to and including one entry.
 
 use super::entry::Stamp;
 use super::fields::{Fields, put_u32, put_u64};
 
-/// What an entry leaves to the next one. Nodes whose tips are equal have the same log up to there.
+/// The state of the log after an entry. Nodes with equal tips have identical logs up to that entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tip {
     pub index: u64,
     pub term: u64,
-    /// The log's own time. Only the clock of the leader adds to it, and it never goes back.
+    /// The log's logical time, in nanoseconds. Only the leader's clock advances it, and it never decreases.
     pub time_ns: u64,
-    /// The offset that the next event gets.
+    /// The offset that will be assigned to the next event.
     pub next_offset: u64,
     /// Checksum of all entries up to this one.
     pub running: u32,
@@ -19,7 +19,8 @@ pub struct Tip {
 impl Tip {
     pub const BYTES: usize = 36;
 
-    /// The tip after one more entry. An entry that raft made itself has no time of its own and takes that of the entry before.
+    /// Returns the tip after one more entry. Entries created by raft itself have no timestamp and inherit the previous
+    /// entry's.
     pub fn after(&self, index: u64, term: u64, stamp: &Stamp, payload_checksum: u32) -> Self {
         let mut tip = Self {
             index,

@@ -1,20 +1,21 @@
-//! A node's term, and the candidate it has voted for in that term.
+//! The persisted term and the candidate that the node voted for in that term.
 //!
-//! There are two copies, and both are durable before the node answers a candidate. If only one were written each time, in turn, damage to
-//! the newer one would bring back an older vote, and the node would vote a second time in the same term.
+//! The file holds two copies, and both are synced before the node responds to a candidate. If the copies were written
+//! alternately, corruption of the newer one would restore an older vote, and the node could vote twice in the same
+//! term.
 
 use super::fields::{put_u64, seal, unseal};
 
 pub const VOTE_FILE: &str = "vote";
-/// Far enough apart for no device to write both in one piece.
+/// Byte positions of the two copies, far enough apart that no device writes both in the same block.
 pub const VOTE_COPY_POSITIONS: [u64; 2] = [0, 4096];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Vote {
-    /// Counts the changes: the copy with the higher number is the newer one.
+    /// Sequence number, incremented on each change. The copy with the higher number is newer.
     pub number: u64,
     pub term: u64,
-    /// 0: none yet.
+    /// Id of the node voted for, or 0 if no vote has been cast.
     pub candidate: u64,
 }
 

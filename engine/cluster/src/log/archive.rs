@@ -1,7 +1,7 @@
-//! A description of a log's files that any thread can check and repair them by, whether the log is open or not.
+//! A description of a log's files that any thread can use to check and repair them, whether or not the log is open.
 //!
-//! - **Invariant**: a repair writes only committed entries, and only over corrupt bytes. Committed entries are the same on all nodes, so they
-//!   fit exactly where they were.
+//! - **Invariant**: a repair writes only committed entries, and only over corrupt bytes. Committed entries are
+//!   identical on all nodes, so a copy fits exactly in the original position.
 
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
@@ -18,24 +18,24 @@ use crate::format::{HEAD_BYTES, HEADER_BYTES, Head, Members, Tip, encode_entry};
 #[derive(Clone, Debug, Default)]
 pub struct Archive {
     segments: Vec<Segment>,
-    /// The last entry that is known to be committed.
+    /// Index of the last entry known to be committed.
     pub committed: u64,
     pub members: Members,
-    /// Offsets that were durable at the end of the log, and are gone.
+    /// Offsets at the end of the log that were once durable but have been lost.
     pub lost_offsets: Option<Range<u64>>,
 }
 
-/// A part of a segment that is not as it was written.
+/// A corrupt region of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Corruption {
     pub segment: u64,
     pub file: Arc<str>,
-    /// `0..0` if the file is missing. The end is `u64::MAX` where it is unknown.
+    /// The corrupt byte range: `0..0` if the file is missing, and ending at `u64::MAX` if the end is unknown.
     pub bytes: Range<u64>,
-    /// Empty if the segment's header is corrupt.
+    /// Indexes of the corrupt entries. Empty if the corruption is in the segment header.
     pub entries: Range<u64>,
     pub offsets: Range<u64>,
-    /// Where the log stands before the entries, if the check has passed that point.
+    /// The log's tip before the corrupt entries, if the check could determine it.
     before: Option<Tip>,
 }
 
@@ -50,10 +50,10 @@ impl fmt::Display for Corruption {
     }
 }
 
-/// Why no other node has supplied an entry.
+/// The reason why an entry could not be fetched from another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unavailable {
-    /// A node that may have it cannot be asked now.
+    /// A node that may have the entry is currently unavailable.
     ForNow(String),
     /// No node has an intact copy.
     Everywhere,
@@ -62,20 +62,21 @@ pub enum Unavailable {
 impl fmt::Display for Unavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::ForNow(why) => write!(f, "the repair is retried ({why})"),
+            Self::ForNow(why) => write!(f, "the repair will be retried ({why})"),
             Self::Everywhere => f.write_str("no other node has an intact copy"),
         }
     }
 }
 
-/// Returns committed entries of another node: the first of the range, and any number of those after it.
+/// Callback that fetches committed entries from another node. It returns the first entry of the range and any number of
+/// the following ones.
 pub type Fetch<'f> = &'f mut dyn FnMut(RangeInclusive<u64>) -> Result<Vec<Entry>, Unavailable>;
 
 /// The corrupt parts of a segment, each with the result of its repair.
 pub type Repairs = Vec<(Corruption, Result<(), Unavailable>)>;
 
 impl Log {
-    /// Describes the segments with entries up to `applied`, which are durable.
+    /// Returns a description of the segments that contain entries up to `applied`. These entries are durable.
     pub fn archive(&self, applied: u64, members: Members) -> Archive {
         let segments = self.segments.iter().take_while(|segment| segment.name.base_index <= applied);
         let segments = segments.map(|segment| Segment {
@@ -89,7 +90,7 @@ impl Log {
 }
 
 impl Archive {
-    /// Describes a log that is not open, and may be corrupt.
+    /// Scans a log that is not open and may be corrupt.
     pub fn survey(disk: &dyn Disk) -> Result<Self, OpenError> {
         let survey = Survey::of(disk, Strictness::Tolerant)?;
         let end = survey.last().next_offset;
@@ -98,12 +99,12 @@ impl Archive {
         Ok(Self { segments: survey.segments.into(), committed, members: survey.state.members, lost_offsets })
     }
 
-    /// Returns the first entry that is kept.
+    /// Returns the index of the first retained entry.
     pub fn first(&self) -> u64 {
         self.segments.first().map_or(self.committed + 1, |segment| segment.name.base_index)
     }
 
-    /// Returns the segments, oldest first, with all their entries.
+    /// Returns the full extent of each segment, oldest first.
     pub fn extents(&self) -> Vec<Extent<'_>> {
         self.segments.iter().map(Segment::extent).collect()
     }
@@ -112,7 +113,8 @@ impl Archive {
         self.segments.iter().any(|segment| segment.name.number == number)
     }
 
-    /// Reads entries from the disk, and calls `each` with the intact ones until it returns false. Returns the corruption among them.
+    /// Reads `entries` from disk and calls `each` for every intact entry until it returns `false`. Returns the
+    /// corruption found.
     pub fn check(
         &self,
         disk: &dyn Disk,
@@ -129,7 +131,8 @@ impl Archive {
         Ok(found)
     }
 
-    /// Recreates the files of missing segments, empty, so that a repair can fill them. The log must not be open: retention deletes files.
+    /// Recreates missing segments as empty files, so that a repair can fill them. The log must be closed, because
+    /// retention deletes files while it is open.
     pub fn create_missing(&self, disk: &mut dyn Disk) -> io::Result<()> {
         let files = disk.list()?;
         for segment in self.segments.iter().filter(|segment| !files.iter().any(|file| **file == *segment.file)) {
@@ -139,7 +142,7 @@ impl Archive {
         Ok(())
     }
 
-    /// Checks one segment, and replaces its corrupt committed entries with those of other nodes.
+    /// Checks one segment and replaces its corrupt committed entries with copies from other nodes.
     pub fn repair(&self, disk: &mut dyn Disk, number: u64, fetch: Fetch<'_>) -> io::Result<Repairs> {
         let Some(segment) = self.segments.iter().find(|segment| segment.name.number == number) else {
             return Ok(Vec::new());
@@ -188,7 +191,7 @@ impl Archive {
                 let end = position + bytes.len() as u64;
                 if is_other || entry.index != tip.index + 1 || end > corruption.bytes.end {
                     return Ok(Err(Unavailable::ForNow(format!(
-                        "another node has a different entry {}",
+                        "entry {} is different on another node",
                         tip.index + 1
                     ))));
                 }
@@ -200,7 +203,7 @@ impl Archive {
     }
 }
 
-/// Returns false if `each` has ended the check.
+/// Checks the given entries of one segment. Returns `false` if `each` stopped the check.
 fn check_segment(
     disk: &dyn Disk,
     segment: &Segment,

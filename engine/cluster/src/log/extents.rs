@@ -1,4 +1,4 @@
-//! What other threads may read from the log's files.
+//! The ranges of the log files that other threads may read.
 
 use std::sync::Arc;
 
@@ -6,21 +6,21 @@ use super::Log;
 use super::segment::Segment;
 use crate::format::{Mark, Tip};
 
-/// The entries of one segment that may be read.
+/// The readable entries of one segment.
 #[derive(Clone, Copy, Debug)]
 pub struct Extent<'l> {
     pub file: &'l Arc<str>,
-    /// Tells the segment from all others of the log.
+    /// The segment number, which is unique within the log.
     pub number: u64,
-    /// Of the heads' checksums.
+    /// Salt for the entry header checksums.
     pub salt: u32,
-    /// Of all its events.
+    /// The epoch of all events in the segment.
     pub epoch: u32,
-    /// Of its first event.
+    /// Offset of the segment's first event.
     pub first_offset: u64,
-    /// Behind the last event.
+    /// Offset following the last readable event.
     pub next_offset: u64,
-    /// Where the last entry ends.
+    /// Byte position of the end of the last readable entry.
     pub end: u64,
     pub marks: &'l [Mark],
 }
@@ -43,18 +43,19 @@ impl Segment {
 }
 
 impl Log {
-    /// Changes whenever a segment is begun, cut or deleted, and when the log is opened again.
+    /// Returns a counter that changes whenever a segment is created, truncated or deleted, or the log is reopened.
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// The segments with applied entries, oldest first. `applied` is where the log stands after the last of these.
+    /// Returns the segments that contain applied entries, oldest first. `applied` is the tip after the last applied
+    /// entry.
     pub fn extents(&self, applied: &Tip) -> Vec<Extent<'_>> {
         let with_applied = self.segments.iter().take_while(|segment| segment.name.base_index <= applied.index);
         with_applied.map(|segment| self.extent(segment, applied)).collect()
     }
 
-    /// The last of them.
+    /// Returns the newest segment that contains applied entries.
     pub fn last_extent(&self, applied: &Tip) -> Option<Extent<'_>> {
         let last = self.segments.iter().rev().find(|segment| segment.name.base_index <= applied.index);
         last.map(|segment| self.extent(segment, applied))
@@ -70,7 +71,7 @@ impl Log {
         Extent { next_offset, end, ..segment.extent() }
     }
 
-    /// Where an entry ends in its segment, if a later one is in memory.
+    /// Returns the byte position of the end of an entry in its segment. A later entry must be in memory.
     fn end_of(&self, index: u64) -> u64 {
         match index.checked_sub(self.before_tail.index + 1) {
             None => self.before_tail_end,

@@ -1,9 +1,10 @@
-//! The log of one node: entries in segments on disk, and the latest of them in memory.
+//! One node's log. Entries are stored in segments on disk, and the most recent ones are also kept in memory.
 //!
-//! - **Thread**: that of the node. It plans what is to be written; another thread performs the [`Job`]s. Only a follower that is far behind
-//!   makes this thread read from disk.
-//! - **Invariants**: no intact entry is written over. Entries that a new leader replaces are superseded by a segment that begins at the first of them.
-//!   An entry is readable from the moment it is appended, and durable once the job that was planned with it is done.
+//! - **Thread**: the node's thread plans the writes, and another thread runs the resulting [`Job`]s. The node's thread
+//!   reads from disk only to serve a follower that is far behind.
+//! - **Invariants**: an intact entry is never overwritten. When a new leader replaces entries, a new segment starts at
+//!   the first replaced index and supersedes them. An entry is readable as soon as it is appended, and durable once its
+//!   job completes.
 
 mod archive;
 mod extents;
@@ -32,27 +33,29 @@ use crate::format::{
     CATCHING_UP_FILE, HEADER_BYTES, Identity, Index, SYNCED_FILE, SegmentHeader, SegmentName, State, Synced, Tip, Vote,
     encode_entry, entry_bytes, epoch_of,
 };
-use crate::mend::{Mend, in_place};
+use crate::safeguard::{Safeguard, is_enabled};
 use plan::Plan;
 use segment::Segment;
 
 #[derive(Clone, Debug)]
 pub struct LogOptions {
-    /// A segment is closed before it becomes larger. An entry that is larger by itself gets a segment of its own.
+    /// Maximum segment size, in bytes. An entry larger than this gets its own segment.
     pub segment_bytes: u64,
-    /// The oldest segments are deleted when all together are larger, but none that has entries within the window.
+    /// Total log size above which the oldest segments are deleted. Segments with entries inside the deduplication
+    /// window are always kept.
     pub retention_bytes: u64,
-    /// How long an id is remembered, by the log's time.
+    /// The deduplication window: how long an event id is remembered, in log time.
     pub window_ns: u64,
-    /// Applied entries that stay in memory, for followers that are a little behind.
+    /// Bytes of applied entries kept in memory for followers that are slightly behind.
     pub tail_bytes: usize,
 }
 
-/// Limits above which the oldest segments are deleted. Those with entries within the window are kept, and so is the last one.
+/// Limits above which the oldest segments are deleted. The last segment, and any with entries inside the deduplication
+/// window, are always kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
     pub bytes: u64,
-    /// The age of a segment's last entry.
+    /// Maximum age of a segment's last entry, in nanoseconds.
     pub age_ns: Option<u64>,
 }
 
@@ -60,9 +63,9 @@ pub struct Retention {
 #[derive(Debug)]
 struct Item {
     entry: Entry,
-    /// Where the log stands after it.
+    /// The log's tip after this entry.
     tip: Tip,
-    /// Where it stands in its segment.
+    /// Byte position of the entry in its segment.
     position: u64,
 }
 
@@ -77,36 +80,38 @@ pub struct Log {
     retention: Retention,
     identity: Identity,
     random: Rng,
-    /// For entries that are not in memory any more.
+    /// Used to read entries that are no longer in memory.
     reader: Box<dyn Disk>,
-    /// Why an entry could not be read back.
+    /// The error from the last failed attempt to read an entry from disk.
     unreadable: RefCell<Option<OpenError>>,
     vote: Vote,
-    /// While the node catches up after losing entries: the last term in which it may have confirmed any of them.
+    /// Set while the node is catching up after losing entries. Holds the last term in which it may have acknowledged
+    /// them.
     lost_in_term: Option<u64>,
     /// The state that raft starts with.
     start: State,
-    /// The state before the first entry that is kept, and the number of the file with it.
+    /// The state before the first retained entry. `base_number` identifies the index file that stores it.
     base: State,
     base_number: u64,
     segments: VecDeque<Segment>,
-    /// Whether the last segment takes more entries.
+    /// Whether the last segment accepts more entries.
     is_open: bool,
-    /// How many segments have an index.
+    /// Number of segments that have an index file.
     indexed: usize,
     next_number: u64,
-    /// First index and term of each run of entries of one term.
+    /// The first index and the term of each run of entries with the same term.
     terms: VecDeque<(u64, u64)>,
-    /// Where the log stands before the first entry in memory, and where the entry before that ends in its segment.
+    /// The tip before the first in-memory entry. `before_tail_end` is the byte position at which the preceding entry
+    /// ends.
     before_tail: Tip,
     before_tail_end: u64,
     tail: VecDeque<Item>,
     tail_bytes: usize,
     plan: Plan,
     next_job: u64,
-    /// The last index that earlier jobs make durable.
+    /// The last index that is durable once all previously issued jobs complete.
     synced: u64,
-    /// Counts changes of the list of segments.
+    /// Incremented whenever the list of segments changes.
     changes: u64,
 }
 
@@ -115,17 +120,17 @@ impl Log {
         &self.identity
     }
 
-    /// The first entry that is kept.
+    /// Returns the index of the first retained entry.
     pub fn first(&self) -> u64 {
         self.base.tip.index + 1
     }
 
-    /// Where the log stands after its last entry.
+    /// Returns the tip after the last entry.
     pub fn tip(&self) -> Tip {
         self.tail.back().map_or(self.before_tail, |item| item.tip)
     }
 
-    /// Where the log stands after an entry that is not older than the last applied one.
+    /// Returns the tip after the entry at `index`, which must not be older than the last applied entry.
     pub fn tip_at(&self, index: u64) -> Option<Tip> {
         match index.checked_sub(self.before_tail.index)? {
             0 => Some(self.before_tail),
@@ -133,24 +138,24 @@ impl Log {
         }
     }
 
-    /// Whether a segment ends with this entry.
+    /// Returns whether the entry at `index` is the last one in a segment.
     pub fn ends_segment(&self, index: u64) -> bool {
         self.segments.iter().any(|segment| segment.last.index == index)
     }
 
-    /// Why an entry could not be read back, if that has happened.
+    /// Takes the error from a failed read of an entry, if there was one.
     pub fn take_unreadable(&self) -> Option<OpenError> {
         self.unreadable.take()
     }
 
-    /// The number of the job that makes everything durable that is planned now.
+    /// Returns the number of the job that will make all currently planned writes durable.
     pub fn next_job(&self) -> u64 {
         self.next_job
     }
 
-    /// What is to be done on disk next. To be called once the job before is done.
+    /// Takes the next disk job. Call this only after the previous job has completed.
     pub fn take_job(&mut self) -> Option<Job> {
-        let waits_for_commit = !in_place(Mend::SegmentsEndUncommitted) && self.indexed + 1 < self.segments.len();
+        let waits_for_commit = !is_enabled(Safeguard::SegmentsEndUncommitted) && self.indexed + 1 < self.segments.len();
         if self.plan.is_empty() || waits_for_commit {
             return None;
         }
@@ -166,14 +171,15 @@ impl Log {
         Synced { segment, index: self.tip().index, next_offset: self.tip().next_offset }.encode()
     }
 
-    /// Records that entries are gone which this node may have confirmed in `term` or before.
+    /// Records the loss of entries that this node may have acknowledged in `term` or earlier.
     pub fn note_loss(&mut self, term: u64) {
         self.lost_in_term = Some(term);
         self.plan.write_file(CATCHING_UP_FILE.into(), Vec::new());
         self.plan.sync_names();
     }
 
-    /// Whether the log has lost entries, and has no entry of a later term yet. Such an entry comes after all that were committed before.
+    /// Returns whether the log has lost entries and has not yet received an entry from a later term. Such an entry
+    /// follows all previously committed entries.
     pub fn is_catching_up(&self) -> bool {
         self.lost_in_term.is_some()
     }
@@ -182,7 +188,7 @@ impl Log {
         self.retention = retention;
     }
 
-    /// Plans a new term or vote. Entries that are appended later are written later.
+    /// Plans a write of the term and vote, ahead of any entries appended later. Returns whether they changed.
     pub fn set_vote(&mut self, term: u64, candidate: u64) -> bool {
         let has_changed = (self.vote.term, self.vote.candidate) != (term, candidate);
         if has_changed {
@@ -192,7 +198,7 @@ impl Log {
         has_changed
     }
 
-    /// Appends entries; the first may replace one that is there, and all behind it.
+    /// Appends entries. If the first index already exists, that entry and all later ones are replaced.
     pub fn append(&mut self, entries: Vec<Entry>, commit: u64) {
         if entries.first().is_some_and(|first| first.index <= self.tip().index) {
             self.cut(entries[0].index);
@@ -208,7 +214,8 @@ impl Log {
     fn append_one(&mut self, entry: Entry, commit: u64) {
         let (before, bytes) = (self.tip(), entry_bytes(entry.data.len()));
         debug_assert_eq!(entry.index, before.index + 1);
-        // A segment may end with entries that are not committed. They may need an entry of a new leader for that, which needs room.
+        // A segment may end with uncommitted entries, because committing them may require appending an entry from a new
+        // leader.
         let has_room = |last: &Segment| last.is_empty() || last.end + bytes as u64 <= self.options.segment_bytes;
         let epoch = epoch_of(entry.term);
         if !self.is_open || !self.segments.back().is_some_and(|last| last.epoch == epoch && has_room(last)) {
@@ -228,7 +235,7 @@ impl Log {
     fn begin_segment(&mut self, epoch: u32, first_bytes: usize) {
         self.plan.finish_segment();
         if let Some(last) = self.segments.back() {
-            // Gives back the room that was set aside.
+            // Release the unused preallocated space.
             self.plan.truncate_afterwards(last.file.clone(), last.end);
         }
         let before = self.tip();
@@ -236,14 +243,14 @@ impl Log {
         self.next_number += 1;
         let header = SegmentHeader { name, epoch, before };
         let segment = Segment::new(&header);
-        let room = self.options.segment_bytes.max((HEADER_BYTES + first_bytes) as u64);
-        self.plan.begin_segment(segment.file.clone(), room, header.encode());
+        let preallocate_bytes = self.options.segment_bytes.max((HEADER_BYTES + first_bytes) as u64);
+        self.plan.begin_segment(segment.file.clone(), preallocate_bytes, header.encode());
         self.segments.push_back(segment);
         self.changes += 1;
         self.is_open = true;
     }
 
-    /// Takes away all entries from `index` on.
+    /// Removes the entry at `index` and all later entries.
     fn cut(&mut self, index: u64) {
         let kept = (index - self.before_tail.index - 1) as usize;
         let Some(first) = self.tail.get(kept) else { return };
@@ -260,11 +267,11 @@ impl Log {
         while self.terms.pop_back_if(|(first, _)| *first >= index).is_some() {}
         self.synced = self.synced.min(index - 1);
         self.changes += 1;
-        // Writing over the old entries would splice two histories where only some of the new ones reach the disk.
-        self.is_open = !in_place(Mend::CutBeginsSegment) && !self.segments.is_empty();
+        // Overwriting the old entries would splice two histories if only some of the new entries reached the disk.
+        self.is_open = !is_enabled(Safeguard::CutBeginsSegment) && !self.segments.is_empty();
     }
 
-    /// Begins anew after a state that the leader has sent.
+    /// Discards the log and restarts it from a snapshot sent by the leader.
     pub fn restore(&mut self, state: State) {
         self.plan.finish_segment();
         for segment in self.segments.drain(..) {
@@ -286,7 +293,7 @@ impl Log {
         self.base = state;
     }
 
-    /// Takes note of the state after the last applied entry. To be called after each one, and after entries were appended.
+    /// Records the state after the last applied entry. Call this after applying each entry and after appending entries.
     pub fn note_applied(&mut self, state: &State) {
         let closed = self.segments.len() - usize::from(self.is_open);
         if self.indexed < closed && self.segments[self.indexed].last.index == state.tip.index {
@@ -310,7 +317,7 @@ impl Log {
         let in_segment = |first: u64| first <= segment.last.index;
         let terms = self.terms.iter().filter(|(first, _)| in_segment(*first));
         let mut terms: Vec<_> = terms.map(|(first, term)| ((*first).max(segment.name.base_index), *term)).collect();
-        // Of the runs that begin before the segment, the last one reaches into it.
+        // Keep only the last run that starts before the segment, since it extends into the segment.
         let inherited = terms.iter().filter(|(first, _)| *first == segment.name.base_index).count();
         terms.drain(..inherited.saturating_sub(1));
         let index =
@@ -320,15 +327,16 @@ impl Log {
         self.indexed += 1;
     }
 
-    /// Deletes the oldest segments while they exceed the retention. `now_ns` is in the log's time.
+    /// Deletes the oldest segments until the retention limits are met. `now_ns` is in log time.
     ///
-    /// A node that is behind them receives the snapshot, and learns the ids of the window from the entries that are kept.
+    /// A follower that needs deleted entries receives a snapshot, and rebuilds its deduplication table from the
+    /// retained entries.
     pub fn delete_old(&mut self, now_ns: u64) {
         let mut bytes: u64 = self.segments.iter().map(|segment| segment.end).sum();
         while self.segments.len() > 1 {
             let is_older = |age_ns: u64| self.segments[0].last.time_ns.saturating_add(age_ns) < now_ns;
             let is_due = bytes > self.retention.bytes || self.retention.age_ns.is_some_and(is_older);
-            if !is_due || !is_older(self.options.window_ns) && in_place(Mend::WindowIsKept) {
+            if !is_due || !is_older(self.options.window_ns) && is_enabled(Safeguard::WindowIsKept) {
                 return;
             }
             let Some(oldest) = self.segments.pop_front_if(|oldest| oldest.index.is_some()) else { return };
@@ -337,7 +345,7 @@ impl Log {
             self.changes += 1;
             bytes -= oldest.end;
             let file: Arc<str> = Index::file(oldest.name.number).into();
-            // Written again, because the file is the node's only base from now on and may never have reached the disk.
+            // Rewrite the index file: it becomes the node's only base state, and may never have reached the disk.
             self.plan.write_file_afterwards(file, index.encode());
             self.plan.sync_names_afterwards();
             self.plan.remove_afterwards(oldest.file);

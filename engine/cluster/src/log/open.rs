@@ -1,8 +1,9 @@
-//! Making a node's directory, and opening it after any kind of end.
+//! Creates a node's directory, and opens it after a clean shutdown or a crash.
 //!
-//! What a start finds at the end of the log may be in the page cache only: the process may have been killed before a sync, or a sync may have
-//! failed, after which the kernel takes the pages for clean. Each entry says what was durable before it. So what no entry vouches for is
-//! written once more, to a new segment, before the node says that it has it.
+//! At startup, the end of the log may exist only in the page cache. The process may have been killed before a sync, or
+//! a sync may have failed, after which the kernel treats the pages as clean. Each entry records the last index that was
+//! durable before it was written. Entries that are not proven durable in this way are rewritten to a new segment before
+//! the node acknowledges them.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -19,18 +20,19 @@ use crate::format::{
     CATCHING_UP_FILE, IDENTITY_FILE, Identity, Index, SYNCED_FILE, State, VOTE_COPY_POSITIONS, VOTE_FILE, Vote,
     first_term,
 };
-use crate::mend::{Mend, in_place};
+use crate::safeguard::{Safeguard, is_enabled};
 
-/// Why a directory cannot be opened.
+/// An error that prevents a directory from being opened.
 #[derive(Debug)]
 pub enum OpenError {
-    /// The disk refuses. Another try may succeed.
+    /// An I/O error occurred. Retrying may succeed.
     Io(io::Error),
-    /// There is no identity: the directory has never been a member's, or has been emptied.
+    /// The identity file is missing. The directory was never initialized or has been emptied.
     NoIdentity,
-    /// The directory has lost something that was durable. The node may have voted or answered by it, so it must not take part before a repair.
-    Damaged(String),
-    /// A later version wrote it.
+    /// Data that was durable is corrupt or missing. The node may have voted or acknowledged entries based on it, so it
+    /// must not participate until it is repaired.
+    Corrupt(String),
+    /// The log was written by a newer version, in the given format.
     LaterVersion(u32),
 }
 
@@ -41,11 +43,11 @@ impl fmt::Display for OpenError {
             Self::NoIdentity => {
                 f.write_str("the directory has no node identity; the node has to join the cluster as a new member")
             }
-            Self::Damaged(what) => {
-                write!(f, "the replicated log is damaged ({what})")
+            Self::Corrupt(what) => {
+                write!(f, "the replicated log is corrupt ({what})")
             }
             Self::LaterVersion(version) => {
-                write!(f, "the replicated log is of format {version}, which this version does not know")
+                write!(f, "the replicated log uses format {version}, which this version does not support")
             }
         }
     }
@@ -59,11 +61,12 @@ impl From<io::Error> for OpenError {
     }
 }
 
-pub(super) fn damaged<T>(what: impl Into<String>) -> Result<T, OpenError> {
-    Err(OpenError::Damaged(what.into()))
+pub(super) fn corrupt<T>(what: impl Into<String>) -> Result<T, OpenError> {
+    Err(OpenError::Corrupt(what.into()))
 }
 
-/// Makes the directory of a new node. `state` has the first members of a new cluster, or nothing on a node that is to join one.
+/// Initializes the directory of a new node. `state` holds the initial members of a new cluster, or is empty if the node
+/// will join an existing cluster.
 pub fn create(disk: &mut dyn Disk, identity: &Identity, state: &State) -> io::Result<()> {
     let mut plan = Plan::default();
     let index = Index { resets: true, state: state.clone(), ..Index::default() };
@@ -78,15 +81,15 @@ pub fn create(disk: &mut dyn Disk, identity: &Identity, state: &State) -> io::Re
     plan.into_job(0).perform(disk)
 }
 
-/// Which node of which cluster the directory belongs to.
+/// Reads the identity file, which records the cluster and node that the directory belongs to.
 pub fn read_identity(disk: &dyn Disk) -> Result<Identity, OpenError> {
     match read_all(disk, IDENTITY_FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(OpenError::NoIdentity),
-        bytes => Identity::decode(&bytes?).map_or_else(|| damaged("identity"), Ok),
+        bytes => Identity::decode(&bytes?).map_or_else(|| corrupt("identity"), Ok),
     }
 }
 
-/// The newer of the copies that are whole.
+/// Reads the newest intact copy of the vote.
 fn read_vote(disk: &dyn Disk) -> Result<Vote, OpenError> {
     let mut newest = None;
     for position in VOTE_COPY_POSITIONS {
@@ -94,41 +97,42 @@ fn read_vote(disk: &dyn Disk) -> Result<Vote, OpenError> {
         let count = disk.read(VOTE_FILE, position, &mut bytes)?;
         newest = newest.max(Vote::decode(&bytes[..count]));
     }
-    newest.map_or_else(|| damaged("both copies of the vote"), Ok)
+    newest.map_or_else(|| corrupt("both copies of the vote"), Ok)
 }
 
 impl Log {
-    /// Opens a node's directory. `reader` reads the same files later, while jobs are performed on `disk`.
+    /// Opens a node's directory. `reader` is used to read the same files later, while jobs run on `disk`.
     pub fn open(
         disk: &mut dyn Disk,
         reader: Box<dyn Disk>,
         options: LogOptions,
         seed: u64,
     ) -> Result<(Self, u64), OpenError> {
-        // An emptied directory is reported as such, and not as a damaged one.
+        // Check the identity first, so that an emptied directory is not reported as corrupt.
         read_identity(disk)?;
         let survey = Survey::of(disk, Strictness::Strict)?;
         let mut log = Self::load(&survey, reader, options, seed)?;
         let last = survey.last();
-        let commit = if in_place(Mend::StartKnowsCommitted) { survey.commit.min(last.index) } else { last.index };
-        let has_lost = survey.has_lost_tail && in_place(Mend::LostTailIsNoticed);
+        let commit =
+            if is_enabled(Safeguard::StartKnowsCommitted) { survey.commit.min(last.index) } else { last.index };
+        let has_lost = survey.has_lost_tail && is_enabled(Safeguard::LostTailIsNoticed);
         if has_lost || disk.list()?.iter().any(|file| file == CATCHING_UP_FILE) {
             log.note_loss(log.vote.term);
             // See `Node::step` for why the term changes.
             log.vote = Vote { number: log.vote.number + 1, term: log.vote.term + 1, candidate: 0 };
         }
         log.load_tail(commit.min(survey.synced), last.index)?;
-        // Behind a later segment they would look like damage.
+        // Unfinished segments would look like corruption once a later segment exists.
         survey.unfinished.into_iter().for_each(|file| log.plan.remove(file.into()));
         log.plan.sync_names();
         log.plan.write_vote(&log.vote);
-        // The only state that this node can begin with may be in the page cache only.
+        // Rewrite the base state, because it may exist only in the page cache and the node cannot start without it.
         log.plan.write_file(Index::file(log.base_number).into(), survey.base.encode());
         log.plan.sync_names();
-        log.write_again(survey.synced + 1, commit);
-        survey.needless.into_iter().for_each(|file| log.plan.remove_afterwards(file.into()));
+        log.rewrite_tail(survey.synced + 1, commit);
+        survey.obsolete.into_iter().for_each(|file| log.plan.remove_afterwards(file.into()));
         log.plan.sync_names_afterwards();
-        // Synced this once: after a loss, the former content must not come back.
+        // Sync the file this time, so that its old contents cannot reappear after entries were lost.
         log.plan.write_file_afterwards(SYNCED_FILE.into(), log.synced_record());
         log.plan.sync_names_afterwards();
         if let Some(job) = log.take_job() {
@@ -137,8 +141,8 @@ impl Log {
         Ok((log, commit))
     }
 
-    /// Applies retention to a log that is not open. It needs no free space, which opening does. At least `idle_ns` have passed since the
-    /// last entry was written.
+    /// Applies retention to a closed log. Unlike opening the log, this needs no free space. `idle_ns` is a lower bound
+    /// on the time since the last entry was written.
     pub fn trim(
         disk: &mut dyn Disk,
         reader: Box<dyn Disk>,
@@ -150,8 +154,9 @@ impl Log {
         log.retention = retention;
         log.delete_old(survey.last().time_ns.saturating_add(idle_ns));
         if log.base_number != survey.base_number {
-            // They would count again without the deleted files that supersede them. File names sort by number.
-            let older = survey.needless.into_iter().filter(|file| *file < Index::file(log.base_number));
+            // These files would become valid again once the files that supersede them are deleted. File names sort by
+            // number.
+            let older = survey.obsolete.into_iter().filter(|file| *file < Index::file(log.base_number));
             older.for_each(|file| log.plan.remove(file.into()));
             log.plan.sync_names();
         }
@@ -161,7 +166,7 @@ impl Log {
     /// Returns the surveyed log, with no entries in memory and no writes planned.
     fn load(survey: &Survey, reader: Box<dyn Disk>, options: LogOptions, seed: u64) -> Result<Self, OpenError> {
         let (identity, mut vote) = (read_identity(&*reader)?, read_vote(&*reader)?);
-        // A node never leads in a term of an earlier epoch than its cluster's.
+        // A node must never lead in a term from an epoch earlier than its cluster's.
         if vote.term < first_term(identity.epoch) {
             vote = Vote { number: vote.number + 1, term: first_term(identity.epoch), candidate: 0 };
         }
@@ -193,7 +198,7 @@ impl Log {
         })
     }
 
-    /// Takes the entries behind `before` into memory.
+    /// Loads the entries after index `before` into memory.
     fn load_tail(&mut self, before: u64, last: u64) -> Result<(), OpenError> {
         let (mut before_tail, mut end, mut tail) = (self.before_tail, 0, VecDeque::new());
         let walked = self.walk(before.max(self.base.tip.index + 1), last, |head, payload, position| {
@@ -210,16 +215,17 @@ impl Log {
         Ok(())
     }
 
-    /// Moves the entries from `first` on to a new segment.
-    fn write_again(&mut self, first: u64, commit: u64) {
+    /// Rewrites the entries starting at `first` to a new segment.
+    fn rewrite_tail(&mut self, first: u64, commit: u64) {
         let entries: Vec<_> =
             self.tail.iter().filter(|item| item.tip.index >= first).map(|item| item.entry.clone()).collect();
-        if !entries.is_empty() && in_place(Mend::StartWritesAgain) {
+        if !entries.is_empty() && is_enabled(Safeguard::StartRewritesTail) {
             self.append(entries, commit);
         }
     }
 
-    /// The latest state from which the entries up to now have all ids that are remembered, which is for two windows. What follows it has to be applied again.
+    /// Returns the latest state that is more than two deduplication windows old. Reapplying the entries after it
+    /// rebuilds the table of committed ids.
     pub fn state_before_window(&self, commit: u64) -> State {
         let now_ns = self.tip_at(commit).map_or(0, |tip| tip.time_ns);
         let indexes = self.segments.iter().take(self.indexed).filter_map(|segment| segment.index.as_ref());

@@ -1,18 +1,18 @@
-//! What is to be done on disk, in order, as a job that any thread can perform.
+//! Collects ordered disk operations into jobs that any thread can run.
 //!
-//! The log plans and the disk thread performs, so that a slow disk never stops heartbeats. Only one job is performed at a time: what is
-//! planned in the meantime shares the next sync.
+//! The log plans the operations and the disk thread runs them, so that a slow disk never delays heartbeats. Only one
+//! job runs at a time. All operations planned in the meantime share the next sync.
 
 use std::io;
 use std::sync::Arc;
 
 use crate::disk::Disk;
 use crate::format::{HEADER_BYTES, VOTE_COPY_POSITIONS, VOTE_FILE, Vote};
-use crate::mend::{Mend, in_place};
+use crate::safeguard::{Safeguard, is_enabled};
 
 #[derive(Clone, Debug)]
 enum Operation {
-    Create { file: Arc<str>, room: u64 },
+    Create { file: Arc<str>, preallocate_bytes: u64 },
     Write { file: Arc<str>, position: u64, bytes: Vec<u8> },
     Truncate { file: Arc<str>, length: u64 },
     Sync { file: Arc<str> },
@@ -20,7 +20,7 @@ enum Operation {
     Remove { file: Arc<str> },
 }
 
-/// Operations that succeed or fail together. After a failure the node has to be opened again.
+/// A sequence of disk operations. If any of them fails, the node must be reopened.
 #[derive(Debug)]
 pub struct Job {
     pub number: u64,
@@ -30,7 +30,7 @@ pub struct Job {
 impl Job {
     pub fn perform(&self, disk: &mut dyn Disk) -> io::Result<()> {
         self.operations.iter().try_for_each(|operation| match operation {
-            Operation::Create { file, room } => disk.create(file, *room),
+            Operation::Create { file, preallocate_bytes } => disk.create(file, *preallocate_bytes),
             Operation::Write { file, position, bytes } => disk.write(file, *position, bytes),
             Operation::Truncate { file, length } => disk.truncate(file, *length),
             Operation::Sync { file } => disk.sync(file),
@@ -43,11 +43,11 @@ impl Job {
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     operations: Vec<Operation>,
-    /// The segment that has bytes which no sync covers yet.
+    /// The segment with writes that no planned sync covers yet.
     unsynced: Option<Arc<str>>,
-    /// The header of a segment that this plan begins.
+    /// The pending header of a segment created by this plan.
     header: Option<(Arc<str>, Vec<u8>)>,
-    /// What becomes needless by this job, and so is done last.
+    /// Cleanup operations that run after the rest of the job.
     afterwards: Vec<Operation>,
 }
 
@@ -56,15 +56,15 @@ impl Plan {
         self.operations.is_empty() && self.afterwards.is_empty()
     }
 
-    /// Begins a segment. Its header is written once its first entries are durable: until then it supersedes nothing, whatever a power cut
-    /// leaves of it.
-    pub fn begin_segment(&mut self, file: Arc<str>, room: u64, header: Vec<u8>) {
+    /// Starts a new segment. The header is written only after the first entries are durable, so a partial segment left
+    /// by a power failure never supersedes anything.
+    pub fn begin_segment(&mut self, file: Arc<str>, preallocate_bytes: u64, header: Vec<u8>) {
         self.finish_segment();
-        self.operations.push(Operation::Create { file: file.clone(), room });
+        self.operations.push(Operation::Create { file: file.clone(), preallocate_bytes });
         self.header = Some((file, header));
     }
 
-    /// Makes everything durable that is written to the segment so far.
+    /// Plans a sync of everything written to the current segment so far.
     pub fn finish_segment(&mut self) {
         if let Some(file) = self.unsynced.take() {
             self.operations.push(Operation::Sync { file });
@@ -77,7 +77,7 @@ impl Plan {
         }
     }
 
-    /// Writes what `encode` appends, in one piece with what was written before it.
+    /// Plans a write of the bytes that `encode` appends, merging it with the previous write if they are contiguous.
     pub fn write<T>(&mut self, file: &Arc<str>, position: u64, encode: impl FnOnce(&mut Vec<u8>) -> T) -> T {
         self.unsynced = Some(file.clone());
         if let Some(Operation::Write { file: last, position: start, bytes }) = self.operations.last_mut()
@@ -92,12 +92,13 @@ impl Plan {
         encoded
     }
 
-    /// A small file, whole and durable.
+    /// Plans writing and syncing an entire small file.
     pub fn write_file(&mut self, file: Arc<str>, bytes: Vec<u8>) {
         self.operations.extend(whole_file(file, bytes));
     }
 
-    /// The same for a file that says something of a segment whose successor may be begun by this job.
+    /// Like `write_file`, but runs at the end of the job. Used for files that describe a segment whose successor this
+    /// job may create.
     pub fn write_file_afterwards(&mut self, file: Arc<str>, bytes: Vec<u8>) {
         self.afterwards.extend(whole_file(file, bytes));
     }
@@ -106,11 +107,11 @@ impl Plan {
         self.operations.push(Operation::SyncNames);
     }
 
-    /// Both copies, one after the other: a power cut damages one at most.
+    /// Plans writing and syncing both copies of the vote in turn, so that a power failure corrupts at most one.
     pub fn write_vote(&mut self, vote: &Vote) {
         let file: Arc<str> = VOTE_FILE.into();
         for (copy, position) in (0..).zip(VOTE_COPY_POSITIONS) {
-            if in_place(Mend::BothVoteCopies) || vote.number % 2 == copy {
+            if is_enabled(Safeguard::BothVoteCopies) || vote.number % 2 == copy {
                 self.operations.push(Operation::Write { file: file.clone(), position, bytes: vote.encode() });
                 self.operations.push(Operation::Sync { file: file.clone() });
             }
@@ -134,7 +135,7 @@ impl Plan {
         self.afterwards.push(Operation::Remove { file });
     }
 
-    /// Between two removals: the first must not be undone by a power cut while the second is not.
+    /// Plans a directory sync between two removals, so that a power failure cannot undo the first but keep the second.
     pub fn sync_names_afterwards(&mut self) {
         self.afterwards.push(Operation::SyncNames);
     }
@@ -148,7 +149,7 @@ impl Plan {
 
 fn whole_file(file: Arc<str>, bytes: Vec<u8>) -> [Operation; 3] {
     [
-        Operation::Create { file: file.clone(), room: 0 },
+        Operation::Create { file: file.clone(), preallocate_bytes: 0 },
         Operation::Write { file: file.clone(), position: 0, bytes },
         Operation::Sync { file },
     ]

@@ -1,4 +1,4 @@
-//! One segment: what is known of it in memory, and the way through its file.
+//! A segment's in-memory metadata, and a scanner for its file.
 
 use std::io;
 use std::sync::Arc;
@@ -6,25 +6,25 @@ use std::sync::Arc;
 use crate::disk::Disk;
 use crate::format::{ALIGN, HEAD_BYTES, HEADER_BYTES, Head, Index, Mark, SegmentHeader, SegmentName, Tip};
 
-/// Distance of two marks: as much as one read gives anyway.
+/// Distance between marks, in bytes. This is about as much as a single read returns anyway.
 const MARK_INTERVAL_BYTES: u64 = 64 << 10;
-/// Read in one go: little at first, as one entry is often all that is wanted.
+/// Range of read sizes. Reads start small, because often only one entry is needed.
 const READ_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=256 << 10;
 
 #[derive(Clone, Debug)]
 pub(super) struct Segment {
     pub name: SegmentName,
     pub file: Arc<str>,
-    /// Of all its entries.
+    /// The epoch of all entries in the segment.
     pub epoch: u32,
-    /// Where the log stands before its first entry.
+    /// The log's tip before the segment's first entry.
     pub before: Tip,
-    /// Where the log stands after the last entry of the segment.
+    /// The log's tip after the segment's last entry.
     pub last: Tip,
-    /// Where the last entry ends.
+    /// Byte position of the end of the last entry.
     pub end: u64,
     pub marks: Vec<Mark>,
-    /// There once all of the segment is applied.
+    /// The segment's index, set once the whole segment has been applied.
     pub index: Option<Index>,
 }
 
@@ -48,7 +48,7 @@ impl Segment {
         self.last.index < self.name.base_index
     }
 
-    /// Notes an entry that follows on the last one.
+    /// Records an entry appended to the segment.
     pub fn add(&mut self, tip: Tip, bytes: usize) {
         if self.marks.last().is_none_or(|mark| self.end >= mark.position + MARK_INTERVAL_BYTES) {
             self.marks.push(Mark { index: tip.index, offset: self.last.next_offset, position: self.end });
@@ -57,7 +57,7 @@ impl Segment {
         self.end += bytes as u64;
     }
 
-    /// Where to begin to read in order to meet the entry at `index`.
+    /// Returns the mark from which to scan for the entry at `index`.
     pub fn mark_before(&self, index: u64) -> Mark {
         let after = self.marks.partition_point(|mark| mark.index <= index);
         let first =
@@ -70,7 +70,7 @@ impl Segment {
     }
 }
 
-/// Goes through a segment's file entry by entry.
+/// Reads a segment file one entry at a time.
 pub(super) struct Scan<'d> {
     disk: &'d dyn Disk,
     file: &'d str,
@@ -85,7 +85,7 @@ impl<'d> Scan<'d> {
         Self { disk, file, salt, position, buffer: Vec::new(), buffer_start: 0 }
     }
 
-    /// The bytes at the position, fewer than `count` where the file ends.
+    /// Returns `count` bytes at the current position, or fewer at the end of the file.
     fn peek(&mut self, count: usize) -> io::Result<&[u8]> {
         let has = self.position >= self.buffer_start
             && self.position + count as u64 <= self.buffer_start + self.buffer.len() as u64;
@@ -100,7 +100,7 @@ impl<'d> Scan<'d> {
         Ok(&self.buffer[from..(from + count).min(self.buffer.len())])
     }
 
-    /// The next entry and its payload. `None`: what stands there is not a whole entry.
+    /// Returns the next entry and its payload, or `None` if there is no intact entry at the current position.
     pub fn next(&mut self) -> io::Result<Option<(Head, &[u8])>> {
         let salt = self.salt;
         let Some(head) = Head::decode(self.peek(HEAD_BYTES)?, salt) else { return Ok(None) };
@@ -117,19 +117,20 @@ impl<'d> Scan<'d> {
         Ok(Some((head, &self.buffer[from + HEAD_BYTES..from + payload_end])))
     }
 
-    /// Whether an entry behind the position proves that the one at `index`, which is not there, was durable once.
+    /// Returns whether a later entry proves that the missing entry at `index` was once durable.
     ///
-    /// A power cut may keep a later write and lose an earlier one as long as no sync covers either. Such entries prove nothing.
-    pub fn proves_damage(&mut self, index: u64) -> io::Result<bool> {
+    /// A power failure can preserve a later write and lose an earlier one if neither was synced, so the mere presence
+    /// of later entries is not proof.
+    pub fn proves_corruption(&mut self, index: u64) -> io::Result<bool> {
         Ok(self.find(u64::MAX, |head| head.tip.index > index && head.synced >= index)?.is_some())
     }
 
-    /// Moves to the next intact head before `end` that is wanted.
+    /// Advances to the next intact entry header before `end` that satisfies `wanted`.
     pub fn find(&mut self, end: u64, wanted: impl Fn(&Head) -> bool) -> io::Result<Option<Head>> {
         while self.position < end {
             let salt = self.salt;
             let Some(bytes) = self.peek(HEAD_BYTES)?.first_chunk::<HEAD_BYTES>() else { break };
-            // Preallocated space reads as zeros, which are not worth a checksum.
+            // Skip the checksum for preallocated space, which reads as zeros.
             if *bytes != [0; HEAD_BYTES]
                 && let Some(head) = Head::decode(bytes, salt).filter(&wanted)
             {

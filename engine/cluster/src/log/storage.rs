@@ -1,4 +1,4 @@
-//! The log as raft reads it.
+//! Implements raft's `Storage` trait for the log.
 
 use raft::eraftpb::{Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
@@ -6,7 +6,7 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use super::segment::Scan;
 use super::{Log, OpenError};
 use crate::format::Head;
-use crate::mend::{Mend, in_place};
+use crate::safeguard::{Safeguard, is_enabled};
 
 impl Storage for Log {
     fn initial_state(&self) -> raft::Result<RaftState> {
@@ -14,7 +14,7 @@ impl Storage for Log {
             term: self.vote.term,
             vote: self.vote.candidate,
             // Raft refuses to start with a commit index that is not within the log.
-            commit: if in_place(Mend::StartWithinLog) { self.start.tip.index } else { 0 },
+            commit: if is_enabled(Safeguard::StartWithinLog) { self.start.tip.index } else { 0 },
             ..HardState::default()
         };
         Ok(RaftState::new(hard_state, self.start.conf_state()))
@@ -35,7 +35,7 @@ impl Storage for Log {
             let until = high.min(self.before_tail.index + 1);
             return self.read(low, until, max_bytes).map_err(|error| {
                 *self.unreadable.borrow_mut() = Some(error);
-                // Raft then sends nothing, and panics at any other error. The node ends by itself.
+                // Raft sends nothing on this error, and panics on any other. The node then stops itself.
                 StorageError::LogTemporarilyUnavailable.into()
             });
         }
@@ -72,7 +72,7 @@ impl Storage for Log {
         Ok(self.tip().index)
     }
 
-    /// The state before the first entry that is kept. The entries follow it.
+    /// Returns a snapshot of the state before the first retained entry.
     fn snapshot(&self, _request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let mut snapshot = Snapshot::new();
         snapshot.data = self.base.encode().into();
@@ -81,7 +81,8 @@ impl Storage for Log {
         metadata.term = self.base.tip.term;
         let mut members = self.base.conf_state();
         if !self.base.members.contains_key(&to) {
-            // A node that joined later receives that entry next. Until then raft ignores a snapshot whose members it is not among.
+            // Raft ignores a snapshot whose membership excludes the recipient. A node that joined later receives the
+            // entry that adds it afterwards.
             members.learners.push(to);
         }
         metadata.set_conf_state(members);
@@ -90,7 +91,7 @@ impl Storage for Log {
 }
 
 impl Log {
-    /// Entries that are on disk, at least one, and no more than `max_bytes` beyond that.
+    /// Reads entries from disk, up to `max_bytes` in total but always at least one.
     fn read(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>, OpenError> {
         let (mut entries, mut bytes) = (Vec::new(), 0);
         self.walk(low, high - 1, |head, payload, _| {
@@ -104,7 +105,8 @@ impl Log {
         Ok(entries)
     }
 
-    /// Calls `each` with the entries from `first` to `last` as they are on disk, and their positions, for as long as it returns true.
+    /// Reads the entries from `first` to `last` from disk, and calls `each` with every entry and its position until it
+    /// returns `false`.
     pub fn walk(
         &self,
         first: u64,
@@ -121,7 +123,7 @@ impl Log {
                 let found = scan.next()?;
                 let (head, payload) = found
                     .filter(|(head, _)| head.tip.index <= next)
-                    .ok_or_else(|| OpenError::Damaged(format!("entry {next} in {}", segment.file)))?;
+                    .ok_or_else(|| OpenError::Corrupt(format!("entry {next} in {}", segment.file)))?;
                 if head.tip.index == next {
                     if !each(&head, payload, position) {
                         return Ok(());

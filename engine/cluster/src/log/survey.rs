@@ -1,9 +1,9 @@
-//! Finds out what a node's directory holds, without changing it.
+//! Scans a node's directory without modifying it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 
-use super::open::{OpenError, damaged};
+use super::open::{OpenError, corrupt};
 use super::segment::{Scan, Segment};
 use crate::disk::{Disk, read_all};
 use crate::format::{
@@ -15,35 +15,35 @@ pub(super) enum Strictness {
     /// Corruption of committed entries is an error.
     #[default]
     Strict,
-    /// Corruption is skipped, to describe the log as it should be. For repairs and inspection.
+    /// Corruption is skipped, so that the result describes the log as it should be. Used for repairs and inspection.
     Tolerant,
 }
 
-/// The epoch of a header that could not be read. Real ones begin at 1.
+/// Placeholder epoch for a segment whose header is unreadable. Real epochs start at 1.
 const UNKNOWN_EPOCH: u32 = 0;
 
-/// What the directory holds.
+/// The result of scanning a node's directory.
 #[derive(Default)]
 pub(super) struct Survey {
     strictness: Strictness,
     pub base: Index,
     pub base_number: u64,
-    /// Oldest first.
+    /// The valid segments, oldest first.
     pub segments: VecDeque<Segment>,
     pub terms: VecDeque<(u64, u64)>,
     pub last_number: u64,
-    /// The highest index that some entry says is committed.
+    /// The highest commit index recorded in any entry.
     pub commit: u64,
-    /// The highest index that some entry says is durable.
+    /// The highest durable index recorded in any entry.
     pub synced: u64,
-    /// Segments that were begun and came to nothing.
+    /// Files of segments that were created but never completed their first write.
     pub unfinished: Vec<String>,
-    /// Files that others have replaced.
-    pub needless: Vec<String>,
-    /// Entries after the last one were durable once.
+    /// Files that have been superseded.
+    pub obsolete: Vec<String>,
+    /// Whether entries after the last intact one were once durable.
     pub has_lost_tail: bool,
     pub recorded: Synced,
-    /// The state after all intact entries, committed or not. Only a tolerant survey keeps it.
+    /// The state after all intact entries, committed or not. Computed only in tolerant mode.
     pub state: State,
 }
 
@@ -54,10 +54,10 @@ impl Survey {
         for file in disk.list()? {
             if let Some(number) = Index::number_of_file(&file) {
                 this.last_number = this.last_number.max(number);
-                // One that is not whole is needless, unless it is the base.
+                // A corrupt index file can be discarded, unless it is the base.
                 match Index::decode(&read_all(disk, &file)?) {
                     Some(index) => drop(indexes.insert(number, index)),
-                    None => this.needless.push(file),
+                    None => this.obsolete.push(file),
                 }
             } else if let Some(name) = SegmentName::of_file(&file) {
                 names.push(name);
@@ -69,7 +69,7 @@ impl Survey {
         this.last_number = this.last_number.max(names.last().map_or(0, |name| name.number));
         if let Some(floor) = indexes.iter().rev().find(|(_, index)| index.resets).map(|(number, _)| *number) {
             let replaced = indexes.range(..floor).map(|(number, _)| Index::file(*number));
-            this.needless
+            this.obsolete
                 .extend(replaced.chain(names.extract_if(.., |name| name.number < floor).map(|name| name.to_string())));
             indexes = indexes.split_off(&floor);
         }
@@ -79,28 +79,28 @@ impl Survey {
         let headers = this.headers(disk, names)?;
         let first = headers.first().map_or(u64::MAX, |header| header.name.number);
         let Some((number, base)) = indexes.range(..first).next_back() else {
-            return damaged("the state before the first segment");
+            return corrupt("the state before the first segment");
         };
         (this.base_number, this.base) = (*number, base.clone());
-        this.needless.extend(indexes.range(..number).map(|(number, _)| Index::file(*number)));
+        this.obsolete.extend(indexes.range(..number).map(|(number, _)| Index::file(*number)));
         (this.commit, this.synced) = (this.base.state.tip.index, this.base.state.tip.index);
         this.state = this.base.state.clone();
         for (at, header) in headers.iter().enumerate() {
             this.add_segment(disk, *header, headers.get(at + 1), indexes.get(&header.name.number))?;
         }
-        // A header is written after the segment's first entries are durable.
+        // A header is written only after the segment's first entries are durable, so an empty segment has lost entries.
         if let Some(empty) = this.segments.pop_back_if(|last| last.is_empty()) {
             this.unfinished.push(empty.file.to_string());
             this.has_lost_tail = true;
         }
         let top = this.segments.back().map_or(this.base_number, |last| last.name.number);
         this.has_lost_tail |= (top, this.last().index) < (this.recorded.segment, this.recorded.index);
-        // The index of a lost segment must never be taken for the base.
+        // The index file of a lost segment must never be mistaken for the base.
         this.unfinished.extend(indexes.range(top + 1..).map(|(number, _)| Index::file(*number)));
         Ok(this)
     }
 
-    /// Where the log stands after its last entry.
+    /// Returns the tip after the last entry.
     pub fn last(&self) -> Tip {
         self.segments.back().map_or(self.base.state.tip, |last| last.last)
     }
@@ -109,13 +109,14 @@ impl Survey {
         self.strictness == Strictness::Tolerant
     }
 
-    /// Headers of the segments that count, oldest first. Each supersedes what earlier ones have from its first index on.
+    /// Returns the headers of the valid segments, oldest first. Each segment supersedes the entries of earlier segments
+    /// starting at its first index.
     fn headers(&mut self, disk: &dyn Disk, names: Vec<SegmentName>) -> Result<Vec<SegmentHeader>, OpenError> {
         let mut headers: Vec<SegmentHeader> = Vec::new();
         for name in names.into_iter().rev() {
             let file = name.to_string();
             if headers.last().is_some_and(|next| next.name.base_index <= name.base_index) {
-                self.needless.push(file);
+                self.obsolete.push(file);
                 continue;
             }
             let mut bytes = [0; HEADER_BYTES];
@@ -130,21 +131,21 @@ impl Survey {
                 headers.push(header);
                 continue;
             }
-            // A header is durable before the segment gets a second job, or a successor.
+            // A segment's header is durable before its second job runs or its successor is created.
             let mut scan = Scan::new(disk, &file, name.salt, HEADER_BYTES as u64);
-            if headers.is_empty() && !is_missing && !scan.proves_damage(name.base_index)? {
+            if headers.is_empty() && !is_missing && !scan.proves_corruption(name.base_index)? {
                 self.unfinished.push(file);
             } else if self.is_tolerant() {
                 headers.push(SegmentHeader { name, epoch: UNKNOWN_EPOCH, before: Tip::default() });
             } else {
-                return damaged(format!("header of {file}"));
+                return corrupt(format!("header of {file}"));
             }
         }
         headers.reverse();
         Ok(headers)
     }
 
-    /// Takes in a segment up to the entry where the next one takes over.
+    /// Adds a segment's entries, up to the first entry of the next segment.
     fn add_segment(
         &mut self,
         disk: &dyn Disk,
@@ -158,7 +159,7 @@ impl Survey {
         }
         let mut segment = Segment::new(&header);
         if before != header.before && !self.is_tolerant() || header.before.index + 1 != header.name.base_index {
-            return damaged(format!("{} does not follow on entry {}", segment.file, before.index));
+            return corrupt(format!("{} does not continue from entry {}", segment.file, before.index));
         }
         if let Some(index) = index {
             (segment.last, segment.end, segment.marks) = (index.state.tip, index.end, index.marks.clone());
@@ -168,22 +169,22 @@ impl Survey {
             self.synced = self.synced.max(index.state.tip.index);
             self.state = index.state.clone();
         } else {
-            self.go_through(disk, &mut segment, until)?;
+            self.scan_entries(disk, &mut segment, until)?;
         }
         if let Some(next) = next.filter(|next| next.before.index > segment.last.index && self.is_tolerant()) {
-            // Its last entries are corrupt, so their size is unknown.
+            // The segment's last entries are corrupt, so their size is unknown.
             (segment.last, segment.end) = (next.before, u64::MAX);
         }
         if header.epoch == UNKNOWN_EPOCH {
             segment.epoch = epoch_of(segment.last.term);
         }
-        // The next segment was begun once everything before it was durable.
+        // The next segment was created only after all earlier entries were durable.
         self.synced = self.synced.max(until.unwrap_or(0));
         self.segments.push_back(segment);
         Ok(())
     }
 
-    fn go_through(&mut self, disk: &dyn Disk, segment: &mut Segment, until: Option<u64>) -> Result<(), OpenError> {
+    fn scan_entries(&mut self, disk: &dyn Disk, segment: &mut Segment, until: Option<u64>) -> Result<(), OpenError> {
         let file = segment.file.clone();
         let mut scan = Scan::new(disk, &file, segment.name.salt, segment.end);
         while until.is_none_or(|until| segment.last.index < until) {
@@ -196,17 +197,18 @@ impl Survey {
             }
             let next = segment.last.index + 1;
             scan.position = segment.end;
-            if until.is_none() && !scan.proves_damage(next)? {
+            if until.is_none() && !scan.proves_corruption(next)? {
                 break;
             }
-            // A committed entry can be repaired from any node. Others may be different there, so the log ends before them.
+            // A committed entry can be repaired from any node. Uncommitted entries may differ between nodes, so the log
+            // is truncated before them.
             scan.position = segment.end;
             if until.is_none() && scan.find(u64::MAX, |head| head.tip.index > next && head.commit >= next)?.is_none() {
                 self.has_lost_tail = true;
                 break;
             }
             if !self.is_tolerant() {
-                return damaged(format!("entry {next} in {file}"));
+                return corrupt(format!("entry {next} in {file}"));
             }
             self.commit = self.commit.max(if until.is_none() { next } else { 0 });
             scan.position = segment.end;
@@ -242,7 +244,7 @@ fn follows(before: &Tip, head: &Head) -> bool {
     before.after(before.index + 1, head.tip.term, &stamp, head.payload_checksum) == head.tip
 }
 
-/// Adds names for the segments between others of which only the index is left.
+/// Adds the names of segments that are missing from the middle of the log but still have an index file.
 fn add_missing(names: &mut Vec<SegmentName>, indexes: &BTreeMap<u64, Index>) {
     let (Some(first), Some(last)) = (names.first().copied(), names.last().copied()) else { return };
     for (number, index) in indexes.range(first.number..last.number) {

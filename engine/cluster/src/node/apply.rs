@@ -1,10 +1,10 @@
-//! Applying committed entries, in the order of the log.
+//! Applies committed entries in log order.
 
 use raft::eraftpb::Entry;
 
 use super::{Node, Records};
 use crate::format::{Kind, Stamp, decode_change};
-use crate::mend::{Mend, in_place};
+use crate::safeguard::{Safeguard, is_enabled};
 
 impl<R: Records> Node<R> {
     pub(super) fn apply(&mut self, committed: Vec<Entry>) {
@@ -21,7 +21,7 @@ impl<R: Records> Node<R> {
         if kind == Kind::Events {
             let Self { records, ids, lead, .. } = self;
             records.for_each_id(&entry.data, &mut |id| {
-                if lead.yields(id, &tip) {
+                if lead.may_commit_id(id, &tip) {
                     ids.insert(*id, tip.time_ns);
                 }
             });
@@ -36,15 +36,19 @@ impl<R: Records> Node<R> {
     fn apply_change(&mut self, entry: &Entry) {
         let Some(change) = decode_change(&entry.data) else { return };
         let applied = self.raft.apply_conf_change(&change);
-        debug_assert!(applied.is_ok(), "the leader proposes only changes that raft can make: {applied:?}");
-        // Raft would panic at the next answer of a follower: it looks for its own progress, which is gone.
+        debug_assert!(applied.is_ok(), "the leader proposed a membership change that raft rejected: {applied:?}");
+        // Otherwise raft would panic on the next follower response, because the leader's own progress entry is gone.
         let id = self.identity().node;
-        if self.leads() && !self.votes(id) && in_place(Mend::RemovedLeaderStepsDown) {
+        if self.leads() && !self.votes(id) && is_enabled(Safeguard::RemovedLeaderStepsDown) {
             self.step_down();
             self.follow_role();
         }
-        // After a power cut a node has the members that it knows to be committed, and only later entries tell of that.
-        if self.leads() && in_place(Mend::ChangesAreConfirmed) && self.raft.propose(Vec::new(), Vec::new()).is_ok() {
+        // After a power failure, a node applies only the changes that it knows are committed, and only a later entry
+        // records that.
+        if self.leads()
+            && is_enabled(Safeguard::ChangesAreConfirmed)
+            && self.raft.propose(Vec::new(), Vec::new()).is_ok()
+        {
             self.lead.confirmation = self.raft.raft.raft_log.last_index();
         }
     }

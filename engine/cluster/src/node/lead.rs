@@ -1,4 +1,4 @@
-//! What a node does while it leads: taking in events, and what else goes into the log.
+//! Leader-only operations: admitting events and proposing entries.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
@@ -8,43 +8,44 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 use super::{Node, Records, Stopped};
 use crate::format::{Kind, POSITIONS_BYTES_MAX, Stamp, State, Tip};
 use crate::ids::{Age, EventId, Lookup};
-use crate::mend::{Mend, in_place};
+use crate::safeguard::{Safeguard, is_enabled};
 
-/// Where a proposed entry stands. Another leader's entry may come to stand at the same index and offsets, but never with the same term.
+/// The location of a proposed entry. Another leader's entry may later occupy the same index and offsets, but never with
+/// the same term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
     pub index: u64,
     pub term: u64,
-    /// The offset of its first event.
+    /// Offset of the entry's first event.
     pub first_offset: u64,
     pub events: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claim {
-    /// The caller handles the event and proposes it in this term, or releases the id.
+    /// The id is new. The caller must either handle the event and propose it in `term`, or release the id.
     New { term: u64 },
-    /// A copy is on its way into the log and is not committed yet.
+    /// An event with the same id is in flight and not yet committed.
     UnderWay,
-    /// A copy is committed: the event can be answered as replicated.
+    /// An event with the same id is already committed, so this one can be acknowledged as replicated.
     Duplicate,
     /// The event has waited too long to be checked for duplicates, and must not be logged.
     Expired,
-    /// This node does not lead, or does not know all committed ids yet.
+    /// This node is not the leader, or has not yet applied all committed ids.
     NotLeading,
 }
 
-/// A change of members. There is one at a time.
+/// A membership change. Only one can be in progress at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A new node receives the log before it votes, so that it never stands in the way of a majority.
+    /// Adds a node as a learner. It receives the log before it votes, so it cannot block a quorum while catching up.
     AddLearner {
         node: u64,
         address: String,
-        /// The number of the node's data directory.
+        /// The id of the node's data directory.
         directory: u64,
     },
-    /// A learner that has caught up gets a vote.
+    /// Promotes a learner that has caught up to a voter.
     Promote {
         node: u64,
     },
@@ -53,66 +54,67 @@ pub enum Change {
     },
 }
 
-/// Why the leader did not take something.
+/// The reason why a proposal was rejected.
 #[derive(Debug)]
 pub enum Refused {
-    /// This node does not lead in the term that the caller names.
+    /// This node is not the leader in the given term.
     NotLeading,
-    /// Too many bytes are not committed yet, or the lead is being handed over. Another try may succeed.
+    /// Too many bytes are uncommitted, or a leadership transfer is in progress. Retrying may succeed.
     Busy,
-    /// The entry is larger than any may be.
+    /// The entry exceeds the maximum size.
     TooLarge,
-    /// An earlier change of members is not applied yet.
+    /// An earlier membership change has not been applied yet.
     ChangeUnderWay,
-    /// The change makes no sense for these members, or the position is what it was.
+    /// The change is invalid for the current membership, or the position is unchanged.
     Pointless(&'static str),
     Stopped(Stopped),
 }
 
-/// A proposed entry that is not committed.
+/// A proposed entry that is not yet committed.
 #[derive(Debug)]
-struct Open {
+struct PendingProposal {
     place: Place,
     bytes: usize,
 }
 
-/// Claims and open answers of the term in which this node leads.
+/// The claims and pending proposals for the term in which this node is the leader.
 #[derive(Debug, Default)]
 pub(super) struct Lead {
     term: Option<u64>,
-    /// The first entry of the term is applied, and with it everything that was committed before.
+    /// Whether the term's first entry has been applied, and therefore everything committed before it.
     admits: bool,
-    /// The log's time when the term began.
+    /// The log time at the start of the term.
     began_ns: u64,
-    /// This node's clock when it was looked at first in the term.
+    /// The first reading of this node's clock in the term.
     began_clock_ns: Option<u64>,
     claims: HashSet<EventId, RandomState>,
-    open: VecDeque<Open>,
+    open: VecDeque<PendingProposal>,
     uncommitted_bytes: usize,
-    /// The entry that makes the last change of members known on disk.
+    /// Index of the entry that records on disk that the last membership change is committed.
     pub confirmation: u64,
 }
 
 impl Lead {
-    /// The log's time goes on from its last entry by the clock of the leader.
+    /// Returns the current log time: the time of the last entry before this term, plus the time elapsed on the leader's
+    /// clock.
     fn log_time_ns(&self, now_ns: u64) -> u64 {
         let passed_ns = now_ns - self.began_clock_ns.unwrap_or(now_ns);
-        if in_place(Mend::LogTime) { self.began_ns + passed_ns } else { now_ns }
+        if is_enabled(Safeguard::LogTime) { self.began_ns + passed_ns } else { now_ns }
     }
 
-    /// Whether the id of an applied event may be entered as committed.
-    pub fn yields(&mut self, id: &EventId, tip: &Tip) -> bool {
+    /// Releases the claim on an applied event's id, and returns whether the id may be recorded as committed.
+    pub fn may_commit_id(&mut self, id: &EventId, tip: &Tip) -> bool {
         if self.term == Some(tip.term) {
             self.claims.remove(id);
         }
-        in_place(Mend::ClaimsApart) || !self.claims.contains(id)
+        is_enabled(Safeguard::ClaimsApart) || !self.claims.contains(id)
     }
 
-    /// Takes the answers out that an applied entry decides.
+    /// Removes the pending proposals that the applied entry resolves, and adds the successful ones to `settled`.
     pub fn settle(&mut self, tip: &Tip, settled: &mut Vec<Place>) {
         self.admits |= self.term == Some(tip.term);
-        let is_decided = |open: &mut Open| {
-            if in_place(Mend::AnswersByTerm) {
+        let is_decided = |open: &mut PendingProposal| {
+            if is_enabled(Safeguard::AcksByTerm) {
                 open.place.index <= tip.index
             } else {
                 open.place.first_offset + u64::from(open.place.events) <= tip.next_offset
@@ -121,7 +123,7 @@ impl Lead {
         while let Some(open) = self.open.pop_front_if(is_decided) {
             self.uncommitted_bytes -= open.bytes;
             let is_same = (open.place.index, open.place.term) == (tip.index, tip.term);
-            if is_same || !in_place(Mend::AnswersByTerm) {
+            if is_same || !is_enabled(Safeguard::AcksByTerm) {
                 settled.push(open.place);
             }
         }
@@ -129,7 +131,7 @@ impl Lead {
 }
 
 impl<R: Records> Node<R> {
-    /// Ends the claims and open answers of a term in which this node does not lead any more.
+    /// Drops the claims and pending proposals of a term in which this node is no longer the leader.
     pub(super) fn follow_role(&mut self) {
         let term = self.leads().then(|| self.term());
         if self.lead.term == term {
@@ -138,16 +140,16 @@ impl<R: Records> Node<R> {
         if let Some(lost) = self.lead.term.take() {
             self.output.lost_term = Some(lost);
         }
-        if in_place(Mend::ClaimsEndWithTerm) && in_place(Mend::ClaimsApart) {
+        if is_enabled(Safeguard::ClaimsEndWithTerm) && is_enabled(Safeguard::ClaimsApart) {
             self.lead.claims.clear();
         }
-        if in_place(Mend::AnswersByTerm) {
+        if is_enabled(Safeguard::AcksByTerm) {
             self.lead.open.clear();
             self.lead.uncommitted_bytes = 0;
         }
         self.lead.term = term;
         self.lead.confirmation = 0;
-        self.lead.admits = !in_place(Mend::AdmissionFollowsFirstEntry);
+        self.lead.admits = !is_enabled(Safeguard::AdmissionFollowsFirstEntry);
         (self.lead.began_ns, self.lead.began_clock_ns) = (self.raft.store().tip().time_ns, None);
     }
 
@@ -156,7 +158,8 @@ impl<R: Records> Node<R> {
         self.lead.began_clock_ns.get_or_insert(self.now_ns);
     }
 
-    /// Asks for the right to log an event with this id. An old time does no harm here: ids are then known for longer.
+    /// Claims the right to append an event with this id. A stale clock reading is harmless here: ids are just
+    /// remembered for longer.
     pub fn claim(&mut self, id: &EventId, age: Age) -> Claim {
         let Some(term) = self.lead.term.filter(|_| self.lead.admits) else { return Claim::NotLeading };
         match self.ids.look_up(id, self.lead.log_time_ns(self.now_ns), age) {
@@ -167,29 +170,30 @@ impl<R: Records> Node<R> {
         }
     }
 
-    /// Gives up a claim, because the event is not to be logged now. It may come again.
+    /// Releases the claim for an event that will not be appended. The event may be submitted again.
     pub fn release(&mut self, term: u64, id: &EventId) {
-        if self.lead.term == Some(term) || !in_place(Mend::ClaimsApart) {
+        if self.lead.term == Some(term) || !is_enabled(Safeguard::ClaimsApart) {
             self.lead.claims.remove(id);
         }
     }
 
-    /// How far back the leader finds duplicates at present.
+    /// Returns how far back the leader can currently detect duplicates, in nanoseconds.
     pub fn window_ns(&self) -> u64 {
         self.ids.window_ns(self.lead.log_time_ns(self.now_ns))
     }
 
-    /// Logs events as one entry. `term` is that of their claims, and `now_ns` the time by the same clock as that of the ticks.
+    /// Proposes events as a single entry. `term` is the term of their claims. `now_ns` must come from the same clock as
+    /// the ticks.
     pub fn propose(&mut self, now_ns: u64, term: u64, mut records: Vec<u8>, events: u32) -> Result<Place, Refused> {
         self.check_term(term)?;
         if records.len() > self.options.entry_bytes_max {
             return Err(Refused::TooLarge);
         }
-        if in_place(Mend::EntriesAreDated) {
+        if is_enabled(Safeguard::EntriesAreDated) {
             self.set_time(now_ns);
         }
         let bytes = self.lead.uncommitted_bytes + records.len();
-        // One entry may always be under way, however large it is.
+        // Always allow one entry in flight, regardless of its size.
         if self.lead.uncommitted_bytes > 0 && bytes > self.options.uncommitted_bytes {
             return Err(Refused::Busy);
         }
@@ -198,20 +202,21 @@ impl<R: Records> Node<R> {
         self.propose_entry(Kind::Events, events, records)
     }
 
-    /// Logs an entry without events, which shows that a majority answers.
+    /// Proposes an empty entry, to verify that a majority is responding.
     pub fn propose_probe(&mut self) -> Result<Place, Refused> {
         self.check_term(self.term())?;
-        // It has no time of its own, because older nodes drop the time of such an entry when they read it from disk.
+        // The entry has no timestamp, because older versions drop the timestamp of an empty entry when they read it
+        // from disk.
         let proposed = self.raft.propose(Vec::new(), Vec::new());
         self.note_proposed(proposed, 0, 0)
     }
 
-    /// Logs where a durable name is. An empty position removes the name.
+    /// Proposes a new position for a durable subscription. An empty position deletes the subscription.
     pub fn propose_position(&mut self, term: u64, name: &str, position: &[u8]) -> Result<Place, Refused> {
         self.check_term(term)?;
         let known = self.state.positions.get(name);
         if known.map_or(&[][..], |known| known) == position {
-            return Err(Refused::Pointless("the position is logged already"));
+            return Err(Refused::Pointless("the position is already stored"));
         }
         let replaced = known.map_or(0, |known| name.len() + known.len());
         let bytes = self.state.positions_bytes() - replaced + name.len() + position.len();
@@ -221,13 +226,16 @@ impl<R: Records> Node<R> {
         self.propose_entry(Kind::Position, 0, State::encode_position(name, position))
     }
 
-    /// The positions of all names, and the term in which this node may log others. `None`: it does not lead, or does not know all yet.
+    /// Returns the current term and the positions of all durable subscriptions, or `None` if this node is not the
+    /// leader or has not yet applied all committed entries.
     pub fn positions(&self) -> Option<(u64, &BTreeMap<String, Vec<u8>>)> {
         self.lead.term.filter(|_| self.lead.admits).map(|term| (term, &self.state.positions))
     }
 
-    /// Changes the members. A removed node may be switched off once its removal is refused as pointless: the other members then remember
-    /// it through a power cut. Before that they may need its vote.
+    /// Proposes a membership change.
+    ///
+    /// A removed node may be shut down once repeating its removal returns [`Refused::Pointless`]. From then on, the
+    /// other members remember the removal across a power failure. Until then, they may still need its vote.
     pub fn propose_change(&mut self, change: &Change) -> Result<Place, Refused> {
         let term = self.lead.term.ok_or(Refused::NotLeading)?;
         self.check_term(term)?;
@@ -237,13 +245,13 @@ impl<R: Records> Node<R> {
         let voters = self.state.members.values().filter(|member| member.votes).count();
         let (node, kind, home) = match change {
             Change::AddLearner { node, .. } if self.state.members.contains_key(node) => {
-                return Err(Refused::Pointless("the node is a member already"));
+                return Err(Refused::Pointless("the node is already a member"));
             }
             Change::AddLearner { node, .. } if self.state.removed.contains(node) => {
-                return Err(Refused::Pointless("a node with this id was removed; take an id that was never used"));
+                return Err(Refused::Pointless("a node with this id was removed; use an id that has never been used"));
             }
             Change::AddLearner { node, address, directory } => {
-                (*node, ConfChangeType::AddLearnerNode, State::encode_home(address, *directory))
+                (*node, ConfChangeType::AddLearnerNode, State::encode_location(address, *directory))
             }
             Change::Promote { node } if !self.has_caught_up(*node) => {
                 return Err(Refused::Pointless("the node is not a learner that has caught up"));
@@ -253,7 +261,7 @@ impl<R: Records> Node<R> {
                 return Err(Refused::Pointless("the node is not a member"));
             }
             Change::Remove { node } if voters == 1 && self.votes(*node) => {
-                return Err(Refused::Pointless("the node is the last one that votes"));
+                return Err(Refused::Pointless("the node is the last voter"));
             }
             Change::Remove { node } => (*node, ConfChangeType::RemoveNode, Vec::new()),
         };
@@ -268,7 +276,7 @@ impl<R: Records> Node<R> {
         self.note_proposed(proposed, 0, 0)
     }
 
-    /// A learner that lacks no more than may be on its way to it.
+    /// Returns whether `node` is a learner whose lag is no greater than the in-flight limit.
     fn has_caught_up(&self, node: u64) -> bool {
         let is_learner = self.state.members.get(&node).is_some_and(|member| !member.votes);
         let matched = self.raft.raft.prs().get(node).map_or(0, |progress| progress.matched);
@@ -276,7 +284,8 @@ impl<R: Records> Node<R> {
     }
 
     fn check_term(&self, term: u64) -> Result<(), Refused> {
-        let is_current = self.lead.term == Some(term) || (self.lead.term.is_some() && !in_place(Mend::ClaimsHaveTerms));
+        let is_current =
+            self.lead.term == Some(term) || (self.lead.term.is_some() && !is_enabled(Safeguard::ClaimsHaveTerms));
         if is_current && self.lead.admits { Ok(()) } else { Err(Refused::NotLeading) }
     }
 
@@ -291,12 +300,12 @@ impl<R: Records> Node<R> {
     }
 
     fn note_proposed(&mut self, proposed: raft::Result<()>, events: u32, bytes: usize) -> Result<Place, Refused> {
-        // Raft refuses while it hands the lead over.
+        // Raft rejects proposals during a leadership transfer.
         proposed.map_err(|_| Refused::Busy)?;
         let first_offset = self.raft.store().tip().next_offset;
         let place = Place { index: self.last_index(), term: self.term(), first_offset, events };
         self.lead.uncommitted_bytes += bytes;
-        self.lead.open.push_back(Open { place, bytes });
+        self.lead.open.push_back(PendingProposal { place, bytes });
         self.process().map_err(Refused::Stopped)?;
         Ok(place)
     }

@@ -1,10 +1,13 @@
-//! One node of the cluster: raft, and what it keeps for the stream.
+//! A cluster node: the raft state machine and the stream state built on it.
 //!
-//! - **Thread**: one, which calls the methods below. None of them blocks, except for reading entries that a follower is far behind with.
-//! - **In**: the time, messages of other nodes, results of jobs, and on the leader events. **Out**: [`Output`], to be taken after each call.
-//! - **Overload**: the leader refuses events while too many bytes are not committed.
-//! - **Invariants**: messages that vouch for something leave after it is durable. Ids are committed only by applying entries, in order. Claims and
-//!   open answers belong to one term and end with it, before anything of the next term is applied.
+//! - **Thread**: a single thread calls all methods. None of them block, except to read entries for a follower that is
+//!   far behind.
+//! - **In**: the time, peer messages, job results and, on the leader, events.
+//! - **Out**: [`Output`], which must be taken after each call.
+//! - **Overload**: the leader rejects events while too many bytes are uncommitted.
+//! - **Invariants**: a message that acknowledges data is sent only after that data is durable. Ids are recorded as
+//!   committed only by applying entries in order. Claims and pending proposals belong to one term, and are dropped
+//!   before any entry of the next term is applied.
 
 mod apply;
 mod lead;
@@ -28,33 +31,33 @@ use crate::disk::Disk;
 use crate::format::{Identity, State};
 use crate::ids::{CommittedIds, EventId};
 use crate::log::{Job, Log, LogOptions, OpenError, Retention};
-use crate::mend::{Mend, in_place};
+use crate::safeguard::{Safeguard, is_enabled};
 use lead::Lead;
 
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
     pub log: LogOptions,
-    /// How many ids are remembered at most. Where that is less than the window has, the window shortens.
+    /// Maximum number of event ids to remember. If more ids arrive within the deduplication window, the window shrinks.
     pub ids_max: usize,
-    /// Calls of [`Node::tick`] without a leader until an election. Each node waits up to twice as long, at random, so there should be about 50:
-    /// with fewer, nodes often stand for election at the same time.
+    /// Number of [`Node::tick`] calls without a leader before an election starts. Each node randomly waits up to twice
+    /// this long. Use about 50: with fewer ticks, nodes often start elections simultaneously.
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
-    /// Bytes of events that the leader takes before they are committed.
+    /// Maximum bytes of uncommitted events on the leader.
     pub uncommitted_bytes: usize,
-    /// Entries in one message, and committed entries applied at a time. One entry may be larger.
+    /// Maximum bytes of entries per message, and per batch of applied entries. A single entry may exceed this.
     pub message_bytes: u64,
-    /// The largest entry. Each node has to take what any leader proposes, so it is the same on all of them.
+    /// Maximum entry size, in bytes. It must be the same on all nodes, because each must accept any leader's entries.
     pub entry_bytes_max: usize,
-    /// Messages with entries that a follower has not answered yet.
+    /// Maximum number of unacknowledged append messages per follower.
     pub messages_in_flight: usize,
-    /// Different on each start of each node.
+    /// Random seed. It must differ between nodes and between restarts.
     pub seed: u64,
 }
 
-/// What the node has to know of the records in an entry, which are otherwise bytes to it.
+/// Access to the records in an entry, which are otherwise opaque to the node.
 pub trait Records {
-    /// Writes the offsets of the records, from `first` on, and the log's time.
+    /// Stamps the records with consecutive offsets starting at `first`, and with the log time.
     fn place(&self, records: &mut [u8], first: u64, time_ns: u64);
     /// Calls `each` with the id of each event that has one, in order.
     fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(&EventId));
@@ -62,30 +65,30 @@ pub trait Records {
 
 #[derive(Debug, Default)]
 pub struct Output {
-    /// In the order in which they are to be sent.
+    /// Messages to send, in order.
     pub messages: Vec<Message>,
-    /// To be performed on another thread. [`Node::job_done`] takes the result; there is no second job before.
+    /// A job to run on another thread. No further job is issued until its result is passed to [`Node::job_done`].
     pub job: Option<Job>,
-    /// Entries that this leader proposed and that are committed: their events can be answered as replicated.
+    /// Committed entries that this leader proposed. Their events can be acknowledged as replicated.
     pub settled: Vec<Place>,
-    /// The node is not the leader of this term any more. Whatever was claimed or proposed in it and is not settled, here or before, has to be
-    /// sent again.
+    /// A term in which this node has lost leadership. Any event claimed or proposed in that term must be resent, unless
+    /// it appears in `settled` in this or an earlier output.
     pub lost_term: Option<u64>,
 }
 
-/// Why a node cannot go on. It has to be dropped; opening its directory again tells whether it can come back.
+/// A fatal node error. The node must be dropped, and may recover when its directory is reopened.
 #[derive(Debug)]
 pub enum Stopped {
     Disk(io::Error),
-    /// Committed entries cannot be read back.
-    Damaged(String),
+    /// Committed entries are corrupt and cannot be read.
+    Corrupt(String),
 }
 
 impl fmt::Display for Stopped {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Disk(error) => write!(f, "the replicated log cannot be written: {error}"),
-            Self::Damaged(what) => f.write_str(what),
+            Self::Corrupt(what) => f.write_str(what),
         }
     }
 }
@@ -96,20 +99,20 @@ impl From<OpenError> for Stopped {
     fn from(error: OpenError) -> Self {
         match error {
             OpenError::Io(error) => Self::Disk(error),
-            error => Self::Damaged(error.to_string()),
+            error => Self::Corrupt(error.to_string()),
         }
     }
 }
 
-/// What raft handed out and what is not durable yet.
+/// Output from raft that is not yet durable.
 struct Unpersisted {
-    /// Raft's number of it.
+    /// The number of raft's `Ready`.
     ready: u64,
-    /// The job after which it is durable.
+    /// The job that makes this output durable.
     job: u64,
-    /// They say that it is durable, so they wait for that.
+    /// Messages that acknowledge the data, held until it is durable.
     messages: Vec<Message>,
-    /// A state that the leader sent, which takes the place of this node's own.
+    /// A snapshot from the leader that replaces this node's state.
     state: Option<State>,
 }
 
@@ -118,27 +121,27 @@ pub struct Node<R> {
     records: R,
     options: NodeOptions,
     random: Rng,
-    /// By the clock of this node, which has nothing to do with that of any other.
+    /// Current time on this node's clock, which is unrelated to the clocks of other nodes.
     now_ns: u64,
-    /// The term and role for which the election timeout was drawn.
+    /// The term and role for which the election timeout was chosen.
     timeout_for: (u64, StateRole),
     timeout_ticks: usize,
-    /// After the last applied entry.
+    /// The state after the last applied entry.
     state: State,
-    /// The time of the last applied entry, and this node's clock at the first tick that saw it.
+    /// The log time of the last applied entry, and this node's clock at the first tick after it was applied.
     applied_at: (u64, Option<u64>),
     ids: CommittedIds,
     lead: Lead,
     unpersisted: VecDeque<Unpersisted>,
-    /// The job after which the latest vote is durable, until then.
+    /// The job that makes the latest vote durable, or `None` once it is durable.
     vote_job: Option<u64>,
-    /// The job that is being performed, and for how many ticks.
+    /// The number of the running job, and how many ticks it has been running.
     job: Option<(u64, usize)>,
     output: Output,
 }
 
 impl<R: Records> Node<R> {
-    /// Opens the node's directory. `reader` reads the same files as `disk`, which is used for nothing but the start.
+    /// Opens the node's directory. `disk` is used only during this call. `reader` must read the same files.
     pub fn open(
         disk: &mut dyn Disk,
         reader: Box<dyn Disk>,
@@ -156,7 +159,7 @@ impl<R: Records> Node<R> {
             if head.events > 0 {
                 records.for_each_id(payload, &mut |id| ids.insert(*id, head.tip.time_ns));
             }
-            // The log takes note of them below: it cannot while it is read.
+            // The log is borrowed during the walk, so these states are recorded afterwards.
             states.extend(log.ends_segment(head.tip.index).then(|| state.clone()));
             true
         });
@@ -165,7 +168,7 @@ impl<R: Records> Node<R> {
         log.set_start(state.clone());
         let (id, random) = (log.identity().node, Rng::with_seed(options.seed ^ 0x5eed));
         let raft = RawNode::new(&config(id, commit, &options), log, &slog::Logger::root(slog::Discard, slog::o!()))
-            .map_err(|error| OpenError::Damaged(error.to_string()))?;
+            .map_err(|error| OpenError::Corrupt(error.to_string()))?;
         let mut this = Self {
             raft,
             records,
@@ -191,7 +194,8 @@ impl<R: Records> Node<R> {
         self.raft.store().identity()
     }
 
-    /// Members, positions, and where the log stands, after the last applied entry. Readers see what is before its offset.
+    /// Returns the members, positions and tip after the last applied entry. Readers can see all events before the tip's
+    /// next offset.
     pub fn state(&self) -> &State {
         &self.state
     }
@@ -204,32 +208,33 @@ impl<R: Records> Node<R> {
         self.raft.raft.term
     }
 
-    /// Whether this node leads, and would still know it after a power cut.
+    /// Returns whether this node is the leader and its vote is durable.
     pub fn is_leader(&self) -> bool {
-        self.leads() && (self.vote_job.is_none() || !in_place(Mend::LeadFollowsVote))
+        self.leads() && (self.vote_job.is_none() || !is_enabled(Safeguard::LeadFollowsVote))
     }
 
     fn leads(&self) -> bool {
         self.raft.raft.state == StateRole::Leader
     }
 
-    /// The leader as far as this node knows.
+    /// Returns the id of the current leader, if known.
     pub fn leader(&self) -> Option<u64> {
         Some(self.raft.raft.leader_id).filter(|leader| *leader != raft::INVALID_ID)
     }
 
-    /// Takes what has to be done since the last call.
+    /// Takes the output produced since the last call.
     pub fn take_output(&mut self) -> Output {
         std::mem::take(&mut self.output)
     }
 
-    /// Time has passed. `now_ns` is that of a clock that never goes back while the node runs.
+    /// Advances the node by one tick. `now_ns` must come from a clock that is monotonic while the node runs.
     pub fn tick(&mut self, now_ns: u64) -> Result<(), Stopped> {
         self.set_time(now_ns);
-        // Raft panics where a node wins an election while a part of its log is not durable. Such a node could not send its vote requests anyway.
+        // Raft panics if a node wins an election while part of its log is not durable. Such a node could not send vote
+        // requests anyway.
         let would_stand = self.raft.raft.election_elapsed + 1 >= self.timeout_ticks;
         if would_stand && self.abstains() {
-            // It still has to forget a leader that has gone silent.
+            // The node must still forget a leader that has stopped responding.
             self.step_down();
         } else if (self.leads() || self.unpersisted.is_empty() || !would_stand) && self.raft.tick() && !self.leads() {
             self.timeout_for.0 = u64::MAX;
@@ -243,12 +248,12 @@ impl<R: Records> Node<R> {
         self.process()
     }
 
-    /// Takes effect at the next tick.
+    /// Sets the retention policy, which takes effect at the next tick.
     pub fn set_retention(&mut self, retention: Retention) {
         self.raft.mut_store().set_retention(retention);
     }
 
-    /// The log's time advances only with entries, but segments also age while there are none.
+    /// Applies retention. Log time advances only with new entries, so idle time is added to let segments age.
     fn apply_retention(&mut self) {
         let time_ns = self.state.tip.time_ns;
         if self.applied_at.0 != time_ns {
@@ -258,15 +263,17 @@ impl<R: Records> Node<R> {
         self.raft.mut_store().delete_old(time_ns.saturating_add(idle_ns));
     }
 
-    /// A node that has lost entries could elect a leader that lacks them, so it neither votes nor stands for election.
+    /// Returns whether the node must neither vote nor campaign. A node that has lost entries could help elect a leader
+    /// that lacks them.
     fn abstains(&self) -> bool {
-        self.log().is_catching_up() && in_place(Mend::LostTailForbidsVoting)
+        self.log().is_catching_up() && is_enabled(Safeguard::LostTailForbidsVoting)
     }
 
-    /// A message of another node has arrived. The caller has checked that its sender belongs to this cluster.
+    /// Processes a message from another node. The caller must have checked that the sender belongs to this cluster.
     pub fn step(&mut self, mut message: Message) -> Result<(), Stopped> {
         match message.get_msg_type() {
-            // Only a leader proposes, by itself: a claim is good for its own term, and a follower's raft would forward the event without one.
+            // Only the leader proposes entries. A claim is valid only in its own term, and a proposal forwarded by a
+            // follower carries no term.
             MessageType::MsgPropose | MessageType::MsgTransferLeader | MessageType::MsgReadIndex => return Ok(()),
             MessageType::MsgSnapshot if State::decode(&message.get_snapshot().data).is_none() => return Ok(()),
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote | MessageType::MsgTimeoutNow
@@ -274,34 +281,38 @@ impl<R: Records> Node<R> {
             {
                 return Ok(());
             }
-            // See `tick`. The leader that wants to hand over tries again or goes on.
+            // See `tick`. The leader retries the transfer or remains the leader.
             MessageType::MsgTimeoutNow if !self.unpersisted.is_empty() => return Ok(()),
-            // Raft drops the refusal of a node that is a term behind, and with it the news of what is committed. That may be the removal of just
-            // that node, after which this one needs its vote no more.
-            MessageType::MsgRequestPreVoteResponse if message.reject && in_place(Mend::RefusalsAreHeard) => {
+            // Raft ignores a rejection from a node in an earlier term, including its commit index. That index may cover
+            // the removal of the rejecting node, in which case its vote is no longer needed.
+            MessageType::MsgRequestPreVoteResponse
+                if message.reject && is_enabled(Safeguard::RejectionsCarryCommit) =>
+            {
                 message.term = message.term.max(self.term());
             }
-            // The leader never tells a node of a later entry than the node has vouched for. Raft would panic.
+            // A leader never sends a commit index beyond what the follower has acknowledged, so this node has lost
+            // entries. Raft would panic on this message.
             MessageType::MsgHeartbeat if message.term >= self.term() && message.commit > self.last_index() => {
-                // This leader counts on the lost entries, and would never send them again. A higher term makes it step down, and the
-                // next leader finds out what each node has.
+                // This leader assumes that the node has the lost entries and would never resend them. A higher term
+                // makes it step down, and the next leader probes each node's log again.
                 self.raft.mut_store().note_loss(message.term);
                 self.raft.raft.become_follower(message.term + 1, raft::INVALID_ID);
             }
             _ => {}
         }
-        // An error here means that the message is of no use, as one of a node that has been removed.
+        // An error only means that the message is irrelevant, for example because its sender has been removed.
         let _ = self.raft.step(message);
         self.process()
     }
 
-    /// Messages to a node were lost, or there is no way to it. The leader then sends carefully until it hears from the node.
+    /// Reports that messages to `node` were lost or that it is unreachable. The leader then sends only probes until the
+    /// node responds.
     pub fn note_unreachable(&mut self, node: u64) -> Result<(), Stopped> {
         self.raft.report_unreachable(node);
         self.process()
     }
 
-    /// Lets another node lead, if this one does and there is one that can.
+    /// Starts a leadership transfer, if this node is the leader and another voter exists.
     pub fn hand_over(&mut self) -> Result<(), Stopped> {
         if self.leads() {
             self.choose_successor();
@@ -309,19 +320,19 @@ impl<R: Records> Node<R> {
         self.process()
     }
 
-    /// Lets this node lead, which has to have a vote.
+    /// Starts a leadership transfer to `node`, which must be a voter.
     pub fn hand_over_to(&mut self, node: u64) -> Result<(), Refused> {
         if !self.leads() {
             return Err(Refused::NotLeading);
         }
         if !self.votes(node) {
-            return Err(Refused::Pointless("the node has no vote"));
+            return Err(Refused::Pointless("the node is not a voter"));
         }
         self.raft.transfer_leader(node);
         self.process().map_err(Refused::Stopped)
     }
 
-    /// A job has ended. After an error the node has to be dropped.
+    /// Reports that a job has completed. After an error, the node must be dropped.
     pub fn job_done(&mut self, number: u64, result: io::Result<()>) -> Result<(), Stopped> {
         result.map_err(Stopped::Disk)?;
         self.job = None;
@@ -333,9 +344,10 @@ impl<R: Records> Node<R> {
         self.raft.raft.raft_log.last_index()
     }
 
-    /// A leader whose disk hangs answers no event, and its followers do not notice: they commit without it. So another node has to lead.
+    /// Gives up leadership if the disk hangs. Such a leader cannot acknowledge events, but its followers commit without
+    /// it and would never start an election.
     fn watch_disk(&mut self, ticks: usize) {
-        if !self.leads() || !in_place(Mend::HangingLeaderHandsOver) {
+        if !self.leads() || !is_enabled(Safeguard::HangingLeaderHandsOver) {
             return;
         }
         if ticks == self.options.election_ticks {
@@ -362,7 +374,8 @@ impl<R: Records> Node<R> {
         self.raft.raft.become_follower(term, raft::INVALID_ID);
     }
 
-    /// Raft draws election timeouts from a random source of the thread, after which no seed would replay. So each is replaced at once.
+    /// Overrides raft's election timeout with a seeded one. Raft uses a thread-local random generator, which would make
+    /// runs irreproducible.
     fn set_timeout(&mut self) {
         let current = (self.term(), self.raft.raft.state);
         if self.timeout_for != current {
@@ -383,10 +396,11 @@ fn config(id: u64, applied: u64, options: &NodeOptions) -> Config {
         max_size_per_msg: options.message_bytes,
         max_committed_size_per_ready: options.message_bytes,
         max_inflight_msgs: options.messages_in_flight,
-        // A node that was cut off neither disturbs the others on its return, nor leads for longer than it reaches a majority.
+        // A partitioned node must not disrupt the cluster when it returns, or remain the leader without a quorum.
         check_quorum: true,
         pre_vote: true,
-        // Raft's own bound counts what it is handed back, and drops proposals for good where the two differ: see `Lead`.
+        // Raft's own limit can drift from the real count, after which it drops proposals permanently. `Lead` enforces
+        // the limit instead.
         max_uncommitted_size: raft::NO_LIMIT,
         ..Config::default()
     }

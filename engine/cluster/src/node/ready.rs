@@ -1,4 +1,4 @@
-//! Doing what raft asks for: writing, sending, applying.
+//! Processes raft's `Ready` output: writes entries, sends messages and applies committed entries.
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{Ready, SnapshotStatus};
@@ -6,10 +6,10 @@ use raft::{Ready, SnapshotStatus};
 use super::{Node, Records, Stopped, Unpersisted};
 use crate::format::State;
 use crate::ids::CommittedIds;
-use crate::mend::{Mend, in_place};
+use crate::safeguard::{Safeguard, is_enabled};
 
 impl<R: Records> Node<R> {
-    /// To be called after everything that may have changed raft's state.
+    /// Processes pending raft output. Call this after any operation that may have changed raft's state.
     pub(super) fn process(&mut self) -> Result<(), Stopped> {
         self.set_timeout();
         while self.raft.has_ready() {
@@ -30,7 +30,7 @@ impl<R: Records> Node<R> {
     }
 
     fn handle(&mut self, mut ready: Ready) {
-        // Before anything of another term is applied.
+        // This must happen before any entry of another term is applied.
         self.follow_role();
         let mut messages = ready.take_messages();
         let (number, mut held) = (ready.number(), ready.take_persisted_messages());
@@ -43,7 +43,7 @@ impl<R: Records> Node<R> {
         }
         let mut state = None;
         if !ready.snapshot().is_empty() {
-            // It was decoded once before raft got it.
+            // `step` has already checked that the snapshot decodes.
             state = State::decode(&ready.snapshot().data);
             state.iter().for_each(|state| log.restore(state.clone()));
             is_written = true;
@@ -56,26 +56,28 @@ impl<R: Records> Node<R> {
         }
         self.raft.advance_append_async(ready);
         if !is_written {
-            // They vouch for nothing, and a slow disk must not make the leader believe that this node is gone.
+            // Send heartbeat responses immediately. They acknowledge no data, and a slow disk must not make this node
+            // appear dead to the leader.
             messages.extend(held.extract_if(.., |held| held.get_msg_type() == MessageType::MsgHeartbeatResponse));
         }
-        if !in_place(Mend::AnswersFollowSync) {
+        if !is_enabled(Safeguard::AcksFollowSync) {
             messages.append(&mut held);
         }
-        if self.vote_job.is_some() && in_place(Mend::LeadFollowsVote) {
-            // The only voter leads by its own vote, at once. Without this, learners would have entries of a term that it forgets.
+        if self.vote_job.is_some() && is_enabled(Safeguard::LeadFollowsVote) {
+            // A sole voter becomes the leader immediately. Hold its messages, or learners could receive entries from a
+            // term that it forgets in a crash.
             held.append(&mut messages);
         }
         self.send(messages);
         self.apply(committed);
-        // What needs no disk is as good as durable once everything before it is. No job has the number 0.
+        // Output that needs no write counts as durable once all earlier output is. Job numbers start at 1.
         let after = self.unpersisted.back().map_or(0, |last| last.job);
         let job = if is_written { job } else { after };
         self.unpersisted.push_back(Unpersisted { ready: number, job, messages: held, state });
         self.release_persisted(0);
     }
 
-    /// Goes on with what is durable after this job.
+    /// Releases the messages and snapshots that were waiting for `job` to complete.
     pub(super) fn release_persisted(&mut self, job: u64) {
         self.vote_job = self.vote_job.filter(|vote_job| *vote_job > job);
         let mut last = None;
@@ -85,7 +87,7 @@ impl<R: Records> Node<R> {
             if let Some(state) = persisted.state {
                 self.raft.on_persist_ready(persisted.ready);
                 self.raft.advance_apply_to(state.tip.index);
-                // The entries that follow bring the ids of the window.
+                // The entries after the snapshot refill the id table.
                 self.ids = CommittedIds::new(self.options.log.window_ns, self.options.ids_max, &state.tip);
                 self.state = state;
             }
@@ -97,10 +99,11 @@ impl<R: Records> Node<R> {
 
     fn send(&mut self, messages: Vec<Message>) {
         for message in messages {
-            // Raft sends nothing more to a follower until it hears of the snapshot. One that is lost is found out like a lost entry.
+            // Raft pauses replication to a follower until the snapshot is reported as sent. A lost snapshot is detected
+            // in the same way as a lost entry.
             let snapshot_to = (message.get_msg_type() == MessageType::MsgSnapshot).then_some(message.to);
             self.output.messages.push(message);
-            if let Some(follower) = snapshot_to.filter(|_| in_place(Mend::SnapshotsAreReported)) {
+            if let Some(follower) = snapshot_to.filter(|_| is_enabled(Safeguard::SnapshotsAreReported)) {
                 self.raft.report_snapshot(follower, SnapshotStatus::Finish);
             }
         }

@@ -1,4 +1,4 @@
-//! Situations that random runs meet too rarely to prove a mend by them.
+//! Tests for safeguards whose scenarios are too rare to occur in random simulations.
 
 use fastrand::Rng;
 use protobuf::Message as _;
@@ -7,7 +7,7 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, Entry
 use super::{Node, NodeOptions};
 use crate::format::{Identity, Kind, Member, Members, Stamp, State, Tip};
 use crate::log::{Log, create};
-use crate::mend::{Mend, without};
+use crate::safeguard::{Safeguard, without};
 use crate::simulator::{Profile, SimulatedDisk, TestRecords};
 
 type TestNode = Node<TestRecords>;
@@ -39,18 +39,18 @@ fn the_only_voter_sends_nothing_before_its_vote_is_durable() {
         for time in 0..200 {
             node.tick(time).unwrap();
             let output = node.take_output();
-            // It leads by its own vote, which this job writes. Nobody performs it.
+            // The node is the leader by its own vote. The job that would persist the vote is never run.
             if node.leader() == Some(1) && output.job.is_some() {
                 return !output.messages.is_empty() || node.is_leader();
             }
         }
-        panic!("the only voter does not stand for election");
+        panic!("the sole voter never started an election");
     };
     assert!(!sends_early());
-    assert!(without(Some(Mend::LeadFollowsVote), sends_early));
+    assert!(without(Some(Safeguard::LeadFollowsVote), sends_early));
 }
 
-/// An entry that raft made, or the removal of a member.
+/// Returns an empty entry, or one that removes the given member.
 fn entry(index: u64, removed: Option<u64>) -> Entry {
     let mut entry = Entry::new();
     (entry.index, entry.term) = (index, 1);
@@ -67,8 +67,9 @@ fn entry(index: u64, removed: Option<u64>) -> Entry {
     entry
 }
 
-/// Two voters. One was removed, and knows it. The other has the removal and does not know that it is committed; its log is shorter and its
-/// term higher. It needs the vote of the first, and cannot get it.
+/// Returns two deadlocked voters. The first has been removed and has applied the removal. The second has the removal
+/// entry but no record of its commit, a shorter log and a higher term. It needs the first node's vote and cannot get
+/// it.
 fn deadlocked() -> [TestNode; 2] {
     let node = |id, last: u64, commit, term| {
         let disk = made(id, members(&[1, 2], &[]));
@@ -81,7 +82,7 @@ fn deadlocked() -> [TestNode; 2] {
     [node(1, 5, 3, 1), node(2, 4, 1, 2)]
 }
 
-/// Lets both run, with disks and a network that take no time, until the second leads.
+/// Runs both nodes with instantaneous disks and network. Returns whether the second becomes the leader.
 fn comes_to_lead(mut nodes: [TestNode; 2]) -> bool {
     for time in 0..1000 {
         nodes.iter_mut().for_each(|node| node.tick(time).unwrap());
@@ -104,5 +105,5 @@ fn comes_to_lead(mut nodes: [TestNode; 2]) -> bool {
 #[test]
 fn a_refused_candidate_learns_that_the_refusing_node_was_removed() {
     assert!(comes_to_lead(deadlocked()));
-    assert!(!without(Some(Mend::RefusalsAreHeard), || comes_to_lead(deadlocked())));
+    assert!(!without(Some(Safeguard::RejectionsCarryCommit), || comes_to_lead(deadlocked())));
 }

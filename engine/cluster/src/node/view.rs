@@ -1,4 +1,4 @@
-//! What can be known of a node.
+//! Read-only accessors for a node's raft state.
 
 use raft::StateRole;
 
@@ -7,11 +7,11 @@ use super::{Node, Records};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
     Leader,
-    /// Stands for election, or asks whether it should.
+    /// The node is a candidate or pre-candidate in an election.
     Candidate,
     #[default]
     Follower,
-    /// Receives the log and has no vote, or is no member.
+    /// The node receives the log without voting, or is not a member.
     Learner,
 }
 
@@ -36,12 +36,12 @@ impl<R: Records> Node<R> {
         }
     }
 
-    /// The last entry that this node knows to be committed.
+    /// Returns the index of the last entry known to be committed.
     pub fn committed(&self) -> u64 {
         self.raft.raft.raft_log.committed
     }
 
-    /// The last entry that another node has confirmed to this one, which leads.
+    /// Returns the index of the last entry that `node` has acknowledged, or `None` if this node is not the leader.
     pub fn matched(&self, node: u64) -> Option<u64> {
         self.leads().then(|| self.raft.raft.prs().get(node).map(|progress| progress.matched)).flatten()
     }

@@ -9,10 +9,10 @@ impl World<'_> {
         let Some(node) = &machine.node else { return Ok(()) };
         let (id, applied) = (machine.id, node.state().tip.index);
         if node.log().is_catching_up() && !machine.is_flipped {
-            return Err(format!("node {id} takes a whole disk for damaged: it has lost entries"));
+            return Err(format!("node {id} reports data loss on an intact disk"));
         }
         if node.is_leader() && self.truth.check_leader(id, node.term())? && self.is_traced {
-            println!("{:>9} node {id} leads in term {}", self.time, node.term());
+            println!("{:>9} node {id} is the leader in term {}", self.time, node.term());
         }
         if machine.checked == applied {
             return Ok(());
@@ -32,20 +32,20 @@ impl World<'_> {
         self.truth.check(id, node.state())
     }
 
-    /// Invariant 3: what is answered is durable on a majority.
+    /// Checks invariant 3: an acknowledged entry is durable on a majority.
     pub fn check_majority(&mut self, index: u64, term: u64) {
         if index < self.truth.last_change + 20 && self.truth.last_change > 0 {
-            // Nodes may have different members in mind for a while.
+            // Nodes may disagree about the membership shortly after a change.
             return;
         }
         let voters = self.truth.state.members.iter().filter(|(_, member)| member.votes).map(|(id, _)| *id);
         let durable: Vec<bool> = voters
             .map(|id| &self.machines[id as usize - 1])
-            // A faulty disk may have lost the entry since its node confirmed it.
+            // A faulty disk may have lost the entry after its node acknowledged it.
             .map(|machine| machine.is_flipped || (machine.durable.index >= index && machine.durable.term >= term))
             .collect();
         if 2 * durable.iter().filter(|durable| **durable).count() <= durable.len() {
-            self.violated(format!("entry {index} of term {term} was answered and is not durable on a majority"));
+            self.violated(format!("entry {index} of term {term} was acknowledged but is not durable on a majority"));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Clients: each sends events until they are answered, and some of them once more after that.
+//! Simulated clients. Each resends its events until they are acknowledged, and resends some of them afterwards as
+//! duplicates.
 
 use super::machine::Machine;
 use super::records;
@@ -11,7 +12,7 @@ pub struct Client {
     sent: u64,
     pub waiting: Vec<EventId>,
     answered: Vec<EventId>,
-    /// The machine that took its last events.
+    /// The machine that received this client's most recent events.
     pub leader: usize,
 }
 
@@ -21,7 +22,7 @@ impl Client {
     }
 }
 
-/// An event whose id is claimed, while it is handled.
+/// Events whose ids have been claimed and that are being handled.
 #[derive(Clone, Debug)]
 pub struct Handled {
     pub machine: usize,
@@ -31,7 +32,8 @@ pub struct Handled {
 }
 
 impl World<'_> {
-    /// A client sends a few events: new ones, ones that were not answered, or ones that another copy of the feed brings again.
+    /// Sends a few events from a client: new events, retries of unacknowledged events, or duplicates of acknowledged
+    /// ones.
     pub fn send_events(&mut self, client: usize) {
         let count = 1 + self.random.u64(..3);
         let mut ids = Vec::new();
@@ -41,7 +43,7 @@ impl World<'_> {
             let brings_again = choice == 0 && !self.is_healed;
             let old = if brings_again { &sender.answered } else { &sender.waiting };
             if !old.is_empty() && (choice < 4 || self.is_healed || sender.waiting.len() > 8) {
-                // Of the answered events, some are about as old as the window.
+                // Some of the acknowledged events are about one deduplication window old.
                 let back = self.random.usize(..old.len().min(if brings_again { 100 } else { 6 }));
                 ids.push(old[old.len() - 1 - back]);
             } else if !self.is_healed {
@@ -57,7 +59,8 @@ impl World<'_> {
         self.offer(self.clients[client].leader, &ids);
     }
 
-    /// Mostly a client, or the node that forwards its events, follows what a node says of the leader. It may be wrong.
+    /// Picks the client's next target. It is usually the leader reported by the previous target, which may be out of
+    /// date.
     fn find_leader(&mut self, client: usize) {
         let asked = &self.machines[self.clients[client].leader];
         let named = asked.node.as_ref().and_then(|node| node.leader()).filter(|_| self.random.u64(..6) > 0);
@@ -65,7 +68,7 @@ impl World<'_> {
         self.clients[client].leader = named.map_or(any, |leader| leader - 1) as usize;
     }
 
-    /// A node takes events in, as the leader does.
+    /// Submits events to a node, which admits them if it is the leader.
     fn offer(&mut self, machine: usize, ids: &[EventId]) {
         if self.machines[machine].paused_until > self.time {
             return;
@@ -79,7 +82,7 @@ impl World<'_> {
                     claimed.push(*id);
                 }
                 Claim::Duplicate => known.push(*id),
-                Claim::Expired => panic!("an event that has not waited is expired"),
+                Claim::Expired => panic!("an event expired without having waited"),
                 Claim::UnderWay | Claim::NotLeading => {}
             }
         }
@@ -88,13 +91,13 @@ impl World<'_> {
         if !claimed.is_empty() {
             let start = self.machines[machine].start;
             let handled = Handled { machine, start, term: claimed_in, ids: claimed };
-            // Most events are handled at once. Some take long, or ask to be handled again later.
+            // Most events are handled immediately. Some are slow or are retried later.
             let delay = if self.random.u64(..8) == 0 { self.random.u64(..self.profile.handler_delay) } else { 0 };
             if delay == 0 { self.propose(handled) } else { self.handle_later(delay, handled) }
         }
     }
 
-    /// The handler is done with events, or gives them back.
+    /// Proposes events that have been handled, or occasionally releases their claims instead.
     pub fn propose(&mut self, handled: Handled) {
         let Handled { machine, start, term, ids } = handled;
         let filler = if self.random.u64(..30) == 0 { 3000 } else { self.random.usize(..40) };
@@ -120,10 +123,10 @@ impl World<'_> {
         }
     }
 
-    /// A client is told that its event is replicated.
+    /// Acknowledges an event to its client as replicated.
     pub fn answer(&mut self, id: &EventId) {
         if !self.truth.has(id) {
-            self.violated(format!("event {id:?} was answered and is not committed"));
+            self.violated(format!("event {id:?} was acknowledged but is not committed"));
         }
         let client = u64::from_be_bytes(id[..8].try_into().unwrap()) as usize;
         let client = &mut self.clients[client];

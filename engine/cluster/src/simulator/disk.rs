@@ -1,4 +1,4 @@
-//! A disk that keeps what a sync has covered, and of the rest what chance keeps.
+//! A simulated disk. Synced data survives a power failure, and unsynced data survives at random.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,15 +11,15 @@ use fastrand::Rng;
 use crate::disk::{Disk, read_all};
 use crate::format::{Index, SYNCED_FILE, SegmentHeader, VOTE_COPY_POSITIONS, VOTE_FILE, Vote};
 
-/// Smaller than that of any device, so that small entries tear too.
+/// Sector size, smaller than on any real device so that even small entries can be torn.
 const SECTOR: usize = 64;
 
-/// A change that no sync has covered: what stood there before.
+/// The previous contents of a range changed by an unsynced write.
 #[derive(Clone, Debug)]
 struct Undo {
     position: usize,
     old: Vec<u8>,
-    /// A sync has failed since: none will cover it, though the page cache still has it.
+    /// Whether a sync has failed since the write. The data stays in the page cache, but no later sync covers it.
     is_forgotten: bool,
 }
 
@@ -39,31 +39,31 @@ struct File {
 #[derive(Debug, Default)]
 struct Contents {
     files: BTreeMap<String, File>,
-    /// Removed, and back after a power cut unless the names are synced.
+    /// Removed files, which may reappear after a power failure until the directory is synced.
     removed: Vec<(String, File)>,
-    /// What the latest writes to segments cover. Damage to them cannot be told from a torn write.
+    /// Byte ranges of the latest segment writes. Corruption there is indistinguishable from a torn write.
     recent: Vec<(String, Range<usize>)>,
     job: u64,
     recent_job: u64,
     is_full: bool,
     failing_syncs: u32,
-    /// Operations until the machine stops.
+    /// Number of operations remaining until the machine stops.
     stops_in: Option<u32>,
 }
 
-/// Shared by the node, which reads, and the simulator, which performs its jobs.
+/// An in-memory disk, shared by the node, which reads from it, and the simulator, which runs the node's jobs.
 #[derive(Clone, Debug, Default)]
 pub struct SimulatedDisk(Rc<RefCell<Contents>>);
 
 impl SimulatedDisk {
-    /// Takes over the files of another disk, as durable ones.
+    /// Copies all files from another disk and treats them as durable.
     pub fn clone_from_disk(&self, other: &dyn Disk) {
         let file =
             |name: &String| File { bytes: read_all(other, name).unwrap(), undo: Vec::new(), is_name_synced: true };
         self.0.borrow_mut().files = other.list().unwrap().iter().map(|name| (name.clone(), file(name))).collect();
     }
 
-    /// The files, and what the small ones say.
+    /// Returns a listing of the files, with their decoded indexes and headers.
     pub fn describe(&self) -> String {
         let contents = self.0.borrow();
         let line = |(name, file): (&String, &File)| {
@@ -86,12 +86,12 @@ impl SimulatedDisk {
         self.0.borrow_mut().failing_syncs += 1;
     }
 
-    /// Lets all operations fail after this number of them. `None`: they work again.
+    /// Makes all operations fail after the given number of further operations. `None` restores normal behavior.
     pub fn stop_in(&self, operations: Option<u32>) {
         self.0.borrow_mut().stops_in = operations;
     }
 
-    /// Takes back what no sync has covered, or parts of it.
+    /// Simulates a power failure by reverting some or all unsynced changes.
     pub fn power_cut(&self, random: &mut Rng) {
         let contents = &mut *self.0.borrow_mut();
         for (name, file) in std::mem::take(&mut contents.removed) {
@@ -105,7 +105,7 @@ impl SimulatedDisk {
         }
     }
 
-    /// Damages the newer copy of the vote, unless the other one is damaged already.
+    /// Corrupts the newer copy of the vote, unless a copy is already corrupt.
     pub fn flip_vote(&self) {
         let contents = &mut *self.0.borrow_mut();
         let Some(file) = contents.files.get_mut(VOTE_FILE) else { return };
@@ -117,10 +117,10 @@ impl SimulatedDisk {
         }
     }
 
-    /// Flips a bit of something that is durable, but not in the vote, and tells whether there was anything.
+    /// Flips a bit of durable data outside the vote file. Returns whether a bit was flipped.
     pub fn flip(&self, random: &mut Rng) -> bool {
         let contents = &mut *self.0.borrow_mut();
-        // A power cut may have left a file without content.
+        // A power failure may have left a file empty.
         let files = contents
             .files
             .iter_mut()
@@ -141,7 +141,7 @@ impl SimulatedDisk {
         true
     }
 
-    /// Shortens or deletes the last segment, and tells whether there was one. The machine has to be off.
+    /// Truncates or deletes the last segment, and returns whether there was one. The machine must be off.
     pub fn lose_tail(&self, random: &mut Rng) -> bool {
         let files = &mut self.0.borrow_mut().files;
         let Some((name, file)) = files.iter_mut().rfind(|(name, _)| name.ends_with("segment")) else { return false };
@@ -155,7 +155,7 @@ impl SimulatedDisk {
         true
     }
 
-    /// Writes back the record of how far the log is synced, as the kernel does after a while.
+    /// Makes the `synced` file durable, as kernel writeback eventually does.
     pub fn write_back_synced(&self) {
         self.0.borrow_mut().files.get_mut(SYNCED_FILE).into_iter().for_each(|file| file.undo.clear());
     }
@@ -223,13 +223,15 @@ impl Disk for SimulatedDisk {
         Ok(self.0.borrow().files.keys().cloned().collect())
     }
 
-    fn create(&mut self, name: &str, room: u64) -> io::Result<()> {
+    fn create(&mut self, name: &str, preallocate_bytes: u64) -> io::Result<()> {
         self.operate(|contents| {
-            if contents.is_full && contents.files.get(name).is_none_or(|file| file.bytes.len() < room as usize) {
+            if contents.is_full
+                && contents.files.get(name).is_none_or(|file| file.bytes.len() < preallocate_bytes as usize)
+            {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             let file = contents.files.entry(name.to_owned()).or_default();
-            file.bytes.resize(file.bytes.len().max(room as usize), 0);
+            file.bytes.resize(file.bytes.len().max(preallocate_bytes as usize), 0);
             Ok(())
         })
     }
@@ -243,7 +245,7 @@ impl Disk for SimulatedDisk {
             }
             file.write(position, bytes);
             if name == SYNCED_FILE && file.undo.len() > 4 {
-                // The kernel writes older changes back by itself.
+                // Simulate kernel writeback of older changes.
                 file.undo.remove(0);
             }
             if name.ends_with("segment") {
@@ -273,7 +275,8 @@ impl Disk for SimulatedDisk {
     fn truncate(&mut self, name: &str, length: u64) -> io::Result<()> {
         self.operate(|contents| {
             let file = found(contents.files.get_mut(name))?;
-            // What is cut off are zeros, or entries that are superseded: whether a power cut brings them back makes no difference.
+            // Truncation removes only zeros or superseded entries, so it does not matter whether a power failure
+            // restores them.
             file.bytes.truncate(length as usize);
             let end = file.bytes.len();
             file.undo.iter_mut().for_each(|undo| undo.old.truncate(end.saturating_sub(undo.position)));

@@ -1,4 +1,4 @@
-//! What goes wrong, how often, and in which clusters.
+//! The injected faults, and the profiles that set their frequency and the cluster's parameters.
 
 use fastrand::Rng;
 
@@ -9,54 +9,54 @@ use crate::node::NodeOptions;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The process ends; the page cache stays.
+    /// The process is killed. The page cache survives.
     Kill,
     PowerCut,
     PowerCutEverywhere,
-    /// A node neither computes nor receives for a while, and does not notice.
+    /// The node is suspended for a while without being aware of it.
     Pause,
-    /// All links of a node, both ways.
+    /// All of a node's links fail in both directions.
     Isolate,
-    /// The same for one to three deduplication windows.
+    /// Like `Isolate`, but lasts one to three deduplication windows.
     IsolateLong,
-    /// One link, one way.
+    /// One link fails in one direction.
     CutLink,
-    /// One link, one way, again and again.
+    /// One link fails repeatedly in one direction.
     LinkFlaps,
     DiskHangs,
     DiskIsFull,
     SyncFails,
-    /// The newer copy of a vote changes while the machine is off.
+    /// The newer copy of the vote is corrupted while the machine is off.
     VoteFlips,
-    /// A bit of any other file changes while the machine is off.
+    /// A bit flips in a file other than the vote while the machine is off.
     FileFlips,
-    /// The last segment loses entries that were synced, while the machine is off.
+    /// The last segment loses synced entries while the machine is off.
     TailIsLost,
     DiskIsWiped,
-    /// The cluster is to have another number of members.
+    /// The target number of members changes.
     Resize,
-    /// The leader is to be removed.
+    /// The operator removes the leader.
     RemoveLeader,
 }
 
-/// What a run is like. Times are in ticks.
+/// The parameters of a simulation run. Times are in ticks.
 #[derive(Clone, Debug)]
 pub struct Profile {
-    /// Numbers of nodes to choose from.
+    /// Cluster sizes to choose from.
     pub nodes: &'static [u64],
-    /// How long things go wrong.
+    /// Duration of the fault injection phase.
     pub ticks: u64,
     /// Mean time between two faults.
     pub fault_interval: u64,
-    /// With their weights.
+    /// The faults to inject, with their relative weights.
     pub faults: &'static [(Fault, u32)],
-    /// How long a machine stays off at most.
+    /// Maximum time that a machine stays off.
     pub downtime: u64,
-    /// Of a thousand messages, how many are lost, and how many arrive twice.
+    /// Rate of message loss, and also of message duplication, per thousand messages.
     pub losses: u64,
-    /// Mean time between two messages of a client.
+    /// Mean time between two messages from a client.
     pub send_interval: u64,
-    /// How long an event is handled at most, in parts of a tick.
+    /// Maximum time to handle an event, in units of `1 / TICK` ticks.
     pub handler_delay: u64,
     pub window: u64,
     pub ids_max: usize,
@@ -65,7 +65,7 @@ pub struct Profile {
 }
 
 impl Profile {
-    /// A bit of everything.
+    /// A mix of all fault types.
     pub const GENERAL: Self = Self {
         nodes: &[3, 3, 5],
         ticks: 1500,
@@ -99,7 +99,8 @@ impl Profile {
         retention_bytes: 8000,
     };
 
-    /// About half of the faults, at least one. A cluster that knows all of them seldom gets far with any.
+    /// Picks about half of the faults, and at least one. A run with every fault enabled rarely exercises any of them
+    /// deeply.
     pub fn some_faults(&self, random: &mut Rng) -> Vec<(Fault, u32)> {
         let some: Vec<_> = self.faults.iter().copied().filter(|_| random.bool()).collect();
         if some.is_empty() { self.faults.to_vec() } else { some }
@@ -128,7 +129,7 @@ impl Profile {
 }
 
 impl World<'_> {
-    pub fn go_wrong(&mut self) {
+    pub fn inject_random_fault(&mut self) {
         let weights: u32 = self.faults.iter().map(|(_, weight)| weight).sum();
         let mut choice = self.random.u32(..weights);
         let fault = self.faults.iter().copied().find(|(_, weight)| {
@@ -143,7 +144,7 @@ impl World<'_> {
         self.commit(fault, at);
     }
 
-    /// Lets a fault hit a machine.
+    /// Injects a fault into a machine.
     pub fn commit(&mut self, fault: Fault, at: usize) {
         let lasts = TICK * (1 + self.random.u64(..4 * ELECTION_TICKS as u64));
         let until = self.time + lasts;
@@ -174,7 +175,7 @@ impl World<'_> {
                 self.stop(at, true);
                 self.machines[at].disk.flip_vote();
             }
-            Fault::FileFlips | Fault::TailIsLost | Fault::DiskIsWiped => self.damage(fault, at),
+            Fault::FileFlips | Fault::TailIsLost | Fault::DiskIsWiped => self.destroy_data(fault, at),
             Fault::Resize => self.target = [1, 3, 5][self.random.usize(..3)],
             Fault::RemoveLeader => {
                 self.leaving = self.machines.iter().find(|machine| machine.is_leader()).map(|leader| leader.id)
@@ -182,7 +183,7 @@ impl World<'_> {
         }
     }
 
-    /// Ends a node wherever it is with its disk, and starts it again later.
+    /// Kills a node, possibly in the middle of a disk job, and schedules its restart.
     pub fn stop(&mut self, at: usize, loses_power: bool) {
         let machine = &mut self.machines[at];
         if machine.node.take().is_some() {
@@ -201,14 +202,14 @@ impl World<'_> {
         }
     }
 
-    /// Takes from a machine what was durable, if the others can do without it.
-    fn damage(&mut self, fault: Fault, at: usize) {
+    /// Destroys durable data on a machine, provided that the rest of the cluster can tolerate the loss.
+    fn destroy_data(&mut self, fault: Fault, at: usize) {
         if !self.may_lose_disk(at) {
             return;
         }
         if fault == Fault::TailIsLost {
             if self.machines[at].node.is_none() {
-                // A power cut may have taken the record back, and with it the only proof of the loss.
+                // A power failure may have reverted the `synced` file, which is the only evidence of the loss.
                 return;
             }
             self.machines[at].disk.write_back_synced();
@@ -226,7 +227,7 @@ impl World<'_> {
         self.summary.disks_lost += u64::from(machine.is_flipped);
     }
 
-    /// Whether a majority keeps its disks, whatever members the nodes have in mind.
+    /// Returns whether a majority would still have intact disks, under any node's view of the membership.
     fn may_lose_disk(&self, at: usize) -> bool {
         let members = &self.truth.state.members;
         let voters: Vec<&Machine> =

@@ -1,4 +1,5 @@
-//! Feeds: batches of events with and without ids arrive at several nodes, wait there, and are forwarded to the leader, which admits them.
+//! Simulated feeds. Batches of events, with and without ids, arrive at several nodes, are buffered there, and are
+//! forwarded to the leader for admission.
 
 use super::machine::Machine;
 use super::records;
@@ -7,7 +8,7 @@ use crate::admission::{BatchProgress, Stage, Verdict};
 use crate::ids::{Age, EventId};
 use crate::node::Refused;
 
-/// Batches that a node buffers. It drops later ones, as it does with datagrams.
+/// Maximum number of batches that a node buffers. Further batches are dropped, as datagrams would be.
 const BUFFERED_MAX: usize = 6;
 /// The client number in the ids of feed events.
 const FEED: u64 = 1000;
@@ -15,12 +16,12 @@ const FEED: u64 = 1000;
 #[derive(Default)]
 pub struct Feeds {
     sent: u64,
-    waiting: Vec<Waiting>,
+    waiting: Vec<BufferedBatch>,
 }
 
 /// A batch that no leader has acknowledged yet.
-struct Waiting {
-    /// The machine that buffers it, and that machine's start.
+struct BufferedBatch {
+    /// The machine that buffers the batch, and that machine's start count.
     sender: (usize, u64),
     events: Vec<EventId>,
     arrived: u64,
@@ -31,12 +32,12 @@ struct Waiting {
 struct AtLeader {
     leader: (usize, u64),
     progress: BatchProgress,
-    /// The index of the last entry that was proposed for the batch, and its term.
+    /// The index and term of the last entry proposed for the batch.
     proposed: (u64, u64),
 }
 
 impl World<'_> {
-    /// Delivers the same batch to most nodes. It may repeat a recent event.
+    /// Delivers the same batch to most nodes. The batch may repeat a recent event.
     pub fn feed(&mut self) {
         let mut events = Vec::new();
         for _ in 0..=self.random.u64(..3) {
@@ -53,7 +54,7 @@ impl World<'_> {
             let buffered = self.feeds.waiting.iter().filter(|batch| batch.sender == sender).count();
             if buffered < BUFFERED_MAX && self.random.u64(..4) > 0 {
                 let (events, arrived) = (events.clone(), self.time);
-                self.feeds.waiting.push(Waiting { sender, events, arrived, log_time_ns, at_leader: None });
+                self.feeds.waiting.push(BufferedBatch { sender, events, arrived, log_time_ns, at_leader: None });
             }
         }
     }
@@ -67,7 +68,7 @@ impl World<'_> {
         }
     }
 
-    /// Whether only nodes that may never reach a leader still buffer batches.
+    /// Returns whether all batches are acknowledged, except those on nodes that may never reach a leader.
     pub fn are_feeds_acknowledged(&self) -> bool {
         self.feeds.waiting.iter().all(|batch| {
             let machine = &self.machines[batch.sender.0];
@@ -76,7 +77,7 @@ impl World<'_> {
     }
 
     /// Returns true when the batch is acknowledged, or lost with its node.
-    fn step_batch(&mut self, batch: &mut Waiting) -> bool {
+    fn step_batch(&mut self, batch: &mut BufferedBatch) -> bool {
         let sender = &self.machines[batch.sender.0];
         let is_gone = sender.start != batch.sender.1;
         let is_cut = |from: u64, to: u64| self.cut.get(&(from, to)).is_some_and(|cut| cut.loses(self.time));
@@ -98,8 +99,9 @@ impl World<'_> {
         batch.at_leader.as_ref().is_some_and(|open| open.progress.at(Stage::Ended).count() == batch.events.len())
     }
 
-    /// Does one of three things at the leader: proposes admitted events, waits for their commit, or claims ids. False: it returns the batch.
-    fn admit(&mut self, batch: &mut Waiting, leader: (usize, u64)) -> bool {
+    /// Runs one step on the leader: proposes admitted events, waits for their commit, or claims ids. Returns `false` if
+    /// the batch must go back to its sender.
+    fn admit(&mut self, batch: &mut BufferedBatch, leader: (usize, u64)) -> bool {
         let machine = &mut self.machines[leader.0];
         let Some(node) = machine.node.as_mut() else { return false };
         let is_new = batch.at_leader.is_none();
@@ -137,7 +139,7 @@ impl World<'_> {
                 let id = &batch.events[event];
                 match open.progress.claimed(event, node.claim(id, age)) {
                     Verdict::Continue => continue,
-                    Verdict::Duplicate => assert!(self.truth.has(id), "{id:?} is no duplicate"),
+                    Verdict::Duplicate => assert!(self.truth.has(id), "{id:?} is not a duplicate"),
                     Verdict::Expired => self.summary.expired += 1,
                     Verdict::Return { release } => {
                         release.iter().for_each(|term| node.release(*term, id));
@@ -151,7 +153,7 @@ impl World<'_> {
     }
 
     /// Releases the claims of events that were not proposed. The sender forwards the whole batch again.
-    fn return_batch(&mut self, batch: &mut Waiting) {
+    fn return_batch(&mut self, batch: &mut BufferedBatch) {
         let Some(AtLeader { leader: (at, start), progress, .. }) = batch.at_leader.take() else { return };
         let machine = &mut self.machines[at];
         let Some(node) = machine.node.as_mut().filter(|_| machine.start == start) else { return };

@@ -1,4 +1,4 @@
-//! The second part of a run: a healthy majority must answer everything, whatever the others do.
+//! The second phase of a run: a healthy majority must acknowledge every event, regardless of the remaining nodes.
 
 use super::faults::Fault;
 use super::machine::Machine;
@@ -6,9 +6,9 @@ use super::world::{Cut, TICK, World};
 use crate::format::State;
 
 impl World<'_> {
-    /// Ends all faults, but for one member at most that may stay away or keep a link that works one way.
+    /// Clears all faults. At most one member may stay down, keep a one-way link failure or keep a hung disk.
     pub fn heal(&mut self) {
-        self.trace(|| "everything works again".into());
+        self.trace(|| "all faults cleared".into());
         self.is_healed = true;
         self.target = self.truth.state.members.len().max(1) | 1;
         self.leaving = None;
@@ -29,19 +29,19 @@ impl World<'_> {
         let other = members[self.random.usize(..members.len())];
         match self.random.u64(..5) {
             0 => {
-                self.trace(|| format!("node {id} stays away"));
+                self.trace(|| format!("node {id} stays down"));
                 self.machines[id as usize - 1].stays_away = true;
                 self.commit(Fault::PowerCut, id as usize - 1);
             }
             1 if id != other => {
-                self.trace(|| format!("nothing reaches node {other} from node {id}"));
+                self.trace(|| format!("the link from node {id} to node {other} stays down"));
                 self.cut.insert((id, other), Cut { until: u64::MAX, period: u64::MAX });
-                // Whichever of them leads, the other may stay behind.
+                // If either node is the leader, the other may never catch up.
                 [id, other].iter().for_each(|id| self.machines[*id as usize - 1].may_stay_behind = true);
             }
             2 => {
                 let id = self.machines.iter().find(|machine| machine.is_leader()).map_or(id, |leader| leader.id);
-                self.trace(|| format!("the disk of node {id} hangs for good"));
+                self.trace(|| format!("the disk of node {id} hangs permanently"));
                 let machine = &mut self.machines[id as usize - 1];
                 (machine.hangs_until, machine.may_stay_behind) = (u64::MAX, true);
             }
@@ -49,7 +49,7 @@ impl World<'_> {
         }
     }
 
-    /// Whether all nodes that run have the same members in mind, all of which vote.
+    /// Returns whether all running nodes agree on the membership and all members are voters.
     fn has_settled_members(&self) -> bool {
         let members = &self.truth.state.members;
         let mut nodes =
@@ -61,7 +61,7 @@ impl World<'_> {
         self.truth.state.members.keys().map(|id| &self.machines[*id as usize - 1])
     }
 
-    /// Whether all events are answered, and all members equal.
+    /// Returns whether all events are acknowledged and all members have identical logs.
     pub fn is_whole(&self) -> bool {
         let tip = self.truth.state.tip;
         let is_equal = |machine: &Machine| {
@@ -75,7 +75,7 @@ impl World<'_> {
             && self.member_machines().all(|machine| !machine.is_lost && is_equal(machine))
     }
 
-    /// Reads everything back that the members have on disk.
+    /// Reads every member's log from disk and compares it with the reference model.
     pub fn verify(&mut self) -> Result<(), String> {
         self.summary.entries = self.truth.state.tip.index;
         self.summary.terms = self.truth.state.tip.term;
@@ -88,7 +88,7 @@ impl World<'_> {
                     differs = Some(head.tip).filter(|tip| self.truth.tip_at(tip.index) != Some(*tip));
                     differs.is_none()
                 })
-                // Corruption that nothing has read yet is still there.
+                // Injected corruption remains if nothing has read it yet.
                 .or_else(|error| if machine.is_flipped { Ok(()) } else { Err(error.to_string()) })?;
             if let Some(tip) = differs {
                 return Err(format!("node {} has {tip:?} on disk", machine.id));
@@ -100,11 +100,12 @@ impl World<'_> {
     pub fn describe(&self) -> String {
         let waiting: usize = self.clients.iter().map(|client| client.waiting.len()).sum();
         let State { tip, members, .. } = &self.truth.state;
-        let mut text = format!("entry {} of term {} is the last; {waiting} events wait", tip.index, tip.term);
+        let mut text =
+            format!("the last entry is {} of term {}; {waiting} events are unacknowledged", tip.index, tip.term);
         members
             .iter()
             .filter(|(_, member)| !member.votes)
-            .for_each(|(id, _)| text.push_str(&format!("; {id} does not vote")));
+            .for_each(|(id, _)| text.push_str(&format!("; {id} is not a voter")));
         for machine in self.member_machines() {
             let state = match &machine.node {
                 Some(node) => format!(

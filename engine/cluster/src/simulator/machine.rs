@@ -1,4 +1,4 @@
-//! A machine: a node with its disk and its clock, for as long as the disk lasts.
+//! A simulated machine: a node with its disk and clock. A machine exists for as long as its disk does.
 
 use std::collections::BTreeMap;
 
@@ -10,39 +10,39 @@ use crate::log::Job;
 use crate::node::Node;
 
 pub struct Machine {
-    /// Of the node on it. A machine whose disk is lost is replaced by one with another id.
+    /// The node id. A machine that loses its disk is replaced by one with a new id.
     pub id: u64,
     pub disk: SimulatedDisk,
     pub node: Option<Node<TestRecords>>,
-    /// Counts the starts: what was meant for an earlier one does not reach a later one.
+    /// Start count, used to discard events scheduled before the latest restart.
     pub start: u64,
-    /// How far its clock is ahead, and by how many thousandths it runs fast.
+    /// The clock's offset, and its drift in parts per thousand.
     pub clock: (u64, u64),
-    /// Neither computes nor receives until then.
+    /// The machine is suspended until this time.
     pub paused_until: u64,
-    /// Its disk finishes nothing until then.
+    /// The disk completes no jobs until this time.
     pub hangs_until: u64,
     pub is_full_until: u64,
     pub job: Option<Job>,
-    /// Where the log stands after the job, and after the job before.
+    /// The log's tip after the current job. `durable` is the tip after the previous job.
     pub job_covers: Tip,
     pub durable: Tip,
-    /// A bit of its disk is not what was written.
+    /// Whether corruption has been injected into the disk.
     pub is_flipped: bool,
-    /// Its disk is not what it was: the node never comes back.
+    /// Whether the disk is beyond repair, so that the node never restarts.
     pub is_lost: bool,
     pub was_member: bool,
-    /// Removed from the cluster, and switched off.
+    /// Whether the machine has been removed from the cluster and shut down.
     pub is_retired: bool,
-    /// Off for good, although it is a member.
+    /// Whether the machine is permanently down while still being a member.
     pub stays_away: bool,
-    /// One of its links works one way only.
+    /// Whether the machine may never catch up, because of a one-way link or a hung disk.
     pub may_stay_behind: bool,
-    /// The index up to which the truth was compared.
+    /// The last index that has been compared with the reference model.
     pub checked: u64,
-    /// The last term in which it led and does not any more.
+    /// The last term in which the node lost leadership.
     pub lost_term: u64,
-    /// Events of proposed entries, by index and term.
+    /// Event ids of proposed entries, keyed by index and term.
     pub proposed: BTreeMap<(u64, u64), Vec<EventId>>,
 }
 
@@ -72,7 +72,7 @@ impl Machine {
         }
     }
 
-    /// What a clock shows at a true time.
+    /// Converts simulation time to the time on a machine's clock.
     pub fn time_of((offset, faster): (u64, u64), time: u64) -> u64 {
         offset + time * (1000 + faster) / 1000
     }

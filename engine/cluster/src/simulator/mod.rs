@@ -1,21 +1,22 @@
-//! Whole clusters on one thread, from one seed.
+//! Deterministic simulation of whole clusters on one thread, from one seed.
 //!
-//! A run has two parts. In the first, faults of a [`Profile`] hit machines, disks and links, and the invariants are checked after every step. In the
-//! second, everything but a minority works again, and all events that clients still wait for must be answered, and all nodes become equal.
+//! A run has two phases. In the first, the faults of a [`Profile`] are injected into machines, disks and links, and the
+//! invariants are checked after every step. In the second, all but a minority of the nodes are healthy again. Every
+//! pending event must then be acknowledged, and the logs must converge.
 //!
 //! ```text
 //! records   the events that clients send
-//! disk      loses, tears, fills, fails and flips
-//! truth     what is committed, and what must hold of it
-//! checks    compares each node with the truth
+//! disk      a disk with lost and torn writes, no free space, I/O errors and bit flips
+//! truth     the reference model of the committed log, and its invariants
+//! checks    compares each node with the reference model
 //! machine   a node with its disk and its clock
-//! clients   senders that repeat what is not answered
-//! feeds     events that wait at any node, and their admission at the leader
-//! world     time, network, and the machines in it
-//! faults    what goes wrong, and when
-//! operator  replaces lost members, and changes others
+//! clients   senders that retry unacknowledged events
+//! feeds     events buffered at any node, and their admission on the leader
+//! world     time, the network and the machines
+//! faults    fault types and their schedule
+//! operator  replaces lost members and changes the membership
 //! repair    restores corrupt entries from other machines
-//! healing   the second part
+//! healing   the second phase
 //! ```
 
 mod checks;
@@ -40,16 +41,16 @@ pub use world::World;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Runs a cluster, and gives what went wrong.
+/// Runs one simulation. Returns its summary, or a description of the failure.
 pub fn run(seed: u64, profile: &Profile, is_traced: bool) -> Result<Summary, String> {
     let result = catch_unwind(AssertUnwindSafe(|| World::new(seed, profile, is_traced).run()));
     result.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
-        Err(format!("panic: {}", text.unwrap_or("without a text")))
+        Err(format!("panic: {}", text.unwrap_or("no message")))
     })
 }
 
-/// What happened in a run, so that a test can tell that it was worth it.
+/// Counters from a run, which tests use to check that it exercised the intended behavior.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     pub entries: u64,

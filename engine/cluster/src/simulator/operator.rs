@@ -1,11 +1,11 @@
-//! What an operator does: replaces members whose disks are lost, and changes their number.
+//! A simulated operator, who replaces members with lost disks and resizes the cluster.
 
 use super::world::World;
 use crate::format::{Members, State};
 use crate::node::{Change, Refused};
 
 impl World<'_> {
-    /// Takes the next step towards the members that are wanted, and gives the machine that was asked.
+    /// Takes the next step towards the target membership. Returns the machine that received the request.
     pub fn operate(&mut self) -> Option<usize> {
         let leaders = (0..self.machines.len()).filter(|at| self.machines[*at].is_leader());
         let at = leaders.max_by_key(|at| self.machines[*at].node.as_ref().map(|node| node.term()))?;
@@ -18,7 +18,7 @@ impl World<'_> {
         let result = self.machines[at].node.as_mut()?.propose_change(&change);
         if result.is_ok() {
             self.changed_at = self.time;
-            self.trace(|| format!("node {} is to {change:?}", at + 1));
+            self.trace(|| format!("node {} proposes {change:?}", at + 1));
         }
         Some(at)
     }
@@ -44,20 +44,20 @@ impl World<'_> {
         self.may_remove(*node, &members).then_some(Change::Remove { node: *node })
     }
 
-    /// Whether most of the members that would be left have what they had on disk.
+    /// Returns whether a majority of the remaining members would have intact disks.
     fn may_remove(&self, node: u64, members: &Members) -> bool {
         let is_flipped = |id: &&u64| self.machines[**id as usize - 1].is_flipped;
         let left = members.keys().filter(|id| **id != node);
         2 * left.clone().filter(is_flipped).count() < left.count()
     }
 
-    /// A machine that has never been a member, made if there is none.
+    /// Returns the id of a machine that has never been a member, creating one if necessary.
     fn new_member(&mut self) -> u64 {
         let unused = self.machines.iter().find(|machine| !machine.was_member && !machine.is_lost);
         unused.map(|machine| machine.id).unwrap_or_else(|| self.add_machine(&State::default()))
     }
 
-    /// Switches off what is not a member any more.
+    /// Shuts down machines that are no longer members.
     fn retire(&mut self, leader: usize) {
         for at in 0..self.machines.len() {
             let is_member = self.truth.state.members.contains_key(&self.machines[at].id);
@@ -67,7 +67,7 @@ impl World<'_> {
             } else if machine.was_member && !machine.is_retired && self.is_removed(leader, at) {
                 self.machines[at].is_retired = true;
                 self.summary.members_changed += 1;
-                self.trace(|| format!("node {} is switched off for good", at + 1));
+                self.trace(|| format!("node {} is shut down permanently", at + 1));
                 self.stop(at, false);
             }
         }
@@ -79,11 +79,11 @@ impl World<'_> {
         node.is_some_and(|node| matches!(node.propose_change(&removal), Err(Refused::Pointless(_))))
     }
 
-    /// A durable name has read on.
+    /// Advances the position of a durable subscription.
     fn log_position(&mut self, at: usize) {
         let Some(node) = self.machines[at].node.as_mut().filter(|_| !self.is_healed) else { return };
         let (term, offset) = (node.term(), node.state().tip.next_offset);
-        // Without a change, and in the first moments of a term, it is refused.
+        // The proposal is rejected if the position is unchanged or the term has only just begun.
         let _ = node.propose_position(term, "reader", &offset.to_be_bytes());
     }
 }

@@ -1,18 +1,18 @@
-//! The records of the simulator's events.
+//! The record format for simulated events.
 
 use crate::ids::EventId;
 use crate::node::Records;
 
-/// Length of the filler, offset, time, id; then the filler.
+/// Size of the record header: padding length, offset, time and id. The padding follows the header.
 const HEAD_BYTES: usize = 4 + 8 + 8 + 16;
 
 #[derive(Clone, Copy, Debug)]
 pub struct TestRecords;
 
-/// Stands in the record of an event without an id.
+/// Placeholder id for an event that has none.
 pub const NO_ID: EventId = [0xff; 16];
 
-/// An id made of the client's number and of how many events it had sent.
+/// Builds an event id from the client number and the client's sequence number.
 pub fn id(client: u64, number: u64) -> EventId {
     let mut id = [0; 16];
     id[..8].copy_from_slice(&client.to_be_bytes());
@@ -31,7 +31,7 @@ pub fn encode(ids: &[EventId], filler: usize) -> Vec<u8> {
     bytes
 }
 
-/// Offsets, times and ids.
+/// Returns the offset, time and id of each record.
 pub fn decode(mut bytes: &[u8]) -> Vec<(u64, u64, EventId)> {
     let mut records = Vec::new();
     while let Some((head, rest)) = bytes.split_first_chunk::<HEAD_BYTES>() {

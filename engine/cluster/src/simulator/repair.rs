@@ -1,4 +1,4 @@
-//! What the driver does for a node whose log does not open: it repairs the log from the other machines.
+//! Simulates the driver's repair of a log that fails to open, using entries from the other machines.
 
 use super::world::World;
 use crate::log::{Archive, Unavailable};
@@ -16,7 +16,7 @@ impl World<'_> {
             for machine in self.machines.iter().filter(|machine| machine.id != at as u64 + 1) {
                 let Some(node) = machine.node.as_ref().filter(|node| node.state().tip.index >= *range.start()) else {
                     if !self.is_healed {
-                        unavailable = Unavailable::ForNow("a node is off or behind".into());
+                        unavailable = Unavailable::ForNow("a node is down or lagging".into());
                     }
                     continue;
                 };

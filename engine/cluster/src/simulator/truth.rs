@@ -1,4 +1,5 @@
-//! What is committed, as the first node that applies it has it, and what must hold of it.
+//! The reference model of the committed log, built from the first node to apply each entry, and the invariants checked
+//! against it.
 
 use std::collections::BTreeMap;
 
@@ -9,23 +10,23 @@ use crate::format::{Kind, Stamp, State, Tip};
 use crate::ids::EventId;
 use crate::node::Place;
 
-/// A broken invariant.
+/// A description of a violated invariant.
 pub type Violation = String;
 
 #[derive(Default)]
 pub struct Truth {
-    /// By index, from that of the first state on.
+    /// The tip after each applied entry, starting with the initial state.
     applied: Vec<Tip>,
     pub state: State,
-    /// Of the last event with this id: the true time at which it was proposed.
+    /// For each id, the simulation time at which its latest committed event was proposed.
     committed: BTreeMap<EventId, u64>,
-    /// Of each proposed entry: how far back the leader promised to find duplicates, and when that was.
+    /// For each proposed entry, the deduplication window that the leader guaranteed and the time of the proposal.
     windows: BTreeMap<(u64, u64), (u64, u64)>,
-    /// Of each entry with forwarded events: the true time at which they arrived at their node.
+    /// For each entry with forwarded events, the simulation time at which they arrived at the forwarding node.
     arrivals: BTreeMap<(u64, u64), u64>,
     votes: BTreeMap<(u64, u64), u64>,
     leaders: BTreeMap<u64, u64>,
-    /// Index of the last change of members.
+    /// Index of the last membership change.
     pub last_change: u64,
 }
 
@@ -47,18 +48,18 @@ impl Truth {
         self.applied.get(at as usize).copied()
     }
 
-    /// Invariant 1: a node has applied what every other has.
+    /// Checks invariant 1: all nodes apply the same entries.
     pub fn check(&self, node: u64, state: &State) -> Result<(), Violation> {
-        // A node that is to join has nothing.
+        // A node that has not joined yet has an empty log.
         if state.tip.index == 0 {
             return Ok(());
         }
         let expected = self.tip_at(state.tip.index);
         if expected != Some(state.tip) {
-            return Err(format!("node {node} has applied {:?}, and others {expected:?}", state.tip));
+            return Err(format!("node {node} has applied {:?}, but other nodes have {expected:?}", state.tip));
         }
         if state.tip == self.state.tip && *state != self.state {
-            return Err(format!("node {node} is in state {state:?}, and others in {:?}", self.state));
+            return Err(format!("node {node} is in state {state:?}, but other nodes are in {:?}", self.state));
         }
         Ok(())
     }
@@ -71,7 +72,8 @@ impl Truth {
         self.arrivals.insert((place.index, place.term), time);
     }
 
-    /// Takes in the next entry that a node has applied. Invariant 2: no id is logged twice within the window, or while a copy waits at a node.
+    /// Adds the next applied entry to the model. Checks invariant 2: an id is never logged twice within the window, or
+    /// while a duplicate is buffered at a node.
     pub fn add(&mut self, entry: &Entry) -> Result<(), Violation> {
         let stamp = Stamp::of(entry);
         let before = self.state.tip;
@@ -89,7 +91,7 @@ impl Truth {
                     continue;
                 }
                 let last = self.committed.insert(id, time);
-                // Clocks may run a hundredth faster than the true time.
+                // Node clocks may run 1% faster than simulation time.
                 let is_within = |true_time: u64| (time - true_time) * 102 / 100 <= window;
                 let arrived = self.arrivals.get(&(entry.index, entry.term));
                 if last.zip(arrived).is_some_and(|(logged, arrived)| logged >= *arrived) {
@@ -109,7 +111,7 @@ impl Truth {
         Ok(())
     }
 
-    /// No node votes for two candidates of one term.
+    /// Checks that no node votes for two candidates in the same term.
     pub fn check_vote(&mut self, message: &Message) -> Result<(), Violation> {
         let candidate = match message.get_msg_type() {
             MessageType::MsgRequestVote => message.from,
@@ -123,10 +125,14 @@ impl Truth {
         Err(format!("node {} votes for {first} and {candidate} in term {}", message.from, message.term))
     }
 
-    /// No two nodes lead in one term. Gives whether the leader is a new one.
+    /// Checks that a term has only one leader. Returns whether this is the first time that the term's leader is seen.
     pub fn check_leader(&mut self, node: u64, term: u64) -> Result<bool, Violation> {
         let is_new = !self.leaders.contains_key(&term);
         let first = *self.leaders.entry(term).or_insert(node);
-        if first == node { Ok(is_new) } else { Err(format!("nodes {first} and {node} both lead in term {term}")) }
+        if first == node {
+            Ok(is_new)
+        } else {
+            Err(format!("nodes {first} and {node} are both leaders in term {term}"))
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Time, the network, and what happens in order.
+//! The simulation's clock, network and event queue.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -16,13 +16,13 @@ use crate::format::{Identity, Member, State, Tip};
 use crate::log::{Log, OpenError, Retention, create};
 use crate::node::{Node, NodeOptions, Stopped};
 
-/// Time between two ticks of a node. All other times are in the same unit.
+/// Time between two ticks of a node, in simulation time units.
 pub const TICK: u64 = 100;
 pub const ELECTION_TICKS: usize = 50;
-/// How long a healed cluster has to answer everything.
+/// Time allowed for a healed cluster to acknowledge all events, in ticks.
 const HEALING_TICKS: u64 = 40 * ELECTION_TICKS as u64;
 
-/// A link that loses everything until some time, in every other period.
+/// A link failure that drops all messages during every other `period`, up to the time `until`.
 #[derive(Clone, Copy, Debug)]
 pub struct Cut {
     pub until: u64,
@@ -45,7 +45,7 @@ enum Event {
         machine: usize,
         start: u64,
     },
-    /// A node finds out that a link loses what it sends.
+    /// A node detects that a link is dropping its messages.
     Unreachable {
         machine: usize,
         start: u64,
@@ -88,7 +88,7 @@ impl Ord for Scheduled {
 
 pub struct World<'p> {
     pub profile: &'p Profile,
-    /// Those of the profile that this cluster meets.
+    /// The subset of the profile's faults enabled for this run.
     pub faults: Vec<(Fault, u32)>,
     pub random: Rng,
     pub time: u64,
@@ -97,15 +97,15 @@ pub struct World<'p> {
     pub feeds: Feeds,
     pub truth: Truth,
     pub summary: Summary,
-    /// Broken links by sender and receiver.
+    /// Failed links, keyed by sender and receiver.
     pub cut: BTreeMap<(u64, u64), Cut>,
-    /// Those of them that have lost something of which the sender will hear.
+    /// Failed links that have dropped a message, and whose sender has not been notified yet.
     unreachable: BTreeSet<(u64, u64)>,
     pub is_healed: bool,
-    /// How many members there are to be, and one that is not to be a member any more.
+    /// The target number of members. `leaving` is a member that should be removed.
     pub target: usize,
     pub leaving: Option<u64>,
-    /// When a change of members was proposed last.
+    /// The time of the last proposed membership change.
     pub changed_at: u64,
     pub is_traced: bool,
     options: NodeOptions,
@@ -157,7 +157,7 @@ impl<'p> World<'p> {
         this
     }
 
-    /// A new machine, whose node begins with this state.
+    /// Adds a machine whose node starts from `state`, and returns its id.
     pub fn add_machine(&mut self, state: &State) -> u64 {
         let id = self.machines.len() as u64 + 1;
         let hours = if self.random.bool() { 0 } else { self.random.u64(..1 << 30) };
@@ -215,10 +215,10 @@ impl<'p> World<'p> {
                 break;
             }
         }
-        Err(format!("the healed cluster does not come to an end: {}", self.describe()))
+        Err(format!("the healed cluster did not converge: {}", self.describe()))
     }
 
-    /// Lets something happen, and gives the machine that it happened to.
+    /// Processes one event and returns the affected machine.
     fn happen(&mut self, event: Event) -> Option<usize> {
         match event {
             Event::Tick { machine, start } => self.tick(machine, start),
@@ -254,7 +254,7 @@ impl<'p> World<'p> {
             }
             Event::Fault => {
                 if !self.is_healed {
-                    self.go_wrong();
+                    self.inject_random_fault();
                     let delay = 1 + self.random.u64(..2 * self.profile.fault_interval * TICK);
                     self.after(delay, Event::Fault);
                 }
@@ -306,7 +306,7 @@ impl<'p> World<'p> {
         let is_cut = self.cut.get(&(message.from, message.to)).is_some_and(|cut| cut.loses(self.time));
         let losses = if self.is_healed { 0 } else { self.profile.losses };
         if is_cut {
-            // Once in a tick, as the transport does.
+            // Report at most once per tick, as the real transport does.
             if self.unreachable.insert((message.from, message.to)) {
                 let machine = message.from as usize - 1;
                 let start = self.machines[machine].start;
@@ -325,7 +325,8 @@ impl<'p> World<'p> {
         self.after(delay, Event::Deliver(Box::new(message)));
     }
 
-    /// Most messages take a part of a tick. Some are overtaken by many others.
+    /// Returns a random network delay. Most are a fraction of a tick, but some are long enough to reorder many
+    /// messages.
     fn delay(&mut self) -> u64 {
         match self.random.u64(..if self.is_healed { 90 } else { 100 }) {
             99 => 1 + self.random.u64(..40 * TICK),
@@ -369,25 +370,25 @@ impl<'p> World<'p> {
 
     fn check_stopped(&mut self, at: usize, result: Result<(), Stopped>) {
         let Err(stopped) = result else { return };
-        self.trace(|| format!("node {} ends: {stopped}", at + 1));
+        self.trace(|| format!("node {} stops: {stopped}", at + 1));
         let machine = &mut self.machines[at];
         (machine.node, machine.job) = (None, None);
         machine.start += 1;
         match stopped {
             Stopped::Disk(_) => self.start_later(at),
-            Stopped::Damaged(what) => self.lose(at, &what),
+            Stopped::Corrupt(what) => self.lose(at, &what),
         }
     }
 
-    /// A node has found out that its disk has lost something. It must be right about that.
+    /// Handles a node's report of data loss, which is a violation unless corruption was injected.
     fn lose(&mut self, at: usize, what: &str) {
         if self.machines[at].is_flipped && self.repair(at) {
             return self.start_later(at);
         }
         self.machines[at].is_lost = true;
-        self.trace(|| format!("node {} has lost something: {what}\n{}", at + 1, self.machines[at].disk.describe()));
+        self.trace(|| format!("node {} has lost data: {what}\n{}", at + 1, self.machines[at].disk.describe()));
         if !self.machines[at].is_flipped {
-            self.violated(format!("node {} takes a whole disk for damaged: {what}", at + 1));
+            self.violated(format!("node {} reports data loss on an intact disk: {what}", at + 1));
         }
     }
 
@@ -409,7 +410,7 @@ impl<'p> World<'p> {
         let options = NodeOptions { seed: self.random.u64(..), ..self.options.clone() };
         let (mut disk, reader) = (machine.disk.clone(), Box::new(machine.disk.clone()));
         if self.random.u64(..4) == 0 {
-            // Opening reports whatever is wrong.
+            // Ignore errors here, because opening the log reports them.
             let retention = Retention { bytes: options.log.retention_bytes / 2, age_ns: None };
             let _ = Log::trim(&mut disk, reader.clone(), options.log.clone(), (retention, 0));
         }
@@ -419,7 +420,7 @@ impl<'p> World<'p> {
             Ok(node) => {
                 self.summary.starts += 1;
                 let start = machine.start;
-                // What it takes for committed is compared at once.
+                // Force an immediate check of the entries that the node considers committed.
                 (machine.durable, machine.checked) = (node.log().tip(), u64::MAX);
                 machine.proposed.clear();
                 machine.lost_term = 0;
@@ -441,7 +442,7 @@ impl<'p> World<'p> {
         None
     }
 
-    /// Takes what a node has done, and checks it.
+    /// Takes a node's output, checks it and schedules the resulting events.
     pub fn collect(&mut self, at: usize) {
         let Some(node) = &mut self.machines[at].node else { return };
         let output = node.take_output();
@@ -457,7 +458,11 @@ impl<'p> World<'p> {
             }
             events.iter().for_each(|id| self.answer(id));
             if is_late {
-                self.violated(format!("node {} answers for term {}, which it has lost", at + 1, place.term));
+                self.violated(format!(
+                    "node {} acknowledged an entry of term {} after losing leadership",
+                    at + 1,
+                    place.term
+                ));
             }
         }
         if let Some(term) = output.lost_term {

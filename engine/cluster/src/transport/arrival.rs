@@ -1,14 +1,16 @@
-//! Carries the arrival time of forwarded events to the leader. The clocks of two nodes have no common origin, so only durations travel.
+//! Conveys the arrival time of forwarded events to the leader. Only durations are sent, because the nodes' clocks have
+//! no common origin.
 
 use std::time::{Duration, Instant};
 
 use super::wire::Waited;
 use crate::ids::Age;
 
-/// The clocks of two nodes may run apart by one part in this many. NTP slews a clock by half as much at most.
+/// Two nodes' clocks are assumed to drift apart by at most one part in this many. NTP slews a clock by at most half
+/// that rate.
 const DRIFT_DIVISOR: u64 = 1000;
 
-/// When events arrived in the cluster, by this node's clock.
+/// The time at which events arrived in the cluster, on this node's clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrival {
     pub at: Instant,
@@ -21,7 +23,7 @@ impl Arrival {
         Age { waited_ns: nanos(self.at.elapsed()), log_time_ns: self.log_time_ns }
     }
 
-    /// Describes the arrival for a call that began at `begun`.
+    /// Converts the arrival to its wire format, for a call that started at `begun`.
     pub(super) fn to_wire(self, begun: Instant) -> Waited {
         let Age { waited_ns, log_time_ns } = self.age();
         Waited { waited_ns, sent_ns: nanos(begun.elapsed()), log_time_ns }
@@ -35,7 +37,7 @@ fn nanos(duration: Duration) -> u64 {
 /// Estimates how long the batches of one call spent in socket buffers and on the network.
 pub(super) struct Transit {
     begun: Instant,
-    /// The smallest difference between the times of receiving and sending, which is taken as no delay.
+    /// The smallest observed difference between receive time and send time, which is treated as zero delay.
     offset_ns: i128,
     last_ns: u64,
 }
@@ -45,7 +47,7 @@ impl Transit {
         Self { begun, offset_ns: 0, last_ns: 0 }
     }
 
-    /// Returns the arrival of a batch that is received at `now`.
+    /// Returns the arrival time of a batch received at `now`.
     pub fn arrival(&mut self, waited: &Waited, now: Instant) -> Arrival {
         let received_ns = nanos(now - self.begun);
         let difference_ns = i128::from(received_ns) - i128::from(waited.sent_ns);

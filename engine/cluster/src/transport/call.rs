@@ -1,4 +1,4 @@
-//! Calls to other nodes, whatever they are for.
+//! Helpers shared by all outgoing calls to other nodes.
 
 use std::time::Duration;
 
@@ -7,48 +7,48 @@ use hyper_util::rt::TokioIo;
 use tonic::transport::{Channel, Endpoint};
 
 use super::connection::{PeerTls, connect};
-use super::hello::objection;
+use super::hello::rejection_reason;
 use super::wire::Hello;
-use super::{PROBE_INTERVAL, PROBE_TIME, Shared};
+use super::{PROBE_INTERVAL, PROBE_TIMEOUT, TransportState};
 
-/// The first pause after a failure, which doubles with each further one.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-/// A node that comes back waits for this at most.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Backoff after the first failure. It doubles with each further failure.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+/// Maximum backoff, which bounds the delay before reconnecting to a restarted node.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// Makes a connection for one call. On failure it says why, for an operator.
+/// Opens a connection for one call. The error is a message for the operator.
 pub async fn open(tls: Option<PeerTls>, address: &str) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|_| format!("{address} is not an address"))?
+        .map_err(|_| format!("{address} is not a valid address"))?
         .http2_keep_alive_interval(PROBE_INTERVAL)
-        .keep_alive_timeout(PROBE_TIME)
+        .keep_alive_timeout(PROBE_TIMEOUT)
         .keep_alive_while_idle(true);
-    // The channel would hide the reason.
+    // Connect outside the channel, which would hide the cause of a failure.
     let connection = connect(address.to_owned(), tls).await.map_err(|error| error.to_string())?;
     let mut connection = Some(TokioIo::new(connection));
     let connector = tower::service_fn(move |_| {
-        let connection = connection.take().ok_or("each call has a connection of its own");
+        let connection = connection.take().ok_or("a connection cannot be reused for a second call");
         async move { connection }
     });
     endpoint.connect_with_connector(connector).await.map_err(|error| error.to_string())
 }
 
-impl Shared {
-    /// Whether the node that has answered is the one that was called, and belongs to this cluster.
+impl TransportState {
+    /// Checks that the responding node is the expected one and belongs to this cluster.
     pub fn check(&self, node: u64, theirs: &Hello) -> Result<(), String> {
-        if let Some(objection) = objection(&self.hello, theirs, &self.members.load()) {
-            return Err(objection);
+        if let Some(rejection_reason) = rejection_reason(&self.hello, theirs, &self.members.load()) {
+            return Err(rejection_reason);
         }
         if theirs.node != node {
-            return Err(format!("the address leads to node {}", theirs.node));
+            return Err(format!("the address belongs to node {}", theirs.node));
         }
         Ok(())
     }
 }
 
-/// Between half of the pause and all of it, so that nodes do not try in step.
+/// Returns the backoff after `failures` failures, with jitter of up to 50% so that nodes do not retry in lockstep.
 pub fn pause(failures: u32, random: &mut Rng) -> Duration {
-    let pause = PAUSE_MIN.saturating_mul(1 << failures.min(10)).min(PAUSE_MAX);
+    let pause = BACKOFF_MIN.saturating_mul(1 << failures.min(10)).min(BACKOFF_MAX);
     pause / 2 + Duration::from_millis(random.u64(..=pause.as_millis() as u64 / 2))
 }
 
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_to_a_limit_and_differ() {
+    fn backoff_is_capped_and_jittered() {
         let mut random = Rng::with_seed(1);
         for (failures, longest) in [(0, 50), (1, 100), (4, 800), (6, 2000), (u32::MAX, 2000)] {
             let pauses: Vec<_> = (0..100).map(|_| pause(failures, &mut random).as_millis()).collect();

@@ -1,4 +1,4 @@
-//! Connections between nodes, with TLS or without.
+//! Connections between nodes, with optional TLS.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,20 +18,20 @@ use tonic::transport::server::Connected;
 
 use super::Refusals;
 
-/// How long the other side may take until a connection can be used.
-pub const HANDSHAKE_TIME: Duration = Duration::from_secs(3);
-/// Handshakes at a time. A cluster of five makes some twenty when it starts.
+/// Timeout for establishing a connection, including the handshake.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of concurrent handshakes. A five-node cluster makes about twenty at startup.
 const HANDSHAKES_MAX: usize = 64;
-/// After an error of the kernel, as for want of descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// The protocol that runs inside TLS.
+/// Delay after `accept` fails, for example because the process is out of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// The ALPN protocol identifier for HTTP/2.
 const HTTP2: &[u8] = b"h2";
 
-/// TLS in both directions.
+/// Mutual TLS configuration for connections between nodes.
 ///
-/// The server side has to ask for certificates, and the client side has to present one. Whoever has a certificate that both accept is taken for a
-/// node, under whatever id it names. So these certificates need an authority of their own. A node looks for the host of the other's address
-/// in its certificate.
+/// The server configuration must require client certificates, and the client configuration must present one. Any peer
+/// with an accepted certificate is trusted as a node, under whichever id it claims, so these certificates need a
+/// dedicated CA. The connecting node verifies that the peer's certificate matches the host in the peer's address.
 #[derive(Clone, Debug)]
 pub struct PeerTls {
     server: Arc<ArcSwap<ServerConfig>>,
@@ -45,19 +45,19 @@ impl PeerTls {
         Self { server: ArcSwap::from_pointee(server).into(), client: ArcSwap::from_pointee(client).into() }
     }
 
-    /// Makes this and all its clones use other certificates for new connections.
+    /// Replaces the certificates that this value and all its clones use for new connections.
     pub fn replace(&self, renewed: &Self) {
         self.server.store(renewed.server.load_full());
         self.client.store(renewed.client.load_full());
     }
 }
 
-/// A connection that can be used.
+/// An established connection.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {
     fn remote(&self) -> Remote;
 }
 
-/// Where a connection comes from, as far as that is known.
+/// The remote address of a connection, if known.
 #[derive(Clone, Copy, Debug)]
 pub struct Remote(pub Option<SocketAddr>);
 
@@ -92,10 +92,10 @@ pub async fn connect(address: String, tls: Option<PeerTls>) -> io::Result<Box<dy
     Ok(Box::new(TlsStream::from(secured)))
 }
 
-/// Connections that nodes make, for a server.
+/// A stream of incoming connections for the gRPC server.
 pub type Connections = ReceiverStream<io::Result<Box<dyn Connection>>>;
 
-/// Accepts connections from now on.
+/// Starts accepting connections in the background.
 pub fn listen(
     runtime: &Runtime,
     listener: std::net::TcpListener,
@@ -109,7 +109,7 @@ pub fn listen(
     Ok(ReceiverStream::new(connections))
 }
 
-/// Accepts connections until nobody wants them any more.
+/// Accepts connections until the runtime shuts down.
 async fn accept(
     listener: TcpListener,
     tls: Option<PeerTls>,
@@ -121,18 +121,18 @@ async fn accept(
         let (socket, remote) = match listener.accept().await {
             Ok(connection) => connection,
             Err(_) => {
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
         let (tls, refusals, accepted) = (tls.clone(), refusals.clone(), accepted.clone());
         tokio::spawn(async move {
-            let secured = tokio::time::timeout(HANDSHAKE_TIME, secure(socket, tls)).await;
+            let secured = tokio::time::timeout(HANDSHAKE_TIMEOUT, secure(socket, tls)).await;
             drop(place);
             match secured.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-                // Without a receiver the node is ending.
+                // The receiver is gone only if the node is shutting down.
                 Ok(connection) => drop(accepted.send(Ok(connection)).await),
-                Err(error) => refusals.note(remote.ip().to_string(), format!("no TLS with it: {error}")),
+                Err(error) => refusals.note(remote.ip().to_string(), format!("TLS handshake failed: {error}")),
             }
         });
     }

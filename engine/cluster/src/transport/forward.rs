@@ -1,9 +1,10 @@
-//! Brings events to the leader, whichever node that is.
+//! Forwards events to the current leader.
 //!
-//! - **Threads**: any may give batches of events. The transport's thread sends them, and calls back with the answers.
-//! - **Overload**: a batch that finds too many unanswered ones before it comes back to its sender.
-//! - **Invariants**: a batch is kept until it is answered. Each leader gets the batches in the order in which they came: after a change of
-//!   leader, and after a broken connection, the unanswered ones go first. So an event may be sent twice, and its id decides.
+//! - **Threads**: any thread may submit batches. The transport thread sends them and runs the response callbacks.
+//! - **Overload**: if too many batches are unacknowledged, a new batch is returned to the caller.
+//! - **Invariants**: a batch is kept until it is acknowledged. Each leader receives batches in submission order: after
+//!   a leader change or a reconnect, the unacknowledged batches are sent first. An event may therefore be sent twice,
+//!   and is deduplicated by its id.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -19,72 +20,74 @@ use tokio_stream::{Stream, StreamExt as _};
 use tonic::Status;
 
 use super::call::{open, pause};
-use super::connection::HANDSHAKE_TIME;
+use super::connection::HANDSHAKE_TIMEOUT;
 use super::take::{FORWARDED_AHEAD, take};
 use super::wire::forward_answer::Content as Answered;
 use super::wire::forward_frame::Content as Frame;
 use super::wire::peer_client::PeerClient;
 use super::wire::{Answer, Batch, ForwardAnswer, ForwardFrame};
-use super::{Arrival, Shared};
+use super::{Arrival, TransportState};
 
-/// Batches that are sent and not answered. The leader's program decides how many it handles at a time.
-const UNANSWERED_MAX: usize = 256;
-/// Batches that wait behind those.
+/// Maximum number of unacknowledged batches. The application on the leader decides how many it handles at a time.
+const UNACKNOWLEDGED_MAX: usize = 256;
+/// Maximum number of batches queued in addition to the unacknowledged ones.
 const QUEUE: usize = 256;
 
 type Answers = Pin<Box<dyn Stream<Item = Result<ForwardAnswer, Status>> + Send>>;
 
-struct Waiting {
+struct PendingBatch {
     events: Bytes,
     arrival: Arrival,
     answer: Box<dyn FnOnce(Bytes) + Send>,
 }
 
-/// Takes batches in, from any thread.
+/// A handle for forwarding batches to the leader from any thread.
 #[derive(Clone)]
 pub struct Forwarder {
-    batches: mpsc::Sender<Waiting>,
+    batches: mpsc::Sender<PendingBatch>,
     bytes_max: usize,
 }
 
 impl Forwarder {
-    pub(super) fn start(shared: Arc<Shared>, seed: u64) -> Self {
+    pub(super) fn start(shared: Arc<TransportState>, seed: u64) -> Self {
         let (batches, incoming) = mpsc::channel(QUEUE);
         let bytes_max = shared.message_bytes_max;
         tokio::spawn(run(shared, incoming, Rng::with_seed(seed)));
         Self { batches, bytes_max }
     }
 
-    /// Keeps events until the leader's program has answered them, with the bytes that it chose. Never waits: the events come back if too many wait
-    /// already, or if they are more than a message can carry. `answer` must not wait either, and is dropped without a call when the node ends.
+    /// Queues events for the leader, and calls `answer` with the leader's application-defined response.
+    ///
+    /// Never blocks. Returns the events if the queue is full or they exceed the maximum message size. `answer` must not
+    /// block either, and is dropped without being called if the node shuts down.
     pub fn forward(&self, events: Bytes, arrival: Arrival, answer: Box<dyn FnOnce(Bytes) + Send>) -> Result<(), Bytes> {
         if events.len() > self.bytes_max {
             return Err(events);
         }
-        self.batches.try_send(Waiting { events, arrival, answer }).map_err(|refused| refused.into_inner().events)
+        self.batches.try_send(PendingBatch { events, arrival, answer }).map_err(|refused| refused.into_inner().events)
     }
 }
 
-/// Batches that are not answered, oldest first.
+/// Unacknowledged batches, oldest first.
 #[derive(Default)]
-struct Unanswered {
-    /// The number of the first in the present call.
+struct Unacknowledged {
+    /// Sequence number of the first batch within the current call.
     first: u64,
-    /// `None`: answered before an older one.
-    batches: VecDeque<Option<Waiting>>,
-    /// How many of them the present call has sent.
+    /// The batches. `None` marks a batch that was acknowledged before an older one.
+    batches: VecDeque<Option<PendingBatch>>,
+    /// Number of these batches already sent in the current call.
     sent: usize,
 }
 
-impl Unanswered {
-    /// Numbers what is left anew, for a call that gets all of it.
+impl Unacknowledged {
+    /// Renumbers the remaining batches from zero, so that a new call resends all of them.
     fn begin_call(&mut self) {
         self.batches.retain(Option::is_some);
         (self.first, self.sent) = (0, 0);
     }
 
     fn has_room(&self) -> bool {
-        self.batches.len() < UNANSWERED_MAX
+        self.batches.len() < UNACKNOWLEDGED_MAX
     }
 
     /// Returns the next batch for the call that began at `begun`.
@@ -95,8 +98,8 @@ impl Unanswered {
         Some(Batch { number: self.first + self.sent as u64 - 1, events, waited })
     }
 
-    /// Takes the batch out that an answer is for. The leader may answer each once.
-    fn take(&mut self, number: u64) -> Option<Waiting> {
+    /// Removes the batch with the given sequence number. Returns `None` if it was not sent or is already acknowledged.
+    fn take(&mut self, number: u64) -> Option<PendingBatch> {
         let at = usize::try_from(number.checked_sub(self.first)?).ok().filter(|at| *at < self.sent)?;
         let answered = self.batches.get_mut(at)?.take();
         while self.batches.pop_front_if(|first| first.is_none()).is_some() {
@@ -106,17 +109,17 @@ impl Unanswered {
     }
 }
 
-async fn run(shared: Arc<Shared>, mut incoming: mpsc::Receiver<Waiting>, mut random: Rng) {
-    let (mut unanswered, mut leader, mut failures) = (Unanswered::default(), shared.leader.subscribe(), 0);
+async fn run(shared: Arc<TransportState>, mut incoming: mpsc::Receiver<PendingBatch>, mut random: Rng) {
+    let (mut unacknowledged, mut leader, mut failures) = (Unacknowledged::default(), shared.leader.subscribe(), 0);
     loop {
         let Ok(Some(node)) = leader.wait_for(Option::is_some).await.map(|leader| *leader) else { return };
-        if let Ok(Ok((frames, answers))) = timeout(HANDSHAKE_TIME, call(&shared, node)).await {
-            unanswered.begin_call();
-            if serve(&mut unanswered, &mut incoming, &mut leader, frames, answers).await {
+        if let Ok(Ok((frames, answers))) = timeout(HANDSHAKE_TIMEOUT, call(&shared, node)).await {
+            unacknowledged.begin_call();
+            if serve(&mut unacknowledged, &mut incoming, &mut leader, frames, answers).await {
                 failures = 0;
             }
         }
-        // A leader that is new has to apply its log first, and its program refuses until then.
+        // Back off, because a new leader rejects batches until it has applied its log.
         tokio::select! {
             _ = leader.changed() => failures = 0,
             () = sleep(pause(failures, &mut random)) => failures += 1,
@@ -124,8 +127,8 @@ async fn run(shared: Arc<Shared>, mut incoming: mpsc::Receiver<Waiting>, mut ran
     }
 }
 
-/// Calls the leader, which may be this node.
-async fn call(shared: &Arc<Shared>, node: u64) -> Result<(mpsc::Sender<ForwardFrame>, Answers), String> {
+/// Opens a forwarding call to the leader, which may be this node.
+async fn call(shared: &Arc<TransportState>, node: u64) -> Result<(mpsc::Sender<ForwardFrame>, Answers), String> {
     let (frames, outgoing) = mpsc::channel(FORWARDED_AHEAD);
     let outgoing = ReceiverStream::new(outgoing);
     if node == shared.hello.node {
@@ -134,45 +137,46 @@ async fn call(shared: &Arc<Shared>, node: u64) -> Result<(mpsc::Sender<ForwardFr
         return Ok((frames, Box::pin(UnboundedReceiverStream::new(answered))));
     }
     let address = shared.members.load().get(&node).map(|member| member.address.clone());
-    let channel = open(shared.tls.clone(), &address.ok_or("the leader is no member yet")?).await?;
-    // There is room for it.
+    let channel = open(shared.tls.clone(), &address.ok_or("the leader is not a known member yet")?).await?;
+    // The channel is empty, so this cannot fail.
     let _ = frames.try_send(ForwardFrame { content: Some(Frame::Hello(shared.hello.clone())) });
     let called = PeerClient::new(channel).forward(outgoing).await.map_err(|status| status.to_string())?;
     let mut answers = called.into_inner();
     match answers.message().await.map_err(|status| status.to_string())?.and_then(|answer| answer.content) {
         Some(Answered::Hello(theirs)) => shared.check(node, &theirs)?,
-        _ => return Err("it answers without a Hello".into()),
+        _ => return Err("its response has no Hello message".into()),
     }
     Ok((frames, Box::pin(answers)))
 }
 
-/// Sends batches and takes answers until the call ends or another node leads. Tells whether anything was answered.
+/// Sends batches and receives responses until the call closes or the leader changes. Returns whether any batch was
+/// acknowledged.
 async fn serve(
-    unanswered: &mut Unanswered,
-    incoming: &mut mpsc::Receiver<Waiting>,
+    unacknowledged: &mut Unacknowledged,
+    incoming: &mut mpsc::Receiver<PendingBatch>,
     leader: &mut watch::Receiver<Option<u64>>,
     frames: mpsc::Sender<ForwardFrame>,
     mut answers: Answers,
 ) -> bool {
     let (mut has_answered, begun) = (false, Instant::now());
     loop {
-        let has_more = unanswered.sent < unanswered.batches.len();
+        let has_more = unacknowledged.sent < unacknowledged.batches.len();
         tokio::select! {
             _ = leader.changed() => return has_answered,
             answer = answers.next() => match answer {
                 Some(Ok(ForwardAnswer { content: Some(Answered::Answer(Answer { number, answer })) })) => {
-                    if let Some(waiting) = unanswered.take(number) {
+                    if let Some(waiting) = unacknowledged.take(number) {
                         (waiting.answer)(answer);
                         has_answered = true;
                     }
                 }
                 _ => return has_answered,
             },
-            place = frames.reserve(), if has_more => match (place, unanswered.next(begun)) {
+            place = frames.reserve(), if has_more => match (place, unacknowledged.next(begun)) {
                 (Ok(place), Some(batch)) => place.send(ForwardFrame { content: Some(Frame::Batch(batch)) }),
                 _ => return has_answered,
             },
-            Some(batch) = incoming.recv(), if unanswered.has_room() => unanswered.batches.push_back(Some(batch)),
+            Some(batch) = incoming.recv(), if unacknowledged.has_room() => unacknowledged.batches.push_back(Some(batch)),
         }
     }
 }
@@ -181,32 +185,34 @@ async fn serve(
 mod tests {
     use super::*;
 
-    fn waiting(name: &'static str) -> Option<Waiting> {
+    fn waiting(name: &'static str) -> Option<PendingBatch> {
         let arrival = Arrival { at: Instant::now(), log_time_ns: 0 };
-        Some(Waiting { events: Bytes::from_static(name.as_bytes()), arrival, answer: Box::new(|_| {}) })
+        Some(PendingBatch { events: Bytes::from_static(name.as_bytes()), arrival, answer: Box::new(|_| {}) })
     }
 
-    fn send_all(unanswered: &mut Unanswered) -> Vec<(u64, Bytes)> {
-        std::iter::from_fn(|| unanswered.next(Instant::now())).map(|batch| (batch.number, batch.events)).collect()
+    fn send_all(unacknowledged: &mut Unacknowledged) -> Vec<(u64, Bytes)> {
+        std::iter::from_fn(|| unacknowledged.next(Instant::now())).map(|batch| (batch.number, batch.events)).collect()
     }
 
     #[test]
-    fn a_new_leader_gets_what_is_unanswered_first_and_in_order() {
-        let mut unanswered = Unanswered::default();
-        unanswered.batches.extend(["a", "b", "c", "d"].map(waiting));
-        unanswered.begin_call();
-        assert_eq!(send_all(&mut unanswered), [(0, "a".into()), (1, "b".into()), (2, "c".into()), (3, "d".into())]);
-        // Answers may come in any order, and each counts once.
-        assert!(unanswered.take(2).is_some() && unanswered.take(2).is_none() && unanswered.take(4).is_none());
-        assert!(unanswered.take(0).is_some() && unanswered.take(0).is_none());
-        unanswered.batches.push_back(waiting("e"));
-        assert_eq!(send_all(&mut unanswered), [(4, "e".into())]);
+    fn unacknowledged_batches_are_resent_first_and_in_order() {
+        let mut unacknowledged = Unacknowledged::default();
+        unacknowledged.batches.extend(["a", "b", "c", "d"].map(waiting));
+        unacknowledged.begin_call();
+        assert_eq!(send_all(&mut unacknowledged), [(0, "a".into()), (1, "b".into()), (2, "c".into()), (3, "d".into())]);
+        // Responses may arrive in any order, and repeated ones are ignored.
+        assert!(
+            unacknowledged.take(2).is_some() && unacknowledged.take(2).is_none() && unacknowledged.take(4).is_none()
+        );
+        assert!(unacknowledged.take(0).is_some() && unacknowledged.take(0).is_none());
+        unacknowledged.batches.push_back(waiting("e"));
+        assert_eq!(send_all(&mut unacknowledged), [(4, "e".into())]);
 
-        unanswered.begin_call();
-        unanswered.batches.push_back(waiting("f"));
+        unacknowledged.begin_call();
+        unacknowledged.batches.push_back(waiting("f"));
         let expected = ["b", "d", "e", "f"].map(Bytes::from);
-        assert_eq!(send_all(&mut unanswered), (0..).zip(expected).collect::<Vec<_>>());
-        (0..4).for_each(|number| assert!(unanswered.take(number).is_some()));
-        assert!(unanswered.batches.is_empty());
+        assert_eq!(send_all(&mut unacknowledged), (0..).zip(expected).collect::<Vec<_>>());
+        (0..4).for_each(|number| assert!(unacknowledged.take(number).is_some()));
+        assert!(unacknowledged.batches.is_empty());
     }
 }

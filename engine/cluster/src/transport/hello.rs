@@ -1,4 +1,4 @@
-//! Which nodes may talk to each other.
+//! Handshake checks that decide whether two nodes may communicate.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -6,53 +6,56 @@ use std::fmt::Write as _;
 use super::wire::Hello;
 use crate::format::Members;
 
-/// Of the messages between nodes. It grows with each change that older nodes cannot follow.
+/// Version of the protocol between nodes. It is incremented for every change that is incompatible with older nodes.
 pub const PROTOCOL: u32 = 1;
 
-/// Settings that a refusal names. More would hide the first.
+/// Maximum number of differing settings listed in an error, to keep the message readable.
 const SETTINGS_NAMED: usize = 5;
 
-/// Why a node has to refuse another, in words that are true on both sides.
-pub fn objection(ours: &Hello, theirs: &Hello, members: &Members) -> Option<String> {
+/// Returns the reason to reject a peer, if any. The message names both nodes, so that it can be shown on either side.
+pub fn rejection_reason(ours: &Hello, theirs: &Hello, members: &Members) -> Option<String> {
     let (us, them) = (ours.node, theirs.node);
-    // First, because another protocol may mean something else by the other fields.
+    // Check the version first, because the other fields may mean something else in another protocol.
     if ours.protocol != theirs.protocol {
         let (our_protocol, their_protocol) = (ours.protocol, theirs.protocol);
         return Some(format!(
-            "node {them} speaks protocol {their_protocol} and node {us} protocol {our_protocol}: run the same version on both"
+            "node {them} uses protocol {their_protocol}, but node {us} uses protocol {our_protocol}: run the same \
+             version on both"
         ));
     }
     if (ours.cluster, ours.epoch) != (theirs.cluster, theirs.epoch) {
         let name = |hello: &Hello| format!("cluster {:016x}, epoch {}", hello.cluster, hello.epoch);
-        let mut text = format!("node {them} belongs to {} and node {us} to {}", name(theirs), name(ours));
+        let mut text = format!("node {them} belongs to {} and node {us} belongs to {}", name(theirs), name(ours));
         if ours.epoch != theirs.epoch {
             let old = if ours.epoch < theirs.epoch { us } else { them };
             let _ = write!(
                 text,
-                ": a recovery has left node {old} out. End its engine, move the folder `cluster` out of its data directory, and add it with a new id"
+                ": the cluster was recovered without node {old}. Stop its engine, move the `cluster` directory \
+                 out of its data directory, and add it with a new id"
             );
         }
         return Some(text);
     }
     if us == them {
         let is_same = ours.directory == theirs.directory;
-        let why = if is_same { "the address of another node leads to it" } else { "it is the id of two nodes" };
-        return Some(format!("node {us} would talk to itself: {why}"));
+        let why = if is_same { "another node's address points to it" } else { "two nodes have the same id" };
+        return Some(format!("node {us} cannot connect to itself: {why}"));
     }
     if members.get(&them).is_some_and(|member| member.directory != theirs.directory) {
         return Some(format!(
-            "node {them} has another data directory than the member with this id: a node that has lost its disk joins again, with an id that was never used"
+            "node {them} has a different data directory than the member with this id: a node that has lost its \
+             disk must rejoin with an id that has never been used"
         ));
     }
     differences(ours, theirs)
 }
 
-/// Names the settings that differ.
+/// Returns a message that lists the differing settings, if there are any.
 fn differences(ours: &Hello, theirs: &Hello) -> Option<String> {
     let names: BTreeSet<&String> = ours.settings.keys().chain(theirs.settings.keys()).collect();
     let differing: Vec<_> =
         names.into_iter().filter(|name| ours.settings.get(*name) != theirs.settings.get(*name)).collect();
-    let mut text = String::from("settings of the cluster differ");
+    let mut text = String::from("cluster settings differ");
     for (at, name) in differing.iter().take(SETTINGS_NAMED).enumerate() {
         let value = |hello: &Hello| hello.settings.get(*name).map_or("not set", String::as_str).to_owned();
         let separator = if at == 0 { ":" } else { ";" };
@@ -91,34 +94,35 @@ mod tests {
         [(2, Member { votes: true, directory: 20, ..Member::default() })].into()
     }
 
-    /// What node 1 says to node 2, which differs by `change`.
+    /// Returns node 1's reason for rejecting node 2, after applying `change` to node 2's `Hello`.
     fn refusal(change: impl FnOnce(&mut Hello)) -> String {
         let mut theirs = hello(2);
         change(&mut theirs);
-        objection(&hello(1), &theirs, &members()).expect("the nodes differ")
+        rejection_reason(&hello(1), &theirs, &members()).expect("the nodes should reject each other")
     }
 
     #[test]
-    fn nodes_that_agree_talk_to_each_other() {
-        assert_eq!(objection(&hello(1), &hello(2), &members()), None);
-        // It may have joined in an entry that this node does not have yet.
-        assert_eq!(objection(&hello(1), &hello(3), &members()), None);
+    fn matching_nodes_are_accepted() {
+        assert_eq!(rejection_reason(&hello(1), &hello(2), &members()), None);
+        // Node 3 may have been added by an entry that this node has not received yet.
+        assert_eq!(rejection_reason(&hello(1), &hello(3), &members()), None);
     }
 
     #[test]
-    fn a_refusal_names_what_differs() {
-        assert!(refusal(|theirs| theirs.protocol = 9).contains("speaks protocol 9 and node 1 protocol 1"));
+    fn rejection_describes_the_mismatch() {
+        assert!(refusal(|theirs| theirs.protocol = 9).contains("uses protocol 9, but node 1 uses protocol 1"));
         assert!(refusal(|theirs| theirs.cluster = 8).contains("cluster 0000000000000008"));
         assert!(refusal(|theirs| theirs.epoch = 2).contains("epoch 2 and"));
-        assert!(refusal(|theirs| theirs.directory = 21).contains("another data directory"));
-        assert!(refusal(|theirs| theirs.node = 1).contains("the id of two nodes"));
+        assert!(refusal(|theirs| theirs.directory = 21).contains("a different data directory"));
+        assert!(refusal(|theirs| theirs.node = 1).contains("two nodes have the same id"));
         let settings = refusal(|theirs| {
             theirs.settings.insert("window".into(), "30 s".into());
             theirs.settings.remove("topics");
         });
         assert_eq!(
             settings,
-            "settings of the cluster differ: topics is not set on node 2 and a, b on node 1; window is 30 s on node 2 and 60 s on node 1"
+            "cluster settings differ: topics is not set on node 2 and a, b on node 1; window is 30 s on node 2 \
+             and 60 s on node 1"
         );
     }
 

@@ -1,8 +1,8 @@
-//! The way to another node: a bounded queue, and a task that connects and sends.
+//! An outgoing link to another node: a bounded queue, and a task that connects and sends.
 //!
-//! - **Threads**: the raft thread puts messages in; a thread of the transport sends them.
-//! - **Overload**: what finds the queue full, or no connection, is dropped, and raft is told that the node is unreachable. It then sends carefully
-//!   until it hears from the node.
+//! - **Threads**: the raft thread enqueues messages, and the transport thread sends them.
+//! - **Overload**: if the queue is full or the link is down, the message is dropped and the node is reported to raft as
+//!   unreachable. Raft then sends only probes until the node responds.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,52 +17,52 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use super::Shared;
+use super::TransportState;
 use super::call::{open, pause};
-use super::connection::HANDSHAKE_TIME;
+use super::connection::HANDSHAKE_TIMEOUT;
 use super::wire::peer_client::PeerClient;
 use super::wire::raft_frame::Content;
 use super::wire::{Hello, RaftFrame};
 
-/// Messages that wait for a connection to take them. Raft has fewer under way to a node that answers.
+/// Capacity of the send queue. Raft keeps fewer messages than this in flight to a responsive node.
 const QUEUE_MESSAGES: usize = 1024;
-/// Encoded frames that wait. Each may be as large as a message can be.
+/// Maximum number of buffered encoded frames. Each can be as large as the maximum message size.
 const FRAMES_AHEAD: usize = 2;
-/// What both threads know of a link.
+/// Link state shared between the raft thread and the transport thread.
 #[derive(Debug, Default)]
 pub struct LinkState {
     pub is_connected: AtomicBool,
-    /// Messages that found the queue full.
+    /// Number of messages dropped because the queue was full.
     pub queue_full: AtomicU64,
-    /// Something was dropped that raft has not heard of.
+    /// Whether a message has been dropped since raft was last notified.
     has_lost: AtomicBool,
-    /// Why there is no connection.
-    trouble: Mutex<Option<String>>,
+    /// The reason why the link is down.
+    last_error: Mutex<Option<String>>,
 }
 
 impl LinkState {
-    pub fn trouble(&self) -> Option<String> {
-        self.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn last_error(&self) -> Option<String> {
+        self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set_trouble(&self, node: u64, address: &str, trouble: Option<String>) {
-        let mut known = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
-        if *known != trouble {
-            match &trouble {
-                Some(why) => tracing::warn!(node, address, "cannot reach a node of the cluster, trying again: {why}"),
-                None => tracing::info!(node, address, "connected to a node of the cluster"),
+    fn set_last_error(&self, node: u64, address: &str, last_error: Option<String>) {
+        let mut known = self.last_error.lock().unwrap_or_else(PoisonError::into_inner);
+        if *known != last_error {
+            match &last_error {
+                Some(why) => tracing::warn!(node, address, "cannot reach a cluster node, retrying: {why}"),
+                None => tracing::info!(node, address, "connected to a cluster node"),
             }
-            *known = trouble;
+            *known = last_error;
         }
     }
 
-    /// Whether something was lost since the last call.
+    /// Returns whether any message was dropped since the last call.
     pub fn take_lost(&self) -> bool {
         self.has_lost.swap(false, Ordering::Relaxed)
     }
 }
 
-/// Dropped, it closes its connection.
+/// An outgoing link to one node. Dropping it closes the connection.
 pub struct Link {
     queue: mpsc::Sender<Message>,
     task: AbortHandle,
@@ -70,7 +70,7 @@ pub struct Link {
 }
 
 impl Link {
-    pub fn new(runtime: &Handle, shared: &Arc<Shared>, node: u64, address: &str, seed: u64) -> Self {
+    pub fn new(runtime: &Handle, shared: &Arc<TransportState>, node: u64, address: &str, seed: u64) -> Self {
         let (queue, messages) = mpsc::channel(QUEUE_MESSAGES);
         let (state, shared) = (Arc::new(LinkState::default()), shared.clone());
         let caller = Caller { shared, node, address: address.to_owned(), state: state.clone() };
@@ -78,7 +78,7 @@ impl Link {
         Self { queue, task, state }
     }
 
-    /// Never waits.
+    /// Queues a message without blocking. Drops it if the link is down or the queue is full.
     pub fn send(&self, message: Message) {
         let state = &self.state;
         if !state.is_connected.load(Ordering::Relaxed) {
@@ -97,7 +97,7 @@ impl Drop for Link {
 }
 
 struct Caller {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     node: u64,
     address: String,
     state: Arc<LinkState>,
@@ -107,83 +107,83 @@ impl Caller {
     async fn run(self, mut messages: mpsc::Receiver<Message>, mut random: Rng) {
         let mut failures = 0;
         loop {
-            let trouble = match self.call().await {
+            let last_error = match self.call().await {
                 Ok((frames, answers)) => {
                     failures = 0;
-                    self.state.set_trouble(self.node, &self.address, None);
+                    self.state.set_last_error(self.node, &self.address, None);
                     self.state.is_connected.store(true, Ordering::Relaxed);
                     let ended = tokio::select! {
-                        ended = until_end(answers) => ended,
+                        ended = wait_for_close(answers) => ended,
                         () = self.send(&mut messages, frames) => return,
                     };
                     self.state.is_connected.store(false, Ordering::Relaxed);
                     self.state.has_lost.store(true, Ordering::Relaxed);
-                    // What waits is old when there is a connection again.
+                    // Discard queued messages, which would be stale after reconnecting.
                     while messages.try_recv().is_ok() {}
                     ended
                 }
-                Err(trouble) => trouble,
+                Err(last_error) => last_error,
             };
-            self.state.set_trouble(self.node, &self.address, Some(trouble));
+            self.state.set_last_error(self.node, &self.address, Some(last_error));
             sleep(pause(failures, &mut random)).await;
             failures += 1;
         }
     }
 
-    /// Connects, and exchanges Hellos. On failure it says why, for an operator.
+    /// Connects and exchanges `Hello` messages. The error is a message for the operator.
     async fn call(&self) -> Result<(mpsc::Sender<RaftFrame>, Streaming<Hello>), String> {
-        timeout(HANDSHAKE_TIME, self.greet()).await.unwrap_or_else(|_| Err("it does not answer".into()))
+        timeout(HANDSHAKE_TIMEOUT, self.greet()).await.unwrap_or_else(|_| Err("it does not respond".into()))
     }
 
     async fn greet(&self) -> Result<(mpsc::Sender<RaftFrame>, Streaming<Hello>), String> {
         let channel = open(self.shared.tls.clone(), &self.address).await?;
         let (frames, outgoing) = mpsc::channel(FRAMES_AHEAD);
-        // There is room for it.
+        // The channel is empty, so this cannot fail.
         let _ = frames.try_send(RaftFrame { content: Some(Content::Hello(self.shared.hello.clone())) });
         let called = PeerClient::new(channel).raft(ReceiverStream::new(outgoing)).await;
         let mut answers = called.map_err(|status| self.explain(&status))?.into_inner();
         let theirs = answers.message().await.map_err(|status| self.explain(&status))?;
-        let theirs = theirs.ok_or("it answers without a Hello")?;
+        let theirs = theirs.ok_or("its response has no Hello message")?;
         self.shared.check(self.node, &theirs)?;
         Ok((frames, answers))
     }
 
     fn explain(&self, status: &Status) -> String {
         match status.code() {
-            Code::FailedPrecondition => format!("it refuses this node: {}", status.message()),
-            _ => format!("the call ended: {}", status.message()),
+            Code::FailedPrecondition => format!("it refused this node: {}", status.message()),
+            _ => format!("the call failed: {}", status.message()),
         }
     }
 
-    /// Sends until the link is dropped.
+    /// Sends queued messages until the link is dropped.
     async fn send(&self, messages: &mut mpsc::Receiver<Message>, frames: mpsc::Sender<RaftFrame>) {
         while let Some(message) = messages.recv().await {
             let size = message.compute_size() as usize;
             if size > self.shared.message_bytes_max {
-                // Entries are bounded when they are proposed, so this is a snapshot.
+                // Entry sizes are checked on proposal, so an oversized message must be a snapshot.
                 tracing::error!(
                     node = self.node,
                     size,
-                    "the cluster's state is too large to be sent: the node cannot catch up"
+                    "the cluster snapshot is too large to send, so the node cannot catch up"
                 );
                 continue;
             }
             let Ok(bytes) = message.write_to_bytes() else { continue };
             if frames.send(RaftFrame { content: Some(Content::Message(bytes.into())) }).await.is_err() {
-                // The answers end as well, and say why.
+                // The response stream will close too, and reports the cause.
                 std::future::pending::<()>().await;
             }
         }
     }
 }
 
-/// Waits for the end of a call, and says why it came.
-async fn until_end(mut answers: Streaming<Hello>) -> String {
+/// Waits for a call to close, and returns the reason.
+async fn wait_for_close(mut answers: Streaming<Hello>) -> String {
     loop {
         match answers.message().await {
             Ok(Some(_)) => {}
-            Ok(None) => return "it ended the connection".into(),
-            Err(status) => return format!("the connection ended: {}", status.message()),
+            Ok(None) => return "it closed the connection".into(),
+            Err(status) => return format!("the connection was lost: {}", status.message()),
         }
     }
 }

@@ -1,12 +1,14 @@
-//! The network between the nodes of a cluster: gRPC, as `proto/peer.proto` describes it.
+//! The gRPC transport between cluster nodes, defined in `proto/peer.proto`.
 //!
-//! - **Threads**: connections live on a thread of their own. [`Peers`] belongs to the raft thread, which never waits for them.
-//! - **In**: messages of raft for other nodes, and events for the leader. **Out**: [`Incoming`] messages from nodes whose [`Hello`] was accepted,
-//!   and on the leader [`Forwarded`] events.
-//! - **Overload**: every queue is bounded, and what finds one full is dropped and counted.
-//! - **Trust**: with [`PeerTls`], only what comes from a holder of a certificate is looked at. Without it, whatever reaches the port is believed
-//!   if it names the right cluster, and can change the log at will: then only the nodes may reach the port. What a node sends is read as
-//!   raft's messages only after its Hello was accepted. A message is refused above the size that the largest entry needs.
+//! - **Threads**: connections run on a dedicated thread. [`Peers`] belongs to the raft thread, which never blocks on a
+//!   connection.
+//! - **In**: raft messages for other nodes, and events for the leader.
+//! - **Out**: [`Incoming`] messages from nodes whose [`Hello`] was accepted and, on the leader, [`Forwarded`] events.
+//! - **Overload**: every queue is bounded. Messages that do not fit are dropped and counted.
+//! - **Trust**: with [`PeerTls`], only peers with a valid certificate are served. Without it, any client that can reach
+//!   the port and presents the right cluster id can modify the log, so the port must be reachable only by cluster
+//!   nodes. A peer's data is decoded as raft messages only after its `Hello` has been accepted. Messages larger than
+//!   needed for the maximum entry size are rejected.
 
 mod arrival;
 pub(crate) mod call;
@@ -32,7 +34,7 @@ pub use peers::{PeerStatus, Peers};
 pub use program_calls::ProgramCall;
 pub use take::{Forwarded, ForwardedEvents};
 
-/// Wakes the program.
+/// Callback that wakes up the application.
 pub type Notify = Arc<dyn Fn() + Send + Sync>;
 
 use std::collections::BTreeMap;
@@ -55,48 +57,49 @@ use take::FORWARDED_AHEAD;
 use wire::peer_server::PeerServer;
 use wire::{Hello, Membership};
 
-/// What a message needs beside its entries or its state.
+/// Allowance for message overhead in addition to its entries or snapshot, in bytes.
 const ENVELOPE_BYTES: usize = 64 << 10;
-/// Names of refused nodes that are remembered. Strangers could name any number.
+/// Maximum number of rejected nodes to remember. Unauthenticated clients could claim any number of ids.
 const REFUSALS_MAX: usize = 16;
-/// A connection that the network has forgotten is found out after both. Otherwise TCP would try for minutes.
+/// Keepalive interval. A dead connection is detected after this interval plus the keepalive timeout, whereas TCP would
+/// retry for minutes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-const PROBE_TIME: Duration = Duration::from_secs(4);
-/// How long a task may go on that is at work when the transport ends.
-const END_TIME: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long shutdown waits for running tasks.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A message for this node.
+/// A raft message received from another node.
 #[derive(Debug)]
 pub struct Incoming {
-    /// What its sender said of itself.
+    /// The sender's handshake message.
     pub from: Arc<Hello>,
     pub message: Message,
 }
 
 pub struct TransportOptions {
-    /// Where other nodes call.
+    /// Listener for connections from other nodes.
     pub listener: std::net::TcpListener,
     pub tls: Option<PeerTls>,
-    /// What this node says of itself.
+    /// This node's handshake message.
     pub hello: Hello,
-    /// As far as this node knows at its start.
+    /// The members known to this node at startup.
     pub members: Members,
-    /// The first members, for those among them that have not heard of it.
+    /// The initial membership, served to initial members that are still bootstrapping.
     pub founded: Option<Membership>,
-    /// The largest entry, and the largest state of the cluster.
+    /// Maximum size of an entry or a snapshot, in bytes.
     pub entry_bytes_max: usize,
     pub seed: u64,
-    /// Called when there are forwarded events.
+    /// Called when forwarded events are available.
     pub notify: Notify,
     pub operate: Operate,
 }
 
-/// What all connections share.
-struct Shared {
+/// State shared by all connections.
+struct TransportState {
     hello: Hello,
     tls: Option<PeerTls>,
     message_bytes_max: usize,
-    /// As far as this node knows.
+    /// The members currently known to this node.
     members: ArcSwap<Members>,
     /// Configured addresses by node id, which override those in the log.
     addresses: ArcSwap<BTreeMap<u64, String>>,
@@ -104,23 +107,23 @@ struct Shared {
     inbox: Sender<Incoming>,
     inbox_full: AtomicU64,
     refusals: Arc<Refusals>,
-    /// As far as the raft thread knows.
+    /// The current leader, as reported by the raft thread.
     leader: watch::Sender<Option<u64>>,
-    /// To the program, which logs them if this node leads.
+    /// Passes forwarded events to the application, which appends them if this node is the leader.
     forwarded: mpsc::Sender<Forwarded>,
     notify: Notify,
     founded: Option<Membership>,
     operate: Operate,
 }
 
-impl Shared {
-    /// Where forwarded events go.
+impl TransportState {
+    /// Returns the application's queue for forwarded events, and its wake-up callback.
     fn program(&self) -> (mpsc::Sender<Forwarded>, Notify) {
         (self.forwarded.clone(), self.notify.clone())
     }
 }
 
-/// Nodes that were refused, and why. Each is logged once, however often it tries.
+/// Rejected nodes and the reasons. Each rejection is logged once, however often the node retries.
 #[derive(Debug, Default)]
 pub struct Refusals(Mutex<BTreeMap<String, String>>);
 
@@ -146,7 +149,7 @@ impl Refusals {
     }
 }
 
-/// A transport with its ways in and out.
+/// A running transport and its handles.
 pub struct Started {
     pub transport: Transport,
     pub peers: Peers,
@@ -155,14 +158,14 @@ pub struct Started {
     pub forwarded: ForwardedEvents,
 }
 
-/// Dropped, it closes all connections.
+/// A running transport. Dropping it closes all connections.
 pub struct Transport {
     runtime: Option<Runtime>,
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
 }
 
 impl Transport {
-    /// Takes calls from now on. Messages for this node go to `inbox`.
+    /// Starts the transport and accepts connections. Incoming raft messages are sent to `inbox`.
     pub fn start(options: TransportOptions, inbox: Sender<Incoming>) -> io::Result<Started> {
         let TransportOptions { listener, tls, hello, members, founded, entry_bytes_max, seed, notify, operate } =
             options;
@@ -172,7 +175,7 @@ impl Transport {
             .enable_all()
             .build()?;
         let (forwarded, events) = mpsc::channel(FORWARDED_AHEAD);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(TransportState {
             hello,
             tls: tls.clone(),
             message_bytes_max: entry_bytes_max.max(POSITIONS_BYTES_MAX) + ENVELOPE_BYTES,
@@ -194,11 +197,11 @@ impl Transport {
         let service = PeerServer::new(Receiver(shared.clone())).max_decoding_message_size(frame_bytes_max);
         let server = Server::builder()
             .http2_keepalive_interval(Some(PROBE_INTERVAL))
-            .http2_keepalive_timeout(Some(PROBE_TIME))
+            .http2_keepalive_timeout(Some(PROBE_TIMEOUT))
             .serve_with_incoming(service, connections);
         runtime.spawn(async {
             if let Err(error) = server.await {
-                tracing::error!(%error, "no node can reach this one any more: restart it");
+                tracing::error!(%error, "the cluster listener failed, so peers cannot reach this node: restart it");
             }
         });
         let forwarder = {
@@ -211,12 +214,12 @@ impl Transport {
         Ok(Started { transport, peers, forwarder, operator, forwarded: ForwardedEvents(events) })
     }
 
-    /// Nodes that were refused and have not come to terms since.
+    /// Returns the nodes that were rejected and have not been accepted since, with the reasons.
     pub fn refusals(&self) -> Vec<String> {
         self.shared.refusals.list()
     }
 
-    /// Messages that came and found no room.
+    /// Returns the number of incoming messages dropped because the inbox was full.
     pub fn inbox_full(&self) -> u64 {
         self.shared.inbox_full.load(std::sync::atomic::Ordering::Relaxed)
     }
@@ -225,7 +228,7 @@ impl Transport {
 impl Drop for Transport {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_timeout(END_TIME);
+            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
         }
     }
 }

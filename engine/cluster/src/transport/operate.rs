@@ -1,6 +1,6 @@
-//! What an operator asks of nodes, on any of them.
+//! Operator requests, which can be sent from any node to any other.
 //!
-//! - **Thread**: the caller's, which waits, but not for long; each call has a task and a connection of its own.
+//! - **Thread**: blocks the calling thread for a bounded time. Each request has its own task and connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,25 +12,25 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tonic::{Code, Response, Status};
 
-use super::Shared;
+use super::TransportState;
 use super::call::open;
-use super::connection::HANDSHAKE_TIME;
+use super::connection::HANDSHAKE_TIMEOUT;
 use super::hello::PROTOCOL;
 use super::wire::operation::What;
 use super::wire::peer_client::PeerClient;
 use super::wire::{Founding, Membership, NodeState, Operation};
 use crate::format::Members;
 
-/// An answer takes longer only without a majority.
-const ANSWER_TIME: Duration = Duration::from_secs(3);
+/// Request timeout. A response takes longer than this only if there is no quorum.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// As it goes over the network.
+/// The result of an operator request, in its wire format.
 pub type Operated = Result<NodeState, Status>;
 
-/// Why a node has not done what an operator wants.
+/// The reason why an operator request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Objection {
-    /// Another try may succeed.
+    /// The failure is temporary, so retrying may succeed.
     Later(String),
     Refused(String),
 }
@@ -45,22 +45,23 @@ impl From<Status> for Objection {
     }
 }
 
-/// Asks this node. Dropped without an answer, it has too much to do, or is ending.
+/// Callback that submits an operator request to this node. The response sender is dropped if the node is overloaded or
+/// shutting down.
 pub type Operate = Box<dyn Fn(Option<What>, oneshot::Sender<Operated>) + Send + Sync>;
 
-/// Asks nodes on behalf of an operator.
+/// Sends operator requests to nodes.
 #[derive(Clone)]
 pub struct Operator {
     pub(super) runtime: Handle,
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<TransportState>,
 }
 
 impl Operator {
-    pub(super) fn new(runtime: Handle, shared: Arc<Shared>) -> Self {
+    pub(super) fn new(runtime: Handle, shared: Arc<TransportState>) -> Self {
         Self { runtime, shared }
     }
 
-    /// Asks members at the same time, this node included, and waits for all of them.
+    /// Sends a request to all of `nodes` concurrently, and waits for every response. `nodes` may include this node.
     pub fn ask(&self, nodes: &[u64], what: Option<What>) -> Vec<(u64, Result<NodeState, Objection>)> {
         let begin = |node: &u64| {
             let (shared, node, what) = (self.shared.clone(), *node, what.clone());
@@ -68,13 +69,13 @@ impl Operator {
         };
         let asked: Vec<_> = nodes.iter().map(begin).collect();
         let wait = |(node, answer): (u64, JoinHandle<Operated>)| {
-            let ended = |_| Err(Status::unavailable("this node is ending"));
+            let ended = |_| Err(Status::unavailable("this node is shutting down"));
             (node, self.runtime.block_on(answer).unwrap_or_else(ended).map_err(Objection::from))
         };
         asked.into_iter().map(wait).collect()
     }
 
-    /// Makes this node call members at these addresses, instead of those that they had when they joined.
+    /// Overrides the addresses that members had when they joined.
     pub fn set_addresses(&self, addresses: BTreeMap<u64, String>) {
         self.shared.addresses.store(Arc::new(addresses));
     }
@@ -84,18 +85,18 @@ impl Operator {
         self.shared.addresses.load().get(&node).cloned()
     }
 
-    /// The number of the directory of a node that waits to be added. On failure it says why, for an operator.
+    /// Fetches the directory id of a node that is waiting to be added. The error is a message for the operator.
     pub fn newcomer(&self, node: u64, address: &str) -> Result<u64, String> {
         let (shared, address) = (self.shared.clone(), address.to_owned());
         let asked = self.runtime.spawn(async move {
             let asking = shared.ask_newcomer(node, &address);
-            timeout(ANSWER_TIME, asking).await.unwrap_or_else(|_| Err(format!("{address} does not answer")))
+            timeout(REQUEST_TIMEOUT, asking).await.unwrap_or_else(|_| Err(format!("{address} does not respond")))
         });
-        self.runtime.block_on(asked).unwrap_or_else(|_| Err("this node is ending".into()))
+        self.runtime.block_on(asked).unwrap_or_else(|_| Err("this node is shutting down".into()))
     }
 }
 
-impl Shared {
+impl TransportState {
     pub(super) async fn ask(&self, node: u64, what: Option<What>) -> Operated {
         let asking = async {
             if node == self.hello.node {
@@ -103,25 +104,25 @@ impl Shared {
             }
             let address = self.members.load().get(&node).map(|member| member.address.clone());
             let address = address.ok_or_else(|| Status::failed_precondition(format!("node {node} is not a member")))?;
-            let connecting = timeout(HANDSHAKE_TIME, open(self.tls.clone(), &address)).await;
-            let channel = connecting.map_err(|_| Status::unavailable(format!("{address} does not answer")))?;
+            let connecting = timeout(HANDSHAKE_TIMEOUT, open(self.tls.clone(), &address)).await;
+            let channel = connecting.map_err(|_| Status::unavailable(format!("{address} does not respond")))?;
             // The entries for a repair may exceed their size limit by one entry.
             let client = PeerClient::new(channel.map_err(Status::unavailable)?);
             let mut client = client.max_decoding_message_size(2 * self.message_bytes_max);
             let operation = Operation { hello: Some(self.hello.clone()), what };
             client.operate(operation).await.map(Response::into_inner)
         };
-        timeout(ANSWER_TIME, asking).await.unwrap_or_else(|_| Err(Status::unavailable("there is no answer in time")))
+        timeout(REQUEST_TIMEOUT, asking).await.unwrap_or_else(|_| Err(Status::unavailable("the request timed out")))
     }
 
-    /// Asks the raft thread.
+    /// Runs a request on this node.
     pub(super) async fn operate(&self, what: Option<What>) -> Operated {
         let (answer, answered) = oneshot::channel();
         match what {
             Some(What::ProgramRequest(request)) => self.program_calls.push(request, answer),
             what => (self.operate)(what, answer),
         }
-        answered.await.unwrap_or_else(|_| Err(Status::unavailable("the node has too much to do, or is ending")))
+        answered.await.unwrap_or_else(|_| Err(Status::unavailable("the node is overloaded or shutting down")))
     }
 
     async fn ask_newcomer(&self, node: u64, address: &str) -> Result<u64, String> {
@@ -130,21 +131,22 @@ impl Shared {
         let asked = PeerClient::new(channel).found(ours).await;
         let theirs = asked.map(Response::into_inner).map_err(|status| status.message().to_owned())?;
         if theirs.node != node {
-            return Err(format!("{address} leads to node {}: set cluster.node to {node} there", theirs.node));
+            return Err(format!("{address} belongs to node {}: set cluster.node to {node} on that host", theirs.node));
         }
         if theirs.protocol != self.hello.protocol {
-            return Err(format!("node {node} speaks protocol {}: run the same version on all nodes", theirs.protocol));
+            return Err(format!("node {node} uses protocol {}: run the same version on all nodes", theirs.protocol));
         }
-        // Until then a node has no members to tell of.
+        // A node reports members only if it already belongs to a cluster.
         if theirs.members.is_some_and(|members| members.cluster != self.hello.cluster) {
             return Err(format!(
-                "node {node} belongs to another cluster: list the nodes of this one in its cluster.nodes, and let it begin with an empty data directory"
+                "node {node} belongs to another cluster: list this cluster's nodes in its cluster.nodes, and \
+                 start it with an empty data directory"
             ));
         }
         Ok(theirs.directory)
     }
 
-    /// As a node that is not a member is told of it.
+    /// Returns the membership in the format sent to nodes that are not members.
     pub(super) fn membership(&self, members: &Members) -> Membership {
         let directories = members.iter().map(|(id, member)| (*id, member.directory)).collect();
         Membership { cluster: self.hello.cluster, directories, epoch: self.hello.epoch }

@@ -1,4 +1,4 @@
-//! The other nodes, as the raft thread sees them.
+//! The raft thread's view of the other nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,51 +11,51 @@ use tokio::runtime::Handle;
 
 use super::link::Link;
 use super::wire::Hello;
-use super::{Incoming, Shared};
+use super::{Incoming, TransportState};
 use crate::format::{Member, Members};
 
-/// How long a node that is no member has to be silent until it is forgotten.
-const STRANGER_TIME: Duration = Duration::from_secs(10);
+/// A non-member is forgotten after it has been silent for this long.
+const NON_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct Peer {
     address: String,
     directory: u64,
-    /// When a message of it came last.
-    heard: Option<Instant>,
-    /// Heartbeats, votes and answers.
+    /// The time of the last message from this peer.
+    last_contact: Option<Instant>,
+    /// Link for heartbeats, votes and responses.
     control: Link,
-    /// Entries and snapshots, in order.
+    /// Link for entries and snapshots, which are delivered in order.
     entries: Link,
 }
 
-/// What is known of a node without asking it.
+/// The locally known status of a peer.
 #[derive(Clone, Debug)]
 pub struct PeerStatus {
     pub node: u64,
     pub address: String,
     pub is_connected: bool,
-    /// Why there is no connection.
+    /// The reason why the peer is not connected.
     pub trouble: Option<String>,
-    /// When a message of it came last.
+    /// The time of the last message from the peer.
     pub last_contact: Option<Instant>,
-    /// Messages to it that found a queue full.
+    /// Number of messages to the peer that were dropped because a queue was full.
     pub queue_full: u64,
 }
 
 pub struct Peers {
     runtime: Handle,
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     random: Rng,
     members: Members,
     peers: BTreeMap<u64, Peer>,
 }
 
 impl Peers {
-    pub(super) fn new(runtime: Handle, shared: Arc<Shared>, seed: u64) -> Self {
+    pub(super) fn new(runtime: Handle, shared: Arc<TransportState>, seed: u64) -> Self {
         Self { runtime, shared, random: Rng::with_seed(seed), members: Members::new(), peers: BTreeMap::new() }
     }
 
-    /// Connects to new members, and gives up nodes that are none any more and have nothing to say. To be called now and then.
+    /// Connects to new members, and disconnects from former members that have gone silent. Call this periodically.
     pub fn follow(&mut self, members: &Members, leader: Option<u64>) {
         self.shared.leader.send_if_modified(|known| std::mem::replace(known, leader) != leader);
         let (mut members, addresses) = (members.clone(), self.shared.addresses.load());
@@ -66,40 +66,44 @@ impl Peers {
             self.members.clone_from(&members);
             self.shared.members.store(Arc::new(members.clone()));
             let us = self.shared.hello.node;
-            members.iter().filter(|(node, _)| **node != us).for_each(|(node, member)| self.meet(*node, member));
+            members.iter().filter(|(node, _)| **node != us).for_each(|(node, member)| self.add_peer(*node, member));
         }
         let members = &self.members;
-        let was_heard = |peer: &Peer| peer.heard.is_some_and(|heard| heard.elapsed() < STRANGER_TIME);
-        self.peers.retain(|node, peer| members.contains_key(node) || was_heard(peer));
+        let is_active =
+            |peer: &Peer| peer.last_contact.is_some_and(|last_contact| last_contact.elapsed() < NON_MEMBER_TIMEOUT);
+        self.peers.retain(|node, peer| members.contains_key(node) || is_active(peer));
     }
 
-    fn meet(&mut self, node: u64, member: &Member) {
+    fn add_peer(&mut self, node: u64, member: &Member) {
         let Member { address, directory, .. } = member;
         if self.peers.get(&node).is_some_and(|peer| (&peer.address, &peer.directory) == (address, directory)) {
             return;
         }
         let mut link = || Link::new(&self.runtime, &self.shared, node, address, self.random.u64(..));
         let (control, entries) = (link(), link());
-        self.peers
-            .insert(node, Peer { address: address.clone(), directory: *directory, heard: None, control, entries });
+        self.peers.insert(
+            node,
+            Peer { address: address.clone(), directory: *directory, last_contact: None, control, entries },
+        );
     }
 
-    /// Takes the message, unless it is of a node that has taken the id of a member.
-    pub fn hear(&mut self, incoming: Incoming) -> Option<Message> {
+    /// Accepts an incoming message. Returns `None` if the sender uses a member's id with a different directory.
+    pub fn accept_message(&mut self, incoming: Incoming) -> Option<Message> {
         let Incoming { from, message } = incoming;
         let Hello { node, directory, address, .. } = &*from;
         if self.members.get(node).is_some_and(|member| member.directory != *directory) {
             return None;
         }
         if !self.peers.contains_key(node) {
-            // It has joined in an entry that this node does not have yet, and may be the one that brings it.
-            self.meet(*node, &Member { votes: false, address: address.clone(), directory: *directory });
+            // The sender was added by an entry that this node does not have yet, and may be the leader that replicates
+            // it.
+            self.add_peer(*node, &Member { votes: false, address: address.clone(), directory: *directory });
         }
-        self.peers.get_mut(node)?.heard = Some(Instant::now());
+        self.peers.get_mut(node)?.last_contact = Some(Instant::now());
         Some(message)
     }
 
-    /// Never waits. Raft takes care of what is lost.
+    /// Sends a message without blocking. Raft retransmits any lost messages.
     pub fn send(&self, message: Message) {
         let Some(peer) = self.peers.get(&message.to) else { return };
         match message.get_msg_type() {
@@ -108,7 +112,7 @@ impl Peers {
         }
     }
 
-    /// The nodes to which something was lost since the last call.
+    /// Returns the nodes for which messages were dropped since the last call.
     pub fn take_unreachable(&self) -> Vec<u64> {
         let is_lost = |peer: &Peer| peer.control.state.take_lost() | peer.entries.state.take_lost();
         self.peers.iter().filter(|(_, peer)| is_lost(peer)).map(|(node, _)| *node).collect()
@@ -121,8 +125,8 @@ impl Peers {
                 node: *node,
                 address: peer.address.clone(),
                 is_connected: links.iter().all(|link| link.is_connected.load(Ordering::Relaxed)),
-                trouble: links.iter().find_map(|link| link.trouble()),
-                last_contact: peer.heard,
+                trouble: links.iter().find_map(|link| link.last_error()),
+                last_contact: peer.last_contact,
                 queue_full: links.iter().map(|link| link.queue_full.load(Ordering::Relaxed)).sum(),
             }
         };

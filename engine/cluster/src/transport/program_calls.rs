@@ -1,7 +1,7 @@
-//! Requests between the programs that run the nodes. The transport does not look into them.
+//! Application-level requests between nodes. Their contents are opaque to the transport.
 //!
-//! - **Thread**: the called program polls for requests. The caller's callback runs on the transport's thread.
-//! - **Overload**: a request that finds the queue full fails, and the caller may retry.
+//! - **Thread**: the receiving application polls for requests. The caller's callback runs on the transport thread.
+//! - **Overload**: if the queue is full, the request fails and the caller may retry.
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
@@ -12,10 +12,10 @@ use super::wire::NodeState;
 use super::wire::operation::What;
 use super::{Operated, Operator};
 
-/// Each node has one request in flight at a time.
+/// Queue capacity. Each node has at most one request in flight.
 const QUEUE_DEPTH: usize = 16;
 
-/// A request from the program on a node, which may be this one.
+/// A request from the application on this or another node.
 pub struct ProgramCall {
     pub request: Bytes,
     response: oneshot::Sender<Operated>,
@@ -29,7 +29,7 @@ impl ProgramCall {
     }
 }
 
-/// Requests that wait for this node's program.
+/// Queue of requests for this node's application.
 pub(super) struct ProgramCalls(Sender<ProgramCall>, Receiver<ProgramCall>);
 
 impl ProgramCalls {
@@ -38,14 +38,14 @@ impl ProgramCalls {
         Self(sender, receiver)
     }
 
-    /// Drops `response` if the queue is full.
+    /// Queues a request, or drops `response` if the queue is full.
     pub fn push(&self, request: Bytes, response: oneshot::Sender<Operated>) {
         let _ = self.0.try_send(ProgramCall { request, response });
     }
 }
 
 impl Operator {
-    /// Sends a request to the program on a node, and returns at once. The response of an older version is empty.
+    /// Sends a request to the application on `node` without blocking. An older version returns an empty response.
     pub fn call_program(
         &self,
         node: u64,
@@ -59,7 +59,7 @@ impl Operator {
         });
     }
 
-    /// Returns the next request for this node's program.
+    /// Returns the next request for this node's application, if any.
     pub fn take_program_call(&self) -> Option<ProgramCall> {
         self.shared.program_calls.1.try_recv().ok()
     }

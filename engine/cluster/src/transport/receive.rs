@@ -1,6 +1,6 @@
-//! Takes calls of other nodes, and hands raft's messages to the raft thread.
+//! Serves calls from other nodes and passes raft messages to the raft thread.
 //!
-//! - **Overload**: a message for which the raft thread has no room is dropped and counted. Raft sends again what it needs.
+//! - **Overload**: if the raft thread's queue is full, the message is dropped and counted. Raft retransmits as needed.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,35 +15,37 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::connection::{HANDSHAKE_TIME, Remote};
-use super::hello::objection;
+use super::connection::{HANDSHAKE_TIMEOUT, Remote};
+use super::hello::rejection_reason;
 use super::take::take;
 use super::wire::forward_answer::Content as Answered;
 use super::wire::forward_frame::Content as Forwarded;
 use super::wire::peer_server::Peer;
 use super::wire::raft_frame::Content;
 use super::wire::{ForwardAnswer, ForwardFrame, Founding, Hello, NodeState, Operation, RaftFrame};
-use super::{Incoming, Shared};
+use super::{Incoming, TransportState};
 
-pub struct Receiver(pub Arc<Shared>);
+pub struct Receiver(pub Arc<TransportState>);
 
 impl Receiver {
-    /// Lets a node in, or says on both sides why not.
+    /// Checks a peer's `Hello`. A rejection is logged locally and returned to the peer.
     fn admit(&self, theirs: &Hello, remote: Option<SocketAddr>) -> Result<(), Status> {
         let address = remote.map_or_else(|| "an unknown address".into(), |remote| remote.ip().to_string());
         let name = format!("node {} from {address}", theirs.node);
-        if let Some(objection) = objection(&self.0.hello, theirs, &self.0.members.load()) {
-            self.0.refusals.note(name, objection.clone());
-            return Err(Status::failed_precondition(objection));
+        if let Some(rejection_reason) = rejection_reason(&self.0.hello, theirs, &self.0.members.load()) {
+            self.0.refusals.note(name, rejection_reason.clone());
+            return Err(Status::failed_precondition(rejection_reason));
         }
         self.0.refusals.forget(&name);
         Ok(())
     }
 }
 
-/// The first frame of a call, which must not be long in coming.
+/// Reads the first frame of a call, subject to the handshake timeout.
 async fn first<T>(frames: &mut Streaming<T>) -> Result<Option<T>, Status> {
-    timeout(HANDSHAKE_TIME, frames.message()).await.map_err(|_| Status::deadline_exceeded("there is no Hello"))?
+    timeout(HANDSHAKE_TIMEOUT, frames.message())
+        .await
+        .map_err(|_| Status::deadline_exceeded("timed out waiting for a Hello message"))?
 }
 
 #[tonic::async_trait]
@@ -55,16 +57,16 @@ impl Peer for Receiver {
         let remote = request.extensions().get::<Remote>().and_then(|remote| remote.0);
         let mut frames = request.into_inner();
         let Some(Content::Hello(theirs)) = first(&mut frames).await?.and_then(|frame| frame.content) else {
-            return Err(Status::invalid_argument("the first frame has to be a Hello"));
+            return Err(Status::invalid_argument("the first frame must be a Hello message"));
         };
         self.admit(&theirs, remote)?;
         let (answers, answered) = mpsc::channel(2);
-        // There is room for it.
+        // The channel is empty, so this cannot fail.
         let _ = answers.try_send(Ok(self.0.hello.clone()));
         let shared = self.0.clone();
         tokio::spawn(async move {
             if let Err(status) = receive(frames, &shared, theirs.into()).await {
-                // The caller may be gone.
+                // The caller may have disconnected.
                 let _ = answers.try_send(Err(status));
             }
         });
@@ -78,12 +80,12 @@ impl Peer for Receiver {
         let remote = request.extensions().get::<Remote>().and_then(|remote| remote.0);
         let mut frames = request.into_inner();
         let Some(Forwarded::Hello(theirs)) = first(&mut frames).await?.and_then(|frame| frame.content) else {
-            return Err(Status::invalid_argument("the first frame has to be a Hello"));
+            return Err(Status::invalid_argument("the first frame must be a Hello message"));
         };
         self.admit(&theirs, remote)?;
         let (answers, answered) = mpsc::unbounded_channel();
         let ours = ForwardAnswer { content: Some(Answered::Hello(self.0.hello.clone())) };
-        // Its other end is below.
+        // The receiver is still in scope, so this cannot fail.
         let _ = answers.send(Ok(ours));
         tokio::spawn(take(self.0.program(), frames, answers));
         Ok(Response::new(UnboundedReceiverStream::new(answered)))
@@ -99,35 +101,35 @@ impl Peer for Receiver {
     async fn operate(&self, request: Request<Operation>) -> Result<Response<NodeState>, Status> {
         let remote = request.extensions().get::<Remote>().and_then(|remote| remote.0);
         let Operation { hello, what } = request.into_inner();
-        self.admit(&hello.ok_or_else(|| Status::invalid_argument("there is no Hello"))?, remote)?;
+        self.admit(&hello.ok_or_else(|| Status::invalid_argument("the request has no Hello message"))?, remote)?;
         self.0.operate(what).await.map(Response::new)
     }
 }
 
-/// Takes messages until the caller ends, or says something that it must not say.
-async fn receive(mut frames: Streaming<RaftFrame>, shared: &Shared, from: Arc<Hello>) -> Result<(), Status> {
+/// Receives raft messages until the caller closes the stream or violates the protocol.
+async fn receive(mut frames: Streaming<RaftFrame>, shared: &TransportState, from: Arc<Hello>) -> Result<(), Status> {
     while let Some(frame) = frames.message().await? {
         let message = match frame.content {
             Some(Content::Message(bytes)) => decode(&bytes)?,
-            _ => return Err(Status::invalid_argument("only the first frame may be something else than a message")),
+            _ => return Err(Status::invalid_argument("every frame after the first must be a raft message")),
         };
         if (message.from, message.to) != (from.node, shared.hello.node) {
             return Err(Status::invalid_argument(format!(
-                "a message from node {} to node {} does not belong here",
+                "a message from node {} to node {} arrived on the wrong connection",
                 message.from, message.to
             )));
         }
         match shared.inbox.try_send(Incoming { from: from.clone(), message }) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => drop(shared.inbox_full.fetch_add(1, Ordering::Relaxed)),
-            Err(TrySendError::Disconnected(_)) => return Err(Status::unavailable("the node is ending")),
+            Err(TrySendError::Disconnected(_)) => return Err(Status::unavailable("the node is shutting down")),
         }
     }
     Ok(())
 }
 
-/// The entries keep their place in the frame's memory.
+/// Decodes a raft message without copying the entries out of the frame.
 fn decode(bytes: &Bytes) -> Result<Message, Status> {
     Message::parse_from_carllerche_bytes(bytes)
-        .map_err(|error| Status::invalid_argument(format!("not a message of raft: {error}")))
+        .map_err(|error| Status::invalid_argument(format!("invalid raft message: {error}")))
 }

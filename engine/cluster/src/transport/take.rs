@@ -1,8 +1,8 @@
-//! Takes events in that nodes bring to this one as the leader, and hands them to the program.
+//! Receives events forwarded to the leader and passes them to the application.
 //!
-//! - **Overload**: what the program has not taken yet stays with the node that brings it, which stops sending.
-//! - **Invariant**: from each node, batches reach the program in order and without a gap. Once the program has given one up, those behind it in the
-//!   same call are not wanted any more: their node brings all of them again.
+//! - **Overload**: batches that the application has not taken apply backpressure to the forwarding node.
+//! - **Invariant**: each node's batches reach the application in order and without gaps. Once the application drops a
+//!   batch, later batches from the same call are discarded, and the forwarding node resends them all.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,14 +19,14 @@ use super::wire::forward_answer::Content as Answered;
 use super::wire::forward_frame::Content as Frame;
 use super::wire::{Answer, ForwardAnswer, ForwardFrame};
 
-/// Batches on their way to the program.
+/// Capacity of the queue of batches for the application.
 pub const FORWARDED_AHEAD: usize = 16;
 
 type Answers = mpsc::UnboundedSender<Result<ForwardAnswer, Status>>;
 
-/// One node's call, until it ends.
+/// The state of one node's forwarding call.
 struct Call {
-    /// A node has a bounded number of unanswered batches, and so has this queue.
+    /// Response queue. It is effectively bounded, because the sender limits its unacknowledged batches.
     answers: Answers,
     is_over: AtomicBool,
 }
@@ -34,17 +34,17 @@ struct Call {
 impl Call {
     fn end(&self, why: Status) {
         if !self.is_over.swap(true, Ordering::Relaxed) {
-            // The caller may be gone.
+            // The caller may have disconnected.
             let _ = self.answers.send(Err(why));
         }
     }
 }
 
-/// Events for the leader. The program handles and logs them, and answers once they are replicated. Dropped without an answer, they are given
-/// up: the node that brought them brings them again, to whichever node leads then.
+/// A batch of events forwarded to the leader. The application handles and appends the events, and responds once they
+/// are replicated. If the batch is dropped without a response, the forwarding node resends it to the current leader.
 pub struct Forwarded {
     pub events: Bytes,
-    /// `None` if the node is of a version that does not report it.
+    /// The arrival time, or `None` if the forwarding node's version does not report it.
     pub arrival: Option<Arrival>,
     number: u64,
     call: Arc<Call>,
@@ -52,8 +52,8 @@ pub struct Forwarded {
 }
 
 impl Forwarded {
-    /// False once an earlier batch of the same node was given up, or the node has ended the call. It brings this one again, and behind the earlier
-    /// one.
+    /// Returns `false` once an earlier batch from the same call has been dropped or the call has closed. The forwarding
+    /// node will then resend this batch in order.
     pub fn is_wanted(&self) -> bool {
         !self.call.is_over.load(Ordering::Relaxed)
     }
@@ -61,7 +61,7 @@ impl Forwarded {
     pub fn answer(mut self, answer: Bytes) {
         self.is_answered = true;
         let content = Some(Answered::Answer(Answer { number: self.number, answer }));
-        // The caller may be gone. Then it asks again, and the ids tell that the events are logged.
+        // If the caller has disconnected, it resends the batch and the events are deduplicated by id.
         let _ = self.call.answers.send(Ok(ForwardAnswer { content }));
     }
 }
@@ -69,16 +69,16 @@ impl Forwarded {
 impl Drop for Forwarded {
     fn drop(&mut self) {
         if !self.is_answered {
-            self.call.end(Status::unavailable("this node logs no events at present"));
+            self.call.end(Status::unavailable("this node is not accepting events at the moment"));
         }
     }
 }
 
-/// What the program gets to log while its node leads.
+/// The receiver for forwarded batches, which the application appends while this node is the leader.
 pub struct ForwardedEvents(pub(super) mpsc::Receiver<Forwarded>);
 
 impl ForwardedEvents {
-    /// Waits for the next batch. `None`: the node has ended.
+    /// Waits for the next batch. Returns `None` once the node has shut down.
     pub fn recv(&mut self) -> Option<Forwarded> {
         loop {
             let next = self.0.blocking_recv()?;
@@ -88,7 +88,7 @@ impl ForwardedEvents {
         }
     }
 
-    /// The next batch, if there is one.
+    /// Returns the next batch without blocking, if there is one.
     pub fn try_recv(&mut self) -> Option<Forwarded> {
         loop {
             let next = self.0.try_recv().ok()?;
@@ -99,7 +99,7 @@ impl ForwardedEvents {
     }
 }
 
-/// Takes batches until the caller ends, or one is given up.
+/// Receives batches until the caller closes the stream or a batch is dropped.
 pub async fn take(
     (program, notify): (mpsc::Sender<Forwarded>, Notify),
     mut frames: impl Stream<Item = Result<ForwardFrame, Status>> + Unpin,
@@ -110,17 +110,17 @@ pub async fn take(
     while let Some(Ok(frame)) = frames.next().await {
         let Some(Frame::Batch(batch)) = frame.content.filter(|_| !call.is_over.load(Ordering::Relaxed)) else { break };
         if batch.number != expected {
-            return call.end(Status::invalid_argument(format!("batch {} came instead of {expected}", batch.number)));
+            return call.end(Status::invalid_argument(format!("received batch {}, expected {expected}", batch.number)));
         }
         expected += 1;
         let arrival = batch.waited.map(|waited| transit.arrival(&waited, Instant::now()));
         let forwarded =
             Forwarded { events: batch.events, arrival, number: batch.number, call: call.clone(), is_answered: false };
-        // One that the program does not take any more gives itself up.
+        // If the receiver is gone, dropping the batch closes the call.
         let _ = program.send(forwarded).await;
         notify();
     }
-    call.end(Status::cancelled("the call is over"));
+    call.end(Status::cancelled("the call has closed"));
 }
 
 #[cfg(test)]
@@ -132,7 +132,8 @@ mod tests {
     use super::super::wire::Batch;
     use super::*;
 
-    /// Brings batches with these numbers. `handle` is the program. Gives what the caller hears: the number of an answer, or how the call ended.
+    /// Forwards batches with the given sequence numbers, using `handle` as the application. Returns the caller's view:
+    /// each acknowledged sequence number, or the status that closed the call.
     fn bring(numbers: &[u64], handle: impl FnOnce(&mut ForwardedEvents)) -> Vec<Result<u64, Code>> {
         let runtime = Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let ((frames, incoming), (program, events)) = (mpsc::channel(8), mpsc::channel(8));
@@ -146,7 +147,7 @@ mod tests {
         let mut events = ForwardedEvents(events);
         handle(&mut events);
         drop(frames);
-        assert!(events.recv().is_none(), "the program gets a batch that is not its turn");
+        assert!(events.recv().is_none(), "the application received a batch out of order");
         let heard = std::iter::from_fn(|| answered.blocking_recv()).map(|answer| match answer {
             Ok(ForwardAnswer { content: Some(Answered::Answer(answer)) }) => Ok(answer.number),
             Ok(other) => panic!("{other:?}"),
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn behind_a_batch_that_was_given_up_nothing_reaches_the_program() {
+    fn batches_after_a_dropped_batch_are_discarded() {
         let heard = bring(&[0, 1, 2, 3], |events| {
             events.recv().unwrap().answer(Bytes::new());
             drop(events.recv().unwrap());
@@ -165,8 +166,8 @@ mod tests {
     }
 
     #[test]
-    fn only_the_next_number_is_taken() {
-        // The first one may be void by the time at which the program looks.
+    fn out_of_sequence_batch_is_rejected() {
+        // The first batch may already be discarded when the application polls for it.
         let heard = bring(&[0, 2], |events| {
             if let Some(first) = events.recv() {
                 first.answer(Bytes::new());

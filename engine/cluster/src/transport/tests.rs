@@ -1,4 +1,4 @@
-//! Nodes without raft that send each other messages over loopback.
+//! Tests the transport over loopback, without raft.
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -15,8 +15,8 @@ use super::*;
 use crate::format::Member;
 
 const ENTRY_BYTES_MAX: usize = 6 << 20;
-/// Far longer than anything here takes. A test that waits for it fails.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout after which a test fails. It is far longer than any expected wait.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct Node {
     transport: Transport,
@@ -28,7 +28,7 @@ fn hello(node: u64, address: String) -> Hello {
     Hello { protocol: PROTOCOL, cluster: 7, epoch: 1, node, directory: node, address, settings: BTreeMap::new() }
 }
 
-/// Two nodes that know each other.
+/// Starts two nodes that have each other as members.
 fn pair(tls: [Option<PeerTls>; 2], change: impl FnOnce(&mut Hello)) -> [Node; 2] {
     let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let addresses = [0, 1].map(|at: usize| listeners[at].local_addr().unwrap().to_string());
@@ -67,19 +67,19 @@ fn message(kind: MessageType, data: Vec<u8>) -> Message {
     message
 }
 
-/// Asks again until there is an answer.
+/// Polls `look` until it returns a value, and panics on timeout.
 fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
         if let Some(found) = look() {
             return found;
         }
-        assert!(started.elapsed() < PATIENCE, "waited in vain for {what}");
+        assert!(started.elapsed() < TIMEOUT, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// The messages arrive over either connection, the largest too.
+/// Checks that messages arrive over both connections, including one of the maximum size.
 fn exchanges(nodes: &[Node; 2]) {
     let [first, second] = nodes;
     wait_for("a connection", || first.peers.status()[0].is_connected.then_some(()));
@@ -87,20 +87,20 @@ fn exchanges(nodes: &[Node; 2]) {
     let large = message(MessageType::MsgAppend, vec![2; ENTRY_BYTES_MAX]);
     for sent in [small, large] {
         first.peers.send(sent.clone());
-        let incoming = second.inbox.recv_timeout(PATIENCE).expect("the message");
+        let incoming = second.inbox.recv_timeout(TIMEOUT).expect("the message did not arrive");
         assert_eq!((incoming.from.node, incoming.message), (1, sent));
     }
 }
 
 #[test]
-fn messages_arrive_whole_and_the_largest_too() {
+fn messages_up_to_the_maximum_size_arrive_intact() {
     exchanges(&pair([None, None], |_| {}));
 }
 
 #[test]
-fn nodes_that_differ_refuse_each_other_and_both_say_why() {
+fn mismatched_nodes_both_report_the_rejection() {
     let [mut first, second] = pair([None, None], |hello| drop(hello.settings.insert("window".into(), "30 s".into())));
-    let expected = "settings of the cluster differ: window is";
+    let expected = "cluster settings differ: window is";
     let trouble = |node: &Node| node.peers.status()[0].trouble.clone().filter(|why| why.contains(expected));
     for node in [&first, &second] {
         wait_for("the reason at the caller", || trouble(node));
@@ -128,22 +128,23 @@ fn a_full_inbox_drops_messages_and_counts_them() {
     assert_eq!(second.inbox.len(), 100);
 }
 
-/// As the engine has it, in spite of what rustls says: the alternative needs more tools and a longer build.
+/// Returns the same provider that the engine uses. Rustls deprecates it, but the alternative needs more build tools and
+/// time.
 #[allow(deprecated)]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-struct Authority(CertifiedIssuer<'static, KeyPair>);
+struct TestCa(CertifiedIssuer<'static, KeyPair>);
 
-impl Authority {
+impl TestCa {
     fn new() -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
     }
 
-    /// TLS for a node on loopback that trusts what this authority has signed.
+    /// Returns a TLS configuration for a loopback node that trusts this CA.
     fn tls(&self) -> PeerTls {
         let key = KeyPair::generate().unwrap();
         let signed = CertificateParams::new(vec!["127.0.0.1".into()]).unwrap().signed_by(&key, &self.0).unwrap();
@@ -163,11 +164,11 @@ impl Authority {
 }
 
 #[test]
-fn tls_lets_in_only_those_whose_certificate_is_trusted() {
-    let (ours, others) = (Authority::new(), Authority::new());
+fn tls_accepts_only_trusted_certificates() {
+    let (ours, others) = (TestCa::new(), TestCa::new());
     exchanges(&pair([Some(ours.tls()), Some(ours.tls())], |_| {}));
-    for stranger in [Some(others.tls()), None] {
-        let [first, second] = pair([Some(ours.tls()), stranger], |_| {});
+    for untrusted in [Some(others.tls()), None] {
+        let [first, second] = pair([Some(ours.tls()), untrusted], |_| {});
         for node in [&first, &second] {
             wait_for("the reason", || node.peers.status()[0].trouble.clone());
         }

@@ -1,4 +1,4 @@
-//! What the tests log, how a node is set up for them, and how they read its log.
+//! Shared test helpers: a record format, node options and a log reader.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -8,7 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use eventstream_cluster::format::{HEAD_BYTES, HEADER_BYTES, Head, Kind, Tip};
 use eventstream_cluster::{EventId, Log, LogOptions, NodeOptions, Records};
 
-/// An offset, a time and an id.
+/// Size of a test record: an offset, a timestamp and an id.
 pub const RECORD_BYTES: usize = 32;
 
 #[derive(Clone)]
@@ -27,12 +27,12 @@ impl Records for Plain {
     }
 }
 
-/// A record before it has its place.
+/// Returns a record whose offset and timestamp are not assigned yet.
 pub fn record(id: &EventId) -> Vec<u8> {
     [&[0; RECORD_BYTES - 16][..], id].concat()
 }
 
-/// With small segments, so that a short run has many.
+/// Returns node options for tests. Use small segments so that a short run creates many.
 pub fn options(segment_bytes: u64) -> NodeOptions {
     let window_ns = 600_000_000_000;
     NodeOptions {
@@ -48,13 +48,13 @@ pub fn options(segment_bytes: u64) -> NodeOptions {
     }
 }
 
-/// Reads what is applied from the log's files, as another thread may.
+/// Reads applied entries directly from the log files, as a reader thread would.
 pub struct Follower {
     pub directory: PathBuf,
-    /// The segment that it reads, and how far it is there.
+    /// Number of the current segment. `position` is the byte position within it.
     segment: u64,
     position: usize,
-    /// The offset behind the last event.
+    /// The offset following the last event read.
     pub next_offset: u64,
 }
 
@@ -63,7 +63,8 @@ impl Follower {
         Self { directory, segment: 0, position: HEADER_BYTES, next_offset: 0 }
     }
 
-    /// Reads on, and calls `each` with the first offset and the records of each entry with events.
+    /// Reads all newly applied entries, and calls `each` with the first offset and the records of every entry that has
+    /// events.
     pub fn follow(&mut self, log: &Log, applied: &Tip, mut each: impl FnMut(u64, &[u8])) {
         for extent in log.extents(applied) {
             if extent.number < self.segment {
@@ -77,7 +78,7 @@ impl Follower {
             file.read_exact_at(&mut bytes, self.position as u64).unwrap();
             let mut rest = &bytes[..];
             while !rest.is_empty() {
-                let head = Head::decode(rest, extent.salt).expect("an entry that is whole");
+                let head = Head::decode(rest, extent.salt).expect("the entry is corrupt");
                 if head.kind == Kind::Events {
                     let payload = &rest[HEAD_BYTES..HEAD_BYTES + head.payload_bytes as usize];
                     each(head.tip.next_offset - u64::from(head.events), payload);

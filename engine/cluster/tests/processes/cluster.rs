@@ -1,4 +1,4 @@
-//! The processes of one cluster.
+//! Manages the processes of a test cluster.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -18,24 +18,24 @@ use tempfile::TempDir;
 use crate::node;
 
 pub const NODES: [u64; 3] = [1, 2, 3];
-/// The variable that makes this program a node.
+/// Environment variable that makes the test binary run as a node.
 const SETUP: &str = "EVENTSTREAM_CLUSTER_TEST_NODE";
 pub const PEER_PORT: u16 = 7000;
 pub const TEST_PORT: u16 = 7001;
-/// Far longer than anything here takes, on a machine that does other things as well.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Longer than a node needs for an answer, and not so long that a paused one stops everything.
-const ANSWER_TIME: Duration = Duration::from_secs(1);
+/// Timeout for `wait_for`. It is far longer than any expected wait, even on a loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Response timeout. It is long enough for a healthy node, but short enough that a paused node does not stall the test.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// In what a node differs from what it should be.
+/// A node's configuration, which tests vary to create mismatches.
 #[derive(Clone, Debug)]
 pub struct Variant {
     pub cluster: u64,
     pub topics: &'static str,
     pub protocol: u32,
-    /// The number of its directory, or 0 for the right one.
+    /// The node's directory id, or 0 for the id that the cluster expects.
     pub directory: u64,
-    /// `short`: little is remembered and kept.
+    /// Set to `short` for a short deduplication window and low retention.
     pub window: &'static str,
 }
 
@@ -45,68 +45,70 @@ impl Default for Variant {
     }
 }
 
-/// What a node says of itself.
+/// The status reported by a node.
 #[derive(Clone, Copy, Debug)]
 pub struct Status {
-    /// 0: none that it knows.
+    /// The leader's id, or 0 if unknown.
     pub leader: u64,
     pub term: u64,
     pub committed: u64,
-    /// The first entry that is kept.
+    /// Index of the first retained entry.
     pub first: u64,
     pub index: u64,
     pub offset: u64,
     pub running: u64,
-    /// The offset behind the last event that the program has received.
+    /// The offset following the last event delivered to the application.
     pub delivered: u64,
 }
 
 impl Status {
-    /// What nodes with the same log have in common.
+    /// Returns the fields that are equal on nodes with identical logs.
     pub fn log(&self) -> [u64; 3] {
         [self.index, self.offset, self.running]
     }
 }
 
-/// Looks again until there is something. `look` says what it sees instead, which ends up in the message of a test that fails.
+/// Polls `look` until it succeeds. On timeout, panics with the last error that `look` returned.
 pub fn wait_for<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
     let started = Instant::now();
     loop {
         match look() {
             Ok(found) => return found,
-            Err(seen) if started.elapsed() > PATIENCE => panic!("waited in vain for {what}; seen: {seen}"),
+            Err(seen) if started.elapsed() > TIMEOUT => panic!("timed out waiting for {what}; last seen: {seen}"),
             Err(_) => sleep(Duration::from_millis(20)),
         }
     }
 }
 
-/// Dropped, it ends its processes and removes their files.
+/// A cluster of child processes. Dropping it kills them and removes their files.
 pub struct Cluster {
     test: &'static str,
-    folder: TempDir,
-    /// The first three numbers of the nodes' addresses. With a network of its own on loopback, a node finds its ports free when it comes back.
+    root: TempDir,
+    /// The first three octets of the nodes' addresses. Each cluster has its own loopback subnet, so a restarted node
+    /// finds its ports free.
     network: String,
     processes: BTreeMap<u64, Child>,
 }
 
 impl Cluster {
-    /// `test` is the name of the calling test, which each process runs up to here.
+    /// Creates a bootstrapped cluster. `test` is the name of the calling test, which each child process runs up to this
+    /// call.
     pub fn new(test: &'static str) -> Self {
         let this = Self::without_directories(test);
         NODES.into_iter().for_each(|node| this.make_directory(node, &Variant::default()));
         this
     }
 
-    /// The same, but the nodes have yet to found the cluster.
+    /// Like [`Cluster::new`], but leaves the nodes to bootstrap the cluster themselves.
     pub fn without_directories(test: &'static str) -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         if let Ok(setup) = std::env::var(SETUP) {
             node::run(&setup);
         }
         let number = std::process::id().wrapping_mul(8) + NUMBER.fetch_add(1, Ordering::Relaxed);
-        let folder = TempDir::new().unwrap();
+        let root = TempDir::new().unwrap();
         let network = format!("127.{}.{}", 64 + number / 256 % 128, number % 256);
-        Self { test, folder, network, processes: BTreeMap::new() }
+        Self { test, root, network, processes: BTreeMap::new() }
     }
 
     pub fn host(&self, node: u64) -> String {
@@ -114,10 +116,10 @@ impl Cluster {
     }
 
     pub fn directory(&self, node: u64) -> PathBuf {
-        self.folder.path().join(node.to_string())
+        self.root.path().join(node.to_string())
     }
 
-    /// Makes the directory of a new node, in place of the one that is there.
+    /// Creates the directory of a new node, replacing any existing one.
     pub fn make_directory(&self, node: u64, variant: &Variant) {
         let directory = self.directory(node);
         let _ = std::fs::remove_dir_all(&directory);
@@ -125,7 +127,7 @@ impl Cluster {
         let address = |id| format!("{}:{PEER_PORT}", self.host(id));
         let member = |id| (id, Member { votes: true, address: address(id), directory: number(id) });
         let tip = Tip { index: 1, term: 1, ..Tip::default() };
-        // A node that joins later knows nothing yet.
+        // A node that joins later starts with an empty state.
         let is_first = NODES.contains(&node);
         let members = NODES.into_iter().map(member).collect();
         let state = if is_first { State { tip, members, ..State::default() } } else { State::default() };
@@ -144,21 +146,21 @@ impl Cluster {
         let process = Command::new(std::env::current_exe().unwrap())
             .args([self.test, "--exact", "--nocapture"])
             .env(SETUP, setup.join("\n"))
-            // It ends when this pipe does, so it does not outlive the test.
+            // The child exits when this pipe closes, so it cannot outlive the test.
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .spawn();
         self.processes.insert(node, process.unwrap());
     }
 
-    /// Waits for a process that ends by itself.
-    pub fn wait_for_end(&mut self, node: u64) {
+    /// Waits for a node's process to exit on its own.
+    pub fn wait_for_exit(&mut self, node: u64) {
         let mut process = self.processes.remove(&node).unwrap();
         let _pipe = process.stdin.take();
-        wait_for("the end of the process", || process.try_wait().unwrap().ok_or_else(|| "it runs".to_owned()));
+        wait_for("the process to exit", || process.try_wait().unwrap().ok_or_else(|| "still running".to_owned()));
     }
 
-    /// As a power cut ends a process, but for what the kernel still writes.
+    /// Kills a node. Unlike a power failure, this preserves the page cache.
     pub fn kill(&mut self, node: u64) {
         if let Some(mut process) = self.processes.remove(&node) {
             process.kill().unwrap();
@@ -170,18 +172,18 @@ impl Cluster {
         kill_process(Pid::from_child(&self.processes[&node]), signal).unwrap();
     }
 
-    /// Ends a node as an operator does.
+    /// Shuts a node down gracefully.
     pub fn stop(&mut self, node: u64) {
         let mut process = self.processes.remove(&node).unwrap();
-        // `wait` would close it, and the process would end at once.
+        // `wait` would close the pipe, which would make the process exit immediately.
         let _pipe = process.stdin.take();
-        // The end of the process is the answer.
+        // The process exits instead of responding.
         let _ = self.ask(node, "stop");
         let status = process.wait().unwrap();
-        assert!(status.success(), "node {node} ended with {status}");
+        assert!(status.success(), "node {node} exited with {status}");
     }
 
-    /// Asks a node for something, in a line. `None`: it does not answer.
+    /// Sends a one-line command to a node. Returns `None` if the node does not respond.
     pub fn ask(&self, node: u64, line: &str) -> Option<String> {
         Connection::new(&self.host(node))?.ask(line)
     }
@@ -193,7 +195,7 @@ impl Cluster {
         Some(Status { leader, term, committed, first, index, offset, running, delivered })
     }
 
-    /// The node that takes itself for the leader, in the latest term.
+    /// Returns the node that claims leadership in the highest term.
     pub fn leader(&self) -> Option<u64> {
         let all = self.processes.keys().filter_map(|node| Some((*node, self.status(*node)?)));
         all.filter(|(node, status)| status.leader == *node).max_by_key(|(_, status)| status.term).map(|(node, _)| node)
@@ -211,19 +213,19 @@ impl Drop for Cluster {
     }
 }
 
-/// To a node's port for tests.
+/// A connection to a node's test port.
 pub struct Connection(BufReader<TcpStream>);
 
 impl Connection {
     pub fn new(host: &str) -> Option<Self> {
         let address = format!("{host}:{TEST_PORT}").parse().unwrap();
-        let stream = TcpStream::connect_timeout(&address, ANSWER_TIME).ok()?;
-        stream.set_read_timeout(Some(ANSWER_TIME)).ok()?;
+        let stream = TcpStream::connect_timeout(&address, RESPONSE_TIMEOUT).ok()?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).ok()?;
         stream.set_nodelay(true).ok()?;
         Some(Self(BufReader::new(stream)))
     }
 
-    /// After `None` the connection is of no use any more.
+    /// Sends a command and returns the response. If this returns `None`, the connection is no longer usable.
     pub fn ask(&mut self, line: &str) -> Option<String> {
         self.0.get_mut().write_all(format!("{line}\n").as_bytes()).ok()?;
         let mut answer = String::new();

@@ -1,4 +1,4 @@
-//! Reads what a node has on disk, after its end.
+//! Reads the log of a stopped node.
 
 use std::path::Path;
 
@@ -21,12 +21,12 @@ fn open(directory: &Path) -> Log {
     Log::open(&mut disk(), Box::new(disk()), options(SEGMENT_BYTES).log, 1).unwrap().0
 }
 
-/// The first entry that is kept.
+/// Returns the index of the first retained entry.
 pub fn first(directory: &Path) -> u64 {
     open(directory).first()
 }
 
-/// The records behind one entry and up to another.
+/// Returns the records of the entries after index `after`, up to and including `last`.
 pub fn read(directory: &Path, after: u64, last: u64) -> Vec<Record> {
     let log = open(directory);
     let (mut records, mut next) = (Vec::new(), after + 1);

@@ -1,14 +1,14 @@
-//! A program with a node in it. Tests ask it for things in lines of text.
+//! A test application that embeds a node. Tests control it with a line-based protocol.
 //!
 //! ```text
-//! send 17 18     logs events with these ids; answers `+-`, and who leads: the first is replicated, the second has to be sent again
-//! forward 17 18  the same through the leader, whichever node that is; answers once all are replicated
-//! add 4 44       lets a node join, with the number of its directory; answers `ok` or why not
-//! promote 4      gives it a vote
-//! remove 3       takes a member out
-//! status         numbers, see `cluster::Status`
-//! troubles       nodes that it refused, and why it reaches others not
-//! stop           ends the process
+//! send 17 18     appends events with these ids; responds with `+` (replicated) or `-` (resend) each, and the leader
+//! forward 17 18  forwards events to the current leader; responds once all are replicated
+//! add 4 44       adds a node with the given directory id; responds with `ok` or an error
+//! promote 4      promotes a learner to a voter
+//! remove 3       removes a member
+//! status         responds with the numbers in `cluster::Status`
+//! troubles       lists rejected nodes and connection errors
+//! stop           shuts the process down
 //! ```
 
 use std::collections::BTreeMap;
@@ -21,8 +21,8 @@ use std::sync::mpsc::{SyncSender, channel, sync_channel};
 use std::thread::spawn;
 use std::time::Duration;
 
+use eventstream_cluster::bootstrap::{self, BootstrapOptions};
 use eventstream_cluster::driver::{Answer, Applied, Driver, DriverOptions, Handle, Proposed, Request};
-use eventstream_cluster::founding::{self, FoundingOptions};
 use eventstream_cluster::transport::{Arrival, ForwardedEvents};
 use eventstream_cluster::{Change, Claim, EventId};
 
@@ -54,7 +54,7 @@ fn options(setup: &str, applied: Applied) -> DriverOptions {
 
 pub fn run(setup: &str) -> ! {
     spawn(|| {
-        // The test that started this process has ended.
+        // End of input means that the parent test has exited.
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
         std::process::exit(1);
     });
@@ -62,7 +62,7 @@ pub fn run(setup: &str) -> ! {
     let directory = setup.lines().next().unwrap().into();
     let options = options(setup, read(directory, delivered.clone(), setup.ends_with("short")));
     let host = options.address.split(':').next().unwrap().to_owned();
-    found(&options, host.rsplit_once('.').unwrap());
+    bootstrap(&options, host.rsplit_once('.').unwrap());
     let port = TcpListener::bind((host, TEST_PORT)).unwrap();
     let (driver, forwarded) = Driver::start(options, Plain).unwrap();
     let (handle, (stop, stopped)) = (driver.handle().clone(), sync_channel(1));
@@ -79,22 +79,23 @@ pub fn run(setup: &str) -> ! {
     std::process::exit(0);
 }
 
-/// Joins the others in founding the cluster, if the directory is not there.
-fn found(options: &DriverOptions, (network, node): (&str, &str)) {
-    let founding = FoundingOptions {
+/// Bootstraps the cluster with the other nodes, unless the directory is already initialized.
+fn bootstrap(options: &DriverOptions, (network, node): (&str, &str)) {
+    let options = BootstrapOptions {
         directory: options.directory.clone(),
         node: node.parse().unwrap(),
         nodes: NODES.map(|node| (node, format!("{network}.{node}:{PEER_PORT}"))).into(),
         listener: options.listener.try_clone().unwrap(),
         tls: None,
     };
-    if let Err(error) = founding::found(founding, &|| true, &mut |why| eprintln!("{why}")) {
+    if let Err(error) = bootstrap::bootstrap(options, &|| true, &mut |why| eprintln!("{why}")) {
         eprintln!("{error}");
         std::process::exit(1);
     }
 }
 
-/// Committed events have to be there whole and in order, and without a gap while the log has them all.
+/// Returns a callback that checks that committed events are intact and in order. Gaps are allowed only if `may_skip` is
+/// set.
 fn read(directory: PathBuf, delivered: Arc<AtomicU64>, may_skip: bool) -> Applied {
     let mut follower = Follower::new(directory);
     let mut expected = 0;
@@ -127,7 +128,7 @@ fn serve(stream: &TcpStream, handle: &Handle, delivered: &AtomicU64, stop: &Sync
                 let arrival = Arrival { at: std::time::Instant::now(), log_time_ns: 0 };
                 let taken = handle.forward(ids.collect(), arrival, Box::new(move |value| drop(answer.send(value))));
                 let answer = taken.ok().and_then(|()| answered.recv().ok()).unwrap_or_default();
-                // The sender may stay with this node.
+                // Report this node as the leader, so that the sender keeps using it.
                 format!("{} {}", String::from_utf8_lossy(&answer), status.node)
             }
             ("status", _) => {
@@ -147,7 +148,8 @@ fn serve(stream: &TcpStream, handle: &Handle, delivered: &AtomicU64, stop: &Sync
                     .collect::<Vec<_>>()
                     .join(" | ")
             }
-            // A change can succeed though its answer is late or its leader loses the term, and the test then asks again.
+            // Make these commands idempotent: a change can succeed despite a timeout or a lost term, and the test then
+            // retries it.
             ("add", new) if member(new).is_some() => "ok".into(),
             ("promote", node) if member(node).is_some_and(|member| member.votes) => "ok".into(),
             ("add", new) => {
@@ -171,14 +173,14 @@ fn serve(stream: &TcpStream, handle: &Handle, delivered: &AtomicU64, stop: &Sync
     }
 }
 
-/// Asks the node for something, and waits for the answer. `None`: it has too much to do, or has ended.
+/// Sends a request to the node and waits for the response. Returns `None` if the node is overloaded or has stopped.
 fn ask<T: Send + 'static>(handle: &Handle, request: impl FnOnce(Answer<T>) -> Request) -> Option<T> {
     let (answer, answered) = channel();
     handle.ask(request(Box::new(move |value| drop(answer.send(value))))).ok()?;
     answered.recv().ok()
 }
 
-/// Logs what any node took in, for as long as this one leads.
+/// Appends the events forwarded by any node while this node is the leader.
 fn log_forwarded(handle: &Handle, mut forwarded: ForwardedEvents) {
     while let Some(batch) = forwarded.recv() {
         let ids: Vec<EventId> = batch.events.chunks_exact(16).map(|id| id.try_into().unwrap()).collect();
@@ -190,10 +192,10 @@ fn log_forwarded(handle: &Handle, mut forwarded: ForwardedEvents) {
             }
             let status = handle.status();
             if status.leader != Some(status.node) {
-                // Dropped, it goes to the next leader.
+                // Dropping the batch makes the sender forward it to the next leader.
                 break;
             }
-            // A copy is under way, or the node does not know yet what is committed.
+            // A duplicate is in flight, or the new leader has not applied its log yet.
             std::thread::sleep(Duration::from_millis(1));
         }
     }
@@ -206,7 +208,8 @@ fn change(handle: &Handle, change: Change) -> String {
     }
 }
 
-/// Logs what is not logged yet, and tells for each id whether it is now.
+/// Appends the events that are not yet in the log. Returns `+` for each id that is now committed and `-` for the
+/// others.
 fn send(handle: &Handle, ids: Vec<EventId>) -> String {
     let asked = ids.clone();
     let claims = ask(handle, |answer| Request::Claim { ids: asked, arrival: None, answer }).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Programs that send events until each is answered.
+//! Clients that resend events until each is acknowledged.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,30 +8,30 @@ use std::time::Duration;
 
 use crate::cluster::{Cluster, Connection, wait_for};
 
-/// Feeds of events. Each comes from two senders, as from a feed that is taken twice for safety.
+/// Number of event feeds. Two senders send each feed, as with a redundant subscription.
 const FEEDS: u64 = 2;
 const BATCH: usize = 16;
-/// After something went wrong.
+/// Delay before retrying after a failure.
 const PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
-struct Shared {
-    is_ending: AtomicBool,
+struct SenderState {
+    is_stopping: AtomicBool,
     answers: AtomicU64,
-    /// Ids that were answered as replicated.
+    /// Ids that were acknowledged as replicated.
     acknowledged: Mutex<BTreeSet<u64>>,
 }
 
 pub struct Senders {
-    shared: Arc<Shared>,
+    shared: Arc<SenderState>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Senders {
-    /// `command` is what they ask the nodes to do with their events.
+    /// Starts the senders. `command` is the node command that they use to submit events.
     pub fn start(cluster: &Cluster, command: &'static str) -> Self {
-        let shared = Arc::new(Shared::default());
-        // The last one may join later.
+        let shared = Arc::new(SenderState::default());
+        // Node 4 may join later.
         let hosts = [1, 2, 3, 4].map(|node| cluster.host(node));
         let sender = |number: u64| {
             let (shared, hosts) = (shared.clone(), hosts.clone());
@@ -45,10 +45,10 @@ impl Senders {
         self.shared.answers.load(Ordering::Relaxed)
     }
 
-    /// Waits until everything that was sent is answered, and gives it.
+    /// Waits until all sent events are acknowledged, and returns their ids.
     pub fn finish(self, describe: impl Fn() -> String) -> BTreeSet<u64> {
-        self.shared.is_ending.store(true, Ordering::Relaxed);
-        wait_for("the last answers", || {
+        self.shared.is_stopping.store(true, Ordering::Relaxed);
+        wait_for("the remaining acks", || {
             if self.threads.iter().all(JoinHandle::is_finished) { Ok(()) } else { Err(describe()) }
         });
         self.threads.into_iter().for_each(|thread| thread.join().unwrap());
@@ -58,10 +58,10 @@ impl Senders {
     }
 }
 
-fn send(shared: &Shared, hosts: &[String], feed: u64, command: &str) {
+fn send(shared: &SenderState, hosts: &[String], feed: u64, command: &str) {
     let (mut next, mut waiting, mut node, mut connection) = (feed, Vec::new(), 0, None);
     loop {
-        while waiting.len() < BATCH && !shared.is_ending.load(Ordering::Relaxed) {
+        while waiting.len() < BATCH && !shared.is_stopping.load(Ordering::Relaxed) {
             waiting.push(next);
             next += FEEDS;
         }
@@ -71,7 +71,7 @@ fn send(shared: &Shared, hosts: &[String], feed: u64, command: &str) {
         let line = waiting.iter().fold(String::from(command), |line, id| format!("{line} {id}"));
         connection = connection.or_else(|| Connection::new(&hosts[node]));
         let Some(answer) = connection.as_mut().and_then(|connection| connection.ask(&line)) else {
-            // Killed or paused: another node knows more.
+            // The node is dead or paused, so try the next one.
             (connection, node) = (None, (node + 1) % hosts.len());
             sleep(PAUSE);
             continue;

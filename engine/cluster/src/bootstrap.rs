@@ -1,12 +1,14 @@
-//! Founding a cluster: its first members agree on the list of members.
+//! Cluster bootstrap: the initial members agree on the membership.
 //!
-//! Each first member knows the same list of nodes, and makes up a number for its data directory. Then it asks the others until one of them
-//! knows of a cluster. The node with the lowest id founds it once all have told their numbers, so there is never more than one list of members.
+//! Every initial member is configured with the same list of nodes and generates a random id for its data directory. It
+//! then polls the others until one of them reports a cluster. The node with the lowest id creates the cluster once it
+//! has every directory id, so only one initial membership can exist.
 //!
-//! A node that is added later waits in the same way, until a member says that the cluster has it.
+//! A node that is added later polls in the same way, until a member reports that the node has been added.
 //!
-//! - **Thread**: the caller's, which waits; connections have a thread of their own.
-//! - **Invariant**: a node that has lost its directory since does not come back as the same member: the others know its former number.
+//! - **Thread**: blocks the calling thread. Connections run on a separate thread.
+//! - **Invariant**: a node that has lost its directory cannot rejoin as the same member, because the others remember
+//!   its old directory id.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -26,7 +28,7 @@ use crate::disk::{Disk, FileDisk, read_all};
 use crate::format::{IDENTITY_FILE, Identity, Member, State, Tip, seal, unseal};
 use crate::log::create;
 use crate::transport::call::open;
-use crate::transport::connection::{HANDSHAKE_TIME, listen};
+use crate::transport::connection::{HANDSHAKE_TIMEOUT, listen};
 use crate::transport::wire::peer_client::PeerClient;
 use crate::transport::wire::peer_server::{Peer, PeerServer};
 use crate::transport::wire::{
@@ -36,50 +38,53 @@ use crate::transport::{PROTOCOL, PeerTls};
 
 pub use crate::format::FIRST_EPOCH;
 
+#[doc(hidden)]
+pub use self::{BootstrapOptions as FoundingOptions, bootstrap as found};
+
 pub(crate) const FILE: &str = "founding";
 const PAUSE: Duration = Duration::from_millis(250);
-const END_TIME: Duration = Duration::from_millis(100);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
-pub struct FoundingOptions {
-    /// Made if it is missing.
+pub struct BootstrapOptions {
+    /// The node's data directory. Created if it does not exist.
     pub directory: PathBuf,
     pub node: u64,
-    /// Addresses of all first members by id, this node included.
+    /// Addresses of all initial members, including this node, keyed by node id.
     pub nodes: BTreeMap<u64, String>,
     pub listener: TcpListener,
     pub tls: Option<PeerTls>,
 }
 
-/// Why there is no directory of a member.
+/// An error that prevented the node's data directory from being initialized.
 #[derive(Debug)]
-pub enum FoundingError {
+pub enum BootstrapError {
     Io(io::Error),
-    /// Trying again does not help.
+    /// The cluster rejected the node. Retrying will not help.
     Refused(String),
-    /// The caller does not want it any more.
+    /// The caller cancelled the bootstrap.
     Cancelled,
 }
 
-impl fmt::Display for FoundingError {
+impl fmt::Display for BootstrapError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Io(error) => write!(f, "cannot make the node's data directory: {error}"),
+            Self::Io(error) => write!(f, "cannot create the node's data directory: {error}"),
             Self::Refused(why) => f.write_str(why),
-            Self::Cancelled => f.write_str("the node ended before there was a cluster"),
+            Self::Cancelled => f.write_str("the node shut down before the cluster was bootstrapped"),
         }
     }
 }
 
-impl std::error::Error for FoundingError {}
+impl std::error::Error for BootstrapError {}
 
-impl From<io::Error> for FoundingError {
+impl From<io::Error> for BootstrapError {
     fn from(error: io::Error) -> Self {
         Self::Io(error)
     }
 }
 
 impl Membership {
-    /// What a node's directory has of the founding. Without a cluster, it is only the number of the directory.
+    /// Reads the bootstrap state from a node's directory. Until a cluster exists, it contains only the directory id.
     pub(crate) fn read(disk: &dyn Disk) -> io::Result<Option<Self>> {
         match read_all(disk, FILE) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -99,19 +104,19 @@ pub(crate) fn random_number() -> u64 {
     RandomState::new().hash_one(0u8).max(1)
 }
 
-/// Makes the node's directory, if it is not a member's yet, together with the other first members. Waits until all of them have been there once.
-/// `say` is told why it waits.
-pub fn found(
-    options: FoundingOptions,
+/// Initializes the node's directory together with the other initial members, unless it is already initialized. Blocks
+/// until every initial member has been reached once, and calls `report` with the reason for waiting.
+pub fn bootstrap(
+    options: BootstrapOptions,
     is_wanted: &dyn Fn() -> bool,
-    say: &mut dyn FnMut(&str),
-) -> Result<(), FoundingError> {
-    let FoundingOptions { directory, node, nodes, listener, tls } = options;
+    report: &mut dyn FnMut(&str),
+) -> Result<(), BootstrapError> {
+    let BootstrapOptions { directory, node, nodes, listener, tls } = options;
     let mut disk = FileDisk::new(&directory)?;
     if disk.length(IDENTITY_FILE).is_ok() {
         return Ok(());
     }
-    // The number is durable before anybody hears of it: after a crash it is still this directory's.
+    // Sync the directory id before sending it to any peer, so that it is unchanged after a crash.
     let begun = Membership { cluster: 0, directories: [(node, random_number())].into(), epoch: 0 };
     let known = Membership::read(&disk)?.filter(|known| known.directories.contains_key(&node));
     let known = known.map_or_else(|| begun.write(&mut disk).map(|()| begun), Ok)?;
@@ -119,13 +124,13 @@ pub fn found(
     let founded = if known.cluster == 0 {
         let nodes = nodes.clone().into_iter().collect();
         let ours = Founding { protocol: PROTOCOL, node, directory, nodes, ..Founding::default() };
-        match agree(&ours, listener, tls, is_wanted, say)? {
-            Agreed::Founded(founded) => {
+        match agree(&ours, listener, tls, is_wanted, report)? {
+            Agreement::Founded(founded) => {
                 founded.write(&mut disk)?;
                 founded
             }
-            Agreed::Joined(Membership { cluster, epoch, .. }) => {
-                // Everything else comes from the leader.
+            Agreement::Joined(Membership { cluster, epoch, .. }) => {
+                // The rest of the state is replicated from the leader.
                 return Ok(create(&mut disk, &Identity { cluster, node, epoch, directory }, &State::default())?);
             }
         }
@@ -146,43 +151,43 @@ fn agree(
     listener: TcpListener,
     tls: Option<PeerTls>,
     is_wanted: &dyn Fn() -> bool,
-    say: &mut dyn FnMut(&str),
-) -> Result<Agreed, FoundingError> {
+    report: &mut dyn FnMut(&str),
+) -> Result<Agreement, BootstrapError> {
     let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("cluster-net").enable_all().build()?;
     let connections = listen(&runtime, listener, tls.clone(), Arc::default())?;
-    runtime.spawn(Server::builder().serve_with_incoming(PeerServer::new(Founder(ours.clone())), connections));
-    let mut said = String::new();
+    runtime.spawn(Server::builder().serve_with_incoming(PeerServer::new(BootstrapService(ours.clone())), connections));
+    let mut reported = String::new();
     let agreed = loop {
         if !is_wanted() {
-            break Err(FoundingError::Cancelled);
+            break Err(BootstrapError::Cancelled);
         }
         let others = ours.nodes.iter().filter(|(node, _)| **node != ours.node);
         let ask = |(node, address): (&u64, &String)| {
             let asking = ask(address.clone(), tls.clone(), ours.clone());
-            (*node, runtime.spawn(async { timeout(HANDSHAKE_TIME, asking).await }))
+            (*node, runtime.spawn(async { timeout(HANDSHAKE_TIMEOUT, asking).await }))
         };
         let asked: Vec<_> = others.map(ask).collect();
         let answers = asked.into_iter().map(|(node, asked)| {
             let answer = match runtime.block_on(asked) {
                 Ok(Ok(answer)) => answer,
-                Ok(Err(_)) => Err("it does not answer".to_owned()),
+                Ok(Err(_)) => Err("it does not respond".to_owned()),
                 Err(error) => Err(error.to_string()),
             };
             (node, answer)
         });
         match next(ours, &answers.collect()) {
-            Next::Agreed(agreed) => break Ok(agreed),
-            Next::Refused(why) => break Err(FoundingError::Refused(why)),
-            Next::Wait(why) => {
-                if why != said {
-                    say(&why);
-                    said = why;
+            BootstrapStep::Agreed(agreed) => break Ok(agreed),
+            BootstrapStep::Refused(why) => break Err(BootstrapError::Refused(why)),
+            BootstrapStep::Wait(why) => {
+                if why != reported {
+                    report(&why);
+                    reported = why;
                 }
                 std::thread::sleep(PAUSE);
             }
         }
     };
-    runtime.shutdown_timeout(END_TIME);
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     agreed
 }
 
@@ -192,41 +197,44 @@ async fn ask(address: String, tls: Option<PeerTls>, ours: Founding) -> Result<Fo
 }
 
 #[derive(Debug, PartialEq)]
-enum Agreed {
-    /// With these first members, of which this node is one.
+enum Agreement {
+    /// The cluster was bootstrapped with these initial members, including this node.
     Founded(Membership),
-    /// The cluster has this node now.
+    /// This node was added to an existing cluster.
     Joined(Membership),
 }
 
 #[derive(Debug, PartialEq)]
-enum Next {
-    Agreed(Agreed),
+enum BootstrapStep {
+    Agreed(Agreement),
     Wait(String),
     Refused(String),
 }
 
-/// What a node does once it has asked the others.
-fn next(ours: &Founding, others: &BTreeMap<u64, Result<Founding, String>>) -> Next {
+/// Decides the next bootstrap step from the other nodes' responses.
+fn next(ours: &Founding, others: &BTreeMap<u64, Result<Founding, String>>) -> BootstrapStep {
     let node = ours.node;
     let answers = || others.values().flatten();
     let has_us = |membership: &&Membership| membership.directories.get(&node) == Some(&ours.directory);
     if let Some(founded) = answers().filter_map(|theirs| theirs.founded.as_ref()).find(has_us) {
-        return Next::Agreed(Agreed::Founded(founded.clone()));
+        return BootstrapStep::Agreed(Agreement::Founded(founded.clone()));
     }
     if let Some(members) = answers().filter_map(|theirs| theirs.members.as_ref()).find(has_us) {
-        return Next::Agreed(Agreed::Joined(members.clone()));
+        return BootstrapStep::Agreed(Agreement::Joined(members.clone()));
     }
     let mut memberships = answers().flat_map(|theirs| theirs.founded.iter().chain(&theirs.members)).peekable();
     if memberships.peek().is_some() {
         let address = ours.nodes.get(&node).map_or("HOST:PORT", String::as_str);
         return if memberships.any(|membership| membership.directories.contains_key(&node)) {
-            Next::Refused(format!(
-                "node {node} is a member of the cluster with another data directory, which is lost or replaced. Give this host an id that was never used, start it, and run `eventstream cluster replace {node} NEW_ID {address}` on another node"
+            BootstrapStep::Refused(format!(
+                "node {node} is already a member of the cluster with another data directory, which has been lost \
+                 or replaced. Give this host an id that has never been used, start it, and run `eventstream \
+                 cluster replace {node} NEW_ID {address}` on another node"
             ))
         } else {
-            Next::Wait(format!(
-                "there is a cluster without node {node}: run `eventstream cluster add {node} {address}` on one of its nodes"
+            BootstrapStep::Wait(format!(
+                "the cluster already exists and node {node} is not a member: run `eventstream cluster add {node} \
+                 {address}` on one of its nodes"
             ))
         };
     }
@@ -234,19 +242,21 @@ fn next(ours: &Founding, others: &BTreeMap<u64, Result<Founding, String>>) -> Ne
         let why = match theirs {
             Err(why) => why.clone(),
             Ok(theirs) if theirs.protocol != ours.protocol => {
-                format!("it speaks protocol {} and this node {}", theirs.protocol, ours.protocol)
+                format!("it uses protocol {}, but this node uses protocol {}", theirs.protocol, ours.protocol)
             }
-            Ok(theirs) if theirs.node != *other => format!("its address leads to node {}", theirs.node),
-            Ok(theirs) if theirs.nodes != ours.nodes => "its configuration lists other nodes".to_owned(),
+            Ok(theirs) if theirs.node != *other => format!("its address belongs to node {}", theirs.node),
+            Ok(theirs) if theirs.nodes != ours.nodes => "its configuration lists different nodes".to_owned(),
             Ok(_) => continue,
         };
-        return Next::Wait(format!("node {other}: {why}"));
+        return BootstrapStep::Wait(format!("node {other}: {why}"));
     }
     match ours.nodes.keys().min() {
-        Some(first) if *first != node => Next::Wait(format!("node {first} is to found the cluster")),
+        Some(first) if *first != node => {
+            BootstrapStep::Wait(format!("node {first} has not bootstrapped the cluster yet"))
+        }
         _ => {
             let all = others.values().flatten().chain([ours]);
-            Next::Agreed(Agreed::Founded(Membership {
+            BootstrapStep::Agreed(Agreement::Founded(Membership {
                 cluster: random_number(),
                 directories: all.map(|theirs| (theirs.node, theirs.directory)).collect(),
                 epoch: FIRST_EPOCH,
@@ -255,22 +265,22 @@ fn next(ours: &Founding, others: &BTreeMap<u64, Result<Founding, String>>) -> Ne
     }
 }
 
-/// Answers other nodes while there is no cluster.
-struct Founder(Founding);
+/// Serves requests from other nodes until the cluster exists.
+struct BootstrapService(Founding);
 
 type Nothing<T> = tokio_stream::Empty<Result<T, Status>>;
 
 #[tonic::async_trait]
-impl Peer for Founder {
+impl Peer for BootstrapService {
     type RaftStream = Nothing<Hello>;
     type ForwardStream = Nothing<ForwardAnswer>;
 
     async fn raft(&self, _: Request<Streaming<RaftFrame>>) -> Result<Response<Self::RaftStream>, Status> {
-        Err(Status::unavailable("this node is no member yet"))
+        Err(Status::unavailable("this node is not a cluster member yet"))
     }
 
     async fn forward(&self, _: Request<Streaming<ForwardFrame>>) -> Result<Response<Self::ForwardStream>, Status> {
-        Err(Status::unavailable("this node is no member yet"))
+        Err(Status::unavailable("this node is not a cluster member yet"))
     }
 
     async fn found(&self, _: Request<Founding>) -> Result<Response<Founding>, Status> {
@@ -278,7 +288,7 @@ impl Peer for Founder {
     }
 
     async fn operate(&self, _: Request<Operation>) -> Result<Response<NodeState>, Status> {
-        Err(Status::unavailable("this node is no member yet"))
+        Err(Status::unavailable("this node is not a cluster member yet"))
     }
 }
 
@@ -286,43 +296,51 @@ impl Peer for Founder {
 mod tests {
     use super::*;
 
-    fn founding(node: u64) -> Founding {
+    fn peer_state(node: u64) -> Founding {
         let nodes = (1..=3).map(|node| (node, format!("host-{node}:7000"))).collect();
         Founding { protocol: PROTOCOL, node, directory: 10 * node, nodes, ..Founding::default() }
     }
 
     fn others(node: u64) -> BTreeMap<u64, Result<Founding, String>> {
-        (1..=3).filter(|other| *other != node).map(|other| (other, Ok(founding(other)))).collect()
+        (1..=3).filter(|other| *other != node).map(|other| (other, Ok(peer_state(other)))).collect()
     }
 
     #[test]
-    fn the_first_node_founds_once_all_have_told_their_numbers() {
-        let Next::Agreed(Agreed::Founded(founded)) = next(&founding(1), &others(1)) else { panic!("all are there") };
+    fn lowest_node_bootstraps_once_all_nodes_respond() {
+        let BootstrapStep::Agreed(Agreement::Founded(founded)) = next(&peer_state(1), &others(1)) else {
+            panic!("expected agreement once all nodes have responded")
+        };
         assert_eq!(founded.directories, [(1, 10), (2, 20), (3, 30)].into());
-        assert_eq!(next(&founding(2), &others(2)), Next::Wait("node 1 is to found the cluster".into()));
+        assert_eq!(
+            next(&peer_state(2), &others(2)),
+            BootstrapStep::Wait("node 1 has not bootstrapped the cluster yet".into())
+        );
         let mut missing = others(1);
         missing.insert(3, Err("connection refused".into()));
-        assert_eq!(next(&founding(1), &missing), Next::Wait("node 3: connection refused".into()));
+        assert_eq!(next(&peer_state(1), &missing), BootstrapStep::Wait("node 3: connection refused".into()));
         let mut differing = others(1);
-        differing.insert(2, Ok(Founding { nodes: [(2, "host-2:7000".into())].into(), ..founding(2) }));
-        assert_eq!(next(&founding(1), &differing), Next::Wait("node 2: its configuration lists other nodes".into()));
+        differing.insert(2, Ok(Founding { nodes: [(2, "host-2:7000".into())].into(), ..peer_state(2) }));
+        assert_eq!(
+            next(&peer_state(1), &differing),
+            BootstrapStep::Wait("node 2: its configuration lists different nodes".into())
+        );
     }
 
     #[test]
-    fn only_the_directory_that_was_counted_in_is_a_member() {
+    fn membership_requires_the_registered_directory() {
         let founded = Membership { cluster: 7, directories: [(1, 10), (2, 20), (3, 31)].into(), epoch: 1 };
         let members = Membership { directories: [(1, 10), (5, 50)].into(), ..founded.clone() };
         let knows = |node| {
             let mut others = others(node);
             let (founded, members) = (Some(founded.clone()), Some(members.clone()));
-            others.insert(1, Ok(Founding { founded, members, ..founding(1) }));
+            others.insert(1, Ok(Founding { founded, members, ..peer_state(1) }));
             others
         };
-        assert_eq!(next(&founding(2), &knows(2)), Next::Agreed(Agreed::Founded(founded.clone())));
-        assert_eq!(next(&founding(5), &knows(5)), Next::Agreed(Agreed::Joined(members.clone())));
+        assert_eq!(next(&peer_state(2), &knows(2)), BootstrapStep::Agreed(Agreement::Founded(founded.clone())));
+        assert_eq!(next(&peer_state(5), &knows(5)), BootstrapStep::Agreed(Agreement::Joined(members.clone())));
         assert!(
-            matches!(next(&founding(3), &knows(3)), Next::Refused(why) if why.contains("replace 3 NEW_ID host-3:7000"))
+            matches!(next(&peer_state(3), &knows(3)), BootstrapStep::Refused(why) if why.contains("replace 3 NEW_ID host-3:7000"))
         );
-        assert!(matches!(next(&founding(4), &knows(4)), Next::Wait(why) if why.contains("add 4 HOST:PORT")));
+        assert!(matches!(next(&peer_state(4), &knows(4)), BootstrapStep::Wait(why) if why.contains("add 4 HOST:PORT")));
     }
 }

@@ -1,0 +1,91 @@
+//! Safeguards that this crate's tests disable one at a time, to prove that the simulator detects the failure that each
+//! one prevents.
+//!
+//! Outside tests, all safeguards are enabled and the checks compile to a constant.
+
+/// A safeguard that prevents the replicated stream from losing events, duplicating them or stalling.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Safeguard {
+    /// Messages that acknowledge entries are held until the entries are synced.
+    AcksFollowSync,
+    /// A new leader admits events only after it has applied the first entry of its term.
+    AdmissionFollowsFirstEntry,
+    /// An event is acknowledged based on its entry's index and term, not on its offset.
+    AcksByTerm,
+    /// A sole voter sends no messages as leader until its vote is durable.
+    LeadFollowsVote,
+    /// At startup, only entries known to be committed are treated as committed.
+    StartKnowsCommitted,
+    /// At startup, entries that may exist only in the page cache are rewritten.
+    StartRewritesTail,
+    /// At startup, the loss of previously durable entries is detected.
+    LostTailIsNoticed,
+    /// A node that has lost entries does not vote until it has caught up.
+    LostTailForbidsVoting,
+    /// Entries that replace existing entries are written to a new segment.
+    CutBeginsSegment,
+    /// Both copies of the vote are written each time.
+    BothVoteCopies,
+    /// An event is proposed only in the term in which its id was claimed.
+    ClaimsHaveTerms,
+    /// Releasing a claim does not affect the committed ids.
+    ClaimsApart,
+    /// A node drops its claims when it loses leadership.
+    ClaimsEndWithTerm,
+    /// A forwarded batch has a term even if none of its claims is new.
+    BatchesHaveTerms,
+    /// An event is checked for duplicates as of its arrival, however long it has waited since.
+    WaitingCounts,
+    /// Ids expire by log time.
+    LogTime,
+    /// The leader reads the clock for each entry, because its last tick may be old if the process was paused.
+    EntriesAreDated,
+    /// Segments with ids inside the deduplication window are retained.
+    WindowIsKept,
+    /// The id table reports a shorter window after evicting ids early.
+    ShortWindowIsReported,
+    /// A segment may end with entries that are not committed.
+    SegmentsEndUncommitted,
+    /// A leader that applies its own removal steps down.
+    RemovedLeaderStepsDown,
+    /// A membership change is followed by another entry, which records on disk that the change is committed.
+    ChangesAreConfirmed,
+    /// A candidate learns the commit index from vote rejections.
+    RejectionsCarryCommit,
+    /// At startup, raft is given a commit index that is within the log.
+    StartWithinLog,
+    /// A leader whose disk hangs transfers leadership.
+    HangingLeaderHandsOver,
+    /// Raft is notified when a snapshot has been sent.
+    SnapshotsAreReported,
+}
+
+#[cfg(not(test))]
+#[inline(always)]
+pub const fn is_enabled(_: Safeguard) -> bool {
+    true
+}
+
+#[cfg(test)]
+pub use removed::{is_enabled, without};
+
+#[cfg(test)]
+mod removed {
+    use std::cell::Cell;
+
+    use super::Safeguard;
+
+    thread_local!(static REMOVED: Cell<Option<Safeguard>> = const { Cell::new(None) });
+
+    /// Runs `run` on this thread with the given safeguard disabled.
+    pub fn without<T>(safeguard: Option<Safeguard>, run: impl FnOnce() -> T) -> T {
+        REMOVED.set(safeguard);
+        let result = run();
+        REMOVED.set(None);
+        result
+    }
+
+    pub fn is_enabled(safeguard: Safeguard) -> bool {
+        REMOVED.get() != Some(safeguard)
+    }
+}
