@@ -1,5 +1,5 @@
-//! Whoever asks over TCP is told what became of each event, once: whatever that is, however many ask, and though others
-//! do not listen, vanish, or the engine ends.
+//! A TCP client that requests acks receives exactly one per event, for every outcome. This holds under concurrency,
+//! when other clients stop reading or disconnect, and during shutdown.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -27,7 +27,7 @@ const PROCESSED: u8 = 3;
 const DEAD_LETTERED: u8 = 4;
 const DUPLICATE: u8 = 0x80;
 
-/// Where a handler that waits holds up nothing but workers.
+/// A layout in which a blocked handler stalls only the workers.
 const APART: &str = "
 layout:
   mode: explicit
@@ -36,8 +36,8 @@ layout:
     - {name: work, cpu: null, agents: [realtime-0, transactional-0]}
 ";
 
-/// An engine in this process that does with an event what its payload begins with, and with any other event as soon
-/// as `gate` is open.
+/// Starts an in-process engine. The first payload byte selects the event's outcome; all other events are processed once
+/// `gate` is open.
 fn start(more: &str, gate: &Arc<AtomicBool>) -> Engine {
     let handlers = |_: Class, _: usize| {
         let gate = gate.clone();
@@ -77,7 +77,8 @@ fn counter(control: &Control, name: &str) -> u64 {
     control.report().counters.get(name).copied().unwrap_or(0)
 }
 
-/// Drains, and checks that the books balance. Returns acknowledgements asked for, sent and undeliverable.
+/// Drains the engine and checks that the ledger balances. Returns the report and the numbers of requested, sent and
+/// undeliverable acks.
 fn end(engine: Engine) -> (Report, [u64; 3]) {
     let report = engine.drain();
     assert!(report.ledger.balanced, "{:#?}", report.ledger.imbalances);
@@ -89,8 +90,8 @@ fn end(engine: Engine) -> (Report, [u64; 3]) {
 #[test]
 fn the_documented_example_prints_its_acknowledgements() {
     let page = include_str!("../../docs/protocol.md");
-    let behind = page.split_once("## Acknowledgements").expect("a section about them").1;
-    let example = behind.split_once("```python\n").expect("an example").1.split_once("```").expect("its end").0;
+    let behind = page.split_once("## Acknowledgements").expect("the section on acknowledgements").1;
+    let example = behind.split_once("```python\n").expect("an example").1.split_once("```").expect("a closing fence").0;
     let engine = Setup::default().start();
     let script = example.replace("8081", &engine.tcp_port().to_string());
     assert_ne!(script, example, "the default port");
@@ -125,9 +126,9 @@ fn each_outcome_has_its_status_and_reason() {
     assert_eq!(told(Priority::High, b"r"), (DEAD_LETTERED, 2));
     assert_eq!(told(Priority::Medium, b"2222222"), (PROCESSED, 0));
     assert_eq!(told(Priority::Batch, b"p"), (DEAD_LETTERED, 4));
-    assert_eq!(told(Priority::High, &[b'.'; 100_000]), (PROCESSED, 0), "in a slot of its own");
+    assert_eq!(told(Priority::High, &[b'.'; 100_000]), (PROCESSED, 0), "an event that needs a large slot");
     control.set_state(State::Dropping).unwrap();
-    // Who can be made to wait is not shed.
+    // TCP clients get backpressure instead of load shedding.
     assert_eq!(told(Priority::Batch, b"shed"), (PROCESSED, 0));
     assert_eq!(told(Priority::Low, &[b's'; 2000]), (PROCESSED, 0));
     control.set_state(State::Emergency).unwrap();
@@ -144,7 +145,7 @@ fn a_duplicate_is_acknowledged_with_its_first_copys_outcome() {
     let control = engine.control();
     let mut client = client_of(&control);
     let mut reader = Reader::new(&client);
-    // Both copies at once: the second finds the first under way.
+    // Send both copies together, so that the second arrives while the first is in flight.
     let (once, twice) = (asking(Priority::Medium, Some(1), "t", b"."), asking(Priority::Medium, Some(2), "t", b"2"));
     client.write_all(&[once.clone(), once.clone(), twice.clone(), twice].concat()).unwrap();
     wait_for(&control, "all four", |control| control.ledger().acks.asked == 4);
@@ -154,7 +155,7 @@ fn a_duplicate_is_acknowledged_with_its_first_copys_outcome() {
     let seen: Vec<_> = first.iter().map(|ack| (ack.status, ack.id)).collect();
     let both = |id| [(PROCESSED, wire_id(id)), (DUPLICATE | PROCESSED, wire_id(id))];
     assert_eq!(seen, [both(1), both(2)].concat());
-    // Long after.
+    // Send a duplicate after the original has completed.
     client.write_all(&once).unwrap();
     assert_eq!(reader.read(1).acks[0].status, DUPLICATE | PROCESSED);
     let dead = asking(Priority::Medium, Some(3), "t", b"x");
@@ -186,16 +187,16 @@ fn events_in_a_window_are_acknowledged_when_it_has_been_handled() {
         acks.sort_unstable_by_key(|ack| ack.ordinal);
         acks.iter().map(|ack| (ack.ordinal, ack.status, ack.reason)).collect::<Vec<_>>()
     };
-    // Four wait in the window; what comes behind them in another class does not.
+    // Four events wait in the window. A later event of another class does not wait for them.
     send(Priority::Batch, "t", &[&b"."[..]; 4]);
     wait_for(&control, "the window", |control| control.ledger().stages.waiting_for_retry == 4);
     send(Priority::High, "else", &[b"."]);
     assert_eq!(next(1), [(4, PROCESSED, 0)]);
-    wait_for(&control, "what is owed", |control| control.ledger().acks.outstanding == 4);
+    wait_for(&control, "the outstanding acks", |control| control.ledger().acks.outstanding == 4);
     assert_eq!(control.ledger().events.in_flight, 4);
     send(Priority::Batch, "t", &[b"."]);
     assert_eq!(next(5), [0, 1, 2, 3, 5].map(|ordinal| (ordinal, PROCESSED, 0)));
-    // Each is told its own outcome, whatever the others of its window come to.
+    // Each event is acked with its own outcome, regardless of the other events in its window.
     send(Priority::Batch, "t", &[b".", b"x", b"p", b".", b"x"]);
     let told = [PROCESSED, DEAD_LETTERED, DEAD_LETTERED, PROCESSED, DEAD_LETTERED].iter().zip([0, 1, 4, 0, 1]);
     assert_eq!(
@@ -212,8 +213,8 @@ fn events_in_a_window_are_acknowledged_when_it_has_been_handled() {
     assert_eq!(acks, [14, 14, 0]);
 }
 
-/// Every class, retries, rejections and duplicates, over several agents of each kind, from clients that write and read
-/// at their own speed.
+/// Covers all classes, retries, rejections and duplicates, with several agents of each kind and clients that read and
+/// write independently.
 #[test]
 fn many_at_once_get_each_answer_once() {
     const CLIENTS: u64 = 8;
@@ -256,7 +257,7 @@ fn ask_many(mut stream: TcpStream, seed: u64, count: u64) -> eventstream_tests::
     let mut random = Rng::with_seed(seed);
     let mut bytes = Vec::new();
     for number in 0..count {
-        // One in ten repeats the one before, if that is of the class that is deduplicated.
+        // One event in ten reuses the previous ID, which makes it a duplicate if its class is deduplicated.
         let id = seed << 32 | (number - u64::from(number > 0 && random.usize(..10) == 0));
         let payload = match random.usize(..200) {
             0 => &b"x"[..],
@@ -280,10 +281,10 @@ fn a_client_that_never_reads_is_closed_without_delaying_others() {
     let mut deaf = connect(engine.tcp_port());
     deaf.set_write_timeout(Some(PATIENCE)).unwrap();
     let stream = asking(Priority::High, None, "t", b".").repeat(1000);
-    // Until the engine has read enough of it and ends the connection.
+    // Write until the engine closes the connection.
     while deaf.write_all(&stream).is_ok() {}
     publish(engine.tcp_port(), Priority::High, 1000);
-    engine.wait_until("the end of it", |report| report["counters"]["tcp_acks_unread"] == 1);
+    engine.wait_until("the connection to close", |report| report["counters"]["tcp_acks_unread"] == 1);
     let ended = engine.drain();
     ended.assert_balanced();
     let [asked, sent, undeliverable] = ["asked", "sent", "undeliverable"].map(|c| ended.count(&format!("/acks/{c}")));
@@ -311,7 +312,7 @@ fn undeliverable_acknowledgements_are_counted() {
     assert_eq!((asked, sent, undeliverable), (ASKED + 1, 1, ASKED));
 }
 
-/// SIGTERM in the middle of a stream: what was taken in is answered, the rest is not, and the client knows which.
+/// After SIGTERM in mid-stream, exactly the accepted events are acked, so the client can tell which ones to resend.
 #[test]
 fn a_drain_acknowledges_accepted_events() {
     let engine = Setup::default().start();
@@ -325,7 +326,7 @@ fn a_drain_acknowledges_accepted_events() {
             reader.read_to_end()
         }
     });
-    // It goes on until the engine has ended its side, and is never far ahead of what it has read.
+    // Write until the engine closes its side, staying a bounded distance ahead of the acks.
     let writing = std::thread::spawn(move || {
         let stream = asking(Priority::Medium, None, "t", b".").repeat(100);
         let mut written = 0;

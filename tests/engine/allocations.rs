@@ -1,7 +1,7 @@
-//! The data path neither allocates nor frees: not once in a million events, over each of the three backends.
+//! Checks that the data path never allocates or frees during a million events, on each of the three backends.
 //!
-//! The whole mix goes through it: named and unnamed topics, windows and strict order, ids and duplicates, retries, rejections
-//! and panics of none, gap tracking, and a topic table that is replaced half way.
+//! The workload covers configured and unconfigured topics, windows, strict ordering, IDs, duplicates, retries,
+//! rejections, gap tracking, and a reload of the topic table halfway through. It does not include panics.
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -27,9 +27,9 @@ use fastrand::Rng;
 
 const EVENTS: u64 = 1_000_000;
 const EVENTS_PER_DATAGRAM: u64 = 23;
-/// Events between sender and outcome: above what keeps the engine busy, below what any queue holds.
+/// Maximum number of events in flight: enough to keep the engine busy, but below the capacity of every queue.
 const WINDOW: u64 = 1500;
-/// Without progress for so long something is stuck.
+/// Time without progress after which a test fails.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Returns the allocations so far. The counter is process-wide, so each test here runs in a process of its own.
@@ -37,16 +37,16 @@ fn allocations() -> u64 {
     data_path_allocations().expect("the counting allocator")
 }
 
-/// Free ports; nothing is shed, however far anything has fallen behind.
+/// Returns a base configuration with ephemeral ports and load shedding disabled.
 fn base() -> String {
     const LISTEN: &str = "listen: {udp_address: 0.0.0.0, udp_port: 0, tcp_address: 127.0.0.1, tcp_port: 0}";
     format!("{LISTEN}\nadmin: {{enabled: false}}\ncontrol: {{{NO_SHEDDING}}}\n")
 }
 
-/// Of topics without entry; little memory, so that windows close for want of it too.
+/// Window settings for unconfigured topics. The memory limit is low so that it also closes some windows.
 const WINDOWS: &str = "batch: {max_events: 16, max_ms: 2, max_bytes: 32768, memory_bytes: 262144, windows: 64}";
 
-/// The interface, and what else is not the same in all of these runs.
+/// The interface and other settings that differ between runs.
 #[derive(Clone, Default)]
 struct Setup {
     interface: String,
@@ -82,12 +82,12 @@ fn start(setup: &Setup) -> Engine {
     Engine::builder().config(config(setup, 0..100)).handlers(handlers).start().unwrap()
 }
 
-/// Makes the events: ids with one duplicate in a hundred, priorities and topics of all kinds, some to be retried.
+/// Generates events with mixed priorities and topics. One in a hundred is a duplicate, and some need a retry.
 struct Mix {
     random: Rng,
     next_id: u64,
     made: u64,
-    /// Over TCP: one in so many asks for an acknowledgement.
+    /// If set to `n`, one event in `n` requests an ack. TCP only.
     asking_one_in: Option<usize>,
     asked: u64,
 }
@@ -119,7 +119,7 @@ impl Mix {
     }
 }
 
-/// Keeps at most a window of events between sender and outcome, and replaces the topic table once, half way.
+/// Limits the number of events in flight, and reloads the topic table once, halfway through.
 struct Pacer {
     control: Control,
     setup: Setup,
@@ -166,7 +166,7 @@ fn check(report: &Report, sent: u64, allocations_before: u64) {
     assert_eq!(report.data_path_allocations.map(|count| count - allocations_before), Some(0));
 }
 
-/// Sends a million events as datagrams; returns how many it really were.
+/// Sends at least a million events as datagrams, and returns the exact count.
 fn send_datagrams(to: SocketAddr, pacer: &mut Pacer) -> u64 {
     // Several ports, so that more than one queue has work.
     let sockets: Vec<_> = (0..8).map(|_| UdpSocket::bind("0.0.0.0:0").unwrap()).collect();
@@ -207,7 +207,7 @@ fn tcp_allocates_nothing_in_a_million_events() {
     assert!(!report.counters.contains_key("log_records_appended"), "{:?}", report.counters);
 }
 
-/// Nearly each event has another topic than the one before, and is looked up among the rights of its user.
+/// The topic changes with nearly every event, so nearly every event needs a permission check.
 #[test]
 fn nor_does_it_where_clients_have_rights() {
     if !child::is_isolated() {
@@ -220,14 +220,14 @@ fn nor_does_it_where_clients_have_rights() {
     assert!(report.ledger.tcp_frames.refused > 1000, "{:?}", report.ledger.tcp_frames);
 }
 
-/// Only the log writer's thread does, which is not on the way of an event.
+/// Only the log writer thread allocates, and it is not on the data path.
 #[test]
 fn nor_does_it_with_an_event_log() {
     if !child::is_isolated() {
         return;
     }
     let folder = DataFolder::new();
-    // Small, so that segments are begun and closed, and their indexes written.
+    // Use small segments, so that the log rolls over and writes indexes.
     let report = over_tcp(&folder.storage("segment_bytes: 4194304, fsync_every_ms: 1"), None);
     let counter = |name: &str| report.counters.get(name).copied().unwrap_or(0);
     let processed = &report.ledger.events.processed;
@@ -235,7 +235,7 @@ fn nor_does_it_with_an_event_log() {
     assert!(counter("log_segments_begun") > 5 && counter("log_failures") == 0, "{:?}", report.counters);
 }
 
-/// Nobody takes the traces: they are left out.
+/// No collector is listening, so the traces are dropped.
 #[test]
 fn nor_does_it_where_events_are_traced() {
     if !child::is_isolated() {
@@ -247,7 +247,7 @@ fn nor_does_it_where_events_are_traced() {
     assert!(report.counters["traces_lost"] > 100, "{:?}", report.counters);
 }
 
-/// With a token the clients show it, and also send events that they may not publish.
+/// Runs the workload over TCP. With a token, the clients authenticate and also send events that they may not publish.
 fn over_tcp(more: &str, token: Option<&str>) -> Report {
     let before = allocations();
     let setup = Setup { interface: "null".into(), more: more.into() };
@@ -271,7 +271,7 @@ fn over_tcp(more: &str, token: Option<&str>) -> Report {
     let controls = if token.is_some() { connections.len() as u64 } else { 0 };
     let (mut pacer, mut mix) = (Pacer::new(&engine, &setup), Mix { asking_one_in: Some(5), ..Mix::new(2) });
     let mut random = Rng::with_seed(3);
-    // Connections that come and go, ask, or send nonsense may allocate, but not on the data path.
+    // Short-lived connections, control requests and malformed input may allocate, but not on the data path.
     let mut others = 0;
     while mix.made < EVENTS {
         if random.usize(..50) == 0 {
@@ -289,7 +289,7 @@ fn over_tcp(more: &str, token: Option<&str>) -> Report {
                 encode(&mut bytes, &FrameHeader::new(Priority::Medium), b"large", &vec![b'.'; 100_000]);
                 mix.made += 1;
             }
-            // In pieces that end anywhere, so that reads do too.
+            // Write in random chunks, so that reads split frames at arbitrary positions.
             for piece in bytes.chunks(1 + random.usize(..bytes.len())) {
                 connection.write_all(piece).unwrap();
             }
@@ -309,8 +309,8 @@ fn over_tcp(more: &str, token: Option<&str>) -> Report {
     report
 }
 
-/// Connections that have shown large frames have much read of them for one credit. Then come small ones, of which next to
-/// none may be taken in: nearly all that was read waits.
+/// After a connection has sent large frames, the engine reads many bytes per credit from it. When small frames follow
+/// and almost no credit is available, nearly all of that data has to stay buffered.
 #[test]
 fn many_connections_that_wait_for_credit_with_much_read_allocate_nothing() {
     if !child::is_isolated() {
@@ -332,7 +332,7 @@ layout:
         bytes
     };
     let before = allocations();
-    // How many events may be handled: all, at first.
+    // Number of events that the handler may process. Initially unlimited.
     let permitted = Arc::new(AtomicU64::new(u64::MAX));
     let handlers = |_, _| {
         let (permitted, mut handled) = (permitted.clone(), 0);
@@ -355,11 +355,11 @@ layout:
         }
     };
     let mut connections: Vec<_> = (0..CONNECTIONS).map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap()).collect();
-    // What they leave of a slot is too little to read into: the next read has a whole one.
+    // These frames leave too little of a slot for another read, so the next read gets a whole slot.
     let large = frames(LARGE, 62_000);
     connections.iter_mut().for_each(|connection| connection.write_all(&large).unwrap());
     let taught = CONNECTIONS * LARGE;
-    wait("the large ones", &|| control.ledger().events.processed.realtime == taught);
+    wait("the large frames", &|| control.ledger().events.processed.realtime == taught);
 
     permitted.store(taught, Ordering::Relaxed);
     let small = frames(SMALL, 12);
@@ -370,17 +370,17 @@ layout:
             let small = &small;
             scope.spawn(move || connection.write_all(small).unwrap());
         }
-        wait("much is read", &|| {
+        wait("the engine to buffer enough data", &|| {
             permitted.fetch_add(1, Ordering::Relaxed);
             received() - received_before >= CONNECTIONS * 32_000
         });
         let published = (control.ledger().events.accepted - taught) * (small.len() as u64 / SMALL);
         let waiting = received() - received_before - published;
-        assert!(waiting > CONNECTIONS * 28_000, "{waiting} bytes wait");
+        assert!(waiting > CONNECTIONS * 28_000, "{waiting} bytes are buffered");
         permitted.store(u64::MAX, Ordering::Relaxed);
     });
     let sent = taught + CONNECTIONS * SMALL;
-    wait("all of it", &|| control.ledger().events.processed.realtime == sent);
+    wait("all events", &|| control.ledger().events.processed.realtime == sent);
     let report = engine.drain();
     assert!(report.ledger.balanced, "{:#?}", report.ledger.imbalances);
     assert_eq!(report.ledger.events.processed.realtime, sent);
@@ -410,5 +410,5 @@ fn xdp_allocates_nothing_in_a_million_events() {
     let sent = testbed.in_namespace(|| send_datagrams(to, &mut pacer)).unwrap();
     let report = engine.drain();
     check(&report, sent, before);
-    assert_eq!(report.ledger.datagrams.consumed, sent / EVENTS_PER_DATAGRAM, "all of it over AF_XDP");
+    assert_eq!(report.ledger.datagrams.consumed, sent / EVENTS_PER_DATAGRAM, "all datagrams arrive over AF_XDP");
 }

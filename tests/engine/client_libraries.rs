@@ -1,5 +1,5 @@
-//! The clients under `clients/` and the engine understand each other, and whatever becomes of the engine in the meantime, what a
-//! client is told is so.
+//! The client libraries in `clients/` interoperate with the engine, and their acks stay correct when the engine
+//! crashes.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -28,7 +28,7 @@ fn address(port: u16) -> String {
     format!("127.0.0.1:{port}")
 }
 
-/// Numbers of the events that were published, in order, with what became of each.
+/// Publishes consecutively numbered events until stopped, and collects their receipts.
 struct Publishing<'a> {
     publisher: &'a Publisher,
     published: AtomicU64,
@@ -49,7 +49,7 @@ impl Publishing<'_> {
     fn wait_for_more(&self) {
         let (started, wanted) = (Instant::now(), self.published.load(Ordering::Relaxed) + EVENTS);
         while self.published.load(Ordering::Relaxed) < wanted {
-            assert!(started.elapsed() < PATIENCE, "the publisher publishes no more");
+            assert!(started.elapsed() < PATIENCE, "the publisher has stalled");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
@@ -83,12 +83,12 @@ fn acknowledged_events_are_in_the_log_once_after_a_kill() {
     }
     println!("{} events, {duplicates} of them sent again although they were in the log", receipts.len());
     engine.drain().assert_balanced();
-    // Each payload is the one that belongs to its number, which the reader checks.
+    // The reader also checks that each payload matches its event number.
     let records: Vec<u64> = folder.read().0.iter().map(|record: &Logged| record.id).collect();
     assert!(records.iter().copied().eq(0..receipts.len() as u64), "{} of {}", records.len(), receipts.len());
 }
 
-/// None where the engine serves no subscriptions.
+/// Subscribes, or returns `None` if the engine does not support subscriptions.
 fn subscribe(test: &str, engine: &Engine, subscription: Subscription) -> Option<Subscriber> {
     match Subscriber::new(&address(engine.tcp_port()), subscription) {
         Err(Error::SubscriptionRefused { code, .. }) if code == "unsupported" => {
@@ -126,7 +126,7 @@ fn a_subscription_gets_logged_events_once_over_a_kill() {
                 assert_eq!(next_payload(&mut subscriber), payload_of(number), "event {number}");
             }
         };
-        // In the middle of what it gets, and perhaps of what is published.
+        // Kill the engine during delivery, and possibly during publishing.
         takes(EVENTS / 2);
         engine.kill();
         engine = setup.start();
@@ -183,7 +183,7 @@ fn datagrams_are_parsed_whole() {
     let engine = Setup::default().start();
     let options = UdpOptions { linger: Duration::from_secs(3600), ..UdpOptions::default() };
     let publisher = UdpPublisher::with_options(&address(engine.udp_port()), options).unwrap();
-    // As much as the socket's buffer has room for.
+    // Send no more than the socket buffer can hold.
     for number in 0..200 {
         publisher.publish(Message::new("t", &payload_of(number)).priority(Priority::High)).unwrap();
     }
@@ -233,7 +233,7 @@ fn the_examples_run() {
     assert_eq!(ended.count("/events/processed/transactional"), 10_000);
 }
 
-/// Python, if there is one that is new enough.
+/// Returns a command that runs Python, if a recent enough version is installed.
 fn python(test: &str) -> Option<Command> {
     let Some(program) = find_program("python3") else {
         skipped(test, "there is no python3 here");
@@ -249,17 +249,17 @@ fn python(test: &str) -> Option<Command> {
     Some(command)
 }
 
-/// The first block of a page in this language.
+/// Returns the first code block in `language` on a manual page.
 fn example<'a>(page: &'a str, language: &str) -> &'a str {
     let fence = format!("```{language}\n");
-    page.split_once(&fence).expect("an example").1.split_once("```").expect("its end").0
+    page.split_once(&fence).expect("an example").1.split_once("```").expect("a closing fence").0
 }
 
 #[test]
 fn the_documented_rust_example_is_one_that_compiles() {
     let compiled = include_str!("../../clients/rust/examples/first.rs");
     let page = include_str!("../../docs/clients.md");
-    assert_eq!(example(page, "rust"), compiled.split_once("\n\n").expect("code behind its title").1);
+    assert_eq!(example(page, "rust"), compiled.split_once("\n\n").expect("code after the header comment").1);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Clients of a running engine, good and bad: whatever one of them does, the others' events are all processed, and each
-//! mistake is in exactly the counter that names it.
+//! Valid and misbehaving clients. A misbehaving client never affects the events of others, and each protocol error
+//! increments exactly its own counter.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write as _};
@@ -21,7 +21,7 @@ use eventstream_tests::{ports, skipped};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
-/// What anybody would write from the description of the protocol.
+/// A minimal client, written from the protocol description.
 const PYTHON_CLIENT: &str = r#"
 import socket, struct
 topic = b"sensor/temp"
@@ -35,7 +35,7 @@ connection.sendall(
 #[test]
 fn a_client_of_three_lines_is_understood() {
     let engine = Setup::default().start();
-    let client = PYTHON_CLIENT.replace("8081", &engine.tcp_port().to_string()); // the default port, for this engine's
+    let client = PYTHON_CLIENT.replace("8081", &engine.tcp_port().to_string()); // replace the default port
     capture(Command::new("python3").args(["-c", &client])).unwrap();
     engine.wait_until("the event", |report| count(report, "/events/processed/realtime") == 1);
     let ended = engine.drain();
@@ -44,7 +44,7 @@ fn a_client_of_three_lines_is_understood() {
     assert_eq!(ended.count("/events/processed/realtime"), 1);
 }
 
-/// Bytes that are wrong in exactly one way, the name of that, and what carries them.
+/// Input with exactly one protocol error, the expected reason, and the transports that it applies to.
 struct Mistake {
     reason: &'static str,
     bytes: Vec<u8>,
@@ -52,7 +52,7 @@ struct Mistake {
     over_tcp: bool,
 }
 
-/// A frame whose fields are what they are told to be.
+/// Builds a frame from raw field values, without validation.
 fn frame(length: u32, head: u8, topic_length: u16, rest: &[u8]) -> Vec<u8> {
     [&length.to_be_bytes()[..], &[head], &topic_length.to_be_bytes(), rest].concat()
 }
@@ -88,7 +88,7 @@ fn mistakes() -> Vec<Mistake> {
     ]
 }
 
-/// Good events flow on a connection of their own for as long as `meanwhile` runs; returns how many.
+/// Publishes valid events on a separate connection while `meanwhile` runs. Returns their number.
 fn while_events_flow(engine: &Engine, meanwhile: impl FnOnce()) -> u64 {
     let port = engine.tcp_port();
     let stop = AtomicBool::new(false);
@@ -101,7 +101,7 @@ fn while_events_flow(engine: &Engine, meanwhile: impl FnOnce()) -> u64 {
             }
             sent
         });
-        // A failing `meanwhile` must end the good client, or the scope would never end.
+        // Stop the valid client even if `meanwhile` panics, or the scope would never return.
         let result = std::panic::catch_unwind(AssertUnwindSafe(meanwhile));
         stop.store(true, Ordering::Relaxed);
         let sent = good.join().expect("the good client is not disturbed");
@@ -110,7 +110,7 @@ fn while_events_flow(engine: &Engine, meanwhile: impl FnOnce()) -> u64 {
     })
 }
 
-/// How often each reason is expected.
+/// Returns the expected count for each reason.
 fn expected(mistakes: &[&Mistake]) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
     for mistake in mistakes {
@@ -147,7 +147,7 @@ fn each_mistake_in_a_stream_is_counted_told_and_ends_that_stream() {
     let good = while_events_flow(&engine, || {
         for mistake in &sent {
             let mut stream = connect(engine.tcp_port());
-            // One good event before it: it counts, whatever comes after.
+            // A valid event before the error must still be accepted.
             stream.write_all(&event(Priority::High, "good/before", b"")).unwrap();
             stream.write_all(&mistake.bytes).unwrap();
             stream.shutdown(Shutdown::Write).unwrap();
@@ -157,7 +157,7 @@ fn each_mistake_in_a_stream_is_counted_told_and_ends_that_stream() {
             assert_eq!((topic.as_str(), &payload["fatal"]), ("$esc/error", &json!(true)), "{}", mistake.reason);
             let message = payload["message"].as_str().unwrap();
             assert!(message.contains(mistake.reason) || mistake.reason == "control_payload", "{message}");
-            assert!(payload["at_byte"].as_u64().unwrap() >= 18, "behind the good one: {payload}");
+            assert!(payload["at_byte"].as_u64().unwrap() >= 18, "the error must follow the valid event: {payload}");
         }
     });
     let ended = engine.drain();
@@ -167,7 +167,7 @@ fn each_mistake_in_a_stream_is_counted_told_and_ends_that_stream() {
     assert_eq!((ended.count("/tcp_frames/accepted"), ended.processed()), (good, good));
 }
 
-/// What a frame says it is costs nothing: neither memory nor anybody's time.
+/// A frame's declared length must not cost memory or delay other clients.
 #[test]
 fn a_gibibyte_announced_is_refused_before_it_is_sent() {
     let engine = Setup::default().start();
@@ -177,7 +177,7 @@ fn a_gibibyte_announced_is_refused_before_it_is_sent() {
     let good = while_events_flow(&engine, || {
         for _ in 0..CLIENTS {
             let mut stream = connect(engine.tcp_port());
-            stream.write_all(&frame(1 << 30, 0, 1, b"a")).unwrap(); // and no end: the engine does not wait for it
+            stream.write_all(&frame(1 << 30, 0, 1, b"a")).unwrap(); // the engine must not wait for the rest
             let answers = read_answers(&mut stream);
             assert!(answers[0].1["message"].as_str().unwrap().contains("length_limit"), "{answers:?}");
         }
@@ -196,10 +196,10 @@ fn assert_grew_at_most(engine: &Engine, before: u64, limit: u64) {
     assert!(grown <= limit, "grew by {grown} bytes from {before}");
 }
 
-/// Lets this process have that many more files; false where the system does not.
+/// Raises the open file limit to allow `count` more files. Returns false if the hard limit is too low.
 fn allow_files(count: u64) -> bool {
     let limit = getrlimit(Resource::Nofile);
-    let wanted = count + 500; // tests beside this one have some too
+    let wanted = count + 500; // allow for concurrent tests
     if limit.maximum.is_some_and(|maximum| maximum < wanted) {
         return false;
     }
@@ -216,7 +216,7 @@ fn ten_thousand_idle_connections_disturb_nobody() {
     let engine = Setup::default().start();
     publish(engine.tcp_port(), Priority::High, 1_000);
     let before = engine.resident_bytes();
-    // Half of them never say anything, half have begun a frame.
+    // Half of the connections send nothing, and half send part of a frame.
     let idle: Vec<TcpStream> = (0..IDLE)
         .map(|number| {
             let mut stream = connect(engine.tcp_port());
@@ -247,7 +247,7 @@ fn a_client_that_never_reads_is_not_read_either() {
     let mut deaf = connect(engine.tcp_port());
     deaf.set_write_timeout(Some(Duration::from_secs(2))).unwrap();
     let asked = hello.repeat(1_000);
-    // Each request asks for an answer. Nobody reads those, so some time both directions are full.
+    // The client never reads the responses, so the buffers eventually fill up in both directions.
     let mut written = 0;
     let good = while_events_flow(&engine, || {
         while written < 256 * MIB {
@@ -259,7 +259,7 @@ fn a_client_that_never_reads_is_not_read_either() {
                 }
             }
         }
-        assert!(written < 256 * MIB, "the engine goes on reading");
+        assert!(written < 256 * MIB, "the engine did not stop reading");
         publish(engine.tcp_port(), Priority::High, 100_000);
         assert_grew_at_most(&engine, before, 32 * MIB);
     });
@@ -271,7 +271,7 @@ fn a_client_that_never_reads_is_not_read_either() {
     assert_eq!(ended.count("/tcp_frames/accepted"), ended.processed());
 }
 
-/// One event on each topic of a range.
+/// Publishes one event on each topic in a range.
 fn publish_topics(engine: &Engine, topics: std::ops::Range<u32>, name: impl Fn(u32) -> u32) {
     let mut stream = connect(engine.tcp_port());
     for chunk in topics.collect::<Vec<_>>().chunks(1_000) {
@@ -285,7 +285,7 @@ fn a_million_distinct_topics_take_no_memory() {
     const TOPICS: u32 = 1_000_000;
     let engine = Setup::default().start();
     let processed = |report: &Value| count(report, "/events/accepted") - count(report, "/events/in_flight");
-    // As many events of one topic first: frame pools are touched as they are used.
+    // Warm up with a single topic, because frame pools become resident as they are used.
     publish_topics(&engine, 0..TOPICS, |_| 0);
     engine.wait_until("the first million", |report| processed(report) == u64::from(TOPICS));
     let before = engine.resident_bytes();
@@ -297,7 +297,7 @@ fn a_million_distinct_topics_take_no_memory() {
     assert_eq!(ended.processed(), 2 * u64::from(TOPICS));
 }
 
-/// As after a restart: they are all there before the engine is.
+/// Simulates a restart, where all clients try to connect before the engine is up.
 #[test]
 fn clients_are_served_once_an_operator_gets_through() {
     let port = ports::reserved();
@@ -318,7 +318,7 @@ fn clients_are_served_once_an_operator_gets_through() {
         let engine = Setup::default().tcp_port(port).launch();
         socket.set(engine.socket()).unwrap();
         for client in clients {
-            client.join().unwrap().expect("the control socket is there before the first client is served");
+            client.join().unwrap().expect("the control socket exists before the first client is served");
         }
         engine
     });

@@ -1,4 +1,4 @@
-//! Events in and out by hand: `eventstream send` and `eventstream tail`, as a person or a script uses them.
+//! `eventstream send` and `eventstream tail`, as used interactively and from scripts.
 
 use std::io::{ErrorKind, Write as _};
 use std::process::{Command, Output, Stdio};
@@ -14,13 +14,13 @@ fn eventstream(engine: &Engine, arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs to its end, with this on standard input.
+/// Runs a command to completion with `input` on stdin.
 fn run(engine: &Engine, arguments: &[&str], input: &str) -> Output {
     let mut command = eventstream(engine, arguments);
     let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut child = child.expect("the program starts");
     if let Err(error) = child.stdin.take().expect("piped").write_all(input.as_bytes()) {
-        // A command that refuses its arguments may end before the input is written.
+        // A command that rejects its arguments may exit before the input is written.
         assert_eq!(error.kind(), ErrorKind::BrokenPipe, "{arguments:?}: {error}");
     }
     child.wait_with_output().expect("it ends")
@@ -80,7 +80,8 @@ fn invalid_input_is_refused_with_its_line() {
         let out = run(&engine, arguments, input);
         assert!(code(&out) == 2 && text(&out.stderr).contains(wanted), "{arguments:?}: {out:?}");
     }
-    // Nothing came in time. The timeout includes subscribing: a tail that has not subscribed by then exits with 2.
+    // No event arrives before the timeout. The timeout includes subscribing; `tail` exits with 2 if it has not
+    // subscribed by then.
     assert_eq!(code(&run(&engine, &["tail", "a", "--timeout", "2"], "")), 1);
     engine.drain().assert_balanced();
 }
@@ -91,8 +92,8 @@ fn a_reader_that_goes_ends_a_tail_in_order() {
     let mut tail = eventstream(&engine, &["tail", "#"]);
     let mut tail = tail.stdout(Stdio::piped()).spawn().expect("the program starts");
     drop(tail.stdout.take());
-    engine.wait_until("it has subscribed", |status| status["counters"]["subscriptions_opened"].as_u64() == Some(1));
-    // Standard output is buffered: it is found out when that is full.
+    engine.wait_until("the subscription", |status| status["counters"]["subscriptions_opened"].as_u64() == Some(1));
+    // Stdout is buffered, so `tail` notices the closed pipe only when the buffer fills.
     let lines = "x\n".repeat(200_000);
     assert_eq!(code(&run(&engine, &["send", "a", "--lines"], &lines)), 0);
     assert_eq!(tail.wait().expect("it ends").code(), Some(0));
@@ -103,7 +104,7 @@ fn a_reader_that_goes_ends_a_tail_in_order() {
 fn a_reload_says_what_came_of_it() {
     let engine = Setup::default().config("topics: [{name: a, class: batch}]\n").start();
     let path = engine.socket().with_file_name("config.yaml");
-    let config = std::fs::read_to_string(&path).expect("the engine's");
+    let config = std::fs::read_to_string(&path).expect("the configuration is readable");
     let reload = |config: &str| {
         std::fs::write(&path, config).expect("the folder is the engine's");
         let out = engine.command(&["reload"]).output().expect("the program starts");
@@ -113,11 +114,12 @@ fn a_reload_says_what_came_of_it() {
     let changed = format!("{config}workers: {{realtime: 2}}\n");
     for _ in 0..2 {
         let wanted = "configuration reloaded; these changes need a restart: workers.realtime\n";
-        assert_eq!(reload(&changed), (0, wanted.to_owned()), "until there was one");
+        assert_eq!(reload(&changed), (0, wanted.to_owned()), "reported until the engine restarts");
     }
     let without_topics: String =
         config.lines().filter(|line| !line.starts_with("topics")).map(|line| format!("{line}\n")).collect();
-    // The socket is named by the file: what is asked is another one, of which the engine knows nothing.
+    // The command reads the socket path from its configuration, so give it a valid copy while the engine's own file is
+    // broken.
     let elsewhere = path.with_file_name("asker.yaml");
     std::fs::write(&elsewhere, &config).expect("the folder is the engine's");
     for (wrong, why) in
@@ -134,7 +136,7 @@ fn a_reload_says_what_came_of_it() {
 
 #[test]
 fn a_command_that_waits_says_for_what() {
-    // The port stays reserved, so that no other test's engine answers there after the drain.
+    // Keep the port reserved, so that another test's engine cannot take it after the drain.
     let engine = Setup::default().same_tcp_port().start();
     let ends = |arguments: &[&str], wanted: &str| {
         let out = run(&engine, arguments, "");

@@ -1,5 +1,5 @@
-//! What `cargo xtask run` shows with the real engine on a link of its own: both queues on AF_XDP, every datagram that was sent
-//! in a counter, whichever generator sent it, and no line that is longer than a screen has room for.
+//! Checks `cargo xtask run` with a real engine on its own link: both queues use AF_XDP, every datagram is counted with
+//! any generator, and the output fits on a screen.
 
 use std::fs;
 use std::path::Path;
@@ -10,9 +10,9 @@ use eventstream_tests::veth::{self, Veth};
 use eventstream_tests::{binaries, skipped};
 use serde_json::Value;
 
-/// Lines that a new user has to read, including those of the setup.
+/// Maximum number of output lines, including the setup.
 const LINES_MAX: usize = 70;
-/// Three or four lines of an ordinary terminal.
+/// Maximum line length, about three or four lines of a normal terminal.
 const LINE_CHARS_MAX: usize = 300;
 
 #[test]
@@ -63,7 +63,7 @@ fn a_generator_is_tried_without_sending_and_its_refusal_is_one_line() {
     assert_eq!(link.counters().unwrap().peer_tx_packets, 0);
 }
 
-/// Ports and a control socket that no other engine has.
+/// Returns a configuration with unused ports and a private control socket.
 fn configuration(folder: &Path) -> String {
     let socket = std::net::UdpSocket::bind("[::]:0").unwrap();
     let (port, control) = (socket.local_addr().unwrap().port(), folder.join("control.sock"));

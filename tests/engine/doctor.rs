@@ -1,4 +1,4 @@
-//! `eventstream doctor` names what is planted on a host, and the commands that it gives mend it.
+//! `eventstream doctor` detects injected host problems, and the commands that it suggests fix them.
 
 use std::fs;
 use std::net::TcpListener;
@@ -11,7 +11,7 @@ use eventstream_tests::veth::Veth;
 use eventstream_tests::{binaries, ports, skipped};
 use serde_json::Value;
 
-/// What it says, and its exit code.
+/// The JSON output and exit code of `doctor`.
 struct Findings {
     code: Option<i32>,
     said: Value,
@@ -29,7 +29,7 @@ impl Findings {
         Self::of(doctor().args(["--iface", interface]))
     }
 
-    /// The level of the first finding of a check, with what it costs and how it is mended.
+    /// Returns the level and suggested fix of a check's first finding, and asserts that it states an impact.
     fn finding(&self, check: &str) -> Option<(&str, &str)> {
         let checks = self.said["checks"].as_array().unwrap();
         let found = checks.iter().find(|found| found["check"] == check && found["level"] != "ok")?;
@@ -78,7 +78,8 @@ fn what_is_wrong_with_an_interface_is_found_and_mended_by_the_command_it_names()
 #[test]
 fn missing_rights_taken_ports_and_a_disk_without_room_are_problems() {
     let folder = DataFolder::new();
-    // No other test gets the port when the listener has gone. The doctor does not see the reservation, which never listens.
+    // Reserve the port, so that no other test takes it after the listener closes. `doctor` ignores the reservation,
+    // which never listens.
     let taken = ports::reserved();
     let listener = TcpListener::bind(("127.0.0.1", taken)).unwrap();
     let config = folder.path().with_file_name("config.yaml");
@@ -93,7 +94,7 @@ fn missing_rights_taken_ports_and_a_disk_without_room_are_problems() {
     assert_eq!(findings.finding("ports").unwrap().0, "problem");
     let (level, fix) = findings.finding("disk space").unwrap();
     assert!(level == "problem" && fix.starts_with("storage.retention_bytes: "), "{fix}");
-    assert_eq!(fs::read_dir(folder.path().parent().unwrap()).unwrap().count(), before, "it has made nothing");
+    assert_eq!(fs::read_dir(folder.path().parent().unwrap()).unwrap().count(), before, "doctor must not create files");
     drop(listener);
     assert_eq!(Findings::of(doctor().arg("--config").arg(&config)).finding("ports"), None);
 

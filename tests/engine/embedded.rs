@@ -1,4 +1,4 @@
-//! The engine inside a program: publishing, subscribing and dead letters without a connection of one's own.
+//! The embedded engine: publishing, subscribing and reading dead letters through the in-process API.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -62,7 +62,7 @@ fn a_durable_name_keeps_what_is_not_done() {
     assert!(matches!(&refused, SubscribeError::Refused { code, .. } if code == "durable_in_use"), "{refused:?}");
     let mut taken = control.events(wanted().take_over()).unwrap();
     assert_eq!([next_payload(&mut taken), next_payload(&mut taken)], ["2", "3"]);
-    // After the event that was on the way to it.
+    // The error follows any event that was already in flight.
     let ended = std::iter::repeat_with(|| billing.next_within(PATIENCE)).find_map(Result::err);
     assert!(matches!(&ended, Some(SubscribeError::Refused { code, .. }) if code == "taken_over"), "{ended:?}");
     drop((billing, taken));
@@ -102,7 +102,7 @@ fn a_subscription_begins_with_the_last_event_or_reads_one_stream() {
     assert_eq!([next_payload(&mut orders), next_payload(&mut orders)], ["1", "2"]);
     assert_eq!(orders.next_within(Duration::from_millis(50)), Err(SubscribeError::Timeout));
     publish(&control, "orders/new", &["4"]);
-    assert_eq!(next_payload(&mut orders), "4", "it goes on after that");
+    assert_eq!(next_payload(&mut orders), "4", "the subscription continues after a timeout");
     let unknown = control.events(all().stream("nowhere").from_earliest()).unwrap_err();
     assert!(matches!(&unknown, SubscribeError::Refused { code, .. } if code == "no_such_stream"), "{unknown:?}");
     drop(orders);
@@ -120,7 +120,7 @@ fn another_thread_ends_a_subscription() {
     assert!(engine.drain().ledger.balanced);
 }
 
-/// Rejects what says so, at once or with the second attempt, alone or in a window.
+/// A handler that rejects events based on their payload: immediately, on the second attempt, or within a window.
 struct Strict;
 
 impl Handler for Strict {
@@ -140,12 +140,12 @@ impl Handler for Strict {
     }
 }
 
-/// Payloads of dead letters with the texts of their rejections, once `count` of them are there.
+/// Waits for `count` dead letters, and returns their payloads and rejection messages.
 fn rejections(control: &Control, count: usize) -> BTreeMap<Vec<u8>, Option<String>> {
     let deadline = std::time::Instant::now() + PATIENCE;
     loop {
         let mut found = BTreeMap::new();
-        let letters = control.dead_letters().expect("there is a directory");
+        let letters = control.dead_letters().expect("storage is configured");
         let visited = letters.visit(None, &LetterFilter::default(), |_, letter| {
             found.insert(letter.event().payload().to_vec(), letter.rejection.map(str::to_owned));
             true

@@ -1,5 +1,5 @@
-//! A ledger that always balances proves nothing: an engine built to drop one event, or to count one twice, must say that
-//! it does not, whichever stage does it.
+//! Checks that the ledger can detect errors. If an injected fault drops or double-counts one event at any stage, the
+//! ledger must not balance.
 
 use std::net::UdpSocket;
 
@@ -9,10 +9,10 @@ use eventstream_tests::client::{event, publish};
 use eventstream_tests::engine_process::{Ended, Setup, count};
 
 const OF_EACH: u64 = 1_000;
-/// Fewer than the link to the dead letter queue holds.
+/// Number of events to shed, below the capacity of the link to the dead letter queue.
 const SHED: u64 = 100;
 
-/// Events of every class through every stage, some of them into the dead letter queue.
+/// Sends events of every class through every stage, including the dead letter queue.
 fn run(fault: Option<&str>) -> Ended {
     let mut setup = Setup::default();
     if let Some(fault) = fault {
@@ -60,7 +60,7 @@ fn is_noticed_at_every_stage(kind: &str) {
         let ledger = &ended.report["ledger"];
         assert_eq!(ledger["balanced"], false, "{fault}: {ledger:#}");
         assert_eq!(ended.status.code(), Some(1), "{fault}");
-        assert!(ledger["imbalances"].as_array().is_some_and(|list| !list.is_empty()), "it says where: {ledger:#}");
+        assert!(ledger["imbalances"].as_array().is_some_and(|list| !list.is_empty()), "the ledger names the imbalance: {ledger:#}");
     }
 }
 
@@ -74,7 +74,7 @@ fn one_event_counted_twice_is_noticed_at_every_stage() {
     is_noticed_at_every_stage("double");
 }
 
-/// Datagrams and streams are counted in two places.
+/// Datagrams and TCP streams are counted by separate code.
 #[test]
 fn a_miscounted_datagram_is_noticed_as_well() {
     for fault in ["drop:ingest", "double:ingest"] {

@@ -1,5 +1,5 @@
-//! Files that people bring, in the forms in which editors, spreadsheets and other systems save them: each is read as what it says, or
-//! refused with the cause.
+//! Input files in the encodings that editors, spreadsheets and other systems produce. Each is either read correctly or
+//! rejected with a reason.
 
 use std::fs;
 use std::io::Write as _;
@@ -44,7 +44,7 @@ fn run(arguments: &[&str], input: &[u8]) -> Output {
     let mut command = Command::new(binaries::engine());
     let child = command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut child = child.expect("the program starts");
-    // It may end before it has read all.
+    // The command may exit before it has read all the input.
     let _ = child.stdin.take().expect("piped").write_all(input);
     child.wait_with_output().expect("it ends")
 }
@@ -108,7 +108,7 @@ fn send(engine: &Engine, arguments: &[&str], input: &[u8]) -> Output {
     run(&[&["send", "--address", &address], arguments].concat(), input)
 }
 
-/// The first payloads of a topic, as lines.
+/// Returns the first `count` payloads of a topic, one per line.
 fn payloads(engine: &Engine, topic: &str, count: usize) -> String {
     let (address, count) = (format!("127.0.0.1:{}", engine.tcp_port()), count.to_string());
     let arguments = ["tail", topic, "--address", &address, "--start", "earliest", "--payload", "-n", &count];
@@ -123,11 +123,11 @@ fn lines_are_sent_as_they_are_in_every_form() {
     for (number, form) in same(lines).into_iter().enumerate() {
         let topic = format!("form/{number}");
         assert_ends(&send(&engine, &[&topic, "--lines"], &form.bytes), 0, "");
-        // One more than there are would not come: what follows on the topic is this.
+        // Send a marker, which reveals any extra or missing lines.
         assert_ends(&send(&engine, &[&topic, "end"], b""), 0, "");
         assert_eq!(payloads(&engine, &topic, 5), format!("{lines}end\n"), "{}", form.name);
     }
-    // A code page stays as it is, which is said, or is named.
+    // Windows-1252 input is sent unchanged with a warning, unless `--encoding` is given.
     assert_ends(&send(&engine, &["page", "--lines"], &windows_1252(lines)), 0, "standard input:1: not UTF-8");
     let named = ["page", "--lines", "--encoding", "windows-1252"];
     assert_ends(&send(&engine, &named, &windows_1252(lines)), 0, "");
@@ -151,7 +151,7 @@ fn a_bad_line_costs_no_good_one() {
     let sent = send(&engine, &["--json", "--skip-bad"], lines.as_bytes());
     assert_ends(&sent, 0, "standard input:873: ");
     assert_eq!(text(&sent.stdout).lines().count(), 999);
-    // One that only the engine refuses is named as well.
+    // The line number is also reported when the engine rejects the event.
     let long = format!("one\n{}\nthree\n", "x".repeat(2 << 20));
     assert_ends(&send(&engine, &["lines", "--lines"], long.as_bytes()), 2, "standard input:2: ");
     assert_ends(&send(&engine, &["lines", "--lines", "--skip-bad"], long.as_bytes()), 0, "standard input:2: ");
@@ -191,14 +191,14 @@ fn what_one_command_prints_another_reads() {
     other.drain().assert_balanced();
     engine.drain().assert_balanced();
 
-    // The event log on disk in the same lines, and back.
+    // Export the event log in the same format, and import it again.
     let directory = |path: &Path| path.to_str().unwrap().to_owned();
     let exported = run(&["log", "export", "--text", "--directory", &directory(&folder.path())], b"").stdout;
     assert!(text(&exported).contains(r#""payload":"open""#) && text(&exported).contains(r#""payload_base64":"/wA=""#));
     let third = directory(&copy.path().join("third"));
     assert_ends(&run(&["log", "import", "--text", "--directory", &third], &exported), 0, "");
     assert_eq!(run(&["log", "export", "--text", "--directory", &third], b"").stdout, exported);
-    // Without --text such a line is refused, and a text that happens to be base64 is not passed over in silence.
+    // Without `--text`, such a line is rejected, and text that happens to be valid base64 causes a warning.
     assert_ends(&run(&["log", "import", "--directory", &third], &exported), 2, "--text");
     let open = br#"{"class": "batch", "topic": "a", "payload": "open"}"#;
     assert_ends(&run(&["log", "import", "--directory", &third], open), 0, "line 1: a payload is read as base64");
@@ -227,7 +227,7 @@ fn a_repeated_import_stores_nothing_twice() {
         "{imported:?}"
     );
     assert_eq!(count(), 10);
-    // It is over: the same lines are new ones now.
+    // The import has finished, so the same lines now count as new records.
     assert_ends(&import(&good.concat()), 0, "");
     assert_eq!(count(), 20);
 }

@@ -1,4 +1,4 @@
-//! The layout as it comes out: which threads there are, on which CPUs they may run, where memory lies, what is refused.
+//! Thread layout at run time: thread names, CPU affinity, memory placement, and invalid layouts.
 
 use std::fs;
 use std::process::{Command, Output};
@@ -13,13 +13,13 @@ use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity};
 use serde_json::Value;
 
-/// The CPUs a thread may run on.
+/// Returns a thread's CPU affinity.
 fn cpus(pid: Pid) -> Vec<usize> {
     let set = sched_getaffinity(Some(pid)).expect("the thread lives");
     (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect()
 }
 
-/// Name and identity of the threads of a process.
+/// Returns the names and IDs of a process's threads.
 fn threads(process: Pid) -> Vec<(String, Pid)> {
     let tasks = fs::read_dir(format!("/proc/{}/task", process.as_raw_nonzero())).expect("the process lives");
     named_threads(tasks)
@@ -45,7 +45,7 @@ fn threads_are_named_and_pinned_and_control_keeps_off_their_cpus() {
     let own = cpus(rustix::thread::gettid());
     let [first, .., last] = own[..] else { return skipped(TEST, "there is one CPU") };
     let engine = Setup::default().config(&format!("layout: {{mode: shared, cpus: [{last}]}}\n")).start();
-    // A thread names and confines itself when it first runs, which may be after the engine is ready.
+    // A thread sets its name and affinity when it first runs, which may be after the engine is ready.
     let deadline = Instant::now() + PATIENCE;
     let threads = loop {
         let threads: Vec<_> = threads(engine.pid()).into_iter().map(|(name, pid)| (name, cpus(pid))).collect();
@@ -65,7 +65,7 @@ fn threads_are_named_and_pinned_and_control_keeps_off_their_cpus() {
     let memory = status["memory"].as_array().expect("a list");
     assert_eq!(memory.len(), 8, "{memory:#?}");
     for pool in memory {
-        // Where there are nodes at all, and the kernel says what is on them.
+        // This applies only if the host has NUMA nodes and the kernel reports page placement.
         let node = pool["node"].as_u64().map(|node| node.to_string());
         let pages = pool["pages"].as_object().expect("counts by node");
         assert!(node.is_none() || pages.keys().all(|on| Some(on) == node.as_ref()), "{pool}");
@@ -89,15 +89,15 @@ fn napi_threads_run_where_the_layout_puts_them_and_only_as_long() {
     let prefix = format!("napi/{}-", link.iface);
     let all = named_threads(fs::read_dir("/proc").unwrap());
     let napi: Vec<_> = all.iter().filter(|(name, _)| name.starts_with(&prefix)).collect();
-    assert_eq!(napi.len(), 2, "one a queue: {napi:?}");
+    assert_eq!(napi.len(), 2, "expected one per queue: {napi:?}");
     assert!(napi.iter().all(|(_, pid)| cpus(*pid) == [first]), "{napi:?}");
     let status = engine.status();
     assert_eq!(status["napi_threads"].as_array().map(Vec::len), Some(2));
     let memory = status["memory"].as_array().expect("a list");
-    let umem = memory.iter().find(|pool| pool["owner"] == "xdp-1").expect("the second queue's");
+    let umem = memory.iter().find(|pool| pool["owner"] == "xdp-1").expect("the second queue's UMEM");
     let pages = umem["pages"].as_object().expect("counts by node");
     let total: u64 = pages.values().filter_map(Value::as_u64).sum();
-    // 8 MiB, all of them there before the first packet.
+    // All 8 MiB are resident before the first packet.
     assert!(pages.is_empty() || total == (8 << 20) / rustix::param::page_size() as u64, "{umem}");
     let sent = Blast::datagrams(&link, engine.udp_port(), "--rate 20k --seconds 1").finish();
     let ended = engine.drain();
@@ -115,10 +115,10 @@ fn napi_threads_run_where_the_layout_puts_them_and_only_as_long() {
     }
 }
 
-/// In KiB, of what `/proc` says of a process.
+/// Returns a process's resident set size, in KiB.
 fn resident(process: Pid) -> f64 {
     let status = fs::read_to_string(format!("/proc/{}/status", process.as_raw_nonzero())).expect("the process lives");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("every process has some");
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a VmRSS line");
     line.trim().trim_end_matches(" kB").parse().expect("a number")
 }
 
@@ -176,7 +176,7 @@ fn a_machine_that_is_not_at_hand_can_be_described() {
     let shown: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!(output.status.code(), Some(0));
     assert_eq!(shown["machine"]["cpus"].as_array().map(Vec::len), Some(32));
-    assert_eq!(shown["interfaces"].as_array().map(Vec::len), Some(0), "none of this host's");
+    assert_eq!(shown["interfaces"].as_array().map(Vec::len), Some(0), "this host's interfaces must not be listed");
     let runners = shown["plan"]["runners"].as_array().expect("runners");
     let cpus: Vec<_> = runners.iter().map(|runner| runner["cpu"].as_u64()).collect();
     assert_eq!(cpus, [2, 4, 6, 8, 10, 12, 14].map(Some), "a core for each agent: {runners:#?}");

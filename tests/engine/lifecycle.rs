@@ -1,4 +1,4 @@
-//! What happens to a running engine from outside: killed, ended, paused, robbed of its interface, each under load.
+//! External events under load: SIGKILL, graceful shutdown, pausing, and losing the interface.
 
 use std::os::fd::AsFd as _;
 use std::process::Command;
@@ -15,12 +15,12 @@ use eventstream_tests::veth::Veth;
 use libbpf_rs::ObjectBuilder;
 use serde_json::Value;
 
-/// Far below what one CPU takes, far above what could go unnoticed; on both queues.
+/// A load on both queues that is far below the capacity of one CPU, but high enough to reveal losses.
 const LOAD: &str = "afxdp --ids --rate 100k --queues 0:50,1:50";
-/// Longer than any of these tests; they end it.
+/// A duration longer than any of these tests, which stop the load themselves.
 const LONG: &str = "--seconds 120";
 
-/// Starts an engine on the link; `None`, said, where it cannot have AF_XDP there.
+/// Starts an engine on the link. Reports a skip and returns `None` if AF_XDP is not permitted.
 fn start(test: &str, link: &Veth) -> Option<Engine> {
     let engine = Setup::default().interface(&link.iface).start();
     let modes = engine.modes();
@@ -36,7 +36,7 @@ fn load(engine: &Engine, link: &Veth, producer: u32) -> Blast {
     Blast::packets(link, engine.udp_port(), &format!("{LOAD} {LONG} --producer {producer}"))
 }
 
-/// Waits until so many more datagrams have been consumed.
+/// Waits until `more` additional datagrams have been consumed.
 fn wait_for_datagrams(engine: &Engine, more: u64) -> Value {
     let consumed = |report: &Value| count(report, "/datagrams/consumed");
     let before = consumed(&engine.status());
@@ -49,19 +49,19 @@ fn has_program(iface: &str) -> bool {
     !links[0]["xdp"].is_null()
 }
 
-/// What had been counted when a load began.
+/// A snapshot of the counters at the start of a load.
 struct Before {
     report: Value,
     link: LinkCounters,
 }
 
 impl Before {
-    /// An engine and a link that have seen nothing.
+    /// Returns the baseline for an engine that has received no traffic.
     fn nothing(link: &Veth) -> Self {
         Self { report: Value::Null, link: link.counters().expect("the link is there") }
     }
 
-    /// Once everything an earlier load has sent has come to its end.
+    /// Takes a snapshot once all events from earlier loads have completed.
     fn now(engine: &Engine, link: &Veth) -> Self {
         let report = engine.wait_until("rest", |report| report["ledger"]["balanced"] == true);
         Self { report, link: link.counters().expect("the link is there") }
@@ -71,7 +71,7 @@ impl Before {
         ended.count(path) - count(&self.report, path)
     }
 
-    /// Everything that was sent has reached the program or is in the link's counters.
+    /// Asserts that every datagram either reached the XDP program or was counted as dropped by the link.
     fn assert_arrived(&self, ended: &Ended, sent: Sent, link: &Veth) {
         let failed = lost_by_kernel(&ended.report) - lost_by_kernel(&self.report);
         let dropped = link.counters().expect("the link is there").dropped_since(&self.link, failed);
@@ -80,7 +80,7 @@ impl Before {
     }
 }
 
-/// Every event of every datagram that was taken in has come to its end.
+/// Asserts that all events of all consumed datagrams have completed.
 fn assert_handled(ended: &Ended) {
     ended.assert_balanced();
     let taken = ended.count("/datagrams/consumed");
@@ -88,14 +88,15 @@ fn assert_handled(ended: &Ended) {
     assert_eq!(taken * 23, ended.processed() + ended.count("/events/duplicate"));
 }
 
-/// Attached over netlink a program outlives its process, as a killed engine's does on kernels without XDP links.
+/// Attaches an XDP program over netlink, so that it outlives its process. A killed engine does this on kernels without
+/// XDP links.
 fn leave_a_program(iface: &str) {
     let index = std::fs::read_to_string(format!("/sys/class/net/{iface}/ifindex")).expect("the interface is there");
     let object = ObjectBuilder::default().open_memory(eventstream_steer::STEER_OBJECT).and_then(|open| open.load());
-    let object = object.expect("the engine could load it");
+    let object = object.expect("the XDP program loads");
     let program = object.progs().next().expect("a program");
     let index = index.trim().parse().expect("a number");
-    libbpf_rs::Xdp::new(program.as_fd()).attach(index, libbpf_rs::XdpFlags::DRV_MODE).expect("the engine could");
+    libbpf_rs::Xdp::new(program.as_fd()).attach(index, libbpf_rs::XdpFlags::DRV_MODE).expect("the XDP program attaches");
 }
 
 #[test]
@@ -107,7 +108,7 @@ fn after_a_kill_the_same_command_works_again() {
     wait_for_datagrams(&engine, 1_000);
     engine.kill();
     leave_a_program(&link.iface);
-    // Load goes on meanwhile: neither it nor what the first has left keeps the second from the queues.
+    // The second engine must get the queues despite the ongoing load and the leftover program.
     let engine = start(TEST, &link).expect("as before");
     assert!(engine.heard("replaced XDP programs that a killed run had left attached", PATIENCE).is_some());
     unheeded.stop();
@@ -130,13 +131,13 @@ fn asked_to_end_under_load_it_ends_what_it_has_begun() {
     let load = load(&engine, &link, 1);
     let before = wait_for_datagrams(&engine, 1_000);
     let ended = engine.drain();
-    assert!(!has_program(&link.iface), "while packets still come");
+    assert!(!has_program(&link.iface), "the program is detached even while packets arrive");
     let sent = load.stop();
     assert_handled(&ended);
     assert_eq!(ended.report["state"], "draining");
     let consumed = ended.count("/datagrams/consumed");
     assert!(consumed >= count(&before, "/datagrams/consumed") && consumed <= sent.datagrams);
-    // What came after the end went to the kernel, where nobody listened.
+    // Packets that arrived after shutdown went to the kernel, which had no listener.
     assert!(ended.count("/datagrams/program_runs") <= sent.datagrams);
 }
 
@@ -151,7 +152,7 @@ fn a_deleted_interface_is_said_and_streams_go_on() {
     let deleted = Instant::now();
     let heard = engine.heard("the interface is gone", PATIENCE).expect("said");
     assert!(heard.saturating_duration_since(deleted) <= Duration::from_secs(2));
-    drop(load); // its end of the link is gone as well
+    drop(load); // the peer interface is gone too
     let modes = engine.modes();
     assert!(modes.iter().all(|(_, reason)| reason.contains("gone")), "{modes:?}");
     publish(engine.tcp_port(), Priority::High, 10_000);
@@ -203,7 +204,7 @@ fn queues_that_come_later_are_named_and_lose_nothing() {
     const TEST: &str = "queues_that_come_later_are_named_and_lose_nothing";
     let Some(link) = Veth::create(TEST) else { return };
     let set_queues = |count: &str| {
-        // The sender's end first when there are fewer, the engine's when there are more: no packet may come on a queue that is not.
+        // Shrink the sender's end first and grow the engine's end first, so that no packet targets a missing queue.
         let channels = ["rx", count, "tx", count];
         let mut ends = [Command::new("ethtool"), link.command("ethtool")];
         ends[0].args(["-L", &link.iface]).args(channels);
@@ -237,16 +238,16 @@ fn program_link(iface: &str) -> Option<libbpf_rs::query::LinkInfo> {
     libbpf_rs::query::LinkInfoIter::default().find(is_ours)
 }
 
-/// Takes the program off the interface, as a tool for other programs may.
+/// Detaches the XDP program from the interface, as another tool might.
 #[allow(unsafe_code)]
 fn detach_program(iface: &str) {
     let link = program_link(iface).expect("the engine's link");
-    // SAFETY: takes a number and makes a descriptor, which the next call uses while it is open.
+    // SAFETY: takes only an integer ID. The returned descriptor stays open until the `close` below.
     let descriptor = unsafe { libbpf_rs::libbpf_sys::bpf_link_get_fd_by_id(link.id) };
     assert!(descriptor >= 0);
     // SAFETY: an open descriptor; nothing else is passed.
     assert_eq!(unsafe { libbpf_rs::libbpf_sys::bpf_link_detach(descriptor) }, 0);
-    // SAFETY: opened above, and nobody else has it.
+    // SAFETY: the descriptor was opened above and has no other owner.
     unsafe { libc::close(descriptor) };
 }
 
@@ -266,7 +267,7 @@ fn a_program_that_somebody_detached_is_attached_again_under_load() {
     load.stop();
     let ended = engine.drain();
     ended.assert_balanced();
-    // What came by the kernel socket meanwhile counts as well.
+    // Datagrams that arrived through the kernel socket in the meantime also count.
     let taken = ended.count("/datagrams/consumed") + ended.count("/datagrams/socket_received");
     assert_eq!(taken, ended.count("/datagrams/parsed"));
     assert_eq!(taken * 23, ended.processed() + ended.count("/events/duplicate"));
@@ -282,7 +283,7 @@ fn paused_it_refuses_and_resumed_it_goes_on() {
     let load = load(&engine, &link, 1);
     wait_for_datagrams(&engine, 1_000);
     engine.set_state("paused");
-    // What was steered before the word came is still handled.
+    // Datagrams that were steered before the pause are still handled.
     let paused = engine.wait_until("an empty pipe", |report| {
         let steered = count(report, "/datagrams/steered") - lost_by_kernel(report);
         steered == count(report, "/datagrams/consumed") && count(report, "/events/in_flight") == 0
@@ -324,7 +325,8 @@ fn status_is_json_unless_it_goes_to_a_terminal() {
     engine.drain().assert_balanced();
 }
 
-/// The last resort for the control socket is a folder in the temporary one: it is there if it is used, and not otherwise.
+/// The control socket falls back to a subdirectory of the temporary directory, which must be created only if it is
+/// used.
 #[test]
 fn no_folder_is_made_for_a_control_socket_that_lies_elsewhere() {
     let scratch = tempfile::tempdir().unwrap();
@@ -339,7 +341,7 @@ fn no_folder_is_made_for_a_control_socket_that_lies_elsewhere() {
     };
     let made = || std::fs::read_dir(temporary).unwrap().count() - 1;
     eventstream(&["status"]);
-    assert_eq!(made(), 0, "whoever asks makes nothing");
+    assert_eq!(made(), 0, "a client command must not create the directory");
     let output = eventstream(&["run", "--seconds", "0", "--quiet"]);
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));

@@ -1,4 +1,5 @@
-//! What the host does not give the engine costs that alone, and a line in the log: file descriptors, IPv6, a large receive buffer.
+//! A missing host resource causes only a log message and the loss of that feature. Covers file descriptors, IPv6 and
+//! large receive buffers.
 
 use std::net::{TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +28,7 @@ fn idle_clients(engine: &Engine) -> Vec<TcpStream> {
     let port = engine.tcp_port();
     let clients = (0..IDLE_CLIENTS).map(|_| TcpStream::connect(("127.0.0.1", port)).expect("the kernel accepts"));
     let clients: Vec<TcpStream> = clients.collect();
-    engine.wait_until("an answer to each", |report| {
+    engine.wait_until("every connection to be accepted or refused", |report| {
         let [opened, refused] = ["opened", "refused"].map(|end| counter(report, &format!("tcp_connections_{end}")));
         opened + refused >= IDLE_CLIENTS as u64
     });
@@ -47,7 +48,7 @@ fn idle_clients_leave_descriptors_to_the_event_log_and_to_operators() {
         let clients = idle_clients(&engine);
         let segments = |report: &Value| counter(report, "log_segments_begun");
         let begun = segments(&engine.status());
-        // Each of them is a new file.
+        // Each new segment needs a file descriptor.
         engine.wait_until("new segments", |report| segments(report) > begun + 2);
         stop.store(true, Ordering::Relaxed);
         assert!(publishing.join().unwrap());
@@ -75,8 +76,8 @@ fn a_low_soft_limit_is_raised() {
     engine.drain().assert_balanced();
 }
 
-/// Has the kernel answer as it does without IPv6, as systemd's RestrictAddressFamilies does: a filter of system calls, which outlives
-/// the change of programs.
+/// A wrapper that makes IPv6 sockets fail, like systemd's `RestrictAddressFamilies`. It installs a seccomp filter,
+/// which survives `exec`.
 const WITHOUT_IPV6: &str = "
 import ctypes, os, platform, struct, sys
 libc = ctypes.CDLL(None, use_errno=True)
@@ -115,7 +116,7 @@ fn a_receive_buffer_that_is_cut_is_told() {
     if limit >= 1 << 30 {
         return skipped("a_receive_buffer_that_is_cut_is_told", "this host cuts none");
     }
-    // Root may have what it asks for, unless this right is gone.
+    // Root can exceed `rmem_max`, so drop CAP_NET_ADMIN.
     let setup = if rustix::process::geteuid().is_root() {
         Setup::default().wrapped_by(&["setpriv", "--bounding-set=-net_admin", "--inh-caps=-net_admin"])
     } else {

@@ -1,16 +1,16 @@
-//! Nothing is lost at a pace the machine can keep, and at one it cannot keep every loss has a place in a counter.
+//! Nothing is lost at a sustainable rate, and every loss at a higher rate is counted.
 
 use eventstream_tests::blast::{Blast, Sent};
 use eventstream_tests::engine_process::{Ended, Engine, Setup, sum};
 use eventstream_tests::skipped;
 use eventstream_tests::veth::{self, Veth};
 
-/// A tenth of what one busy CPU takes in a build for debugging, and a queue holds half a second of it.
+/// A tenth of the rate that one busy CPU sustains in a debug build. A queue holds half a second of this load.
 const PACE: &str = "--rate 100k --seconds 4";
 /// One event in a hundred is sent twice, in the class that deduplicates.
 const REPEATED: &str = "--ids --duplicates 0.01 --priorities 1-2";
 
-/// An engine with AF_XDP on both queues; `None`, said, where that cannot be had.
+/// Starts an engine with AF_XDP on both queues. Reports a skip and returns `None` if that is not permitted.
 fn start(test: &str, link: &Veth, config: &str) -> Option<Engine> {
     let engine = Setup::default().interface(&link.iface).config(config).start();
     let modes = engine.modes();
@@ -22,7 +22,7 @@ fn start(test: &str, link: &Veth, config: &str) -> Option<Engine> {
     Some(engine)
 }
 
-/// Every event that was sent has been handled, or was known as a duplicate, and that as often as duplicates were sent.
+/// Asserts that every event was handled, apart from exactly `duplicates` duplicates.
 fn assert_nothing_lost(ended: &Ended, sent: Sent, duplicates: u64) {
     ended.assert_balanced();
     let ledger = &ended.report["ledger"];
@@ -82,7 +82,7 @@ fn paced_events_of_all_classes_are_all_handled() {
 fn every_loss_at_the_highest_rate_is_attributed() {
     const TEST: &str = "every_loss_at_the_highest_rate_is_attributed";
     let Some(link) = Veth::create(TEST) else { return };
-    // With so few frames the kernel drops packets at any pace that deserves the name, whatever else the machine does.
+    // With so few frames, the kernel drops packets at any high rate, regardless of other activity on the machine.
     let Some(engine) = start(TEST, &link, "xdp: {frames: 64, rx_ring: 64}") else { return };
     let before = link.counters().unwrap();
     let sent = Blast::fastest(&link, engine.udp_port(), "--ids --seconds 2").finish();

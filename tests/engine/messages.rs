@@ -1,4 +1,5 @@
-//! The engine's log: text or JSON, a level for each module that changes while it runs, and no message more than once a minute.
+//! Engine logging: text and JSON formats, per-module levels that can change at run time, and rate limiting to one
+//! repeat per minute.
 
 use eventstream_tests::client::PATIENCE;
 use eventstream_tests::engine_process::{Engine, Setup};
@@ -11,7 +12,7 @@ fn pause_and_resume(engine: &Engine) {
     engine.set_state("running");
 }
 
-/// Changes of the state that the log has.
+/// Counts the state changes in the log.
 fn changes(log: &[String]) -> usize {
     log.iter().filter(|line| line.contains("eventstream::engine::shared: state from=")).count()
 }
@@ -49,7 +50,7 @@ fn a_message_that_repeats_is_held_back_and_counted() {
         let log = engine.drain().log;
         let paused: Vec<&String> =
             log.iter().filter(|line| line.contains("paused") && line.contains("operator")).collect();
-        // Each way the first one, and at the end the last one.
+        // For each direction, the first message is logged immediately and the last one at shutdown.
         assert_eq!(paused.len(), 4, "{log:#?}");
         assert_eq!(paused.iter().filter(|line| line.ends_with(counted)).count(), 2, "{log:#?}");
     }
@@ -87,7 +88,7 @@ fn users_with_the_right_change_levels_over_http() {
     assert_eq!(put("warn,engine=info\n", Some(&operator)).body, "warn, engine=info\n");
     engine.set_state("dropping");
     assert!(engine.heard("to=\"dropping\"", PATIENCE).is_some());
-    // Back to what the file says.
+    // A reload restores the levels from the configuration file.
     engine.ask(&["reload"]);
     engine.set_state("running");
     let log = engine.drain().log;
@@ -104,7 +105,7 @@ fn without_users_nobody_changes_levels_over_http() {
 
 #[test]
 fn the_journal_gets_priorities() {
-    // As systemd does it: the variable names the stream.
+    // Set the variable to identify the stderr stream, as systemd does.
     let journal = "export JOURNAL_STREAM=$(stat -Lc %d:%i /proc/self/fd/2); exec \"$@\"";
     let engine = Setup::default().wrapped_by(&["sh", "-c", journal, "sh"]).start();
     engine.set_state("paused");

@@ -1,5 +1,5 @@
-//! The engine runs on, and ends in order, when what it prints or logs goes to a full disk, to a reader that has gone, or to one that
-//! does not read.
+//! The engine keeps running and shuts down gracefully when its stdout or stderr is a full disk, a closed pipe, or a
+//! pipe that is not being read.
 
 use std::sync::atomic::AtomicBool;
 
@@ -8,12 +8,12 @@ use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::publisher::Publisher;
 
-/// Each opens descriptor 9 in a shell.
+/// Shell snippets that each open a broken output as descriptor 9.
 const FULL: &str = "exec 9>/dev/full";
 const GONE: &str = "f=$(mktemp -u); mkfifo $f; (exec 8<$f) & exec 9>$f; wait; rm $f";
 const UNREAD: &str = "f=$(mktemp -u); mkfifo $f; exec 9<>$f; rm $f; head -c 65536 /dev/zero >&9";
 
-/// The shell becomes the engine, with one of its streams there.
+/// Returns a setup that redirects the descriptor `stream` to the output that `place` opens.
 fn with(stream: &str, place: &str) -> Setup {
     let script = format!("{place}; exec \"$@\" {stream}>&9 9>&-");
     Setup::default().wrapped_by(&["sh", "-c", &script, "sh"])
@@ -31,7 +31,7 @@ fn without_standard_output_there_is_no_status_line_and_nothing_else_is_missing()
     }
 }
 
-/// The event log's thread, the control thread and the main one all have something to say.
+/// The log writer, control and main threads all log messages in this test.
 #[test]
 fn without_standard_error_log_lines_are_lost_and_nothing_else() {
     for place in [FULL, UNREAD] {
@@ -42,7 +42,7 @@ fn without_standard_error_log_lines_are_lost_and_nothing_else() {
             .start();
         let mut publisher = Publisher::new(1, 0, &["log/a"]).limited(2_000);
         let port = engine.tcp_port();
-        // Killed if something fails in here: the publisher would go on for ever.
+        // Move the engine into the scope, so that a failed assertion kills it and unblocks the publisher.
         let engine = std::thread::scope(|scope| {
             folder.fault("write=EIO");
             let publishing = scope.spawn(|| publisher.publish(port, &AtomicBool::new(false)));
@@ -51,7 +51,7 @@ fn without_standard_error_log_lines_are_lost_and_nothing_else() {
             engine.ask(&["reload"]);
             engine.set_state("running");
             folder.fault("");
-            assert!(publishing.join().unwrap(), "{place}: the event log does not go on");
+            assert!(publishing.join().unwrap(), "{place}: the event log did not resume");
             engine
         });
         let ended = engine.drain();

@@ -1,5 +1,5 @@
-//! Ten times what the handlers can do: what is critical gets through, TCP waits, the rest is shed and counted, and the
-//! state neither flaps nor stays.
+//! A tenfold overload: critical events get through, TCP gets backpressure, and the rest is shed and counted. The
+//! overload state neither flaps nor gets stuck.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,30 +18,30 @@ use eventstream_tests::pipeline::FnHandler;
 use eventstream_tests::veth::{self, Veth};
 use hdrhistogram::Histogram;
 
-/// What a handler takes for an event: on one data thread together 100,000 events a second.
+/// Handler time per event, which limits one data thread to 100,000 events per second.
 const HANDLER: Duration = Duration::from_micros(10);
-/// Events a second: of what may be shed, of what is critical, and over TCP.
+/// Rates of sheddable, critical and TCP events, per second.
 const ORDINARY: &str = "890k";
 const CRITICAL: &str = "10k";
 const STREAMED: &str = "100k";
-/// Three swings of the load, so that a state which holds for it changes a third as often.
+/// Dwell time of three load cycles, which should cut state changes to a third.
 const DWELL: Duration = Duration::from_millis(1_800);
-/// Older than that nothing here gets.
+/// Upper bound of the latency histogram, in nanoseconds.
 const AGE_MAX_NS: u64 = 60_000_000_000;
-/// Without progress for so long something is stuck.
+/// Time without progress after which a test fails.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Longer by hand: `OVERLOAD_SECONDS=30`.
+/// Returns the load duration. For a longer run, set `OVERLOAD_SECONDS=30`.
 fn seconds() -> u64 {
     std::env::var("OVERLOAD_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(12)
 }
 
-/// What the handlers saw.
+/// Statistics that the handlers collect.
 #[derive(Default)]
 struct Seen {
     critical: AtomicU64,
     streamed: AtomicU64,
-    /// From the arrival of a critical event to its handler, in nanoseconds.
+    /// Latency of critical events from arrival to handler, in nanoseconds.
     critical_ages: Mutex<Option<Histogram<u64>>>,
 }
 
@@ -65,7 +65,7 @@ impl Seen {
         })
     }
 
-    /// 99th percentile of what came since the last call.
+    /// Returns the 99th percentile latency of critical events since the last call.
     fn critical_p99(&self) -> Duration {
         let ages = self.critical_ages.lock().unwrap_or_else(PoisonError::into_inner).take();
         Duration::from_nanos(ages.expect("critical events").value_at_quantile(0.99))
@@ -79,7 +79,7 @@ fn start(more: &str, seen: &Arc<Seen>) -> Engine {
     Engine::builder().config(config).handlers(move |_, _| seen.handler()).start().unwrap()
 }
 
-/// How long it took.
+/// Polls the report until `done` returns true, and returns the elapsed time.
 fn wait_for(control: &Control, what: &str, done: impl Fn(&Report) -> bool) -> Duration {
     let began = Instant::now();
     loop {
@@ -87,7 +87,7 @@ fn wait_for(control: &Control, what: &str, done: impl Fn(&Report) -> bool) -> Du
         if done(&report) {
             return began.elapsed();
         }
-        assert!(began.elapsed() < PATIENCE, "waited in vain: {what}; {}, {:#?}", report.state, report.depths);
+        assert!(began.elapsed() < PATIENCE, "timed out waiting for {what}; {}, {:#?}", report.state, report.depths);
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -133,8 +133,7 @@ fn critical_events_get_through_and_the_state_holds_still() {
     assert!(late <= 2, "{late} transitions under a constant load");
 }
 
-/// What the kernel dropped because the machine gave the engine's thread no time is in its counters, and nowhere else is anything
-/// missing.
+/// Checks that the only missing events are counted kernel drops, which occur when the engine's thread is descheduled.
 fn check(report: &Report, seen: &Seen, ordinary: &Sent, streamed: &Sent, critical: &[Sent]) {
     let (ledger, events) = (&report.ledger, &report.ledger.events);
     assert!(ledger.balanced, "{:#?}", ledger.imbalances);
@@ -146,7 +145,7 @@ fn check(report: &Report, seen: &Seen, ordinary: &Sent, streamed: &Sent, critica
     if missed == 0 {
         assert_eq!(events.accepted, ordinary.events + streamed.events + sum(|sent| sent.events));
     }
-    // One critical event a datagram.
+    // Each critical datagram carries one event.
     let handled = seen.critical.load(Ordering::Relaxed);
     let sent = sum(|sent| sent.events);
     assert!((sent.saturating_sub(missed)..=sent).contains(&handled), "critical: {handled} of {sent}: {events:#?}");
@@ -155,7 +154,7 @@ fn check(report: &Report, seen: &Seen, ordinary: &Sent, streamed: &Sent, critica
     assert!(shed > ordinary.events / 4, "not an overload: {events:#?}");
 }
 
-/// Sends bursts at twice what the handlers can do, and a tenth of it between, until `until`.
+/// Alternates between twice and a tenth of the handlers' capacity, until `until`.
 fn swing(to: SocketAddr, until: Instant) -> u64 {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let mut datagram = Vec::new();

@@ -1,4 +1,4 @@
-//! What an operator sees: `eventstream top` and the web page name what is wrong in a running engine.
+//! `eventstream top` and the web page report problems in a running engine.
 
 use std::net::UdpSocket;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use eventstream_tests::pipeline::datagram;
 use eventstream_tests::veth::Veth;
 use serde_json::json;
 
-/// Prints the screen until it has a text.
+/// Polls `top --once` until its output contains `text`.
 fn wait_for(engine: &EngineProcess, text: &str) -> String {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -33,7 +33,7 @@ fn wait_for(engine: &EngineProcess, text: &str) -> String {
     }
 }
 
-/// The same over HTTP, where looks are remembered.
+/// Polls `/overview`, which keeps history between requests, until it contains `text`.
 fn wait_for_overview(engine: &EngineProcess, text: &str) {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -46,7 +46,7 @@ fn wait_for_overview(engine: &EngineProcess, text: &str) {
     }
 }
 
-/// Does something again and again until it is dropped.
+/// Runs an action repeatedly on a background thread until it is stopped.
 struct Repeated(Arc<AtomicBool>, Option<std::thread::JoinHandle<u64>>);
 
 impl Repeated {
@@ -63,10 +63,10 @@ impl Repeated {
         Self(is_over, Some(std::thread::spawn(run)))
     }
 
-    /// Returns the sum of what it did.
+    /// Stops the thread and returns the sum of the action's results.
     fn end(mut self) -> u64 {
         self.0.store(true, Ordering::Relaxed);
-        self.1.take().expect("it ends once").join().unwrap()
+        self.1.take().expect("the thread is joined only once").join().unwrap()
     }
 }
 
@@ -112,7 +112,7 @@ fn a_consumer_that_hangs_is_named() {
     let mut consumer = Consumer::subscribed(engine.tcp_port(), wanted);
     publish(engine.tcp_port(), Priority::Medium, 20);
     let offsets: Vec<u64> = (0..20).map(|_| consumer.event().unwrap().offset).collect();
-    // It is noticed after some seconds, which a single screen does not have.
+    // Detection takes a few seconds, which is longer than `top --once` observes.
     wait_for_overview(&engine, "\"title\":\"A consumer hangs: group billing\"");
     wait_for_overview(&engine, "1 of 1 clients acknowledge nothing; 20 events wait, 20 are with clients.");
     consumer.done(1, &offsets).unwrap();
@@ -125,7 +125,7 @@ fn a_sender_that_floods_is_named() {
     let engine = Setup::default().start();
     let port = engine.udp_port();
     let event = datagram(&FrameHeader::new(Priority::Medium), "t", b"payload");
-    // Loopback has a whole network of addresses.
+    // All of 127.0.0.0/8 is loopback.
     let sockets = [1, 2, 3].map(|host| UdpSocket::bind((format!("127.0.0.{host}"), 0)).unwrap());
     let load = Repeated::start(move || {
         for (socket, count) in sockets.iter().zip([1, 1, 100]) {
@@ -148,7 +148,7 @@ fn a_sender_that_floods_is_named() {
 fn a_hot_receive_queue_is_named() {
     let Some(link) = Veth::create("a_hot_receive_queue_is_named") else { return };
     let engine = Setup::default().interface(&link.iface).start();
-    // One flow, hence one queue.
+    // A single flow uses a single queue.
     let load = Blast::datagrams(&link, engine.udp_port(), "--datagram-rate 5000 --seconds 60");
     let screen = wait_for(&engine, "! One NIC queue is hot: ");
     assert!(screen.contains("1 other"), "{screen}");

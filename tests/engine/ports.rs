@@ -1,4 +1,4 @@
-//! A port that several sockets of one engine share is that engine's alone, and each datagram is handled once.
+//! An engine's sockets can share a port, but another engine cannot join them. Each datagram is handled once.
 
 use std::net::{Ipv4Addr, UdpSocket};
 
@@ -8,7 +8,7 @@ use eventstream_tests::engine_process::{Engine, Setup, count};
 use eventstream_tests::veth::Veth;
 use serde_json::Value;
 
-/// To each address, in each state.
+/// Number of datagrams per address and engine state.
 const DATAGRAMS: u64 = 100;
 
 #[test]
@@ -27,8 +27,8 @@ fn a_second_engine_on_the_same_port_is_refused_and_told_which_process_has_it() {
     first.drain().assert_balanced();
 }
 
-/// Sends datagrams one after the other until the data thread has seen the new state, which it may do late on a busy machine. Returns how many
-/// came before.
+/// Sends datagrams one at a time until one is refused, since the data thread may notice the pause late. Returns the
+/// number accepted before that.
 fn until_refused(engine: &Engine, send: &dyn Fn()) -> u64 {
     let mut early = 0;
     loop {
@@ -48,10 +48,10 @@ fn until_refused(engine: &Engine, send: &dyn Fn()) -> u64 {
 fn a_broadcast_datagram_is_one_event_however_many_sockets_there_are() {
     let Some(link) = Veth::create("a_broadcast_datagram_is_one_event_however_many_sockets_there_are") else { return };
     let engine = Setup::default().config("udp: {sockets: 4}\n").start();
-    // The last address of a network of four.
+    // The broadcast address of the /30 subnet.
     let everybody = Ipv4Addr::from(u32::from(link.engine_ip) | 3);
     let send_one = |to: Ipv4Addr| {
-        // Each from a port of its own, so that unicast ones go to all sockets.
+        // Use a new source port each time, so that unicast datagrams spread over all sockets.
         let socket = UdpSocket::bind((link.peer_ip, 0)).unwrap();
         socket.set_broadcast(true).unwrap();
         socket.send_to(&event(Priority::High, "t", b""), (to, engine.udp_port())).unwrap();

@@ -1,4 +1,4 @@
-//! `/livez` and `/readyz`, for what there is to say against new events.
+//! `/livez`, and the reasons that `/readyz` gives for not being ready.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use eventstream_tests::http::{self, Answer};
 use eventstream_tests::users::Users;
 use serde_json::Value;
 
-/// Asks until the reasons are these, and lives all the time.
+/// Polls `/readyz` until it reports exactly `reasons`, and checks that `/livez` succeeds throughout.
 fn wait_for(port: u16, reasons: &[&str]) {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -27,7 +27,7 @@ fn wait_for(port: u16, reasons: &[&str]) {
     }
 }
 
-/// The smallest buffers, which are full soon.
+/// Returns a setup with the smallest log buffers, which fill up quickly.
 fn set_up(folder: &mut DataFolder) -> Setup {
     let config = folder.storage("fsync: always, buffer_bytes: 2097152");
     Setup::default().with_http().config(&config).environment("EVENTSTREAM_DISK_FAULT", &folder.next_run())
@@ -64,7 +64,7 @@ fn an_engine_whose_disk_is_full_or_hangs_is_not_ready() {
     wait_for(engine.http_port(), &["disk_full"]);
     folder.fault("");
     wait_for(engine.http_port(), &[]);
-    // A write that takes so long does not fail.
+    // A slow write stalls the log without failing.
     folder.fault("slow_ms=5000");
     let port = engine.tcp_port();
     let publisher = std::thread::spawn(move || publish(port, Priority::Medium, 200_000));
@@ -80,7 +80,7 @@ fn a_draining_engine_is_not_ready_and_says_so() {
     let mut folder = DataFolder::new();
     let engine = set_up(&mut folder).start();
     let port = engine.http_port();
-    // So long the drain takes at least.
+    // Make the drain take at least a second.
     folder.fault("slow_ms=1000");
     publish(engine.tcp_port(), Priority::Medium, 10);
     engine.wait_until("all are in", |report| report["ledger"]["events"]["accepted"] == 10);

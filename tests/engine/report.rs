@@ -1,5 +1,5 @@
-//! What a report says beside the ledger, of an engine in this process: how far back ids are remembered, and what a pause
-//! has refused.
+//! Report fields other than the ledger, with an in-process engine: the effective deduplication window, latencies, and
+//! datagrams refused during a pause.
 
 use std::io::Write as _;
 use std::net::{TcpStream, UdpSocket};
@@ -71,7 +71,7 @@ fn latencies_are_there_as_far_as_anything_was_measured() {
     };
     send(None);
     wait_for(&control, "the first", |control| control.ledger().events.processed.realtime == 3);
-    send(Some(unix_now() + 5_000_000_000)); // a clock that is ahead says nothing
+    send(Some(unix_now() + 5_000_000_000)); // future timestamps are ignored
     wait_for(&control, "the second", |control| control.ledger().events.processed.realtime == 6);
     let first = serde_json::to_value(control.report()).unwrap();
     assert!(first["latency_ns"]["send_to_handler"].is_null() && first["latency_ns"]["rx_to_consumed"].is_null());
@@ -115,7 +115,7 @@ fn datagrams_refused_by_a_pause_have_their_own_counter() {
     wait_for(&control, "the first", |control| control.ledger().datagrams.socket_received == 1);
     control.set_state(State::Paused).unwrap();
     let mut sent = 1;
-    // The agent follows in its next cycle: the first of these may still be taken in.
+    // The agent sees the pause in its next duty cycle, so it may still accept the first of these.
     wait_for(&control, "a refusal", |control| {
         client.send(&bytes).unwrap();
         sent += 1;

@@ -1,5 +1,5 @@
-//! An engine under a supervisor such as systemd: it says that it is ready, how it is, and that it ends, and feeds the watchdog while
-//! its data threads turn.
+//! Integration with a service manager such as systemd: readiness, status and shutdown notifications, and watchdog pings
+//! while the data threads make progress.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -14,7 +14,7 @@ use eventstream_tests::engine_process::Setup;
 use eventstream_tests::held::Held;
 use eventstream_tests::supervisor::Supervisor;
 
-/// Everything on one data thread, which the watchdog waits for at most a minute.
+/// Returns a setup with one data thread and a one-minute watchdog.
 fn setup(supervisor: &Supervisor) -> Setup {
     Setup::default()
         .config("layout: {mode: shared, cpus: [0]}\n")
@@ -31,7 +31,7 @@ fn the_supervisor_learns_how_the_engine_is() {
     publish(engine.tcp_port(), Priority::Medium, 10);
     engine.drain().assert_balanced();
     let end = supervisor.wait_for("STOPPING=1");
-    assert!(end.contains("EXTEND_TIMEOUT_USEC=45000000"), "five seconds for the drain, and what comes then: {end}");
+    assert!(end.contains("EXTEND_TIMEOUT_USEC=45000000"), "five seconds for the drain, plus the rest of the shutdown: {end}");
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn the_watchdog_is_fed_only_while_every_data_thread_turns() {
     let engine = setup(&supervisor).start();
     (0..3).for_each(|_| drop(supervisor.wait_for("WATCHDOG=1")));
     let held = Held::data_thread(&engine);
-    // The thread may have turned since the last message.
+    // The thread may have made progress since the last message.
     supervisor.wait_for("standing still: data");
     for _ in 0..3 {
         let message = supervisor.next();
@@ -84,7 +84,7 @@ fn a_failed_start_has_error_priority_and_is_retried_only_if_that_can_help() {
 #[test]
 fn a_supervisor_that_reads_nothing_or_is_gone_costs_nothing() {
     let supervisor = Supervisor::new();
-    // So often that its socket is full soon.
+    // Ping so often that the supervisor's socket fills up quickly.
     let engine = setup(&supervisor).environment("WATCHDOG_USEC", "2000").start();
     assert!(engine.heard("cannot tell the supervisor", PATIENCE).is_some());
     publish(engine.tcp_port(), Priority::Medium, 10);

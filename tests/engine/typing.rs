@@ -1,4 +1,5 @@
-//! What operators type and see: configuration files with variables or mistakes, times, and senders' text on a terminal.
+//! Command-line usability: configuration files with variables or typos, time arguments, and escaping of event text on a
+//! terminal.
 
 use std::process::{Command, Output};
 

@@ -1,8 +1,8 @@
-//! Events of one topic and class from one source arrive in order, whoever runs when, also while topics move between
-//! classes, and while events of topics in strict order are retried.
+//! Events with the same source, topic and class are handled in order under any schedule, including while topics change
+//! class and while strictly ordered events are retried.
 //!
-//! Each run is made from a seed: what is sent, which agent runs next, when the topic table changes. `EVENTSTREAM_SEED`
-//! repeats one.
+//! A seed determines the events, the order in which agents run, and when the topic table changes. Set
+//! `EVENTSTREAM_SEED` to reproduce a run.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -36,12 +36,13 @@ fn name(topic: usize) -> String {
     format!("topic/{topic}")
 }
 
-/// A topic without entry takes its class from this: the same for all of its events, so that only a reload moves it.
+/// Returns the priority of a topic's events, which sets the class of an unconfigured topic. It is constant, so only a
+/// reload changes the class.
 fn priority(topic: usize) -> Priority {
     Priority::ALL[topic % Priority::ALL.len()]
 }
 
-/// A handler that notes what it has handled. With a seed it first asks for retries, and refuses some for good.
+/// Returns a handler that records events. With a seed, it also retries and rejects events at random.
 fn recorder(log: &Log, seed: Option<u64>) -> FnHandler {
     let (log, mut random) = (log.clone(), seed.map(Rng::with_seed));
     FnHandler::new(move |event, _| {
@@ -64,17 +65,17 @@ fn recorder(log: &Log, seed: Option<u64>) -> FnHandler {
     })
 }
 
-/// How a run is set up.
+/// Parameters of a run.
 #[derive(Clone, Copy)]
 struct Plan {
-    /// Links, pools and spill large enough that nothing is ever refused room.
+    /// Whether links and pools are large enough never to fill up.
     ample: bool,
     reloads: bool,
-    /// All topics are in strict order, and handlers ask for retries.
+    /// Whether all topics are strictly ordered and handlers request retries.
     retries: bool,
 }
 
-/// The topics of a run with retries, of the classes that have them.
+/// Returns strictly ordered topics in the classes that support retries.
 fn strict_topics() -> Vec<TopicEntry> {
     let class = |number: usize| if number.is_multiple_of(2) { Class::Transactional } else { Class::Batch };
     (0..TOPICS).map(|number| TopicEntry { strict: true, ..topic(&name(number), class(number)) }).collect()
@@ -85,7 +86,7 @@ fn spec(seed: u64, plan: Plan) -> PipelineSpec {
         sources: SOURCES,
         workers: [2, 2, 1],
         spsc_depth: 16,
-        // Every second seed parks what finds no capacity, instead of dead-lettering it.
+        // With even seeds, events wait for capacity instead of being dead-lettered.
         bursts: seed.is_multiple_of(2).then_some(BurstLimits { blocking_ns: 1_000_000_000, drain_ns: 1_000_000_000 }),
         dedup: [false; 3],
         topics: if plan.retries { strict_topics() } else { Vec::new() },
@@ -99,7 +100,7 @@ fn spec(seed: u64, plan: Plan) -> PipelineSpec {
     }
 }
 
-/// One run: a pipeline, its log, and what the seed makes of them.
+/// The state of one seeded run.
 struct Run {
     random: Rng,
     plan: Plan,
@@ -118,7 +119,8 @@ impl Run {
         Self { random: Rng::with_seed(seed), plan, pipeline, log, next_sequence: HashMap::new(), table: spec.topics }
     }
 
-    /// A datagram of one to twelve events of random topics, each with its topic's next sequence at this source.
+    /// Sends a datagram of 1 to 12 events on random topics. Each carries the next sequence number for its source and
+    /// topic.
     fn send(&mut self) {
         let source = self.random.usize(..SOURCES);
         let count = 1 + self.random.usize(..12);
@@ -133,7 +135,7 @@ impl Run {
         self.pipeline.send(source, &bytes, count as u64, Some(from));
     }
 
-    /// A table of other topics, some of them in other classes than before.
+    /// Publishes a random topic table, which moves some topics to other classes.
     fn reload(&mut self) {
         self.table.clear();
         for number in 0..TOPICS {
@@ -169,13 +171,13 @@ impl Run {
     }
 }
 
-/// Runs a seed to its end; the ledger, and what was handled in the order of handling.
+/// Runs one seed to completion. Returns the ledger and the events in the order in which they were handled.
 fn run(seed: u64, plan: Plan) -> (Ledger, Vec<Handled>) {
     let mut run = Run::new(seed, plan);
     let mut asleep = String::new();
     for step in 0..STEPS {
         if step % 60 == 0 {
-            // For a while one agent does not get to run at all: what is in front of it fills up.
+            // Starve one agent for a while, so that its input queue fills up.
             asleep = run.random.choice(&run.pipeline.agents).unwrap().clone();
         }
         run.step(&asleep);
@@ -186,16 +188,16 @@ fn run(seed: u64, plan: Plan) -> (Ledger, Vec<Handled>) {
     let ledger = run.pipeline.finish();
     assert!(
         !(plan.retries && plan.ample) || run.pipeline.sum(Counter::EVENTS_HELD_BACK) > 100,
-        "seed {seed}: hardly a retry mattered"
+        "seed {seed}: too few events were held back by retries"
     );
     assert_eq!(run.pipeline.topics.retire(), 1, "a replaced table is still held");
     let handled = run.log.lock().unwrap().clone();
     (ledger, handled)
 }
 
-/// Once everything has ended, topics are where the newest table says.
+/// Checks that, once all events have completed, topics have the classes in the latest table.
 fn check_last_table(run: &mut Run) {
-    // One change ends, the last table is taken, its change ends.
+    // Finish the current table change, then pick up the latest table and finish that change.
     for _ in 0..4 {
         run.pipeline.invoker.step(run.pipeline.now());
     }
@@ -269,7 +271,7 @@ fn strict_order_stands_while_events_are_retried_links_overflow_and_states_change
     check_seeds(Plan { ample: false, reloads: false, retries: true });
 }
 
-/// The other way round: what is not in strict order is overtaken in such runs.
+/// Control test: the same runs do reorder events when topics are not strictly ordered.
 #[test]
 fn without_strict_order_a_retry_is_overtaken() {
     let overtaken = |seed| {
@@ -293,7 +295,7 @@ fn a_seed_repeats_its_run() {
     assert_ne!(run(7, plan).1, run(8, plan).1);
 }
 
-/// The other way round: a run in which reloads really do move topics under load, or the tests above prove little.
+/// Control test: reloads must actually move topics under load, or the tests above would prove little.
 #[test]
 fn the_runs_move_topics_with_events_on_their_way() {
     let moved = |handled: &[Handled]| {

@@ -1,4 +1,4 @@
-//! A client that asks for acknowledgements, and reads them.
+//! A client that requests and reads acknowledgements.
 
 use std::io::{self, BufReader, ErrorKind, Read as _};
 use std::net::TcpStream;
@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use eventstream::frame::{FLAG_ACK, FrameHeader, Priority, encode};
 use serde_json::Value;
 
-/// Status, reason, ordinal and id.
+/// Size of one ack (status, reason, ordinal and ID), in bytes.
 const ACK_BYTES: usize = 26;
 
-/// A frame that asks for an acknowledgement.
+/// Returns a frame that requests an acknowledgement.
 pub fn asking(priority: Priority, id: Option<u64>, topic: &str, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let header = FrameHeader { id: id.map(wire_id), flags: FLAG_ACK, ..FrameHeader::new(priority) };
@@ -32,11 +32,11 @@ pub struct Ack {
     pub id: [u8; 16],
 }
 
-/// All that a client was told.
+/// The responses that a client has received.
 #[derive(Debug, Default)]
 pub struct Told {
     pub acks: Vec<Ack>,
-    /// How many frames they came in.
+    /// Number of frames that carried the acks.
     pub frames: usize,
     /// Payloads of other frames.
     pub others: Vec<Value>,
@@ -49,7 +49,7 @@ impl Told {
         ordinals
     }
 
-    /// Numbers from zero on, each once.
+    /// Asserts that each ordinal in `0..count` was acked exactly once.
     pub fn assert_each_once(&self, count: u64) {
         let ordinals = self.ordinals();
         let wrong = ordinals.iter().zip(0..).find(|(ordinal, expected)| *ordinal != expected);
@@ -57,7 +57,7 @@ impl Told {
     }
 }
 
-/// Reads frame after frame.
+/// Reads response frames from a connection.
 pub struct Reader {
     stream: BufReader<TcpStream>,
     count: Arc<AtomicU64>,
@@ -68,22 +68,22 @@ impl Reader {
         Self { stream: BufReader::new(stream.try_clone().expect("a descriptor")), count: Arc::default() }
     }
 
-    /// How many acknowledgements were read, for whoever writes.
+    /// Returns a shared counter of the acks read so far, for the writing thread.
     pub fn count(&self) -> Arc<AtomicU64> {
         self.count.clone()
     }
 
-    /// Until `count` acknowledgements are there.
+    /// Reads until `count` acks have arrived.
     pub fn read(&mut self, count: usize) -> Told {
         let mut told = Told::default();
         while told.acks.len() < count {
-            assert!(self.next(&mut told), "the engine ends the connection: {told:?}");
+            assert!(self.next(&mut told), "the engine closed the connection: {told:?}");
         }
         assert_eq!(told.acks.len(), count, "{told:?}");
         told
     }
 
-    /// Until the engine ends the connection.
+    /// Reads until the engine closes the connection.
     pub fn read_to_end(&mut self) -> Told {
         let mut told = Told::default();
         while self.next(&mut told) {}
@@ -94,7 +94,8 @@ impl Reader {
         self.try_next(told).unwrap_or_else(|error| panic!("{error}: {told:?}"))
     }
 
-    /// One frame; false when the engine has ended the connection. An engine that is killed ends it anywhere: an error.
+    /// Reads one frame. Returns false if the engine has closed the connection, or an error if the frame is truncated,
+    /// as can happen when the engine is killed.
     pub fn try_next(&mut self, told: &mut Told) -> io::Result<bool> {
         let mut length = [0; 4];
         match self.stream.read_exact(&mut length) {

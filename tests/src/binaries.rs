@@ -70,7 +70,7 @@ fn build(kind: &str, name: &str) -> PathBuf {
 
 /// Returns `<target>/<profile>` of the running test, whose executable is in `deps` below it.
 fn profile_directory() -> PathBuf {
-    let test = std::env::current_exe().expect("a test knows its executable");
+    let test = std::env::current_exe().expect("the test binary has a path");
     test.parent().and_then(Path::parent).expect("an executable in target/profile/deps").to_path_buf()
 }
 

@@ -1,4 +1,4 @@
-//! The load generator as a child process. Dropped, it is killed.
+//! The load generator as a child process, which is killed on drop.
 
 use std::io::Read as _;
 use std::process::{Child, Stdio};
@@ -11,13 +11,13 @@ use serde_json::Value;
 
 use crate::client::PATIENCE;
 
-/// Load that is being sent.
+/// A running load generator.
 pub struct Blast {
     child: Child,
     arguments: String,
 }
 
-/// What was sent, as the sender counted it.
+/// The load generator's own counts of what it sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sent {
     pub datagrams: u64,
@@ -27,7 +27,7 @@ pub struct Sent {
 }
 
 impl Blast {
-    /// Whole packets, written at the senders' end of the link: `afxdp` or `testrun`.
+    /// Sends raw packets from the senders' end of the link, with `afxdp` or `testrun`.
     pub fn packets(link: &Link, port: u16, arguments: &str) -> Self {
         let addresses = format!(
             "--iface {} --dst {} --src {} --dst-mac {} --src-mac {} --port {port}",
@@ -36,12 +36,12 @@ impl Blast {
         Self::start(link.command(crate::binaries::blast()), &format!("{arguments} {addresses}"))
     }
 
-    /// Datagrams of a socket at the senders' end of the link.
+    /// Sends datagrams from a socket at the senders' end of the link.
     pub fn datagrams(link: &Link, port: u16, arguments: &str) -> Self {
         Self::socket(link, port, &format!("udp {arguments}"))
     }
 
-    /// As fast as it goes, by the fastest generator that works here.
+    /// Sends at the maximum rate, with the fastest generator that works on this host.
     pub fn fastest(link: &Link, port: u16, arguments: &str) -> Self {
         let target = Target { link: Some(link.clone()), udp_port: port, tcp_port: 0 };
         let generator = Generator::fastest(crate::binaries::blast(), &target).expect("sockets work everywhere");
@@ -57,7 +57,7 @@ impl Blast {
         Self::start(link.command(crate::binaries::blast()), &format!("{arguments} {addresses}"))
     }
 
-    /// Datagrams or streams over loopback.
+    /// Sends datagrams or streams over loopback.
     pub fn local(port: u16, arguments: &str) -> Self {
         let command = process::bound_to_us(crate::binaries::blast());
         Self::start(command, &format!("{arguments} --dst 127.0.0.1 --port {port}"))
@@ -69,15 +69,15 @@ impl Blast {
         Self { child, arguments: arguments.to_owned() }
     }
 
-    /// Ends the load early; what it has sent until then it still counts.
+    /// Stops the generator early and returns its counts.
     pub fn stop(mut self) -> Sent {
         process::terminate(&mut self.child, PATIENCE).expect("a child of ours");
         self.finish()
     }
 
-    /// Waits for the load's own end.
+    /// Waits for the generator to exit and returns its counts.
     pub fn finish(mut self) -> Sent {
-        // One line each way: neither pipe can fill up before the other is read.
+        // The generator writes one line to each pipe, so reading them in turn cannot deadlock.
         let mut output = String::new();
         self.child.stdout.take().expect("piped").read_to_string(&mut output).expect("text");
         let mut said = String::new();

@@ -1,4 +1,4 @@
-//! A real browser: Debian's Chromium, unpacked into the target folder.
+//! A real browser: Debian's Chromium, unpacked into the target directory.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use eventstream_support::debian::Suite;
 use eventstream_support::process::bound_to_us;
 
-/// The folder with the browser, or why there is none.
+/// Returns the directory that contains the browser, or the reason why it is unavailable.
 fn folder() -> Result<&'static Path, &'static str> {
     static FOLDER: LazyLock<Result<PathBuf, String>> = LazyLock::new(|| {
         let unpack = || Suite::open("bookworm")?.programs("browser", &["chromium"]);
@@ -16,7 +16,8 @@ fn folder() -> Result<&'static Path, &'static str> {
     FOLDER.as_deref().map_err(String::as_str)
 }
 
-/// The browser without a window, with its files in `profile`. It reaches nothing but what it is asked for. An error says why there is none.
+/// Returns a command for a headless browser with its files in `profile` and background networking disabled. The error
+/// explains why the browser is unavailable.
 pub fn command(profile: &Path) -> Result<Command, &'static str> {
     let folder = folder()?;
     let libraries = folder.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
@@ -27,7 +28,7 @@ pub fn command(profile: &Path) -> Result<Command, &'static str> {
     command.args(["--disable-background-networking", "--disable-component-update", "--disable-sync"]);
     command.arg("--disable-dev-shm-usage");
     if rustix::process::geteuid().is_root() {
-        command.arg("--no-sandbox"); // it would not start
+        command.arg("--no-sandbox"); // Chromium requires this when run as root
     }
     Ok(command)
 }

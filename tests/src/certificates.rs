@@ -1,4 +1,4 @@
-//! Certificates for tests of TLS: authorities, and what they sign, as files.
+//! CAs and signed certificates for TLS tests, stored as files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use rcgen::{
 };
 use tempfile::TempDir;
 
-/// An authority, in a folder of its own with its certificate and those that it signs. Dropped, the folder goes.
+/// A test CA. Its certificate and those it signs are in a temporary directory, which is deleted on drop.
 pub struct Authority {
     folder: TempDir,
     issuer: CertifiedIssuer<'static, KeyPair>,
@@ -47,24 +47,24 @@ impl Authority {
         self.folder.path().join("ca.pem")
     }
 
-    /// Its own certificate, which no server should use.
+    /// Returns the CA's own certificate and key, which a server must not use.
     pub fn itself(&self) -> Signed {
         let key = self.folder.path().join("ca.key");
         fs::write(&key, self.issuer.key().serialize_pem()).expect("the folder is ours");
         Signed { certificate: self.file(), key }
     }
 
-    /// A folder for further files.
+    /// Returns the CA's directory, where tests can put other files.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// Signs a certificate for this name or address, which is valid now.
+    /// Signs a currently valid certificate for a host name or IP address.
     pub fn sign(&self, name: &str) -> Signed {
         self.sign_until(name, 2999)
     }
 
-    /// The same up to the end of a year.
+    /// Signs a certificate that expires at the end of `year`.
     pub fn sign_until(&self, name: &str, year: i32) -> Signed {
         let mut params = CertificateParams::new(vec![name.to_owned()]).expect("a name");
         params.not_before = date_time_ymd(2020, 1, 1);
@@ -81,7 +81,7 @@ impl Authority {
         signed
     }
 
-    /// For clients that trust this authority.
+    /// Returns client TLS settings that trust this CA.
     pub fn trusted(&self) -> Tls {
         Tls::new().ca_file(self.file())
     }
@@ -92,7 +92,7 @@ fn key() -> KeyPair {
 }
 
 impl Signed {
-    /// The section of a configuration that names them, with what it says otherwise.
+    /// Returns a `tls` configuration section for this certificate, with the extra keys in `more`.
     pub fn section(&self, more: &str) -> String {
         format!("tls: {{cert_file: {}, key_file: {}, {more}}}\n", self.certificate.display(), self.key.display())
     }

@@ -1,4 +1,4 @@
-//! An ordinary client's bytes.
+//! Helpers for a raw TCP client.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream};
@@ -7,29 +7,29 @@ use std::time::Duration;
 use eventstream::frame::{FrameHeader, Priority, encode};
 use serde_json::Value;
 
-/// Longer than anything takes on a machine that works; only a test that fails waits for so long.
+/// Timeout for operations that should succeed. Only a failing test waits this long.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
 pub fn connect(port: u16) -> TcpStream {
     try_connect(port).expect("the engine listens")
 }
 
-/// The same with an engine that may be dead.
+/// Like [`connect`], but returns an error if the engine is down.
 pub fn try_connect(port: u16) -> std::io::Result<TcpStream> {
     let stream = TcpStream::connect(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
     stream.set_read_timeout(Some(PATIENCE))?;
     Ok(stream)
 }
 
-/// One event's frame.
+/// Encodes one event as a frame.
 pub fn event(priority: Priority, topic: &str, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     encode(&mut bytes, &FrameHeader::new(priority), topic.as_bytes(), payload);
     bytes
 }
 
-/// `count` events of a priority on one connection, written whole. Returns when the engine has read them all: it ends the
-/// connection after the last byte, and bytes it has not read are not its own to account for.
+/// Publishes `count` events on one connection. Waits until the engine closes the connection, which shows that it has
+/// read every byte. Unread bytes would not appear in its ledger.
 pub fn publish(port: u16, priority: Priority, count: u64) {
     let mut stream = connect(port);
     let mut bytes = Vec::new();
@@ -46,7 +46,7 @@ pub fn publish(port: u16, priority: Priority, count: u64) {
     assert_eq!(answers, 0, "well-formed events are not answered");
 }
 
-/// All frames until the engine ends the connection: topic and JSON payload of each.
+/// Reads until the engine closes the connection. Returns the topic and JSON payload of each frame.
 pub fn read_answers(stream: &mut TcpStream) -> Vec<(String, Value)> {
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes).expect("the engine ends the connection in order");
@@ -60,6 +60,6 @@ pub fn read_answers(stream: &mut TcpStream) -> Vec<(String, Value)> {
         answers.push((String::from_utf8(topic.to_vec()).expect("topics are UTF-8"), payload));
         rest = after;
     }
-    assert!(rest.is_empty(), "an answer is cut off: {rest:?}");
+    assert!(rest.is_empty(), "truncated response: {rest:?}");
     answers
 }

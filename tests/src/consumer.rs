@@ -1,4 +1,4 @@
-//! A client that subscribes, reads what it is sent, and says what is done.
+//! A client that subscribes, reads deliveries and acknowledges them.
 
 use std::collections::VecDeque;
 use std::io::{self, BufReader, Read as _, Write as _};
@@ -11,15 +11,15 @@ use serde_json::{Value, json};
 use crate::client::PATIENCE;
 use crate::subscriber::{self, Heard};
 
-/// An event as it is delivered.
+/// A delivered event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivered {
     pub sub: u32,
-    /// How many times it has been, with this one.
+    /// Number of deliveries of this event, including this one.
     pub delivery: u8,
     pub epoch: u32,
     pub offset: u64,
-    /// 0 where it has none.
+    /// The event ID, or 0 if the event has none.
     pub id: u64,
     pub topic: String,
     pub payload: Vec<u8>,
@@ -29,7 +29,7 @@ pub struct Delivered {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Received {
     Event(Delivered),
-    /// With its topic.
+    /// A control frame's topic and payload.
     Control(String, Value),
 }
 
@@ -37,7 +37,7 @@ pub enum Received {
 pub struct Consumer {
     stream: TcpStream,
     reader: BufReader<TcpStream>,
-    /// Came while an answer was waited for.
+    /// Frames that arrived while waiting for a response.
     early: VecDeque<Received>,
 }
 
@@ -46,7 +46,7 @@ impl Consumer {
         Self::try_connect(port).expect("the engine listens")
     }
 
-    /// The same of an engine that may be killed.
+    /// Like [`connect`](Self::connect), but returns an error if the engine is down.
     pub fn try_connect(port: u16) -> io::Result<Self> {
         let stream = TcpStream::connect(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
         stream.set_read_timeout(Some(PATIENCE))?;
@@ -54,19 +54,19 @@ impl Consumer {
         Ok(Self { stream, reader, early: VecDeque::new() })
     }
 
-    /// The same with one subscription.
+    /// Connects and opens one subscription.
     pub fn subscribed(port: u16, subscription: impl std::borrow::Borrow<Value>) -> Self {
         let (mut this, subscription) = (Self::connect(port), subscription.borrow());
         this.ask("$esc/subscribe", subscription).unwrap_or_else(|error| panic!("{subscription}: {error}"));
         this
     }
 
-    /// Puts a request, and waits for its answer. Events that come before it are kept for [`received`](Self::received).
+    /// Sends a request and waits for the response. Events that arrive first are kept for [`received`](Self::received).
     pub fn ask(&mut self, topic: &str, payload: &Value) -> Result<Value, Value> {
         self.try_ask(topic, payload).expect("the engine answers")
     }
 
-    /// The same of an engine that may be killed.
+    /// Sends a request and waits for the response. Returns an I/O error if the engine is down.
     pub fn try_ask(&mut self, topic: &str, payload: &Value) -> io::Result<Result<Value, Value>> {
         self.send(topic, payload.to_string().as_bytes())?;
         loop {
@@ -78,7 +78,7 @@ impl Consumer {
         }
     }
 
-    /// What a request is refused with.
+    /// Sends a request that must fail, and returns the error code.
     pub fn refusal(&mut self, topic: &str, payload: &Value) -> String {
         let refused = self.ask(topic, payload).expect_err("it is refused");
         refused["code"].as_str().expect("a code").to_owned()
@@ -88,7 +88,7 @@ impl Consumer {
         self.ask("$esc/unsubscribe", &json!({ "sub": sub })).expect("a subscription");
     }
 
-    /// Puts a request that is not answered.
+    /// Sends a request that has no response.
     pub fn tell(&mut self, topic: &str, payload: &Value) -> io::Result<()> {
         self.send(topic, payload.to_string().as_bytes())
     }
@@ -109,7 +109,7 @@ impl Consumer {
         self.early.pop_front().map_or_else(|| self.read(), Ok)
     }
 
-    /// The next event. What else comes is passed over.
+    /// Returns the next event, skipping control frames.
     pub fn event(&mut self) -> io::Result<Delivered> {
         loop {
             if let Received::Event(event) = self.received()? {
@@ -118,7 +118,7 @@ impl Consumer {
         }
     }
 
-    /// How many events, each of which is done at once.
+    /// Reads `count` events and acknowledges each one immediately.
     pub fn take(&mut self, sub: u32, count: usize) -> Vec<Delivered> {
         (0..count)
             .map(|_| {
@@ -129,12 +129,12 @@ impl Consumer {
             .collect()
     }
 
-    /// The next frame, if one comes within so long.
+    /// Returns the next frame, if it arrives within `time`.
     pub fn received_within(&mut self, time: Duration) -> Option<Received> {
         if self.is_silent(time) { None } else { self.received().ok() }
     }
 
-    /// Whether nothing comes for so long.
+    /// Returns whether nothing arrives within `time`.
     pub fn is_silent(&mut self, time: Duration) -> bool {
         self.stream.set_read_timeout(Some(time)).expect("a timeout above zero");
         let silent = self.early.is_empty() && self.reader.buffer().is_empty() && self.stream.peek(&mut [0]).is_err();

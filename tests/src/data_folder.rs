@@ -1,4 +1,4 @@
-//! The data directory of an engine under test: it outlives the engine, its disk fails as told, and what is in it can be read.
+//! A data directory that outlives the engine under test. Tests can inject disk faults and read the log.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use crate::publisher::payload_of;
 
-/// A folder with the data directory and what belongs to it. Dropped, it goes.
+/// A temporary directory that holds the data directory and the fault injection files. Deleted on drop.
 pub struct DataFolder {
     root: TempDir,
     runs: u32,
@@ -31,18 +31,19 @@ impl DataFolder {
         Self { root: TempDir::new().expect("a temporary directory"), runs: 0, faults: 0 }
     }
 
-    /// Of the data directory, which the engine makes.
+    /// Returns the path of the data directory, which the engine creates.
     pub fn path(&self) -> PathBuf {
         self.root.path().join("data")
     }
 
-    /// The section of a configuration that names it, with what it says otherwise, such as `fsync: always`.
+    /// Returns a `storage` configuration section for this directory, with the extra keys in `more`, such as `fsync:
+    /// always`.
     pub fn storage(&self, more: &str) -> String {
         format!("storage: {{directory: {}, {more}}}\n", self.path().display())
     }
 
-    /// What tells the next engine about its disk: it keeps a journal of its own, and fails when [`fault`](Self::fault) says
-    /// so, which is not yet.
+    /// Returns the fault injection settings for the next engine run. The run has its own journal, and no faults until
+    /// [`fault`](Self::fault) is called.
     pub fn next_run(&mut self) -> String {
         self.runs += 1;
         let _ = fs::remove_file(self.control());
@@ -58,21 +59,21 @@ impl DataFolder {
         self.root.path().join("control")
     }
 
-    /// The disk does from now on what the words say, and nothing that others have said before.
+    /// Injects the disk faults described by `words`, replacing any earlier ones.
     pub fn fault(&mut self, words: &str) {
-        // The same words again are a new order: no two files are the same. None is seen half written.
+        // Make each file unique, so that repeating a fault triggers it again. The rename makes the update atomic.
         self.faults += 1;
         let (new, order) = (self.root.path().join("control.new"), "\n".repeat(self.faults as usize));
         fs::write(&new, format!("{words}{order}")).expect("the folder is ours");
         fs::rename(new, self.control()).expect("the folder is ours");
     }
 
-    /// Every record of the stream `default`, verified, in order, and what was found wrong.
+    /// Verifies the stream `default`. Returns its records in order, and any problems found.
     pub fn read(&self) -> (Vec<Logged>, Findings) {
         read(&self.path().join("log/default"), Trust::Nothing)
     }
 
-    /// The same for those who believe what indexes say.
+    /// Returns the records of the stream `default`, trusting the indexes.
     pub fn read_by_indexes(&self) -> Vec<Logged> {
         read(&self.path().join("log/default"), Trust::Indexes).0
     }

@@ -1,5 +1,5 @@
-//! The engine as a child process with a configuration, a control socket and a folder of its own, so that tests run side
-//! by side. Dropped, it is killed, and its folder goes.
+//! The engine as a child process. Each has its own configuration, control socket and directory, so that tests can run
+//! in parallel. Dropping it kills the process and deletes the directory.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use crate::client::PATIENCE;
 
-/// What an engine is started with.
+/// Settings for starting an engine.
 pub struct Setup {
     binary: PathBuf,
     wrapper: Vec<String>,
@@ -41,11 +41,11 @@ pub struct Engine {
     log: Output,
 }
 
-/// An engine that has ended by itself.
+/// The result of an engine process that has exited.
 pub struct Ended {
     pub status: ExitStatus,
     pub report: Value,
-    /// What it said on standard error.
+    /// Lines that the engine wrote to stderr.
     pub log: Vec<String>,
 }
 
@@ -68,7 +68,7 @@ impl Default for Setup {
 }
 
 impl Setup {
-    /// Serves this interface by AF_XDP. The port is steered before it is bound, so it is chosen here.
+    /// Receives on `interface` with AF_XDP. The port is chosen here because the engine steers it before binding it.
     pub fn interface(mut self, interface: &str) -> Self {
         let socket = std::net::UdpSocket::bind("[::]:0").expect("a free port");
         self.udp_port = socket.local_addr().expect("bound").port();
@@ -76,42 +76,42 @@ impl Setup {
         self
     }
 
-    /// Listens for TCP on the same port each time it is started: clients come back to it.
+    /// Uses the same TCP port for every start, so that clients can reconnect.
     pub fn same_tcp_port(self) -> Self {
         self.tcp_port(crate::ports::reserved())
     }
 
-    /// Listens for UDP on a port that another has, or had.
+    /// Uses a specific UDP port, such as that of another engine.
     pub fn udp_port(mut self, port: u16) -> Self {
         self.udp_port = port;
         self
     }
 
-    /// The same for TCP.
+    /// Uses a specific TCP port.
     pub fn tcp_port(mut self, port: u16) -> Self {
         self.tcp_port = port;
         self
     }
 
-    /// Further keys of the section `listen`.
+    /// Adds keys to the `listen` section.
     pub fn listen(mut self, keys: &str) -> Self {
         self.listen = format!(", {keys}");
         self
     }
 
-    /// Further keys of the section `admin`.
+    /// Adds keys to the `admin` section.
     pub fn admin(mut self, keys: &str) -> Self {
         self.admin = format!(", {keys}");
         self
     }
 
-    /// Further configuration: whole sections that the harness does not write itself.
+    /// Appends whole configuration sections, other than those that the harness writes.
     pub fn config(mut self, yaml: &str) -> Self {
         self.config.push_str(yaml);
         self
     }
 
-    /// Another engine than that of this workspace.
+    /// Runs a different engine binary from the one built in this workspace.
     pub fn binary(mut self, path: &Path) -> Self {
         self.binary = path.to_owned();
         self
@@ -122,37 +122,38 @@ impl Setup {
         self
     }
 
-    /// A command that executes the engine: `setpriv --no-new-privs`.
+    /// Runs the engine through a wrapper command, such as `setpriv --no-new-privs`.
     pub fn wrapped_by(mut self, command: &[impl ToString]) -> Self {
         self.wrapper = command.iter().map(ToString::to_string).collect();
         self
     }
 
-    /// Has it print a status line every second.
+    /// Enables the status line, which is printed every second.
     pub fn with_status_line(mut self) -> Self {
         self.is_quiet = false;
         self
     }
 
-    /// Has it serve the admin interface over HTTP.
+    /// Enables the HTTP admin interface.
     pub fn with_http(mut self) -> Self {
         self.has_http = true;
         self
     }
 
-    /// Starts the engine and waits until it listens. From the thread that is to outlive it.
+    /// Starts the engine and waits until it is listening. The calling thread must outlive the engine.
     pub fn start(&self) -> Engine {
         let mut engine = self.launch();
-        // In an emulated machine under a flood, a start on a busy host can take longer than any other wait.
+        // Startup can be very slow in an emulated machine that is being flooded on a busy host.
         let ready = engine.output.wait_for("READY ", 4 * PATIENCE);
-        engine.ready = ready.unwrap_or_else(|| panic!("not ready; it said {:#?}", engine.log.lines())).0;
+        engine.ready = ready.unwrap_or_else(|| panic!("the engine is not ready; its log: {:#?}", engine.log.lines())).0;
         engine
     }
 
-    /// Starts the engine, and waits for nothing: to be killed before it is ready.
+    /// Starts the engine without waiting, so that a test can kill it during startup.
     pub fn launch(&self) -> Engine {
         let folder = TempDir::new().expect("a temporary directory");
-        // Everything else is as the defaults say. The state changes when the test says so and not when the machine is busy.
+        // Disable load shedding, so that a busy machine cannot change the overload state. Other settings keep their
+        // defaults.
         let socket = folder.path().join("control.sock");
         let config = format!(
             "admin: {{enabled: {}, port: 0{}}}\ncontrol: {{socket: {}, {}}}\n",
@@ -191,7 +192,7 @@ impl Setup {
 }
 
 impl Engine {
-    /// Port number after `key=` in the line that says the engine listens.
+    /// Returns the port after `key=` in the `READY` line.
     fn port(&self, key: &str) -> u16 {
         let address = self.ready.split_whitespace().find_map(|word| word.strip_prefix(key)?.strip_prefix('='));
         let port = address.and_then(|address| address.rsplit(':').next()?.parse().ok());
@@ -206,7 +207,7 @@ impl Engine {
         self.port("tcp")
     }
 
-    /// Of the admin interface, if the engine was to have it.
+    /// Returns the port of the admin interface, which must be enabled.
     pub fn http_port(&self) -> u16 {
         self.port("admin")
     }
@@ -215,7 +216,7 @@ impl Engine {
         Pid::from_child(&self.child)
     }
 
-    /// The live report.
+    /// Returns the current report.
     pub fn status(&self) -> Value {
         serde_json::from_str(&self.ask(&["status", "--json"])).expect("status is JSON")
     }
@@ -224,7 +225,7 @@ impl Engine {
         self.ask(&["state", "set", state]);
     }
 
-    /// What a command of the engine's says when it is asked about this one.
+    /// Runs a CLI command against this engine and returns its stdout.
     pub fn ask(&self, arguments: &[&str]) -> String {
         process::capture(&mut self.command(arguments)).unwrap_or_else(|error| panic!("{error}"))
     }
@@ -233,12 +234,12 @@ impl Engine {
     pub fn rewrite_config(&self, yaml: &str) {
         let path = self.folder.path().join("config.yaml");
         let text = fs::read_to_string(&path).expect("the engine has read it");
-        // What the harness writes comes first, in three lines.
+        // Keep the first three lines, which the harness wrote.
         let own: String = text.split_inclusive('\n').take(3).collect();
         fs::write(path, own + yaml).expect("the folder is ours");
     }
 
-    /// The command, to be run otherwise.
+    /// Returns a CLI command for this engine without running it.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.binary);
         command.args(arguments).arg("--config").arg(self.folder.path().join("config.yaml"));
@@ -249,7 +250,7 @@ impl Engine {
         self.folder.path().join("control.sock")
     }
 
-    /// Asks for the live report until `done` holds; returns it.
+    /// Polls the report until `done` returns true, and returns that report.
     pub fn wait_until(&self, what: &str, done: impl Fn(&Value) -> bool) -> Value {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -257,12 +258,12 @@ impl Engine {
             if done(&status) {
                 return status;
             }
-            assert!(Instant::now() < deadline, "waited in vain: {what}; {:#}", status["ledger"]);
+            assert!(Instant::now() < deadline, "timed out waiting for: {what}; {:#}", status["ledger"]);
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
-    /// The modes of the queues, and all reasons.
+    /// Returns the mode of each NIC queue and the reason for it.
     pub fn modes(&self) -> Vec<(String, String)> {
         let status = self.status();
         let queues = status["queues"].as_array().expect("a list of queues");
@@ -270,7 +271,7 @@ impl Engine {
         queues.iter().map(|queue| (text(queue, "mode"), text(queue, "reason"))).collect()
     }
 
-    /// Waits for a message on standard error; says when it came.
+    /// Waits for `text` to appear on stderr, and returns when it appeared.
     pub fn heard(&self, text: &str, within: Duration) -> Option<Instant> {
         self.log.wait_for(text, within).map(|(_, at)| at)
     }
@@ -280,27 +281,27 @@ impl Engine {
         self.output.lines()
     }
 
-    /// All it has said on standard error so far.
+    /// Returns the lines of stderr so far.
     pub fn log(&self) -> Vec<String> {
         self.log.lines()
     }
 
-    /// Memory of the process that is resident, in bytes.
+    /// Returns the resident set size, in bytes.
     pub fn resident_bytes(&self) -> u64 {
         let path = format!("/proc/{}/status", self.pid().as_raw_nonzero());
-        let status = fs::read_to_string(path).expect("the engine lives");
+        let status = fs::read_to_string(path).expect("the engine is running");
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a resident size");
         line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") * 1024
     }
 
-    /// CPU time of its present threads.
+    /// Returns the total CPU time of the engine's live threads.
     pub fn cpu_time(&self) -> Duration {
-        let threads = fs::read_dir(format!("/proc/{}/task", self.pid().as_raw_nonzero())).expect("the engine lives");
+        let threads = fs::read_dir(format!("/proc/{}/task", self.pid().as_raw_nonzero())).expect("the engine is running");
         let texts = threads.flatten().filter_map(|thread| fs::read_to_string(thread.path().join("schedstat")).ok());
         Duration::from_nanos(texts.filter_map(|text| text.split(' ').next()?.parse::<u64>().ok()).sum())
     }
 
-    /// SIGTERM, and everything the engine says about itself until it has ended.
+    /// Sends SIGTERM and waits for the engine to exit. Returns its status, report and log.
     pub fn drain(mut self) -> Ended {
         let status = process::terminate(&mut self.child, PATIENCE).expect("a child of ours");
         self.output.join();
@@ -311,15 +312,15 @@ impl Engine {
         Ended { status, report, log: self.log.lines() }
     }
 
-    /// Waits for an engine that does not start; says how it ended, and its last words.
+    /// Waits for an engine that fails to start. Returns its exit status and last log line.
     pub fn refused(mut self) -> (ExitStatus, String) {
         let status =
-            process::wait(&mut self.child, Instant::now() + PATIENCE, None).expect("a child of ours").expect("it ends");
+            process::wait(&mut self.child, Instant::now() + PATIENCE, None).expect("a child of ours").expect("the engine exits");
         self.log.join();
         (status, self.log.lines().pop().unwrap_or_default())
     }
 
-    /// SIGKILL, and waits for the end.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(mut self) {
         self.end_now();
     }
@@ -337,12 +338,12 @@ impl Drop for Engine {
 }
 
 impl Ended {
-    /// A number in the ledger by its path, such as `/events/accepted`; 0 for a reason that never occurred.
+    /// Returns the ledger counter at `path`, such as `/events/accepted`, or 0 if it is absent.
     pub fn count(&self, path: &str) -> u64 {
         count(&self.report, path)
     }
 
-    /// Ended with 0 and everything accounted for.
+    /// Asserts that the engine exited with status 0 and a balanced ledger.
     pub fn assert_balanced(&self) {
         let ledger = &self.report["ledger"];
         assert_eq!(ledger["imbalances"], serde_json::json!([]), "{:#}", self.report);
@@ -358,18 +359,18 @@ impl Ended {
     }
 }
 
-/// A number in the ledger of a report.
+/// Returns the counter at `path` in a report's ledger.
 pub fn count(report: &Value, path: &str) -> u64 {
     report["ledger"].pointer(path).and_then(Value::as_u64).unwrap_or(0)
 }
 
-/// Sums the reasons under a path of the ledger of a report.
+/// Sums the per-reason counters under `path` in a report's ledger.
 pub fn sum(report: &Value, path: &str) -> u64 {
     let reasons = report["ledger"].pointer(path).and_then(Value::as_object);
     reasons.map_or(0, |reasons| reasons.values().filter_map(Value::as_u64).sum())
 }
 
-/// What comes out of a pipe, line by line, with the time of each.
+/// Collects the lines from a pipe, with their arrival times.
 struct Output {
     said: Arc<(Mutex<Said>, Condvar)>,
     reader: Option<JoinHandle<()>>,
@@ -403,7 +404,7 @@ impl Output {
         Self { said, reader: Some(reader) }
     }
 
-    /// The first line that contains `text`, at most after `within`.
+    /// Waits up to `within` for a line that contains `text`.
     fn wait_for(&self, text: &str, within: Duration) -> Option<(String, Instant)> {
         let guard = lock(&self.said.0);
         let waits = |said: &mut Said| !said.is_over && said.line_with(text).is_none();

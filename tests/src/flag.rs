@@ -1,9 +1,9 @@
-//! A flag that threads of a test watch.
+//! A stop flag for test threads.
 
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Sets a flag when it is dropped, so also when its thread fails: whoever goes on until the flag is set does not go on for ever.
+/// Sets a flag on drop, including during a panic, so that threads that poll the flag do not run forever.
 pub struct SetWhenDropped<F: Deref<Target = AtomicBool>>(pub F);
 
 impl<F: Deref<Target = AtomicBool>> Drop for SetWhenDropped<F> {

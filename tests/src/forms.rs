@@ -1,12 +1,12 @@
-//! A text as editors, spreadsheets and other systems save it.
+//! Encodings and line endings that editors, spreadsheets and other systems produce.
 
-/// One way to save a text.
+/// One encoding of a text.
 pub struct Form {
     pub name: &'static str,
     pub bytes: Vec<u8>,
 }
 
-/// Every form that means the same as the text, whose lines end with LF.
+/// Returns all equivalent encodings of `text`, which must have LF line endings.
 pub fn same(text: &str) -> Vec<Form> {
     let utf16 = |to_bytes: fn(u16) -> [u8; 2]| format!("\u{feff}{text}").encode_utf16().flat_map(to_bytes).collect();
     let crlf = text.replace('\n', "\r\n");
@@ -30,7 +30,7 @@ pub fn same(text: &str) -> Vec<Form> {
     .into()
 }
 
-/// In the code page of western Windows, where the text has only its characters.
+/// Encodes `text` as Windows-1252. It must contain only Latin-1 characters.
 pub fn windows_1252(text: &str) -> Vec<u8> {
     text.chars().map(|character| u8::try_from(u32::from(character)).expect("a character of Latin-1")).collect()
 }

@@ -1,4 +1,4 @@
-//! Handlers that a test writes where it needs them.
+//! Closure-based handlers for tests.
 
 use eventstream::worker::{EventView, Handler, Outcome, WindowView};
 
@@ -8,10 +8,10 @@ pub struct FnHandler {
     handle_window: Option<Box<HandleWindowFn>>,
 }
 
-/// What a test does with an event.
+/// A closure that handles an event.
 type HandleFn = dyn FnMut(&EventView<'_>, bool) -> Outcome + Send;
 
-/// What a test does with a window.
+/// A closure that handles a window.
 type HandleWindowFn = dyn FnMut(&WindowView<'_>) -> Outcome + Send;
 
 impl FnHandler {
@@ -19,7 +19,7 @@ impl FnHandler {
         Self { handle: Box::new(handle), handle_window: None }
     }
 
-    /// Handles windows as windows.
+    /// Sets a closure that handles whole windows.
     pub fn with_windows(self, handle: impl FnMut(&WindowView<'_>) -> Outcome + Send + 'static) -> Self {
         Self { handle_window: Some(Box::new(handle)), ..self }
     }

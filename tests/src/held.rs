@@ -1,10 +1,10 @@
-//! A data thread that stands still, as one does in a handler that does not return.
+//! Suspends a data thread, to simulate a handler that never returns.
 
 use std::fs;
 
 use crate::engine_process::Engine;
 
-/// A thread of the engine that this thread has stopped, as a debugger does. Dropped, it goes on.
+/// An engine thread that is suspended with ptrace. It resumes on drop.
 pub struct Held(libc::pid_t);
 
 impl Held {
@@ -19,7 +19,7 @@ impl Held {
         // SAFETY: asks the kernel to stop a thread of another process; no memory is passed.
         assert_eq!(unsafe { libc::ptrace(libc::PTRACE_ATTACH, thread, nothing, nothing) }, 0);
         let mut status = 0;
-        // SAFETY: the kernel writes one integer to a live place.
+        // SAFETY: the kernel writes one integer to `status`, which is valid for the call.
         assert_eq!(unsafe { libc::waitpid(thread, &mut status, libc::__WALL) }, thread);
         Self(thread)
     }
@@ -29,7 +29,7 @@ impl Drop for Held {
     #[allow(unsafe_code)]
     fn drop(&mut self) {
         let nothing = std::ptr::null_mut::<libc::c_void>();
-        // SAFETY: lets the thread go on; no memory is passed.
+        // SAFETY: only resumes the thread; no memory is passed.
         unsafe { libc::ptrace(libc::PTRACE_DETACH, self.0, nothing, nothing) };
     }
 }

@@ -32,8 +32,8 @@ pub mod veth;
 
 pub use eventstream_support::skipped;
 
-/// The size of a test's load: the number in an environment variable, or `otherwise`.
+/// Returns the workload size from the environment variable `name`, or `otherwise` if it is not set.
 pub fn chosen(name: &str, otherwise: u64) -> u64 {
     let text = std::env::var(name);
-    text.map_or(otherwise, |text| text.parse().unwrap_or_else(|_| panic!("{name} is no number: {text}")))
+    text.map_or(otherwise, |text| text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text}")))
 }

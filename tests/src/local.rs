@@ -1,10 +1,9 @@
-//! Configurations of engines in a test's own process.
+//! Configurations for in-process engines.
 
 use eventstream::config::Config;
 use eventstream_support::NO_SHEDDING;
 
-/// Free ports of this machine's own, and a state that changes when the test says so and not when the machine is busy; `more` are
-/// whole other sections.
+/// Returns a configuration with ephemeral loopback ports and load shedding disabled, plus the sections in `more`.
 pub fn config(more: &str) -> Config {
     const LOCAL: &str = "listen: {udp_address: 127.0.0.1, udp_port: 0, tcp_address: 127.0.0.1, tcp_port: 0}
 admin: {enabled: false}

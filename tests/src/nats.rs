@@ -41,7 +41,7 @@ impl NatsServer {
         format!("nats://127.0.0.1:{}", self.port)
     }
 
-    /// SIGKILL, and a new start with the same files.
+    /// Kills the server with SIGKILL and restarts it with the same files.
     pub fn kill(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();

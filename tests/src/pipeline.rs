@@ -1,8 +1,8 @@
-//! The data path on one thread: memory-backed ingest agents, dispatcher, workers and dead letter agent, stepped by hand on
-//! a clock that only the test moves.
+//! A single-threaded data path: in-memory ingest agents, the dispatcher, workers and the dead letter agent, stepped
+//! manually with a simulated clock.
 //!
-//! What the engine's own build step does with threads and sockets, this does without: every queue is as shallow and every
-//! pool as small as the test asks, and the order in which agents run is the test's.
+//! It is assembled like the engine, but without threads or sockets. The test chooses the size of every queue and pool,
+//! and the order in which agents run.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,24 +29,24 @@ use eventstream::worker::{RetryPolicy, RetryQueue, Windows, WindowsSpec, Worker,
 
 pub use crate::handler::FnHandler;
 
-/// Where every pipeline's clock starts: late enough that a deadline before it is not below zero.
+/// Initial clock value, large enough that earlier deadlines do not underflow.
 pub const START_NS: Nanos = 1_000_000_000_000;
 
-/// What a pipeline is made of. The defaults are small, so that every bound is within a test's reach.
+/// Pipeline settings. The defaults are small, so that tests can reach every limit.
 pub struct PipelineSpec {
     pub sources: usize,
     pub source_slots: usize,
     pub source_slot_bytes: usize,
-    /// Whether the sources count as ones that can be made to wait.
+    /// Whether the sources support flow control, as TCP does.
     pub reliable: bool,
     pub max_priority: Priority,
-    /// Workers of each class.
+    /// Number of workers, indexed by class.
     pub workers: [usize; 3],
     pub mpsc_depth: usize,
     pub spsc_depth: usize,
-    /// Positions of each ring to a worker that only reliable sources' events in their frames may use.
+    /// Entries in each worker ring that are reserved for uncopied events from reliable sources.
     pub reserved: u64,
-    /// Credits with which a class counts as full.
+    /// Number of credits at which a class counts as full.
     pub class_credits: u64,
     pub dead_letter_depth: usize,
     pub spill_slots: usize,
@@ -58,11 +58,11 @@ pub struct PipelineSpec {
     pub retry_depth: usize,
     pub dedup: [bool; 3],
     pub topics: Vec<TopicEntry>,
-    /// Memory of the batch workers' windows; none if zero.
+    /// Number of slots for each batch worker's windows. Zero disables windows.
     pub window_slots: usize,
     pub window_events: usize,
     pub windows: usize,
-    /// Of batch topics without entry.
+    /// Window limits for batch topics that are not configured.
     pub unnamed_window: Option<WindowLimits>,
     pub gaps: bool,
     pub shed_bytes_per_s: u64,
@@ -105,14 +105,14 @@ impl Default for PipelineSpec {
     }
 }
 
-/// The published sides of the agents, as the control thread would read them.
+/// The counters and gauges that the agents publish for the control thread.
 #[derive(Default)]
 struct Observed {
     blocks: Vec<Arc<CounterBlock>>,
     pending: Vec<Arc<AtomicU64>>,
     held: Vec<Arc<AtomicU64>>,
     pools: Vec<(String, Arc<PoolGauges>)>,
-    /// Per source.
+    /// Dispatcher feedback, indexed by source.
     feedback: Vec<Arc<Feedback>>,
     backpressure: Vec<Arc<Backpressure>>,
     stalled_links: Arc<AtomicU64>,
@@ -120,13 +120,13 @@ struct Observed {
     dead_letter_depths: Vec<spsc::Depth<DeadLetter>>,
 }
 
-/// A pipeline and both its ends.
+/// A pipeline with its inputs and outputs.
 pub struct Pipeline {
     pub invoker: Invoker,
     pub senders: Vec<MemorySender>,
     pub state: StateCell,
     pub topics: Arc<TopicTableCell>,
-    /// Names of all agents in path order, for a test that chooses who runs next.
+    /// Names of all agents in pipeline order, for tests that schedule them.
     pub agents: Vec<String>,
     time: Arc<AtomicU64>,
     observed: Observed,
@@ -150,7 +150,7 @@ pub fn datagram(header: &FrameHeader, topic: &str, payload: &[u8]) -> Vec<u8> {
 
 fn parser(max_priority: Priority) -> Parser {
     let limits = Limits { frame_bytes: 1 << 20, topic_bytes: 255 };
-    // A fixed seed: the same seed of a test then takes the same way through tables and workers.
+    // A fixed hash seed makes table lookups and worker assignment reproducible.
     Parser::new(limits, Transport::Udp, max_priority, 42)
 }
 
@@ -193,7 +193,7 @@ impl Pools {
     }
 }
 
-/// What is shared by all agents while they are made.
+/// Shared state for constructing the agents.
 struct Maker<'a> {
     spec: &'a PipelineSpec,
     frames: Frames,
@@ -314,7 +314,7 @@ struct WorkerParts {
 }
 
 impl Pipeline {
-    /// Builds a pipeline; `handlers` is asked for each worker's handler.
+    /// Builds a pipeline, calling `handlers` once for each worker.
     pub fn new(spec: &PipelineSpec, mut handlers: impl FnMut(Class, usize) -> FnHandler) -> Self {
         let time = Arc::new(AtomicU64::new(START_NS));
         let pools = Pools::map(spec);
@@ -402,12 +402,12 @@ impl Pipeline {
         self.time.fetch_add(by, Ordering::Relaxed);
     }
 
-    /// One duty cycle of one agent.
+    /// Runs one duty cycle of an agent.
     pub fn step_one(&mut self, agent: &str) -> usize {
         self.invoker.step_one(agent, self.now())
     }
 
-    /// Steps all agents until nobody has anything to do at this time.
+    /// Steps all agents until they are idle, without advancing the clock.
     pub fn settle(&mut self) {
         self.invoker.settle(self.now());
     }
@@ -416,7 +416,7 @@ impl Pipeline {
         Totals(&self.observed.blocks).sum(counter)
     }
 
-    /// The ledger as the engine would read it now.
+    /// Returns the current ledger, computed as the engine does.
     pub fn ledger(&self) -> Ledger {
         let sum = |gauges: &[Arc<AtomicU64>]| gauges.iter().map(|gauge| gauge.load(Ordering::Acquire)).sum();
         let depth = |wanted| {
@@ -440,13 +440,14 @@ impl Pipeline {
         ledger
     }
 
-    /// Dead letters held now: failed and shed.
+    /// Returns the numbers of failed and shed dead letters currently stored.
     pub fn dead_letters_held(&self) -> (u64, u64) {
         let held = &self.dead_letters;
         (held.held_failed.load(Ordering::Acquire), held.held_shed.load(Ordering::Acquire))
     }
 
-    /// Free, kernel and in flight of each pool add up to its slots; returns how many are in flight, by owner.
+    /// Returns the number of frames in flight for each pool. Asserts that free, kernel and in-flight frames add up to
+    /// the pool size.
     pub fn frames_in_flight(&self) -> Vec<(&str, u64)> {
         let level = |(name, gauges): &'_ (String, Arc<PoolGauges>)| {
             let read = |gauge: &AtomicU64| gauge.load(Ordering::Relaxed);
@@ -457,12 +458,12 @@ impl Pipeline {
         self.observed.pools.iter().map(|pool| (pool.0.as_str(), level(pool))).collect()
     }
 
-    /// Events of a source that hold no credit any more.
+    /// Returns the number of a source's events that have released their credit.
     pub fn settled(&self, source: usize) -> u64 {
         self.progress(source).settled
     }
 
-    /// What the dispatcher has told a source.
+    /// Returns the progress that the dispatcher has reported to a source.
     pub fn progress(&self, source: usize) -> Progress {
         self.observed.feedback[source].read()
     }
@@ -472,17 +473,17 @@ impl Pipeline {
         &self.observed.backpressure[source]
     }
 
-    /// Links whose workers stand still, as of the dispatcher's last housekeeping.
+    /// Returns the number of links with stalled workers, as of the dispatcher's last housekeeping.
     pub fn stalled_links(&self) -> u64 {
         self.observed.stalled_links.load(Ordering::Acquire)
     }
 
-    /// Drains, and checks what holds at the end of every run: the ledger is balanced and says what was sent, every event's
-    /// credit has come back once, and every frame is home.
+    /// Drains the pipeline and checks the final invariants: the ledger balances and matches what was sent, each credit
+    /// was returned once, and every frame is back in its pool.
     pub fn finish(&mut self) -> Ledger {
         self.state.set(State::Draining);
         self.settle();
-        // Frames given up in the last round are taken in by their owners' next housekeeping.
+        // Pool owners reclaim the last released frames during their next housekeeping.
         self.invoker.step(self.now());
         let ledger = self.ledger();
         assert!(ledger.balanced, "{:#?}", ledger.imbalances);
@@ -493,13 +494,13 @@ impl Pipeline {
         let (dispatched, settled) = told.fold((0, 0), |sum, of| (sum.0 + of.dispatched, sum.1 + of.settled));
         assert_eq!((dispatched, settled), (self.sent_events, self.sent_events), "credits");
         for (pool, in_flight) in self.frames_in_flight() {
-            assert_eq!(in_flight, 0, "frames of {pool} are not home");
+            assert_eq!(in_flight, 0, "frames were not returned to {pool}");
         }
         ledger
     }
 }
 
-/// One for each worker that may need it, in their order; none when no class deduplicates.
+/// Returns one claimer per worker, in worker order, or none if deduplication is off.
 fn claimers(spec: &PipelineSpec) -> Vec<Claimer> {
     let asked = spec.dedup.contains(&true) || spec.topics.iter().any(|topic| topic.dedup);
     if !asked {

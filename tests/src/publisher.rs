@@ -1,4 +1,4 @@
-//! A client that has each event acknowledged, and sends again what was not when its connection broke.
+//! A client that requests an ack for every event, and resends unacknowledged events after reconnecting.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::Write as _;
@@ -18,14 +18,14 @@ pub const PROCESSED: u8 = 3;
 pub const DEAD_LETTERED: u8 = 4;
 pub const DUPLICATE: u8 = 0x80;
 
-/// Events that are not acknowledged at any time.
+/// Maximum number of unacknowledged events.
 const WINDOW: usize = 256;
-/// One in so many is an event that was acknowledged before, and must be told to be a duplicate.
+/// One in this many events repeats an acknowledged event, and must be acked as a duplicate.
 const REPEATS_ONE_IN: usize = 100;
-/// It is one of so many last ones: those that were acknowledged longer ago than the window may be forgotten.
+/// Number of recent events from which repeats are drawn. Older IDs may have left the deduplication window.
 const REPEATS_OF: usize = 5000;
 
-/// Bytes of an event that a reader of the log can tell from its id alone.
+/// Returns a payload that is derived from `id`, so that a reader of the log can verify it.
 pub fn payload_of(id: u64) -> Vec<u8> {
     let mut random = Rng::with_seed(id);
     let bound = if random.usize(..50) == 0 { 4000 } else { 120 };
@@ -35,7 +35,7 @@ pub fn payload_of(id: u64) -> Vec<u8> {
     payload
 }
 
-/// Ids that were acknowledged, once for each time they were.
+/// Acknowledged IDs, with one entry per ack.
 #[derive(Clone, Default)]
 pub struct Acknowledged(Arc<Mutex<Vec<u64>>>);
 
@@ -70,14 +70,14 @@ pub struct Publisher {
     random: Rng,
     made: u64,
     limit: u64,
-    /// Sent, perhaps several times, and not acknowledged. Those that are sent again after they were are in both.
+    /// IDs that were sent but not yet acknowledged. A repeated event is both here and in `acknowledged`.
     waiting: HashSet<u64>,
     acknowledged: Acknowledged,
     statuses: BTreeMap<u8, u64>,
 }
 
 impl Publisher {
-    /// Its ids begin with its number; its topics take turns.
+    /// Creates a publisher whose IDs are prefixed with `number` and which cycles through `topics`.
     pub fn new(number: u64, seed: u64, topics: &[&'static str]) -> Self {
         Self {
             number,
@@ -91,7 +91,7 @@ impl Publisher {
         }
     }
 
-    /// It makes no more than so many events.
+    /// Limits the number of distinct events.
     pub fn limited(mut self, limit: u64) -> Self {
         self.limit = limit;
         self
@@ -101,23 +101,23 @@ impl Publisher {
         self.number << 32 | sequence
     }
 
-    /// Every id that was ever sent.
+    /// Returns every ID that was sent.
     pub fn ids(&self) -> impl Iterator<Item = u64> {
         (0..self.made).map(|sequence| self.id(sequence))
     }
 
-    /// For others, while it publishes.
+    /// Returns a handle through which other threads can read the acknowledged IDs.
     pub fn acknowledged(&self) -> Acknowledged {
         self.acknowledged.clone()
     }
 
-    /// How many acknowledgements there were of each status.
+    /// Returns the number of acks for each status.
     pub fn statuses(&self) -> &BTreeMap<u8, u64> {
         &self.statuses
     }
 
-    /// Sends what waits, then new events, until the connection breaks, or everything is acknowledged after `stop` was set or
-    /// the limit reached. True: everything is.
+    /// Resends unacknowledged events, then sends new ones until `stop` is set or the limit is reached. Returns true
+    /// once all are acknowledged, or false if the connection fails.
     pub fn publish(&mut self, port: u16, stop: &AtomicBool) -> bool {
         let Ok(mut stream) = try_connect(port) else { return false };
         let mut reader = Reader::new(&stream);
@@ -141,7 +141,7 @@ impl Publisher {
         }
     }
 
-    /// As many as are missing to a window.
+    /// Generates enough events to fill the window.
     fn make(&mut self) -> Vec<u64> {
         let mut ids = Vec::new();
         while self.waiting.len() < WINDOW && self.made < self.limit {
@@ -168,7 +168,7 @@ impl Publisher {
 
     fn take(&mut self, ack: &Ack) {
         let id = u128::from_be_bytes(ack.id) as u64;
-        assert!(self.waiting.remove(&id), "{ack:?} was not asked for, or is told twice");
+        assert!(self.waiting.remove(&id), "unexpected or repeated ack: {ack:?}");
         let kept = ack.status & !DUPLICATE;
         assert!(matches!(kept, DURABLE | WRITTEN | DEAD_LETTERED), "{ack:?}");
         self.acknowledged.add(id);

@@ -1,4 +1,4 @@
-//! The gateway as a child process that serves clients, and a client over HTTP.
+//! The gateway's `serve` command as a child process, and an HTTP client for it.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
@@ -18,7 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub struct Gateway {
     child: Child,
     port: u16,
-    /// Of metrics and readiness, if they are configured.
+    /// Port for metrics and readiness, if configured.
     status_port: Option<u16>,
     _folder: TempDir,
 }
@@ -42,16 +42,16 @@ pub struct Sent {
     pub data: Value,
 }
 
-/// A client that reads only when it is asked for the next event.
+/// An SSE client that reads from its socket only when the next event is requested.
 pub struct Subscriber(BufReader<TcpStream>);
 
 impl Gateway {
-    /// With further configuration.
+    /// Starts a gateway with the extra sections in `config`.
     pub fn start(engine: &Engine, config: &str) -> Self {
         Self::start_with(engine, "", "", config)
     }
 
-    /// The same with further keys of the sections `engine` and `listen`.
+    /// Like [`start`](Self::start), with extra keys for the `engine` and `listen` sections.
     pub fn start_with(engine: &Engine, engine_keys: &str, listen_keys: &str, config: &str) -> Self {
         let folder = TempDir::new().unwrap();
         let file = folder.path().join("serve.yaml");
@@ -81,7 +81,7 @@ impl Gateway {
         format!("http://127.0.0.1:{}{path}", self.port)
     }
 
-    /// Asks for metrics or readiness.
+    /// Sends a GET request to the metrics and readiness port.
     pub fn status(&self, path: &str) -> Answer {
         let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false);
         let agent: ureq::Agent = config.build().into();
@@ -95,7 +95,7 @@ impl Gateway {
     }
 
     pub fn post_with(&self, path: &str, body: &str, headers: &[(&str, &str)]) -> Answer {
-        // A proxy in the environment is not for loopback.
+        // Ignore any proxy configured in the environment.
         let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false);
         let agent: ureq::Agent = config.timeout_global(Some(PATIENCE)).build().into();
         let request =
@@ -104,14 +104,14 @@ impl Gateway {
         Answer { status: response.status().as_u16(), body: response.body_mut().read_to_string().unwrap() }
     }
 
-    /// Asks for a path. Returns what comes before the body, too.
+    /// Sends a GET request. Returns the response head and a reader for the body.
     pub fn get(&self, path: &str, headers: &[(&str, &str)]) -> (String, BufReader<TcpStream>) {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-        // HTTP/1.0: the body is not in chunks.
+        // HTTP/1.0 avoids chunked encoding.
         let request = format!("GET {path} HTTP/1.0\r\n{headers}\r\n");
-        // Written at once: the gateway may answer and close before it has read all.
+        // Use a single write, because the gateway may respond and close before it has read the whole request.
         stream.write_all(request.as_bytes()).unwrap();
         let mut reader = BufReader::new(stream);
         let mut head = String::new();
@@ -131,7 +131,7 @@ impl Gateway {
         Subscriber(reader)
     }
 
-    /// As a supervisor does.
+    /// Sends SIGTERM and waits for the gateway to exit.
     pub fn stop(mut self) -> ExitStatus {
         kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
         self.child.wait().unwrap()

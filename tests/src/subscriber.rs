@@ -1,4 +1,4 @@
-//! A client that subscribes: what it asks, and what it is sent.
+//! A low-level subscriber that sends requests and parses deliveries.
 
 use std::collections::BTreeMap;
 use std::io::{BufReader, ErrorKind, Read, Write as _};
@@ -12,12 +12,12 @@ use crate::client::connect;
 
 const FLAG_DELIVERY: u8 = 0x10;
 const DELIVERY_BYTES: usize = 28;
-/// Offsets in one `$esc/done` frame.
+/// Maximum number of offsets in one `$esc/done` frame.
 const DONE_OFFSETS: usize = 256;
-/// Of an event that is in no log.
+/// The offset of an event that is not stored in a log.
 pub const NO_OFFSET: u64 = u64::MAX;
 
-/// An event as a subscriber gets it.
+/// An event as delivered to a subscriber.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivered {
     pub sub: u32,
@@ -32,17 +32,17 @@ pub struct Delivered {
 }
 
 impl Delivered {
-    /// The number that the payload begins with.
+    /// Returns the number at the start of the payload.
     pub fn number(&self) -> u64 {
         u64::from_be_bytes(*self.payload.first_chunk().expect("payloads begin with a number"))
     }
 }
 
-/// What comes over the connection.
+/// A frame received from the engine.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Heard {
     Event(Delivered),
-    /// Topic and payload of one of the protocol's own frames.
+    /// A control frame's topic and payload.
     Said(String, Value),
 }
 
@@ -50,7 +50,7 @@ impl Heard {
     pub fn event(self) -> Delivered {
         match self {
             Self::Event(event) => event,
-            Self::Said(topic, payload) => panic!("no event but {topic} {payload}"),
+            Self::Said(topic, payload) => panic!("expected an event, got {topic} {payload}"),
         }
     }
 }
@@ -67,19 +67,19 @@ impl Subscriber {
         Self { stream, answers }
     }
 
-    /// Sends a request without waiting for its answer.
+    /// Sends a request without waiting for the response.
     pub fn ask(&mut self, topic: &str, payload: &str) {
         assert!(self.try_ask(topic, payload), "the engine reads");
     }
 
-    /// The same; false: the engine has ended the connection.
+    /// Sends a request. Returns false if the engine has closed the connection.
     pub fn try_ask(&mut self, topic: &str, payload: &str) -> bool {
         let mut frame = Vec::new();
         encode(&mut frame, &FrameHeader::new(Priority::Medium), topic.as_bytes(), payload.as_bytes());
         self.stream.write_all(&frame).is_ok()
     }
 
-    /// Asks for a subscription and waits for the word that there is one.
+    /// Subscribes and waits for the confirmation.
     pub fn subscribe(&mut self, payload: &str) {
         self.ask("$esc/subscribe", payload);
         match self.hear() {
@@ -101,12 +101,12 @@ impl Subscriber {
         self.send(&frames);
     }
 
-    /// Sends frames as they are.
+    /// Sends raw frames.
     pub fn send(&mut self, frames: &[u8]) {
         self.stream.write_all(frames).expect("the engine reads");
     }
 
-    /// The code with which a subscription is refused.
+    /// Sends a subscription request that must fail, and returns the error code.
     pub fn refused(&mut self, payload: &str) -> String {
         self.ask("$esc/subscribe", payload);
         match self.hear() {
@@ -117,22 +117,22 @@ impl Subscriber {
         }
     }
 
-    /// Waits for the next frame; `None`: the engine has ended the connection.
+    /// Waits for the next frame. Returns `None` if the engine has closed the connection.
     pub fn hear(&mut self) -> Option<Heard> {
-        self.try_next().expect("something comes in time")
+        self.try_next().expect("a frame arrives before the timeout")
     }
 
-    /// The next event; anything else is a failure.
+    /// Returns the next event. Panics on any other frame.
     pub fn event(&mut self) -> Delivered {
         self.hear().expect("an open connection").event()
     }
 
-    /// Events until `count` are there.
+    /// Reads `count` events.
     pub fn events(&mut self, count: usize) -> Vec<Delivered> {
         (0..count).map(|_| self.event()).collect()
     }
 
-    /// What has come within a moment.
+    /// Reads frames until none arrives within the timeout.
     pub fn heard_within(&mut self, patience: Duration) -> Vec<Heard> {
         self.stream.set_read_timeout(Some(patience)).expect("a timeout above zero");
         let mut heard = Vec::new();
@@ -151,14 +151,14 @@ impl Subscriber {
             self.answers.read_exact(&mut body)
         });
         match read {
-            // Also within a frame: whoever is disconnected is so at once.
+            // The engine disconnects a client immediately, so this can also happen mid-frame.
             Err(error) if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => Ok(None),
             read => read.map(|()| Some(parse(&body))),
         }
     }
 }
 
-/// A frame from the engine, given as the bytes behind its length field.
+/// Parses a frame from the engine. `body` is the data after the length field.
 pub fn parse(body: &[u8]) -> Heard {
     let (flags, topic_bytes) = (body[0], usize::from(u16::from_be_bytes([body[1], body[2]])));
     let mut rest = &body[3..];
@@ -174,7 +174,7 @@ pub fn parse(body: &[u8]) -> Heard {
     let own = (flags & FLAG_DELIVERY != 0).then(|| take(DELIVERY_BYTES));
     let topic = String::from_utf8(take(topic_bytes).to_vec()).expect("topics are UTF-8");
     let Some(own) = own else {
-        return Heard::Said(topic, serde_json::from_slice(rest).expect("what is said is JSON"));
+        return Heard::Said(topic, serde_json::from_slice(rest).expect("control payloads are JSON"));
     };
     let word = |at: usize| u32::from_be_bytes(own[at..at + 4].try_into().expect("four bytes"));
     let long = |at: usize| u64::from_be_bytes(own[at..at + 8].try_into().expect("eight bytes"));

@@ -1,4 +1,4 @@
-//! The test as a supervisor: its end of the socket in `NOTIFY_SOCKET`.
+//! A fake service manager that listens on `NOTIFY_SOCKET`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -24,7 +24,7 @@ impl Supervisor {
         Self::bind(directory.path().join("notify"), Some(directory))
     }
 
-    /// Any user may write to it, as to that of systemd.
+    /// Binds the socket at `path`. Like systemd's socket, it is writable by all users.
     pub fn at(path: PathBuf) -> Self {
         let _ = fs::remove_file(&path);
         Self::bind(path, None)
@@ -37,12 +37,12 @@ impl Supervisor {
         Self { socket, path, _directory: directory }
     }
 
-    /// What the engine has in its environment.
+    /// Returns the path to pass in `NOTIFY_SOCKET`.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The next message.
+    /// Waits for the next message.
     pub fn next(&self) -> String {
         let mut bytes = [0; 4096];
         // A signal, such as SIGCHLD from another test's child, interrupts a read that has a timeout.
@@ -55,7 +55,7 @@ impl Supervisor {
         String::from_utf8(bytes[..count].to_vec()).unwrap()
     }
 
-    /// The next message with this text.
+    /// Waits for a message that contains `text`.
     pub fn wait_for(&self, text: &str) -> String {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -63,7 +63,7 @@ impl Supervisor {
             if message.contains(text) {
                 return message;
             }
-            assert!(Instant::now() < deadline, "waited in vain for {text}; the last is {message}");
+            assert!(Instant::now() < deadline, "timed out waiting for {text}; last message: {message}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A file of users, written by the command that operators have for it.
+//! A users file, managed with the `eventstream user` command.
 
 use std::fs;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use std::process::Command;
 use eventstream_support::process;
 use tempfile::TempDir;
 
-/// In a folder of its own. Dropped, it goes.
+/// A users file in a temporary directory, which is deleted on drop.
 pub struct Users {
     folder: TempDir,
 }
@@ -19,7 +19,7 @@ impl Default for Users {
 }
 
 impl Users {
-    /// Nobody yet.
+    /// Creates a file with no users.
     pub fn new() -> Self {
         let folder = TempDir::new().expect("a temporary directory");
         fs::write(folder.path().join("users.yaml"), "users: []\n").expect("the folder is ours");
@@ -30,7 +30,7 @@ impl Users {
         self.folder.path().join("users.yaml")
     }
 
-    /// `eventstream user` with this file.
+    /// Returns an `eventstream user` command for this file.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(crate::binaries::engine());
         command.arg("user").args(arguments).arg("--file").arg(self.file());
@@ -46,7 +46,7 @@ impl Users {
         process::capture(&mut self.command(arguments)).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// The section of a configuration that names them, with what it says otherwise.
+    /// Returns an `access` configuration section for this file, with the extra keys in `more`.
     pub fn section(&self, more: &str) -> String {
         format!("access: {{users_file: {}, {more}}}\n", self.file().display())
     }

@@ -1,6 +1,6 @@
 //! A veth link for one test at a time.
 //!
-//! The link goes when its test ends, however it ends: declare what uses it after it, so that it is dropped before.
+//! The link is removed when the test finishes or panics. Declare its users after it, so that they are dropped first.
 
 use std::fs::File;
 use std::ops::Deref;
@@ -23,10 +23,10 @@ pub struct Veth {
 }
 
 impl Veth {
-    /// A link of two queues; `None`, said, where the rights for it are missing.
+    /// Creates a link with two queues. Reports a skip and returns `None` without the required privileges.
     pub fn create(test: &str) -> Option<Self> {
         let turn = turn();
-        // Without IPv6 the link carries not one packet that nobody sent.
+        // Disable IPv6, so that the kernel sends no packets of its own.
         match Testbed::create(&Options { ipv6: false, ..Options::test() }) {
             Ok(testbed) => Some(Self { testbed, _turn: turn }),
             Err(error) => {

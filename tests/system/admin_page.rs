@@ -10,7 +10,7 @@ use eventstream_tests::client::{PATIENCE, event};
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::{browser, http, skipped};
 
-/// The page as it is after a few seconds.
+/// Returns the page's DOM after a few seconds of virtual time.
 fn page(mut browser: Command, engine: &Engine) -> String {
     browser.arg("--virtual-time-budget=3000");
     capture(browser.arg("--dump-dom").arg(format!("http://127.0.0.1:{}/", engine.http_port()))).unwrap()
@@ -26,7 +26,7 @@ fn a_browser_shows_what_is_wrong_and_runs_nothing_that_senders_wrote() {
     let topic = "<img src=x onerror=document.title='run'>";
     let mut client = eventstream_tests::client::connect(engine.tcp_port());
     let frame = event(Priority::Medium, topic, b"payload");
-    // Virtual time passes faster than the engine's: the first page may show what was before.
+    // Virtual time runs faster than the engine's clock, so the first page may be stale.
     let mut wait_for = |texts: [&str; 2]| {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -54,7 +54,7 @@ fn the_page_loads_nothing_from_elsewhere() {
         let answer = http::get(engine.http_port(), path).unwrap();
         assert_eq!(answer.status, 200, "{path}");
         let others = answer.body.matches("http").count() - answer.body.matches("http://www.w3.org/2000/svg").count();
-        assert_eq!(others, 0, "{path} names an address");
+        assert_eq!(others, 0, "{path} contains an external URL");
     }
     engine.drain().assert_balanced();
 }

@@ -16,7 +16,7 @@ fn run(command: &mut Command) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Runs an example, after its language's compiler for the service has put code into a folder.
+/// Generates the gRPC stubs into `code` with `compiler`, then runs the example.
 fn example(compiler: &mut Command, code: &Path, example: &mut Command) {
     let engine = Setup::default().start();
     let gateway = Gateway::start(&engine, "");

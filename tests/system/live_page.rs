@@ -14,7 +14,7 @@ use tungstenite::{Message, WebSocket};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A headless Chromium that shows one page, and is asked over its own WebSocket what is on it.
+/// A headless Chromium that shows one page, which tests inspect over the DevTools WebSocket.
 struct Browser {
     child: Child,
     _profile: TempDir,
@@ -22,7 +22,7 @@ struct Browser {
 }
 
 impl Browser {
-    /// An error says why there is none.
+    /// Opens `url`. The error explains why the browser is unavailable.
     fn open(url: &str) -> Result<Self, &'static str> {
         let profile = TempDir::new().unwrap();
         let mut command = browser::command(profile.path())?;
@@ -31,8 +31,8 @@ impl Browser {
         let mut said = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
         let address = said.find_map(|line| Some(line.split_once("ws://127.0.0.1:")?.1.to_owned()));
         let port: u16 =
-            address.and_then(|rest| rest.split('/').next()?.parse().ok()).expect("it says where it listens");
-        // It goes on to talk, and must not wait for a reader.
+            address.and_then(|rest| rest.split('/').next()?.parse().ok()).expect("the browser prints its DevTools address");
+        // Keep draining stderr, so that the browser does not block on a full pipe.
         std::thread::spawn(move || said.for_each(drop));
         let agent: ureq::Agent = ureq::Agent::config_builder().proxy(None).build().into();
         // The browser listens before it has opened its first page.
@@ -51,7 +51,7 @@ impl Browser {
         Ok(Self { child, _profile: profile, socket })
     }
 
-    /// The value of an expression on the page.
+    /// Evaluates a JavaScript expression on the page.
     fn evaluate(&mut self, expression: &str) -> Value {
         let request = json!({"id": 1, "method": "Runtime.evaluate", "params": {"expression": expression}});
         self.socket.send(Message::text(request.to_string())).unwrap();
@@ -69,7 +69,7 @@ impl Browser {
         let deadline = Instant::now() + PATIENCE;
         while self.evaluate(expression) != true {
             let page = self.evaluate("document.body.innerText");
-            assert!(Instant::now() < deadline, "waited in vain: {expression}; {page}");
+            assert!(Instant::now() < deadline, "timed out waiting for {expression}; {page}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }

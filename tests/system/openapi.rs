@@ -1,4 +1,4 @@
-//! The OpenAPI description against the server: schemathesis makes requests of it, right and wrong ones.
+//! Checks the server against its OpenAPI description, with valid and invalid requests from schemathesis.
 
 use eventstream_support::process::workspace_root;
 use eventstream_support::python::Package;
@@ -24,7 +24,7 @@ fn the_server_does_what_its_description_says() {
     command.arg(schemathesis.path().join("bin/schemathesis"));
     command.arg("--config-file").arg(workspace_root().join("gateway/schemathesis.toml"));
     command.args(["run", "--no-color", "--max-time", "60", "--generation-database", "none"]);
-    // It leaves notes where it runs.
+    // schemathesis writes files to its working directory.
     let notes = DataFolder::new();
     std::fs::create_dir_all(notes.path()).unwrap();
     command.current_dir(notes.path());

@@ -1,4 +1,4 @@
-//! Prometheus and promtool as Debian has them, unpacked into the target folder.
+//! Tests with Debian's Prometheus and promtool, unpacked into the target directory.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,7 +20,7 @@ use eventstream_tests::{http, ports, skipped};
 use serde_json::{Value, json};
 
 const ALERTS: &str = "configs/prometheus/alerts.yaml";
-/// Released before metrics kept to Prometheus' rules for names and units.
+/// Metrics that were released before the project adopted Prometheus' conventions for names and units.
 const IRREGULAR: &[&str] = &[
     "eventstream_busy_ns_per_event",
     "eventstream_consumed_to_dispatched_ns",
@@ -33,7 +33,7 @@ const IRREGULAR: &[&str] = &[
     "eventstream_rx_to_handler_ns",
 ];
 
-/// The folder with Prometheus' programs, or why there is none.
+/// Returns the directory of the Prometheus binaries, or the reason why they are unavailable.
 fn programs() -> Result<&'static Path, &'static str> {
     static FOLDER: LazyLock<Result<PathBuf, String>> = LazyLock::new(|| {
         let unpack = || Suite::open("bookworm")?.package("prometheus");
@@ -46,7 +46,7 @@ fn metrics(engine: &Engine) -> String {
     http::get(engine.http_port(), "/metrics").unwrap().body
 }
 
-/// An engine that has a value for each metric that an alert names.
+/// Starts an engine that exports every metric that the alerts use.
 fn start(folder: &DataFolder) -> Engine {
     let [udp, tcp] = ports::free_ports();
     let inputs = format!(
@@ -133,14 +133,14 @@ fn new_metrics_keep_to_the_rules_for_names() {
     promtool.stdin.take().expect("piped").write_all(metrics(&engine).as_bytes()).unwrap();
     let output = promtool.wait_with_output().unwrap();
     let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    // Each line begins with the metric that it is about.
+    // Each line starts with a metric name.
     let irregular: Vec<&str> =
         said.lines().filter(|line| !IRREGULAR.contains(&line.split(' ').next().unwrap_or_default())).collect();
     assert!(irregular.is_empty(), "{irregular:#?}");
     engine.drain().assert_balanced();
 }
 
-/// A Prometheus that scrapes one engine, with the alerts.
+/// A Prometheus server that scrapes one engine and evaluates the alerts.
 struct Prometheus {
     child: Child,
     port: u16,
@@ -164,25 +164,25 @@ impl Prometheus {
         Self { child: command.spawn().unwrap(), port }
     }
 
-    /// `None` while it does not listen yet.
+    /// Queries the HTTP API. Returns `None` if the server is not listening yet.
     fn ask(&self, path: &str) -> Option<Value> {
         let answer = http::get(self.port, path).ok()?;
         serde_json::from_str::<Value>(&answer.body).ok().map(|mut answer| answer["data"].take())
     }
 
-    /// The series that a query finds.
+    /// Returns the series that match a query.
     fn query(&self, query: &str) -> Option<Vec<Value>> {
         let encoded: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
         self.ask(&format!("/api/v1/query?query={encoded}"))?["result"].as_array().cloned()
     }
 
-    /// The value that it scraped last.
+    /// Returns the most recently scraped value of a metric.
     fn value(&self, metric: &str) -> Option<u64> {
         self.query(metric)?.first()?["value"][1].as_str()?.parse().ok()
     }
 }
 
-/// Title and query of each line on the dashboard for Grafana, which would choose the interval of rates itself.
+/// Returns the panel title and query of each series on the Grafana dashboard, with a fixed rate interval substituted.
 fn panels() -> Vec<(String, String)> {
     let text = fs::read_to_string(workspace_root().join("configs/grafana/eventstream.json")).unwrap();
     let dashboard: Value = serde_json::from_str(&text).unwrap();
@@ -226,7 +226,7 @@ fn prometheus_scrapes_an_engine_under_load() {
         // The group has no members, and falls behind.
         let state = if rule["name"] == "EventStreamConsumerLags" { "pending" } else { "inactive" };
         assert_eq!(rule["health"], "ok", "{rule:#}");
-        // How full this machine's disk is says nothing about the engine.
+        // Ignore the disk alert, which depends on the test machine.
         assert!(rule["state"] == state || rule["name"] == "EventStreamDiskNearlyFull", "{rule:#}");
     }
     for (panel, query) in panels() {

@@ -1,5 +1,4 @@
-//! Clients and engines of different versions work together: those of the first release with the engine of today, and the other way
-//! round.
+//! Compatibility between versions: the first release's clients with the current engine, and vice versa.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -13,7 +12,7 @@ use eventstream_tests::skipped;
 use eventstream_tests::users::Users;
 use serde_json::Value;
 
-/// What `send` and `tail` of one version come to with an engine of another: both are made of the Rust client.
+/// Checks one version's `send` and `tail` against another version's engine. Both commands use the Rust client.
 fn commands_work(client: &Path, engine: &Path) {
     let folder = DataFolder::new();
     let engine = Setup::default().binary(engine).config(&folder.storage("fsync: every")).start();
@@ -31,7 +30,8 @@ fn commands_work(client: &Path, engine: &Path) {
     assert_eq!(tail(&["-n", "3", "jobs/#"]), "one\ntwo\nthree\n");
     for name in ["--durable", "--group"] {
         assert_eq!(tail(&["-n", "2", name, "d", "jobs/#"]), "one\ntwo\n");
-        // The first release's `tail` ends before the engine has freed the name, and a durable name has one member only.
+        // The first release's `tail` exits before the engine has released the durable subscription, which allows only
+        // one member.
         engine.wait_until("the name to be free", |_| {
             let names: Value = serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();
             names.as_array().expect("a list").iter().all(|listed| listed["members"] == 0)
@@ -41,7 +41,7 @@ fn commands_work(client: &Path, engine: &Path) {
     engine.drain().assert_balanced();
 }
 
-/// A client from before there were tokens learns at once that it needs one.
+/// Checks that a client without token support fails immediately with `auth_required`.
 fn refusal_is_told(client: &Path, engine: &Path) {
     let users = Users::new();
     let engine = Setup::default().binary(engine).config(&users.section("")).start();
@@ -54,7 +54,7 @@ fn refusal_is_told(client: &Path, engine: &Path) {
     engine.drain().assert_balanced();
 }
 
-/// The tests that a version of the Python client has, with an engine of another.
+/// Runs one version's Python client tests against another version's engine.
 fn python_client_works(sources: &Path, engine: &Path) {
     let mut command = Command::new("python3");
     command.args(["-m", "unittest", "discover"]).current_dir(sources.join("clients/python"));

@@ -1,6 +1,7 @@
-//! The senders that people have, from another host: `logger`, rsyslog, HAProxy, softflowd, and Python's syslog and statsd clients.
+//! Tests with real senders on another host: `logger`, rsyslog, HAProxy, softflowd, and Python's syslog and statsd
+//! clients.
 //!
-//! They are Debian's packages, unpacked into the target folder.
+//! They come from Debian packages, unpacked into the target directory.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,10 +22,10 @@ use eventstream_tests::veth::Veth;
 
 const MESSAGES: usize = 200;
 const FLOWS: usize = 40;
-/// The most flows that a datagram of NetFlow version 5 has.
+/// Maximum number of flows in a NetFlow v5 datagram.
 const FLOWS_A_DATAGRAM: usize = 30;
 
-/// Where the packages are unpacked.
+/// The directory with the unpacked packages.
 struct Programs(PathBuf);
 
 impl Programs {
@@ -43,7 +44,7 @@ impl Programs {
         self.0.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH))
     }
 
-    /// A command on the other side of the link.
+    /// Returns a command that runs at the senders' end of the link.
     fn command(&self, link: &Veth, program: PathBuf) -> Command {
         let mut command = link.command(program);
         let libraries = self.libraries();
@@ -77,15 +78,15 @@ fn relay(programs: &Programs, link: &Veth, folder: &Path, actions: &str) -> Chil
     let mut relay = command.spawn().unwrap();
     let deadline = Instant::now() + PATIENCE;
     while !socket.exists() {
-        assert!(Instant::now() < deadline, "rsyslogd makes no socket");
-        assert!(relay.try_wait().unwrap().is_none(), "rsyslogd has ended");
+        assert!(Instant::now() < deadline, "rsyslogd did not create its socket");
+        assert!(relay.try_wait().unwrap().is_none(), "rsyslogd has exited");
         std::thread::sleep(Duration::from_millis(20));
     }
     capture(Command::new("logger").arg("--socket").arg(&socket).arg("--file").arg(folder.join("messages"))).unwrap();
     relay
 }
 
-/// A capture of one UDP packet for each flow.
+/// Writes a pcap file with one UDP packet per flow.
 fn write_flows(path: &Path) {
     let mut file = Vec::new();
     for field in [0xa1b2_c3d4_u32, 0x0004_0002, 0, 0, 65_535, 1] {
@@ -104,7 +105,7 @@ fn write_flows(path: &Path) {
     fs::write(path, file).unwrap();
 }
 
-/// The number at the end of each message.
+/// Returns the trailing number of each message, sorted.
 fn numbers(events: &[Delivered]) -> Vec<usize> {
     let number = |event: &Delivered| {
         let text = String::from_utf8(event.payload.clone()).unwrap();
@@ -149,7 +150,7 @@ fn ordinary_senders_arrive_whole_under_their_topics() {
     write_flows(&folder.join("flows"));
     let mut exporter = programs.command(&link, programs.find("softflowd"));
     exporter.args(["-v", "5", "-n", &to(netflow).join(":"), "-r"]).arg(folder.join("flows"));
-    // Reading a file it may wait for somebody to talk to it, unless nobody can.
+    // Disable the control socket. Otherwise softflowd may wait for a command while reading a file.
     exporter.args(["-c", "none", "-p"]).arg(folder.join("exporter.pid"));
     capture(&mut exporter).unwrap();
     let mut client = programs.command(&link, find_program("python3").unwrap());

@@ -33,18 +33,18 @@ fn each_path_is_for_users_who_have_its_action() {
         assert!(answer.status == 403 && answer.body.contains(&format!("admin: [{wanted}]")), "{answer:?}");
         assert_eq!((http::get(port, path).unwrap().status, get_as(port, path, "esc_0").unwrap().status), (401, 401));
     }
-    // A stranger does not learn which paths there are.
+    // An unauthenticated client cannot discover which paths exist.
     let refused = http::get(port, "/report").unwrap();
     assert_eq!(http::get(port, "/no/such/path").unwrap(), refused);
     assert_eq!(get_as(port, "/no/such/path", &none).unwrap().status, 403);
     assert_eq!(get_as(port, "/no/such/path", &tokens[1].1).unwrap().status, 404);
-    // As a browser sends it.
+    // Browsers send the token as the Basic authentication password.
     for (password, status) in [(&*tokens[1].1, 200), ("esc_0", 401)] {
         let basic = format!("Basic {}", BASE64.encode(format!("anybody:{password}")));
         let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
         assert_eq!(http::get_with(stream, "/report", Some(&basic)).unwrap().status, status);
     }
-    // For supervisors.
+    // Liveness probes need no token.
     assert_eq!(http::get(port, "/livez").unwrap(), Answer { status: 200, body: "alive".into() });
 
     users.run(&["remove", "report"]);
@@ -53,7 +53,7 @@ fn each_path_is_for_users_who_have_its_action() {
     engine.drain().assert_balanced();
 }
 
-/// A connection with TLS, and perhaps a certificate of the client.
+/// Opens a TLS connection, optionally with a client certificate.
 fn secured(port: u16, authority: &Authority, own: Option<&Signed>) -> StreamOwned<ClientConnection, TcpStream> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(authority.file()).unwrap()).unwrap();

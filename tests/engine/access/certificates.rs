@@ -1,4 +1,4 @@
-//! Clients that are known by their certificate.
+//! Authentication with client certificates.
 
 use eventstream_client::{Endpoint, Subscription};
 use eventstream_tests::certificates::Authority;
@@ -26,11 +26,11 @@ fn a_name_in_a_verified_certificate_is_an_identity() {
     assert!(subscriber(&press, Subscription::new("press/7")).is_ok());
     assert_eq!(code(subscriber(&press, Subscription::new("#"))), "not_allowed");
 
-    // The authority vouches for its name, and no user has it.
+    // The CA signed this certificate, but its name matches no user.
     assert_eq!(code(publish(&publisher(&with("other.example")), "press/7")), "auth_required");
     assert_eq!(code(subscriber(&with("other.example"), Subscription::new("press/7"))), "auth_required");
 
-    // A token says more than the certificate of a machine that several users share.
+    // A token takes precedence over the certificate, which several users of one machine may share.
     for name in ["press.example", "other.example"] {
         let archive = publisher(&with(name).token(&token));
         assert!(is_allowed(&archive, "archive") && !is_allowed(&archive, "press/7"));

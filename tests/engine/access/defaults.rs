@@ -1,4 +1,4 @@
-//! What holds without identities, and what `allow_anonymous` changes.
+//! Behavior when no users are configured, and the effect of `allow_anonymous`.
 
 use std::io::Write as _;
 use std::net::{TcpStream, UdpSocket};
@@ -14,7 +14,7 @@ use eventstream_tests::{binaries, http, ports};
 
 use super::{code, endpoint, is_allowed, publish, publisher, subscriber};
 
-/// What the engine says of a configuration, without opening a port.
+/// Runs `--check-config` on a configuration. No port is opened.
 fn checked(config: &str) -> Output {
     let users = Users::new();
     let path = users.file().with_file_name("config.yaml");
@@ -26,7 +26,7 @@ fn checked(config: &str) -> Output {
 fn without_identities_everybody_may_do_everything() {
     let engine = Setup::default().with_http().start();
     let address = format!("127.0.0.1:{}", engine.tcp_port());
-    // A token is of no use, and does no harm.
+    // The engine ignores the token.
     for client in [Endpoint::new(&address), Endpoint::new(&address).token("esc_0")] {
         assert!(is_allowed(&publisher(&client), "a"));
         assert!(subscriber(&client, Subscription::new("#")).is_ok());
@@ -91,14 +91,14 @@ fn anonymous_clients_are_served_beside_users_where_that_is_allowed() {
     let known = publisher(&endpoint(&engine, &token));
     assert!(is_allowed(&known, "press") && !is_allowed(&known, "other"));
     let anonymous = Endpoint::new(format!("127.0.0.1:{}", engine.tcp_port()));
-    // A client from before there were tokens.
+    // An older client that does not support tokens.
     let old = Publisher::new(&format!("127.0.0.1:{}", engine.tcp_port())).unwrap();
     assert!(is_allowed(&old, "other"));
     assert!(subscriber(&anonymous, Subscription::new("#")).is_ok());
-    assert_eq!(code(publish(&publisher(&anonymous.token("esc_0")), "a")), "auth_failed", "a mistake is told");
+    assert_eq!(code(publish(&publisher(&anonymous.token("esc_0")), "a")), "auth_failed", "a wrong token is reported");
     assert_eq!(http::get(engine.http_port(), "/report").unwrap().status, 200);
 
-    // From now on there are only users.
+    // Disable anonymous access.
     engine.rewrite_config(&users.section(""));
     engine.ask(&["reload"]);
     assert_eq!(code(publish(&old, "other")), "auth_required");

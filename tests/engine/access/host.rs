@@ -1,4 +1,4 @@
-//! What only this host reaches, and on it which users: the ports by default, the control socket and the files.
+//! Host-level access control: default bind addresses, and permissions of the control socket and data files.
 
 use std::fs;
 use std::io::Write as _;
@@ -36,7 +36,7 @@ fn another_host_reaches_only_ports_that_were_opened_to_it() {
     engine.drain().assert_balanced();
 }
 
-/// Runs a command as another user; `None`, said, where that is not possible.
+/// Runs a command as the user `nobody`. Reports a skip and returns `None` if that is not possible.
 fn as_nobody(test: &str, command: &Command) -> Option<Output> {
     if !rustix::process::geteuid().is_root() {
         skipped(test, "only root can run a command as another user");

@@ -1,4 +1,4 @@
-//! What clients cost before the engine knows them.
+//! Limits on the resources that unauthenticated clients can use.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
@@ -13,7 +13,7 @@ use eventstream_tests::users::Users;
 
 use super::{code, endpoint, is_allowed, publish, publisher};
 
-/// The code with which the engine ends a connection.
+/// Returns the error code that the engine sends before it closes the connection.
 fn last_words(mut client: TcpStream) -> String {
     let answers = read_answers(&mut client);
     let (topic, error) = answers.last().expect("a reason");
@@ -34,10 +34,10 @@ fn a_client_has_a_time_to_say_who_it_is() {
     talks.write_all(&event(Priority::Critical, "$esc/hello", br#"{"version":1}"#)).unwrap();
     let mut stalls = connect(engine.tcp_port());
     stalls.write_all(&event(Priority::Critical, "$esc/auth", b"{}")[..9]).unwrap();
-    assert_eq!(last_words(silent), "auth_required", "it says nothing");
-    assert_eq!(last_words(talks), "auth_required", "it says hello, and no more");
-    assert_eq!(last_words(stalls), "auth_required", "it stops within a frame");
-    // The one that the engine knows is under no such limit.
+    assert_eq!(last_words(silent), "auth_required", "the client sends nothing");
+    assert_eq!(last_words(talks), "auth_required", "the client sends only hello");
+    assert_eq!(last_words(stalls), "auth_required", "the client stalls mid-frame");
+    // The timeout does not apply to the authenticated client.
     assert!(is_allowed(&known, "a"));
     drop(known);
     engine.drain().assert_balanced();
@@ -50,7 +50,7 @@ fn a_client_sends_little_before_the_engine_knows_it() {
     for size in [0, 1000, 100_000, 900_000] {
         let mut client = connect(engine.tcp_port());
         let frame = event(Priority::Low, "a", &vec![0; size]);
-        // The engine ends the connection at the head of a frame that is too long.
+        // The engine closes the connection as soon as it reads the header of an oversized frame.
         client.write_all(if size > 1000 { &frame[..18] } else { &frame }).unwrap();
         assert_eq!(last_words(client), "auth_required", "{size} bytes");
     }
@@ -74,7 +74,7 @@ fn clients_that_stall_keep_nobody_out() {
     for client in &mut stalled[..20] {
         let ended = client.read_to_end(&mut Vec::new());
         let is_open = |error: &io::Error| matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut);
-        assert!(!ended.is_err_and(|error| is_open(&error)), "the oldest go first");
+        assert!(!ended.is_err_and(|error| is_open(&error)), "the oldest connections are closed first");
     }
     drop(stalled);
     assert!(is_allowed(&known, "a"));
@@ -89,18 +89,18 @@ fn nor_do_they_at_the_admin_port() {
     let engine = Setup::default().config(&users.section("")).with_http().start();
     let stalled: Vec<TcpStream> = (0..300).map(|_| connect(engine.http_port())).collect();
     assert_eq!(get_as(engine.http_port(), "/health", &token).unwrap().status, 200);
-    // It did not have to wait until their time was over.
+    // The request succeeded before the stalled connections timed out.
     let mut later = &stalled[200];
     later.set_read_timeout(Some(Duration::from_millis(10))).unwrap();
     let read = later.read(&mut [0; 64]);
     assert!(read.as_ref().is_err_and(|error| error.kind() == ErrorKind::WouldBlock), "{read:?}");
-    assert!(matches!((&stalled[0]).read(&mut [0; 64]), Ok(0)), "the oldest go first");
+    assert!(matches!((&stalled[0]).read(&mut [0; 64]), Ok(0)), "the oldest connections are closed first");
     drop(stalled);
     engine.drain().assert_balanced();
 }
 
 fn is_told_too_many(engine: &Engine, token: &str) {
-    // Later it would work, so this client tries again for as long as it is told to.
+    // The error is temporary, so the client retries until `give_up_after`.
     let options = Options { give_up_after: Some(Duration::from_millis(300)), ..Options::default() };
     let late = Publisher::connect(&endpoint(engine, token), options).unwrap();
     match publish(&late, "a") {
@@ -123,7 +123,7 @@ fn an_address_has_a_number_of_failed_attempts_over_both_ports() {
     is_told_too_many(&engine, &token);
     assert_eq!(get_as(engine.http_port(), "/health", &token).unwrap().status, 429);
     assert_eq!(get(engine.http_port(), "/livez").unwrap().status, 200);
-    assert!(is_allowed(&known, "a"), "the engine knows this client already");
+    assert!(is_allowed(&known, "a"), "this client is already authenticated");
 
     engine.rewrite_config(&users.section("max_auth_failures: 0"));
     engine.ask(&["reload"]);

@@ -1,4 +1,4 @@
-//! Clients that need an identity: what each may do is done, and everything else is refused in words.
+//! Authentication and authorization: permitted operations succeed, and all others fail with an explicit error.
 
 mod admin;
 mod certificates;
@@ -47,7 +47,7 @@ fn subscriber(engine: &Endpoint, subscription: Subscription) -> Result<Subscribe
     Subscriber::connect(engine, subscription, Some(PATIENCE))
 }
 
-/// The code with which the engine refuses a client or its subscription.
+/// Returns the error code with which the engine rejected a client or subscription.
 fn code<T: std::fmt::Debug>(refused: Result<T, Error>) -> String {
     match refused {
         Err(Error::AccessRefused { code, .. } | Error::SubscriptionRefused { code, .. }) => code,
@@ -69,7 +69,7 @@ fn each_event_is_answered_for_itself_and_the_books_close() {
     let token = users.add("press", &["--publish", "press/+/temp", "--publish", "alarm"]);
     let engine = Setup::default().config(&(users.section("") + &folder.storage("fsync: every"))).start();
     let publisher = publisher(&endpoint(&engine, &token));
-    // Runs of one topic, single ones, and payloads above a slot.
+    // Mix runs of the same topic, isolated events, and payloads larger than a slot.
     let topics = ["press/7/temp", "press/7/temp", "press/7/state", "alarm", "alarm/x", "press/8/temp"];
     let large = vec![7; 200_000];
     let payload = |n: usize| if n.is_multiple_of(500) { &large[..] } else { b"21" };
@@ -90,7 +90,7 @@ fn each_event_is_answered_for_itself_and_the_books_close() {
     assert_eq!(ended.count("/events/accepted"), allowed);
     assert_eq!(ended.count("/tcp_frames/refused"), EVENTS as u64 - allowed);
     let told = ended.log.iter().filter(|line| line.contains("refused an event")).count();
-    assert_eq!(told, 1, "within a minute: {:#?}", ended.log);
+    assert_eq!(told, 1, "logged at most once a minute: {:#?}", ended.log);
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn a_user_publishes_at_its_rate_and_loses_nothing() {
     let by_events = users.add("events", &["--publish", "#", "--events-per-s", "100"]);
     let by_bytes = users.add("bytes", &["--publish", "#", "--bytes-per-s", "100000"]);
     let engine = Setup::default().config(&users.section("")).start();
-    // Four times what a second allows, of which the first is there at once.
+    // Send four seconds' worth of events. The first second's worth is accepted as a burst.
     for (token, events, bytes) in [(&by_events, 400, 10), (&by_bytes, 400, 1000)] {
         // Two connections share the rate of their user.
         let publishers = [(); 2].map(|()| publisher(&endpoint(&engine, token)));

@@ -1,4 +1,4 @@
-//! Rights that change while clients are connected.
+//! Changing permissions while clients are connected.
 
 use eventstream_client::{Delivery, Error, Subscriber, Subscription};
 use eventstream_support::process::capture;
@@ -8,7 +8,7 @@ use eventstream_tests::users::Users;
 
 use super::{code, endpoint, is_allowed, publish, publisher, subscriber, topic_of_next};
 
-/// Waits until the subscription ends; returns why.
+/// Waits until the subscription fails, and returns the error.
 fn end_of(subscriber: &mut Subscriber) -> Error {
     loop {
         match subscriber.next_within(PATIENCE) {
@@ -19,7 +19,7 @@ fn end_of(subscriber: &mut Subscriber) -> Error {
     }
 }
 
-/// Gives the only user other rights, and keeps its token.
+/// Changes the only user's permissions without changing the token.
 fn replace(users: &Users, old: &str, new: &str) {
     let text = std::fs::read_to_string(users.file()).unwrap();
     assert!(text.contains(old), "{text}");
@@ -71,7 +71,7 @@ fn a_file_with_a_mistake_is_refused_by_its_line_and_changes_nothing() {
     assert!(said.contains("access.users_file") && said.contains("cannot be read"), "{said}");
     assert!(is_allowed(&connected, "a"));
 
-    // Leaving out the line does not open the engine to everybody.
+    // Removing the setting must not turn authentication off.
     engine.rewrite_config("");
     let reloaded = engine.command(&["reload", "--strict"]).output().unwrap();
     assert_eq!(reloaded.status.code(), Some(1));

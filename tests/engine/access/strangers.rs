@@ -1,4 +1,4 @@
-//! A host in another network that reaches every port of an engine, and is no user of it.
+//! An unauthenticated client on another network that can reach every port of the engine.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, TcpStream};
@@ -15,7 +15,7 @@ use super::publisher;
 
 const SECRET: &str = "secret-topic";
 
-/// Everything that the engine says to a client that sends this, until the connection ends.
+/// Sends `bytes` and returns everything that the engine replies before the connection closes.
 fn answer(to: Ipv4Addr, port: u16, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect((to, port)).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -39,7 +39,7 @@ fn a_stranger_can_neither_publish_nor_read_nor_learn_anything() {
     let owner = publisher(&Endpoint::new(format!("{to}:{tcp}")).token(&token));
     let publish = || owner.publish(Message::new(SECRET, SECRET)).unwrap().wait_for(PATIENCE).expect("an answer");
     assert!(publish().unwrap().is_ok());
-    let run_id = engine.status()["run_id"].as_str().expect("a name of the run").to_owned();
+    let run_id = engine.status()["run_id"].as_str().expect("a run ID").to_owned();
 
     let request = |topic: &str, payload: &str| event(Priority::Critical, topic, payload.as_bytes());
     let hello = request("$esc/hello", r#"{"version":1,"features":["taken_over"]}"#);
@@ -83,6 +83,6 @@ fn a_stranger_can_neither_publish_nor_read_nor_learn_anything() {
     drop(owner);
     let ended = engine.drain();
     ended.assert_balanced();
-    assert_eq!(ended.count("/events/accepted"), 2, "those of the owner");
+    assert_eq!(ended.count("/events/accepted"), 2, "only the owner's events");
     assert_eq!(ended.report["counters"]["subscriptions_opened"].as_u64().unwrap_or(0), 0);
 }

@@ -10,7 +10,7 @@ use eventstream_tests::{forms, users::Users};
 
 use super::{endpoint, is_allowed, publisher};
 
-/// Exit code, standard output and standard error.
+/// Runs the command and returns its exit code, stdout and stderr.
 fn outcome(mut command: Command) -> (Option<i32>, String, String) {
     let output = command.stdin(Stdio::null()).output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
@@ -30,7 +30,7 @@ fn the_file_keeps_its_owner_and_mode_and_never_has_a_token() {
     if is_root {
         std::os::unix::fs::chown(users.file(), Some(12), Some(34)).unwrap();
     }
-    // What is edited is the file, and not a link to it.
+    // The command must edit the symlink's target, not replace the symlink.
     let link = users.file().with_file_name("link.yaml");
     symlink(users.file(), &link).unwrap();
     let mut command = Command::new(binaries::engine());
@@ -42,7 +42,7 @@ fn the_file_keeps_its_owner_and_mode_and_never_has_a_token() {
     assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
     let text = fs::read_to_string(users.file()).unwrap();
     assert!(!text.contains(&token[4..]) && !text.contains(&other[4..68]) && !said.contains(&other[4..68]));
-    assert_eq!(fs::read_dir(users.file().parent().unwrap()).unwrap().count(), 2, "nothing is left over");
+    assert_eq!(fs::read_dir(users.file().parent().unwrap()).unwrap().count(), 2, "no temporary file remains");
 }
 
 #[test]

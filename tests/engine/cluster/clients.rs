@@ -52,7 +52,7 @@ fn clients_leave_a_frozen_leader_and_resume_where_they_were() {
     }
     expect(&mut orders, "before");
     let in_progress = expect(&mut group, "before");
-    // It has received nothing when its node freezes.
+    // This subscriber has received nothing by the time its node freezes.
     let mut idle = Subscriber::new(&all, Subscription::new("orders/#").stream("replicated")).unwrap();
     cluster.wait_until_caught_up();
 
@@ -65,7 +65,7 @@ fn clients_leave_a_frozen_leader_and_resume_where_they_were() {
         scope.spawn(|| expect(&mut orders, "after"));
         scope.spawn(|| expect(&mut idle, "after"));
         scope.spawn(|| {
-            assert_eq!(next(&mut everything), Delivery::Reconnected { is_truncated: false }, "it left a local stream");
+            assert_eq!(next(&mut everything), Delivery::Reconnected { is_truncated: false }, "the subscriber lost access to a local stream");
             expect(&mut everything, "after")
         });
         publish(&publisher, "orders/new", "after");
@@ -117,7 +117,7 @@ fn a_dead_letter_returns_only_to_its_group_after_a_leader_change() {
     let held = |node| cluster.engine(node).ask(&["dlq", "list", "--json"]).lines().count();
     let listed = || cluster.at_leader(|leader| leader.ask(&["subscriptions", "list", "--json"]));
     cluster.engine(0).wait_until("two dead letters", |_| listed().matches("\"lag\": 0").count() == 2);
-    // Deleting a name saves the other positions too.
+    // Deleting a group also saves the positions of the others.
     cluster.at_leader(|leader| leader.ask(&["subscriptions", "delete", "deleted"]));
     let holders: Vec<usize> = (0..3).filter(|node| held(*node) > 0).collect();
     cluster.let_lead((holders[0] + 1) % 3);

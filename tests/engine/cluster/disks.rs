@@ -59,7 +59,7 @@ fn corruption_is_found_and_repaired_while_nodes_run_and_when_they_start() {
     assert!(code == Some(1) && text.contains("node 3 is corrupt") && !text.contains("replace"), "{text}");
     cluster.engine(0).wait_until("the repair", |_| verify(&cluster).0 == Some(0));
 
-    // No node can open its log, and each has what the others need.
+    // Corrupt a different record on every node, so that they must repair each other.
     (0..3).for_each(|node| cluster.drain_one(node).assert_balanced());
     let (code, text) = outcome(cluster.log_command(0, &["export", "--stream", "replicated"]));
     assert_eq!((code, text.lines().filter(|line| line.contains("orders/a")).count()), (Some(0), 100), "{text}");
@@ -90,7 +90,7 @@ fn a_node_that_lost_its_tail_elects_no_node_that_lacks_it() {
     cluster.start(0);
     let ids: Vec<u64> = (FIRST..FIRST + 20).collect();
     cluster.wait_for_all(&ids);
-    cluster.engine(1).wait_until("its vote", |status| failure(status).is_empty());
+    cluster.engine(1).wait_until("the node to vote again", |status| failure(status).is_empty());
     (0..3).for_each(|node| assert_eq!(cluster.read(node).ids, ids));
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }

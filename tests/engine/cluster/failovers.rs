@@ -1,9 +1,9 @@
-//! Leaders are killed, and senders on the other nodes hardly notice.
+//! Leader failover, with little disruption to senders on the other nodes.
 //!
-//! For figures, with the engine of a release build:
+//! To measure it with a release build, run:
 //!
-//! `EVENTSTREAM_TEST_PROGRAMS=$PWD/target/release CLUSTER_EVENTS=10000000 CLUSTER_KILLS=40 cargo test --package eventstream-tests --test engine
-//! failovers -- --nocapture`
+//! `EVENTSTREAM_TEST_PROGRAMS=$PWD/target/release CLUSTER_EVENTS=10000000 CLUSTER_KILLS=40 cargo test --package
+//! eventstream-tests --test engine failovers -- --nocapture`
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use eventstream_tests::publisher::payload_of;
 use super::nodes::{Cluster, ELECTION_TIMEOUT, MANY_IDS};
 use super::senders::Senders;
 
-/// Kills the leader, and gives the time until a sender on another node has its next answer.
+/// Kills the leader and returns the time until a sender on another node receives its next ack.
 fn fail_over(cluster: &mut Cluster, probe: u64) -> Duration {
     let leader = cluster.leader();
     let mut sender = connect(cluster.engine((leader + 1) % 3).tcp_port());
@@ -35,7 +35,7 @@ fn fail_over(cluster: &mut Cluster, probe: u64) -> Duration {
     time
 }
 
-/// All senders send the same events, and send again what was not acknowledged, through whichever node answers.
+/// All senders send the same events, and resend unacknowledged ones through any available node.
 #[test]
 fn what_was_acknowledged_survives_dead_leaders() {
     let (events, kills) = (chosen("CLUSTER_EVENTS", 60_000), chosen("CLUSTER_KILLS", 5));
@@ -46,7 +46,7 @@ fn what_was_acknowledged_survives_dead_leaders() {
     // Each probe sends two events of its own.
     let probes = 0..2 * kills;
     for kill in 0..kills {
-        // Spread over the run, and not before the last victim has caught up.
+        // Spread the kills over the run, and let each killed node catch up before the next kill.
         let due = events * kill / kills;
         senders.wait_for(due as usize);
         times.push(fail_over(&mut cluster, (2 << 32) + 2 * kill));
@@ -64,7 +64,8 @@ fn what_was_acknowledged_survives_dead_leaders() {
     times.sort_unstable();
     let timeouts = |time: Duration| time.as_secs_f64() / ELECTION_TIMEOUT.as_secs_f64();
     println!(
-        "{events} events from three senders each in {seconds:.0} s, {kills} leaders killed. Next answer after {:.1} election timeouts (median), {:.1} (worst)",
+        "{events} events from each of three senders in {seconds:.0} s, {kills} leaders killed. Next ack after \
+         {:.1} election timeouts (median), {:.1} (worst)",
         timeouts(times[times.len() / 2]),
         timeouts(times[times.len() - 1]),
     );

@@ -1,4 +1,4 @@
-//! The scope of ids and the quotas of users hold for replicated topics, under any leader.
+//! ID scopes and user quotas also apply to replicated topics, across leader changes.
 
 use eventstream_client::{Endpoint, Error, Message, Options, Publisher, Subscriber, Subscription};
 use eventstream_tests::client::PATIENCE;

@@ -1,4 +1,4 @@
-//! Nodes come and go while events do.
+//! Membership changes under load.
 
 use eventstream_tests::engine_process::Engine;
 use rustix::process::{Signal, kill_process};
@@ -22,7 +22,7 @@ fn a_cluster_grows_restarts_and_shrinks_under_load() {
     let (code, table) = run(cluster.engine(3), &["cluster", "status"]);
     assert_eq!((code, table.matches(" yes ").count()), (Some(0), 5), "{table}");
 
-    // One by one, as for an upgrade.
+    // Restart one node at a time, as in a rolling upgrade.
     for node in 0..5 {
         senders.wait_until_heard(cluster.engine(1));
         cluster.drain_one(node).assert_balanced();
@@ -58,7 +58,7 @@ fn a_leader_drains_while_other_nodes_keep_bringing_events() {
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }
 
-/// Raft gives a transfer up if the next leader has not caught up within an election timeout.
+/// Raft aborts a leadership transfer if the target has not caught up within an election timeout.
 #[test]
 fn a_node_that_hangs_for_a_moment_still_gets_the_lead() {
     let cluster = Cluster::of(3);
@@ -111,7 +111,7 @@ fn a_lost_node_is_named_refused_and_replaced() {
     stream.assert_each_once(sent);
     assert_eq!(cluster.read(0), stream);
 
-    // Without a majority every node can still say what is wrong.
+    // A node can still report the problem without a quorum.
     cluster.drain_one(1).assert_balanced();
     cluster.kill(new);
     let left = cluster.engine(0);

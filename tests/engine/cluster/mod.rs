@@ -1,4 +1,4 @@
-//! Events of replicated topics are on all nodes, once and in the same order, whatever happens to some of them.
+//! Every node has each event of a replicated topic exactly once and in the same order, despite node failures.
 
 mod chaos;
 mod clients;
@@ -29,7 +29,7 @@ use nodes::{Cluster, outcome};
 
 const EVENTS: u64 = 3000;
 
-/// The same feed comes to each node, as it does from senders that do not rely on one host.
+/// Every node receives the same feed, as it would from senders that publish redundantly.
 #[test]
 fn the_same_events_from_all_nodes_are_logged_once_and_read_alike_everywhere() {
     let cluster = Cluster::of(3);
@@ -71,7 +71,7 @@ fn log_commands_do_not_import_into_the_replicated_stream() {
     }
 }
 
-/// A datagram's frame.
+/// Encodes a frame to send as a datagram.
 fn datagram(id: u64, topic: &str) -> Vec<u8> {
     let mut frame = Vec::new();
     let header = FrameHeader { id: Some(wire_id(id)), ..FrameHeader::new(Priority::Medium) };
@@ -85,7 +85,7 @@ fn a_node_without_a_majority_keeps_replicated_events_and_serves_all_others() {
     (1..3).for_each(|node| cluster.kill(node));
     let engine = cluster.engine(0);
     engine.wait_until("no leader", |status| status["cluster"]["leader"].is_null());
-    // More than the node has memory for: the rest becomes dead letters at once.
+    // Send more than the node can buffer. The excess is dead-lettered immediately.
     let count = 60_000;
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     for id in 0..count {
@@ -117,6 +117,6 @@ fn a_node_without_a_majority_keeps_replicated_events_and_serves_all_others() {
     cluster.wait_until_equal();
     let ids = cluster.read(1).ids;
     assert_eq!(ids.len() as u64, letters);
-    assert_eq!(ids.into_iter().collect::<BTreeSet<_>>().len() as u64, letters, "an event is there twice");
+    assert_eq!(ids.into_iter().collect::<BTreeSet<_>>().len() as u64, letters, "an event is duplicated");
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }

@@ -1,4 +1,4 @@
-//! Durable names and groups of the replicated stream: the leader serves them, and clients find it.
+//! Durable subscriptions and consumer groups on the replicated stream. The leader serves them, and clients locate it.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,13 +13,13 @@ use super::nodes::{Cluster, outcome};
 use super::senders::Senders;
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Positions are logged together, this often.
+/// Interval at which subscription positions are written to the log.
 const SAVED_WITHIN: Duration = Duration::from_millis(500);
 
-/// Members of a group that have each event done at once.
+/// A consumer group whose members acknowledge each event immediately.
 struct Group {
     stop: Arc<AtomicBool>,
-    /// Numbers of events that one of them had.
+    /// Numbers of the events that any member received.
     had: Arc<Mutex<HashSet<u64>>>,
     members: Vec<JoinHandle<()>>,
 }
@@ -37,11 +37,11 @@ impl Group {
                 while !stop.load(Ordering::Relaxed) {
                     let delivery = subscriber.next_within(Duration::from_millis(100)).expect("one of the nodes leads");
                     if let Some(Delivery::Event(event)) = delivery {
-                        // It is a part of each event's name.
-                        assert_eq!(subscriber.log(), log, "another node names another log");
+                        // The log ID is part of each event's key, so it must not change.
+                        assert_eq!(subscriber.log(), log, "nodes report different log IDs");
                         let number = u64::from_be_bytes(*event.payload.first_chunk().expect("a number"));
                         had.lock().unwrap().insert(number);
-                        subscriber.done(&[&event]).expect("it is logged");
+                        subscriber.done(&[&event]).expect("the event has an offset");
                     }
                 }
             })
@@ -60,12 +60,12 @@ impl Group {
 
     fn leave(self) -> HashSet<u64> {
         self.stop.store(true, Ordering::Relaxed);
-        self.members.into_iter().for_each(|member| member.join().expect("it ends"));
-        Arc::into_inner(self.had).expect("they have ended").into_inner().unwrap()
+        self.members.into_iter().for_each(|member| member.join().expect("the member does not panic"));
+        Arc::into_inner(self.had).expect("all members have exited").into_inner().unwrap()
     }
 }
 
-/// The names that the leader lists.
+/// Returns the subscriptions that the leader lists.
 fn listed(cluster: &Cluster) -> Vec<Value> {
     let text = cluster.at_leader(|leader| leader.ask(&["subscriptions", "list", "--json"]));
     serde_json::from_str(&text).expect("a list")
@@ -106,14 +106,14 @@ fn a_group_goes_on_with_each_new_leader() {
     let sent: HashSet<u64> = senders.wait().into_iter().collect();
     group.wait_for(sent.len());
 
-    // What is done is done for every later leader, too, once it is logged. An election before that has the members do some events again.
+    // Acks survive leader changes once they are logged. An earlier election causes some redeliveries.
     let logged = || {
         let before = cluster.engine(cluster.leader()).status()["cluster"]["term"].clone();
         wait_for_zero(&cluster, "lag");
         sleep(4 * SAVED_WITHIN);
         cluster.engine(cluster.leader()).status()["cluster"]["term"] == before
     };
-    assert!((0..5).any(|_| logged()), "no leader stays");
+    assert!((0..5).any(|_| logged()), "the leadership is not stable");
     assert_eq!(group.leave(), sent);
     transfer_lead(&cluster);
     assert_eq!(listed(&cluster)[0]["lag"], 0);
@@ -136,7 +136,7 @@ fn a_new_leader_lists_and_deletes_names_at_once_and_other_nodes_name_it() {
     let at_follower = |arguments: &[&str]| {
         cluster.at_leader(|leader| {
             let follower = (0..3).map(|node| cluster.engine(node)).find(|engine| engine.pid() != leader.pid());
-            outcome(follower.expect("there are three").command(arguments))
+            outcome(follower.expect("the cluster has a follower").command(arguments))
         })
     };
     let (code, text) = at_follower(&["subscriptions", "list"]);
@@ -147,6 +147,6 @@ fn a_new_leader_lists_and_deletes_names_at_once_and_other_nodes_name_it() {
     transfer_lead(&cluster);
     let (_, text) = cluster.at_leader(|leader| outcome(leader.command(&["subscriptions", "delete", "billing"])));
     transfer_lead(&cluster);
-    assert_eq!(listed(&cluster), [] as [Value; 0], "it is deleted for every later leader: {text}");
+    assert_eq!(listed(&cluster), [] as [Value; 0], "the deletion survives leader changes: {text}");
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }

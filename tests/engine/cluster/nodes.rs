@@ -17,10 +17,10 @@ use serde_json::Value;
 
 pub const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Its deduplication window is longer than any run.
+/// Deduplication settings with a window that is longer than any test run.
 pub const MANY_IDS: &str = "dedup: {window_ms: 3600000, capacity: 16777216}\n";
 
-/// Dropped, it ends its engines and removes their files.
+/// A test cluster. Dropping it kills the engines and deletes their files.
 pub struct Cluster {
     folders: Vec<DataFolder>,
     setups: Vec<Setup>,
@@ -32,9 +32,9 @@ pub struct Cluster {
 /// All events of the replicated stream, as a subscriber gets them.
 #[derive(PartialEq, Eq)]
 pub struct Stream {
-    /// In the order of their offsets, which have no gap.
+    /// Event IDs in offset order. The offsets are contiguous.
     pub ids: Vec<u64>,
-    /// Of topics and payloads.
+    /// Hash of all topics and payloads.
     digest: u64,
 }
 
@@ -47,49 +47,49 @@ impl fmt::Debug for Stream {
 impl Stream {
     pub fn assert_each_once(&self, expected: impl IntoIterator<Item = u64>) {
         let found: BTreeSet<u64> = self.ids.iter().copied().collect();
-        assert_eq!(found.len(), self.ids.len(), "an event is there twice");
+        assert_eq!(found.len(), self.ids.len(), "an event is duplicated");
         let expected: BTreeSet<u64> = expected.into_iter().collect();
         let different: Vec<_> = found.symmetric_difference(&expected).take(10).collect();
         assert!(different.is_empty(), "missing, or never sent: {different:?}");
     }
 }
 
-/// The exit code of a command, and what it says.
+/// Runs a command and returns its exit code and output.
 pub fn outcome(mut command: Command) -> (Option<i32>, String) {
     let output = command.output().expect("the command starts");
     (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
-/// Addresses for as many nodes, which nobody else uses.
+/// Reserves `count` loopback addresses.
 fn free_addresses(count: usize) -> Vec<SocketAddr> {
     (0..count).map(|_| ([127, 0, 0, 1], ports::reserved()).into()).collect()
 }
 
 impl Cluster {
-    /// The first nodes.
+    /// Bootstraps a cluster of `count` nodes.
     pub fn of(count: usize) -> Self {
         Self::with(count, "")
     }
 
-    /// The same with further configuration.
+    /// Bootstraps a cluster with the extra configuration in `more`.
     pub fn with(count: usize, more: &'static str) -> Self {
         Self::at(free_addresses(count), more, |_| Setup::default())
     }
 
-    /// The first nodes, with their admin ports open.
+    /// Bootstraps a cluster with the admin ports enabled.
     pub fn with_http(count: usize) -> Self {
         Self::at(free_addresses(count), "", |_| Setup::default().with_http())
     }
 
-    /// Replaces text in the configuration of a node's next start, which gets another TCP port.
+    /// Replaces text in a node's configuration for its next start. The node also gets a new TCP port.
     pub fn reconfigure(&mut self, node: usize, from: &str, to: &str) {
         let file = self.folders[node].path().with_extension("yaml");
-        let config = fs::read_to_string(&file).expect("it was written").replace(from, to);
+        let config = fs::read_to_string(&file).expect("the configuration exists").replace(from, to);
         fs::write(file, &config).expect("the folder is ours");
         self.setups[node] = Setup::default().same_tcp_port().config(&config);
     }
 
-    /// The same with each node on a host of its own.
+    /// Bootstraps a cluster with each node on its own host in `network`.
     pub fn on_hosts(network: &Network, count: usize, more: &'static str) -> Self {
         let address = |host| format!("{}:7400", network::address(host)).parse().expect("an address");
         let on_host = |host| Setup::default().wrapped_by(&["ip", "netns", "exec", network.namespace(host)]);
@@ -105,7 +105,7 @@ impl Cluster {
         this
     }
 
-    /// With an empty data directory, and the nodes that are known now.
+    /// Configures a node with an empty data directory and the current list of nodes.
     fn set_up(&mut self, node: usize, setup: Setup) {
         let entry = |(at, address)| format!("{{id: {}, address: '{address}'}}", at + 1);
         let nodes = self.addresses.iter().enumerate().map(entry).collect::<Vec<_>>().join(", ");
@@ -123,14 +123,14 @@ impl Cluster {
         self.engines.push(None);
     }
 
-    /// Starts a node that the cluster does not have, and adds it.
+    /// Starts a new node and adds it to the cluster.
     pub fn add(&mut self) {
         let node = self.prepare();
         let (id, address) = ((node + 1).to_string(), self.addresses[node].to_string());
         self.engine(0).ask(&["cluster", "add", &id, &address]);
     }
 
-    /// Starts a node that the cluster does not have.
+    /// Starts a new node without adding it to the cluster.
     fn prepare(&mut self) -> usize {
         let node = self.engines.len();
         self.addresses.extend(free_addresses(1));
@@ -139,7 +139,7 @@ impl Cluster {
         node
     }
 
-    /// Puts a new node in the place of one that is lost. Gives the place of the new one.
+    /// Replaces a lost node with a new one. Returns the new node's index.
     pub fn replace(&mut self, lost: usize) -> usize {
         let node = self.prepare();
         let [old, id] = [lost, node].map(|node| (node + 1).to_string());
@@ -147,14 +147,14 @@ impl Cluster {
         node
     }
 
-    /// A command with the configuration of a node, which need not run.
+    /// Returns a command that uses a node's configuration. The node need not be running.
     pub fn offline(&self, node: usize, arguments: &[&str]) -> Command {
         let mut command = Command::new(binaries::engine());
         command.args(arguments).arg("--config").arg(self.folders[node].path().with_extension("yaml"));
         command
     }
 
-    /// A `log` command on the data directory of a node that does not run.
+    /// Returns a `log` command for the data directory of a stopped node.
     pub fn log_command(&self, node: usize, arguments: &[&str]) -> Command {
         let mut command = Command::new(binaries::engine());
         command.arg("log").args(arguments).arg("--directory").arg(self.folders[node].path());
@@ -166,22 +166,22 @@ impl Cluster {
         self.folders[node].path()
     }
 
-    /// Where the node's peers reach it.
+    /// Returns the node's peer address.
     pub fn address(&self, node: usize) -> String {
         self.addresses[node].to_string()
     }
 
-    /// The disk of a node that does not run is lost.
+    /// Deletes a stopped node's cluster data, to simulate a lost disk.
     pub fn lose(&mut self, node: usize) {
         fs::remove_dir_all(self.folders[node].path().join("cluster")).expect("the node has files");
     }
 
-    /// Waits until a node that was started knows the leader again.
+    /// Waits until a restarted node reports a leader.
     pub fn wait_for_member(&self, node: usize) {
         self.engine(node).wait_until("a leader", |status| status["cluster"]["leader"].is_u64());
     }
 
-    /// Takes a node out, and ends it.
+    /// Removes a node from the cluster and shuts it down.
     pub fn remove(&mut self, node: usize) -> Ended {
         self.engine(0).ask(&["cluster", "remove", &(node + 1).to_string()]);
         self.drain_one(node)
@@ -192,35 +192,36 @@ impl Cluster {
     }
 
     pub fn kill(&mut self, node: usize) {
-        self.engines[node].take().expect("it runs").kill();
+        self.engines[node].take().expect("the node is running").kill();
     }
 
     pub fn engine(&self, node: usize) -> &Engine {
-        self.engines[node].as_ref().expect("it runs")
+        self.engines[node].as_ref().expect("the node is running")
     }
 
-    /// Ends one node in order.
+    /// Shuts down one node gracefully.
     pub fn drain_one(&mut self, node: usize) -> Ended {
-        self.engines[node].take().expect("it runs").drain()
+        self.engines[node].take().expect("the node is running").drain()
     }
 
-    /// Waits until a node leads, and gives its place.
+    /// Waits for a leader and returns its index.
     pub fn leader(&self) -> usize {
         let engine = self.engines.iter().flatten().next().expect("a node runs");
         let named = |status: &Value| status["cluster"]["leader"].as_u64().map(|id| id as usize - 1);
-        // The node that is asked may still name one that was killed, and has been started again.
+        // The queried node may still report a former leader that has since been killed and restarted.
         let status =
             engine.wait_until("a leader", |status| named(status).and_then(|node| self.lead_of(node)).is_some());
-        named(&status).expect("it has one")
+        named(&status).expect("the status names a leader")
     }
 
-    /// The term in which a node leads.
+    /// Returns the node's term if it is the leader.
     fn lead_of(&self, node: usize) -> Option<u64> {
         let status = self.engines[node].as_ref()?.status();
         status["cluster"]["term"].as_u64().filter(|_| status["cluster"]["role"] == "leader")
     }
 
-    /// Does something with the leader, and again with the next one if the lead has moved meanwhile: a busy machine causes elections.
+    /// Runs `action` on the leader, and retries if the leadership changed in the meantime. A busy machine can cause
+    /// elections.
     pub fn at_leader<T>(&self, action: impl Fn(&Engine) -> T) -> T {
         loop {
             let node = self.leader();
@@ -232,14 +233,14 @@ impl Cluster {
         }
     }
 
-    /// Has the first node ask for another leader.
+    /// Transfers the leadership to `node`, through the first node.
     pub fn let_lead(&self, node: usize) {
         let id = (node + 1).to_string();
         let (_, text) = outcome(self.engine(0).command(&["cluster", "transfer-leader", &id]));
         assert!(text.contains(&format!("node {id} leads")), "{text}");
     }
 
-    /// Waits until all nodes have what the cluster had when it was asked.
+    /// Waits until all nodes have applied the entries that any node had applied at the time of the call.
     pub fn wait_until_caught_up(&self) {
         let applied = |status: &Value| status["cluster"]["applied_entry"].as_u64().unwrap_or_default();
         let target = self.engines.iter().flatten().map(|engine| applied(&engine.status())).max();
@@ -248,8 +249,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until all nodes show as many events as there are different ids, and the same entries. A node's status may be a tick older
-    /// than its answers.
+    /// Waits until all nodes report one event per distinct ID and have the same entries. A node's status can lag its
+    /// acks by a tick.
     pub fn wait_for_all(&self, ids: &[u64]) {
         let count = ids.iter().collect::<BTreeSet<_>>().len() as u64;
         for engine in self.engines.iter().flatten() {
@@ -274,7 +275,7 @@ impl Cluster {
         self.read_recovered(node, u64::MAX)
     }
 
-    /// The same for a stream whose second epoch begins at an offset.
+    /// Reads a replicated stream whose second epoch starts at the offset `second_epoch`.
     pub fn read_recovered(&self, node: usize, second_epoch: u64) -> Stream {
         let engine = self.engine(node);
         let end = engine.status()["cluster"]["next_offset"].as_u64().expect("a number");
@@ -284,7 +285,7 @@ impl Cluster {
         while (ids.len() as u64) < end {
             let event = match subscriber.hear() {
                 Some(Heard::Event(event)) => event,
-                other => panic!("{other:?} behind {} of {end} events", ids.len()),
+                other => panic!("{other:?} after {} of {end} events", ids.len()),
             };
             assert_eq!((event.offset, event.epoch), (ids.len() as u64, 1 + u32::from(event.offset >= second_epoch)));
             assert_eq!(event.payload, payload_of(event.number()));
@@ -294,7 +295,7 @@ impl Cluster {
         Stream { ids, digest: hasher.finish() }
     }
 
-    /// Ends all nodes.
+    /// Shuts down all nodes gracefully.
     pub fn drain(self) -> Vec<Ended> {
         self.engines.into_iter().flatten().map(Engine::drain).collect()
     }

@@ -1,4 +1,4 @@
-//! What operators see of a node in trouble, and the changes that they make to a running cluster.
+//! Diagnostics for an unhealthy node, and operator changes to a running cluster.
 
 use std::fs;
 
@@ -51,7 +51,7 @@ fn nodes_use_new_addresses_after_a_restart_and_new_certificates_after_a_reload()
     let mut cluster = Cluster::of(3);
     let folder = tempfile::tempdir().unwrap();
     let [certificate, key, ca] = ["node.pem", "node.key", "ca.pem"].map(|name| folder.path().join(name));
-    // Each call has a CA of its own, so nodes with the earlier files refuse it.
+    // Each call creates a new CA, so nodes that still have the earlier files reject the certificate.
     let issue = |year| {
         let authority = Authority::new();
         let signed = authority.sign_until("127.0.0.1", year);

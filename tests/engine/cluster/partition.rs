@@ -1,9 +1,10 @@
-//! The leader's host is cut off the network: its own topics go on, and replicated ones arrive after the network heals.
+//! Partitions the leader's host from the network. Local topics keep working, and replicated events arrive after the
+//! partition heals.
 //!
-//! For figures, with the engine of a release build:
+//! To measure it with a release build, run:
 //!
-//! `EVENTSTREAM_TEST_PROGRAMS=$PWD/target/release CLUSTER_CUT_SECONDS=30 cargo test --package eventstream-tests --test engine
-//! partition -- --nocapture`
+//! `EVENTSTREAM_TEST_PROGRAMS=$PWD/target/release CLUSTER_CUT_SECONDS=30 cargo test --package eventstream-tests --test
+//! engine partition -- --nocapture`
 
 use std::io::Write as _;
 use std::net::UdpSocket;
@@ -29,11 +30,12 @@ use super::senders::Senders;
 
 /// Events that a local publisher sends before it waits for their acks.
 const BURST: usize = 64;
-/// Replicated datagrams a second, and the interval between their bursts.
+/// Replicated datagrams per second. They are sent in bursts, `DATAGRAM_PAUSE` apart.
 const DATAGRAMS: u64 = 4000;
 const DATAGRAM_PAUSE: Duration = Duration::from_millis(5);
 
-/// Publishes bursts of a topic that is not replicated, each once the last is acknowledged and delivered. Returns rate and latency as text.
+/// Publishes bursts on an unreplicated topic, waiting for each to be acked and delivered. Returns the rate and latency
+/// as text.
 fn publish_locally(port: u16, (topic, priority, status): (&str, Priority, u8), time: Duration) -> String {
     let (mut publisher, mut subscriber) = (connect(port), Subscriber::connect(port));
     subscriber.subscribe(&format!(r#"{{"sub": 1, "filter": "{topic}"}}"#));
@@ -51,7 +53,7 @@ fn publish_locally(port: u16, (topic, priority, status): (&str, Priority, u8), t
     format!("{topic} {rate:.0} events/s, p99 {:.2?}", times[times.len() * 99 / 100])
 }
 
-/// Sends replicated datagrams with these ids, and local events for as long.
+/// Sends replicated datagrams with these IDs, while also publishing local events.
 fn load(engine: &Engine, ids: Range<u64>) -> String {
     let (port, time) = (engine.tcp_port(), Duration::from_secs((ids.end - ids.start) / DATAGRAMS));
     scope(|scope| {
@@ -127,7 +129,7 @@ fn a_backlog_that_is_too_old_to_check_becomes_dead_letters_unless_it_has_no_ids(
     let frames = [Some(0), None, Some(1)].map(|id| asking(Priority::Medium, id, "orders/a", &payload_of(0)));
     sender.write_all(&frames.concat()).unwrap();
     publish_at_leader(0..2);
-    // The leader forgets ids after two windows, when it logs another.
+    // The leader expires IDs after two windows, the next time that it logs an event.
     sleep(Duration::from_millis(2200));
     publish_at_leader(2..3);
     network.connect(away, true).unwrap();

@@ -1,4 +1,4 @@
-//! The majority is lost for good, and the node that is left becomes a new cluster.
+//! Recovery from a permanent loss of quorum: the surviving node becomes a new cluster.
 
 use std::io::Write as _;
 use std::ops::Range;
@@ -24,11 +24,11 @@ pub fn publish(engine: &Engine, ids: Range<u64>) -> usize {
     acks.iter().filter(|ack| ack.status & DUPLICATE != 0).count()
 }
 
-/// Epoch and offset of the first event of a subscription.
+/// Returns the epoch and offset of a subscription's first event.
 fn first_event(engine: &Engine, subscription: Subscription) -> Result<(u32, u64), Error> {
     let mut subscriber = Subscriber::new(&format!("127.0.0.1:{}", engine.tcp_port()), subscription)?;
-    match subscriber.next().expect("it is open")? {
-        Delivery::Event(event) => Ok((event.epoch, event.offset.expect("it is logged"))),
+    match subscriber.next().expect("the subscription is open")? {
+        Delivery::Event(event) => Ok((event.epoch, event.offset.expect("the event has an offset"))),
         other => panic!("{other:?}"),
     }
 }
@@ -66,7 +66,7 @@ fn the_last_node_goes_on_with_its_events_ids_and_names_and_refuses_the_old_nodes
     cluster.engine(1).wait_until("the refusal", is_refused);
     cluster.kill(1);
 
-    // Nodes that come later know both epochs, also when they lead.
+    // Nodes that join later serve both epochs, even as the leader.
     (0..2).for_each(|_| cluster.add());
     cluster.let_lead(3);
     assert_eq!(publish(cluster.engine(4), 200..600), 300);

@@ -1,4 +1,4 @@
-//! Publishers that send again what was not acknowledged, through whichever node answers.
+//! Publishers that resend unacknowledged events through any available node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 use eventstream_tests::engine_process::Engine;
 use eventstream_tests::publisher::{Acknowledged, Publisher};
 
-/// Without a single acknowledgement.
+/// Maximum time to wait for the next ack.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// One for each port, which it begins with. All send the same events.
+/// One publisher per port, each starting at its own port. All send the same events.
 pub struct Senders {
     stop: Arc<AtomicBool>,
     running: Vec<(Acknowledged, JoinHandle<Publisher>)>,
 }
 
 impl Senders {
-    /// Each ends after `limit` events.
+    /// Starts the publishers. Each stops after `limit` events.
     pub fn start(ports: Vec<u16>, limit: u64) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let publish = |number: usize| {
@@ -32,7 +32,7 @@ impl Senders {
                     }
                     sleep(Duration::from_millis(10));
                 }
-                unreachable!("it goes round")
+                unreachable!("the iterator is infinite")
             });
             (acknowledged, thread)
         };
@@ -40,14 +40,14 @@ impl Senders {
         Self { stop, running }
     }
 
-    /// Waits until each of them has some hundred more events acknowledged.
+    /// Waits until each publisher has received several hundred more acks.
     pub fn wait_until_heard(&self, engine: &Engine) {
         let counts: Vec<usize> = self.running.iter().map(|(acknowledged, _)| acknowledged.count()).collect();
         let has_moved = |(sender, before): (usize, &usize)| self.running[sender].0.count() > before + 500;
         engine.wait_until("acknowledged events", |_| counts.iter().enumerate().all(has_moved));
     }
 
-    /// Waits until the slowest of them has this many events acknowledged.
+    /// Waits until every publisher has received `count` acks.
     pub fn wait_for(&self, count: usize) {
         let slowest = || self.running.iter().map(|(acknowledged, _)| acknowledged.count()).min().unwrap_or_default();
         let mut last = (slowest(), Instant::now());
@@ -57,21 +57,21 @@ impl Senders {
             if now > last.0 {
                 last = (now, Instant::now());
             }
-            assert!(last.1.elapsed() < PATIENCE, "no event is acknowledged any more: {now} of {count}");
+            assert!(last.1.elapsed() < PATIENCE, "acks have stalled at {now} of {count}");
         }
     }
 
-    /// Ends them, and gives the ids of all events, which are acknowledged.
+    /// Stops the publishers and returns the IDs of all events, which have all been acknowledged.
     pub fn finish(self) -> Vec<u64> {
         self.stop.store(true, Ordering::Relaxed);
         self.wait()
     }
 
-    /// The same once all have reached their limit.
+    /// Waits for the publishers to finish, and returns the IDs of all events.
     pub fn wait(self) -> Vec<u64> {
         self.running
             .into_iter()
-            .flat_map(|(_, thread)| thread.join().expect("it ends").ids().collect::<Vec<_>>())
+            .flat_map(|(_, thread)| thread.join().expect("the publisher does not panic").ids().collect::<Vec<_>>())
             .collect()
     }
 }

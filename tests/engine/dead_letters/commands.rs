@@ -1,4 +1,4 @@
-//! What operators ask of the dead letters of a running engine, and of a data directory that none has.
+//! `eventstream dlq` against a running engine and against an offline data directory.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::os::unix::net::UnixStream;
@@ -61,21 +61,21 @@ fn an_unread_list_delays_nothing_else() {
         stream
     };
     let idle: Vec<UnixStream> = (0..4).map(|_| asker()).collect();
-    // Each has begun to answer: what is held now is what it tells.
+    // Wait for each response to start, which fixes the set of dead letters that it lists.
     idle.iter().for_each(|mut stream| stream.read_exact(&mut [0]).unwrap());
-    // Of another that ends after a line, too, nothing is left that holds up a drain.
+    // A client that disconnects after one line must not delay the drain either.
     let mut line = String::new();
     assert!(BufReader::new(asker()).read_line(&mut line).unwrap() > 0 && line.contains("letter"));
     let replayed = engine.ask(&["dlq", "replay"]);
     assert!(replayed.starts_with("20000 letters replayed: 20000 processed"), "{replayed}");
     assert_eq!(engine.ask(&["dlq", "list"]), "");
-    // What was held when they asked is told, once they read.
+    // The listing still contains the dead letters that existed at the time of the request.
     let mut first = BufReader::new(&idle[0]).lines().map_while(Result::ok);
     assert_eq!(first.by_ref().filter(|line| line.contains("\"letter\"")).count(), 20_000);
     engine.drain().assert_balanced();
     let mut rest = Vec::new();
     (&idle[1]).read_to_end(&mut rest).unwrap();
-    assert!(rest.len() < 1 << 20, "{} bytes were in memory for a reader who was away", rest.len());
+    assert!(rest.len() < 1 << 20, "{} bytes were buffered for an idle reader", rest.len());
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The power is cut while events become dead letters, and somebody waits for each of them.
+//! Power cuts while events are being dead-lettered and their publishers wait for acks.
 
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::publisher::{DEAD_LETTERED, DUPLICATE, Publisher};
@@ -11,7 +11,7 @@ use crate::power_cut::power_cut;
 const ROUNDS: u64 = 5;
 const PUBLISHERS: u64 = 2;
 
-/// An engine that rejects everything, until it is killed.
+/// Runs an engine that rejects every event, until the process is killed.
 fn reject_until_killed(folder: &Path) {
     let engine = start(folder, all);
     println!("port {}", engine.control().ports().tcp.unwrap());
@@ -20,7 +20,7 @@ fn reject_until_killed(folder: &Path) {
     }
 }
 
-/// Whoever is told that an event is in the dead letter queue does not send it again: it has to be there from then on.
+/// A client does not resend an event that was acked as dead-lettered, so the dead letter must be durable by then.
 #[test]
 fn letters_acknowledged_as_dead_lettered_survive_every_power_cut() {
     if let Some(folder) = std::env::var_os(FOLDER) {
@@ -45,7 +45,7 @@ fn letters_acknowledged_as_dead_lettered_survive_every_power_cut() {
         changed_files += power_cut(&folder, random.u64(..));
         let on_disk = OnDisk::of(&folder.path());
         for id in publishers.iter().flat_map(|publisher| publisher.acknowledged().ids()) {
-            assert_eq!(on_disk.found.get(&id), Some(&(0, 1)), "{id} was told to be in the dead letter queue");
+            assert_eq!(on_disk.found.get(&id), Some(&(0, 1)), "{id} was acknowledged as dead-lettered");
         }
     }
     let engine = start(&folder.path(), all);
@@ -56,5 +56,5 @@ fn letters_acknowledged_as_dead_lettered_survive_every_power_cut() {
     let all: u64 = publishers.iter().flat_map(|publisher| publisher.statuses().values()).sum();
     assert_eq!(told(DEAD_LETTERED) + told(DUPLICATE | DEAD_LETTERED), all);
     assert!(told(DEAD_LETTERED) > ROUNDS * 100 && told(DUPLICATE | DEAD_LETTERED) > 0, "{all}");
-    assert!(changed_files > 0, "power cuts that change nothing");
+    assert!(changed_files > 0, "the power cuts changed no files");
 }

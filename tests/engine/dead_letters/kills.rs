@@ -1,4 +1,4 @@
-//! An engine that is killed while it replays, again and again, and a sender that meanwhile sends some of the letters again.
+//! Repeatedly kills an engine during a replay, while a sender resends some of the dead-lettered events.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Lines};
@@ -13,28 +13,28 @@ use super::*;
 
 const KILLS: u64 = 5;
 
-/// Statuses and reasons as the protocol has them.
+/// Ack status and reason codes from the wire protocol.
 const REJECTED: (u8, u8) = (4, 1);
 const FIRST_DEAD_LETTERED: (u8, u8) = (DUPLICATE | 4, 0);
 const FIRST_DURABLE: (u8, u8) = (DUPLICATE | DURABLE, 0);
 const PROCESSED_ANEW: (u8, u8) = (DURABLE, 0);
 
-/// Shed, not failed: the ids of those were never claimed.
+/// Returns whether the event is shed rather than rejected. Shed events never claim their IDs.
 pub(super) const fn is_shed(number: u64) -> bool {
     number % 7 == 2 && number % 200 != 13
 }
 
-/// One in a hundred fails when it is replayed. Half of those are sent again, too.
+/// Returns whether the event fails again on replay. One in a hundred does, and half of those are also resent.
 const fn fails_again(number: u64) -> bool {
     matches!(number % 200, 13 | 107)
 }
 
-/// One in ten is sent again: half of those before any replay,
+/// Returns whether the event is resent before the first replay. One in twenty is.
 const fn is_resent_before(number: u64) -> bool {
     number % 20 == 3
 }
 
-/// the others while one is under way: the first time, the second, until the last, which is not killed.
+/// Returns whether the event is resent during replay number `run`. One in twenty is, spread over all runs.
 const fn is_resent_during(number: u64, run: u64) -> bool {
     number % 20 == 13 && number / 20 % (KILLS + 1) == run
 }
@@ -43,7 +43,7 @@ fn topic(number: u64) -> String {
     format!("t/{}", number % 3)
 }
 
-/// A client that asks, and counts.
+/// A client that requests acks and counts the events that it sends.
 struct Sender {
     stream: TcpStream,
     reader: Reader,
@@ -65,7 +65,7 @@ impl Sender {
         self.stream.write_all(&bytes).unwrap();
     }
 
-    /// Sends and waits for the answers, part by part.
+    /// Sends events in chunks, and waits for the acks of each chunk.
     fn have_told(&mut self, numbers: impl IntoIterator<Item = u64>) -> Vec<Ack> {
         let (numbers, mut acks) = (numbers.into_iter().collect::<Vec<_>>(), Vec::new());
         for part in numbers.chunks(256) {
@@ -75,7 +75,7 @@ impl Sender {
         acks
     }
 
-    /// What was told until the engine was killed.
+    /// Returns the acks that arrived before the engine was killed.
     fn told_until_killed(mut self) -> Vec<Ack> {
         let mut told = Told::default();
         while matches!(self.reader.try_next(&mut told), Ok(true)) {}
@@ -93,7 +93,7 @@ fn number_of(ack: &Ack) -> u64 {
     number(Some(ack.id))
 }
 
-/// Sends datagrams that are shed, no more at a time than a socket holds.
+/// Sends datagrams that the engine sheds, in chunks that fit the socket buffer.
 pub(super) fn shed(engine: &Engine, numbers: &[u64]) {
     let control = engine.control();
     control.set_state(State::Dropping).unwrap();
@@ -110,12 +110,12 @@ pub(super) fn shed(engine: &Engine, numbers: &[u64]) {
             socket.send_to(&bytes, ("127.0.0.1", control.ports().udp)).unwrap();
         }
         sent += part.len() as u64;
-        wait_for(&control, "what is shed", |control| control.ledger().dlq.received == sent);
+        wait_for(&control, "the shed events", |control| control.ledger().dlq.received == sent);
     }
     control.set_state(State::Running).unwrap();
 }
 
-/// All of them become dead letters, and the sender is told so.
+/// Dead-letters `count` events, some as shed and the rest as rejected, and checks the acks.
 pub(super) fn fill_both(folder: &Path, count: u64) {
     let engine = start(folder, all);
     let (to_shed, to_fail): (Vec<u64>, Vec<u64>) = (0..count).partition(|number| is_shed(*number));
@@ -130,7 +130,8 @@ pub(super) fn fill_both(folder: &Path, count: u64) {
     assert_eq!(reasons, [to_fail.len() as u64, to_shed.len() as u64]);
 }
 
-/// A resend of a letter that failed is a duplicate of it. One of a letter that was shed is new, and the letter is the duplicate.
+/// Resends events before the replay. A resent failed event is a duplicate. A resent shed event is new, which makes its
+/// dead letter the duplicate.
 fn resend_before(folder: &Path, count: u64) {
     let engine = start(folder, fails_again);
     let resent: Vec<u64> = (0..count).filter(|number| is_resent_before(*number)).collect();
@@ -146,7 +147,8 @@ fn resend_before(folder: &Path, count: u64) {
     assert_eq!((report.ledger.dlq.received, report.ledger.dlq.held), (0, count));
 }
 
-/// A resend of a letter that is being replayed is told what has become of its id, or is the copy that is processed.
+/// Checks the acks of events that were resent during a replay. Each either reports the outcome of its ID or is the copy
+/// that gets processed.
 fn check_during(acks: &[Ack], before: &OnDisk, after: &OnDisk) {
     for ack in acks {
         let (number, told) = (number_of(ack), (ack.status, ack.reason));
@@ -156,12 +158,13 @@ fn check_during(acks: &[Ack], before: &OnDisk, after: &OnDisk) {
             _ if is_shed(number) => &[PROCESSED_ANEW, FIRST_DURABLE],
             _ => &[FIRST_DEAD_LETTERED, FIRST_DURABLE],
         };
-        assert!(allowed.contains(&told), "{number} was told {told:?}");
-        assert!(told == FIRST_DEAD_LETTERED || after.is_logged(number), "{number} was told {told:?}, and is not there");
+        assert!(allowed.contains(&told), "{number} was acked with {told:?}");
+        assert!(told == FIRST_DEAD_LETTERED || after.is_logged(number), "{number} was acked with {told:?}, but is not in the log");
     }
 }
 
-/// Each is in the log or in the queue, once. Of one that was shed and sent again the letter is there until it is replayed.
+/// Checks that each event is in either the log or the queue, exactly once. A shed event that was resent is in both
+/// until it is replayed.
 fn check_places(on_disk: &OnDisk, count: u64) {
     assert_eq!(on_disk.found.len() as u64, count);
     for (number, places) in &on_disk.found {
@@ -171,17 +174,17 @@ fn check_places(on_disk: &OnDisk, count: u64) {
     }
 }
 
-/// Names the folder to the half of the test that is a process of its own.
+/// Environment variable that passes the data directory to the test's child process.
 pub(super) const FOLDER: &str = "DEAD_LETTERS_OF";
 
-/// Says what it has found and how far it is, until it is killed.
+/// Replays dead letters and prints the progress, until the process is killed.
 fn replay_until_killed(folder: &Path) {
     let engine = start(folder, fails_again);
     let control = engine.control();
     let dead_letters = control.dead_letters().unwrap();
     let held = control.ledger().dlq.held;
     println!("port {}\nheld {held}", control.ports().tcp.unwrap());
-    // All of them would take half a second at least: in each run some are under way.
+    // Make the replay take at least half a second, so that every kill interrupts it.
     let per_s = Some(2 * letters(LETTERS));
     dead_letters.replay(ReplayOrder { per_s, ..order(LetterFilter::default()) }).unwrap();
     loop {
@@ -193,7 +196,7 @@ fn replay_until_killed(folder: &Path) {
 
 const LETTERS: u64 = 800;
 
-/// The other half, seen from outside.
+/// A handle to the test's child process.
 pub(super) struct OtherHalf {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -213,11 +216,11 @@ impl OtherHalf {
         Self { child, lines }
     }
 
-    /// The next number that it says behind the word, if it is as large.
+    /// Reads the child's output until `word` is followed by a number of at least `at_least`, and returns that number.
     pub(super) fn hear(&mut self, word: &str, at_least: u64) -> u64 {
         let lines = self.lines.by_ref().map_while(Result::ok);
         let mut numbers = lines.filter_map(|line| line.split_once(word)?.1.trim().parse::<u64>().ok());
-        numbers.find(|number| *number >= at_least).expect("it ended by itself")
+        numbers.find(|number| *number >= at_least).expect("the child exited unexpectedly")
     }
 
     pub(super) fn kill(&mut self) {
@@ -233,11 +236,11 @@ impl Drop for OtherHalf {
     }
 }
 
-/// One run that is killed: `waiting` are sent again, and those that are told of go from there.
+/// Runs one replay and kills it. Resends the events in `waiting`, and removes those that are acked.
 fn one_killed(folder: &Path, count: u64, before: &OnDisk, waiting: &mut BTreeSet<u64>) -> OnDisk {
     let mut replaying = OtherHalf::start(folder, None);
     let port = replaying.hear("port ", 1) as u16;
-    assert_eq!(replaying.hear("held ", 0), before.held(), "what recovery has left in the queue");
+    assert_eq!(replaying.hear("held ", 0), before.held(), "dead letters in the queue after recovery");
     replaying.hear("ended ", count / 32);
     let mut sender = Sender::connect(port);
     sender.send(waiting.iter().copied());
@@ -248,12 +251,12 @@ fn one_killed(folder: &Path, count: u64, before: &OnDisk, waiting: &mut BTreeSet
     check_during(&acks, before, &after);
     check_places(&after, count);
     for ack in &acks {
-        assert!(waiting.remove(&number_of(ack)), "{} is told twice", number_of(ack));
+        assert!(waiting.remove(&number_of(ack)), "{} was acked twice", number_of(ack));
     }
     after
 }
 
-/// The last run, in which all of them end.
+/// Runs the final replay to completion.
 fn last_run(folder: &Path, count: u64, before: &OnDisk, waiting: &BTreeSet<u64>) {
     let engine = start(folder, fails_again);
     let control = engine.control();

@@ -1,5 +1,5 @@
-//! Dead letters on disk: over restarts, by filters, purged, and replayed, some of them failing again, however the engine
-//! ends meanwhile. How many there are says `DEAD_LETTERS`.
+//! Dead letters on disk: restarts, filters, purging, and replays with repeated failures and crashes. `DEAD_LETTERS`
+//! sets their number.
 
 mod commands;
 mod cuts;
@@ -36,13 +36,13 @@ fn letters(usually: u64) -> u64 {
     std::env::var("DEAD_LETTERS").map_or(usually, |count| count.parse().expect("a number"))
 }
 
-/// An engine in this process that rejects the ids that `fails` says.
+/// Starts an in-process engine that rejects the IDs for which `fails` returns true.
 fn start(folder: &Path, fails: fn(u64) -> bool) -> Engine {
     start_with(folder, fails, "fsync: every")
 }
 
 fn start_with(folder: &Path, fails: fn(u64) -> bool, policy: &str) -> Engine {
-    // However busy the machine is, no id is forgotten within a test.
+    // Use a long window, so that no ID expires even on a slow machine.
     let dedup = "dedup: {window_ms: 3600000}\n";
     let config = local::config(&format!("{dedup}storage: {{directory: {}, {policy}}}\n", folder.display()));
     let handlers = move |_: Class, _: usize| {
@@ -66,7 +66,7 @@ const fn every_fifth(number: u64) -> bool {
     number.is_multiple_of(5)
 }
 
-/// Transactional events, their topics by their numbers.
+/// Publishes numbered transactional events, deriving each topic from the number.
 fn publish(engine: &Engine, numbers: std::ops::Range<u64>) {
     let mut stream = connect(engine.control().ports().tcp.unwrap());
     let mut bytes = Vec::new();
@@ -94,7 +94,7 @@ fn end(engine: Engine) -> Report {
     report
 }
 
-/// Rejects so many events, and leaves them in the dead letter queue.
+/// Rejects `count` events and leaves them in the dead letter queue.
 fn fill(folder: &Path, count: u64) {
     let engine = start(folder, all);
     publish(&engine, 0..count);
@@ -109,7 +109,7 @@ fn order(filter: LetterFilter) -> ReplayOrder {
 fn replay(control: &Control, filter: LetterFilter) -> ReplayStatus {
     let dead_letters = control.dead_letters().unwrap();
     dead_letters.replay(order(filter)).unwrap();
-    wait_for(control, "the replay's end", |_| !dead_letters.replay_status().unwrap().running);
+    wait_for(control, "the replay to finish", |_| !dead_letters.replay_status().unwrap().running);
     dead_letters.replay_status().unwrap()
 }
 
@@ -118,15 +118,16 @@ fn of_topic(topic: &str) -> LetterFilter {
 }
 
 fn number(id: Option<[u8; 16]>) -> u64 {
-    u128::from_be_bytes(id.expect("each has one")) as u64
+    u128::from_be_bytes(id.expect("every event has an ID")) as u64
 }
 
-/// What is in a data directory that no engine has, whatever became of the last one.
+/// The contents of an offline data directory, possibly after a crash.
 #[derive(Default)]
 struct OnDisk {
-    /// How often each id is in the log, and in the dead letter queue.
+    /// Number of copies of each ID in the log and in the dead letter queue.
     found: BTreeMap<u64, (u32, u32)>,
-    /// Letters that are in the log as well, or in the other queue again: they go with the next start, and are not counted above.
+    /// Number of dead letters that were already replayed into the log or the other queue. The next start removes them,
+    /// so `found` omits them.
     ended: u64,
 }
 
@@ -196,7 +197,7 @@ fn letters_survive_a_restart_and_go_by_filters() {
         dead_letters.stats(None, filter).unwrap().iter().map(|held| held.letters).sum()
     };
     assert_eq!((held(&LetterFilter::default()), held(&of_topic("t/1")), held(&of_topic("x/#"))), (300, 100, 0));
-    // Their ids are known: a resend is a duplicate, until its letter is thrown away.
+    // The IDs are restored, so a resend is a duplicate until its dead letter is purged.
     publish(&engine, 0..300);
     wait_for(&control, "duplicates", |control| control.ledger().events.duplicate == 300);
     assert_eq!(dead_letters.purge(None, &of_topic("t/1")), Ok(100));
@@ -220,7 +221,7 @@ fn a_replayed_letter_is_processed_once_or_queued_again() {
     let of_one = replay(&control, of_topic("t/0"));
     let (all, failing) = (count.div_ceil(3), count.div_ceil(15));
     assert_eq!((of_one.replayed, of_one.processed, of_one.dead_lettered), (all, all - failing, failing));
-    // Resends of those that were processed, and of those that were not, are duplicates all the same.
+    // Resends are duplicates whether or not the original was processed.
     publish(&engine, 0..count);
     wait_for(&control, "duplicates", |control| control.ledger().events.duplicate == count);
     let of_all = replay(&control, LetterFilter::default());
@@ -246,7 +247,7 @@ fn a_rate_is_kept_and_a_drain_ends_a_replay() {
     dead_letters.replay(ReplayOrder { per_s: Some(200), ..order(LetterFilter::default()) }).unwrap();
     let second = dead_letters.replay(order(LetterFilter::default()));
     assert!(second.is_err_and(|why| why.contains("under way")));
-    wait_for(&control, "some of them", |_| dead_letters.replay_status().unwrap().processed >= 50);
+    wait_for(&control, "the first replayed events", |_| dead_letters.replay_status().unwrap().processed >= 50);
     let status = dead_letters.replay_status().unwrap();
     let allowed = 200.0 * started.elapsed().as_secs_f64() + 10.0;
     assert!(status.running && status.replayed as f64 <= allowed, "{status:?}, {allowed}");
@@ -258,7 +259,7 @@ fn a_rate_is_kept_and_a_drain_ends_a_replay() {
     assert!(found.values().all(|(log, queue)| log + queue == 1) && found.len() == 1000);
 }
 
-/// What fails at the moment, for engines whose mind is changed.
+/// Whether `while_failing` currently rejects events.
 static FAILING: AtomicBool = AtomicBool::new(false);
 
 fn while_failing(_: u64) -> bool {
@@ -273,14 +274,14 @@ fn told(engine: &Engine, number: u64) -> (u8, u8) {
     (acks[0].status, acks[0].reason)
 }
 
-/// One test: what fails is common to all.
+/// This is a single test because `FAILING` is global.
 #[test]
 fn a_letter_that_was_shed_holds_no_claim() {
     let folder = TempDir::new().unwrap();
     let engine = start(folder.path(), while_failing);
     let control = engine.control();
     let dead_letters = control.dead_letters().unwrap();
-    // Those that can be read, and so replayed: they are durable.
+    // Wait for the dead letters to be durable, since only then can they be read and replayed.
     let wait_for_held = |expected: &[(&str, u64)]| {
         wait_for(&control, "letters", |_| {
             let held = dead_letters.stats(None, &LetterFilter::default()).unwrap();
@@ -289,19 +290,19 @@ fn a_letter_that_was_shed_holds_no_claim() {
     };
     let replay_of = |queue| {
         dead_letters.replay(ReplayOrder { queue, ..order(LetterFilter::default()) }).unwrap();
-        wait_for(&control, "the replay's end", |_| !dead_letters.replay_status().unwrap().running);
+        wait_for(&control, "the replay to finish", |_| !dead_letters.replay_status().unwrap().running);
         let ReplayStatus { processed, duplicate, dead_lettered, kept, .. } = dead_letters.replay_status().unwrap();
         (processed, duplicate, dead_lettered, kept)
     };
     FAILING.store(true, Ordering::SeqCst);
     kills::shed(&engine, &[1]);
-    assert_eq!(told(&engine, 1), (4, 1), "what was shed may be sent again, and fail");
+    assert_eq!(told(&engine, 1), (4, 1), "a shed event can be resent and then fail");
     wait_for_held(&[("failed", 1), ("shed", 1)]);
     FAILING.store(false, Ordering::SeqCst);
-    assert_eq!(replay_of(Some(LetterQueue::Shed)), (0, 0, 0, 1), "the claim is the other letter's");
+    assert_eq!(replay_of(Some(LetterQueue::Shed)), (0, 0, 0, 1), "the other dead letter holds the claim");
     assert_eq!(replay_of(None), (1, 1, 0, 0));
     wait_for_held(&[]);
-    // Failed, failed again, and then shed: it gives up its claim.
+    // An event that fails twice and is then shed releases its claim.
     FAILING.store(true, Ordering::SeqCst);
     assert_eq!((told(&engine, 2), told(&engine, 3)), ((4, 1), (4, 1)));
     wait_for_held(&[("failed", 2)]);
@@ -312,7 +313,7 @@ fn a_letter_that_was_shed_holds_no_claim() {
     wait_for_held(&[("shed", 2)]);
     control.set_state(State::Running).unwrap();
     FAILING.store(false, Ordering::SeqCst);
-    assert_eq!(told(&engine, 2), (1, 0), "a resend is taken as new");
+    assert_eq!(told(&engine, 2), (1, 0), "a resend counts as a new event");
     assert_eq!(replay_of(None), (1, 1, 0, 0));
     let report = end(engine);
     let dlq = &report.ledger.dlq;
@@ -321,8 +322,8 @@ fn a_letter_that_was_shed_holds_no_claim() {
     assert!(found.len() == 3 && found.values().all(|places| *places == (1, 0)), "{found:?}");
 }
 
-/// The power was cut after a letter had failed, was replayed and shed, and was replayed again and processed. Of the removals
-/// only the second is on disk: each queue is synced by itself.
+/// Simulates a power cut after an event failed, was replayed and shed, and was then replayed and processed. Only the
+/// second removal is on disk, because each queue is synced separately.
 #[test]
 fn a_letter_is_found_to_have_ended_through_another_that_has() {
     let folder = TempDir::new().unwrap();
@@ -360,7 +361,7 @@ fn a_letter_is_found_to_have_ended_through_another_that_has() {
     end(engine);
 }
 
-/// So rarely that what is written becomes durable at the end of the run.
+/// A sync interval so long that data becomes durable only at shutdown.
 const RARELY: &str = "fsync: every, fsync_every_ms: 60000";
 
 #[test]
@@ -375,7 +376,7 @@ fn a_letter_that_was_shed_last_has_left_the_queue_it_was_in() {
     let report = end(engine);
     let dlq = &report.ledger.dlq;
     assert_eq!((dlq.received, dlq.held), (50, 50));
-    // The run ended in order: nothing is left for the next one to put in order.
+    // After a graceful shutdown, the next start has nothing to clean up.
     let on_disk = OnDisk::of(folder.path());
     assert_eq!((on_disk.ended, on_disk.held(), on_disk.logged()), (0, 50, 0));
 }
@@ -401,7 +402,7 @@ fn a_run_that_is_left_amid_a_replay_is_put_in_order_by_the_next() {
     assert_each_once(folder.path(), 3000, none);
 }
 
-/// Whoever waits for what is on disk is told before the engine ends, however long others would have waited for it.
+/// A drain syncs immediately and sends the outstanding acks, without waiting for the sync interval.
 #[test]
 fn a_drain_waits_for_no_interval() {
     const COUNT: u64 = 100;

@@ -1,4 +1,4 @@
-//! Members of a group: each event to one of them, again when it is not done, and to the dead letters in the end.
+//! Consumer groups: each event goes to one member, is redelivered if it is not acked, and is eventually dead-lettered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,14 +38,14 @@ fn events_that_a_member_does_not_finish_go_to_others() {
     let member = || Consumer::subscribed(port, group(&json!({"max_in_flight": 10})));
     let (mut one, mut other) = (member(), member());
     publish(&engine, "work/a", &slices(&numbers(0..20)));
-    // Both are full: each has every other one, and there is no third.
+    // The members receive events alternately, until both reach their in-flight limit.
     let ones: Vec<Delivered> = (0..10).map(|_| one.event().unwrap()).collect();
     let others = other.take(1, 10);
     let all: BTreeSet<u32> = ones.iter().chain(&others).map(number).collect();
     assert_eq!(all, (0..20).collect());
     assert!(ones.iter().chain(&others).all(|event| event.delivery == 1));
     one.done(1, &[ones[0].offset]).unwrap();
-    // It goes in order: what it has not done is the other's at once.
+    // When a member unsubscribes, its unacknowledged events go to the other member immediately.
     one.unsubscribe(1);
     let again = other.take(1, 9);
     assert_eq!(again.iter().map(number).collect::<Vec<_>>(), ones[1..].iter().map(number).collect::<Vec<_>>());
@@ -63,14 +63,14 @@ fn events_that_no_member_does_are_redelivered_and_dead_lettered() {
     let folder = DataFolder::new();
     let engine = start(&folder, "");
     let port = engine.tcp_port();
-    // The good event has to be done within three waits, also on a machine that stalls.
+    // The valid event must be acked within three ack timeouts, even on a machine that stalls.
     let wait = json!({"ack_wait_ms": 500, "max_deliveries": 3});
     let (mut one, mut other) = (Consumer::subscribed(port, group(&wait)), Consumer::subscribed(port, group(&wait)));
     publish(&engine, "work/poison", &[b"drop"]);
-    // By turns, though both stay.
+    // Redeliveries alternate between the two members.
     let events = [one.event().unwrap(), other.event().unwrap(), one.event().unwrap()];
     assert_eq!(events.map(|event| event.delivery), [1, 2, 3]);
-    // Two threads publish these counters, each in its own time.
+    // Two different threads publish these counters.
     engine.wait_until("a dead letter", |status| {
         count(status, "/dlq/held") == 1 && count(status, "/subscriptions/dead_lettered") == 1
     });
@@ -91,7 +91,7 @@ fn events_that_no_member_does_are_redelivered_and_dead_lettered() {
     let ended = engine.drain();
     ended.assert_balanced();
     assert_eq!(ended.count("/dlq/received"), 1);
-    // And in the next run it is still there, and with nobody.
+    // After a restart, the dead letter is still stored and the event is not redelivered.
     let engine = start(&folder, "");
     let mut late = Consumer::subscribed(engine.tcp_port(), group(&wait));
     assert!(late.is_silent(Duration::from_millis(200)));
@@ -101,7 +101,8 @@ fn events_that_no_member_does_are_redelivered_and_dead_lettered() {
     assert_eq!(ended.count("/dlq/held_at_start"), 1);
 }
 
-/// Its record is in the log, so as an event a letter would be a duplicate: it goes back to its group, and to no other.
+/// The event is already in the log, so publishing it again would be a duplicate. It returns only to the group that
+/// dead-lettered it.
 #[test]
 fn a_dead_letter_of_a_group_is_replayed_to_that_group() {
     let folder = DataFolder::new();
@@ -115,14 +116,15 @@ fn a_dead_letter_of_a_group_is_replayed_to_that_group() {
         [b"known".to_vec(), b"unknown".to_vec()]
     );
     engine.wait_until("two dead letters", |status| count(status, "/dlq/held") == 2);
-    // The engine notices a closed connection later, and would give the replayed letters to this member until then.
+    // Unsubscribe explicitly. The engine is slow to notice a closed connection, and would deliver the replayed events
+    // to this member.
     idle.unsubscribe(1);
     drop(idle);
     let mut others = Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "work/#", "group": "others"}));
     let replayed = engine.ask(&["dlq", "replay", "--reason", "consumer:workers"]);
     let said = "2 letters replayed: 0 processed, 0 duplicates, 0 failed again; 0 kept; 2 returned to their groups";
     assert_eq!(replayed.trim(), said);
-    // Nobody was there to take them: they wait, also for another run.
+    // The group has no members, so the events wait, even across a restart.
     let (port, ended) = (engine.tcp_port(), engine.drain());
     ended.assert_balanced();
     assert_eq!((ended.count("/dlq/received"), ended.count("/dlq/replayed"), ended.count("/dlq/held")), (2, 2, 0));
@@ -197,6 +199,6 @@ fn events_of_a_topic_are_done_in_order_by_one_member() {
         }
     }
     assert_eq!(owners.len(), TOPICS as usize);
-    assert!(owners.values().collect::<BTreeSet<_>>().len() > 1, "one has all: {owners:?}");
+    assert!(owners.values().collect::<BTreeSet<_>>().len() > 1, "one member has all topics: {owners:?}");
     engine.drain().assert_balanced();
 }

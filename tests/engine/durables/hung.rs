@@ -1,4 +1,4 @@
-//! Members of a group that hang: their connections stand, and nothing is read or acknowledged.
+//! Group members that hang: they stay connected, but neither read nor acknowledge events.
 
 use std::collections::HashMap;
 use std::io::Write as _;
@@ -22,14 +22,14 @@ fn group(more: &Value) -> Value {
     asked
 }
 
-/// Each member that hangs costs the one event that it would have worked on, which has no second attempt here.
+/// Each hung member costs only the one event that it was working on, because this test allows a single delivery.
 #[test]
 fn events_that_wait_behind_a_hung_member_reach_the_others_uncounted() {
     const EVENTS: u32 = 200;
     for key in [json!({}), json!({"key": "topic"})] {
         let folder = DataFolder::new();
         let engine = start(&folder, "");
-        // The member that works must not time out when the machine stalls.
+        // Use a long ack timeout, so that the healthy member does not time out if the machine stalls.
         let mut asked = group(&json!({"ack_wait_ms": 2000, "max_deliveries": 1}));
         key.as_object().unwrap().iter().for_each(|(key, value)| asked[key] = value.clone());
         let hung = [(); 2].map(|()| Consumer::subscribed(engine.tcp_port(), &asked));
@@ -49,7 +49,7 @@ fn events_that_wait_behind_a_hung_member_reach_the_others_uncounted() {
             if listed[0]["lag"] == 0 && listed[0]["late_members"] == 2 {
                 break;
             }
-            assert!(began.elapsed() < PATIENCE, "events stay open: {listed}");
+            assert!(began.elapsed() < PATIENCE, "events remain unacknowledged: {listed}");
         }
         drop((hung, works));
         let ended = engine.drain();
@@ -73,7 +73,7 @@ fn a_member_rejects_one_event_and_has_more_time_for_another() {
         std::thread::sleep(Duration::from_millis(250));
         member.tell("$esc/working", &json!({"sub": 1, "offset": long.offset})).unwrap();
     }
-    assert!(member.is_silent(Duration::from_millis(10)), "it is given again");
+    assert!(member.is_silent(Duration::from_millis(10)), "the event was redelivered");
     member.done(1, &[long.offset]).unwrap();
     let listed = engine.wait_until("a dead letter", |status| count(status, "/dlq/held") == 1);
     assert_eq!(count(&listed, "/subscriptions/dead_lettered"), 1);
@@ -90,10 +90,11 @@ const MEMBERS: usize = 5;
 const EVENTS_PER_S: u64 = 2_000;
 const ACK_WAIT: Duration = Duration::from_secs(1);
 const MAX_IN_FLIGHT: u64 = 100;
-/// What it takes to tell an engine's delays from those of the machine.
+/// Minimum run length for distinguishing the engine's latency from machine noise.
 const LONG: Duration = Duration::from_secs(120);
 
-/// How long the load lasts, how often another member is stopped, and for how long. Longer by hand: `GROUP_STOPS=300,30,20`.
+/// Returns the load duration, the interval between member stalls, and the stall duration. For a longer run, set
+/// `GROUP_STOPS=300,30,20`.
 fn stops() -> [Duration; 3] {
     let text = std::env::var("GROUP_STOPS").unwrap_or_else(|_| "24,12,6".into());
     let seconds: Vec<u64> = text.split(',').filter_map(|part| part.parse().ok()).collect();
@@ -101,7 +102,7 @@ fn stops() -> [Duration; 3] {
     seconds.map(Duration::from_secs)
 }
 
-/// What the members have seen: how late each event came first.
+/// The latency of each event's first delivery, as seen by the members.
 struct Seen {
     began: Instant,
     late: Mutex<HashMap<u64, Duration>>,
@@ -113,7 +114,7 @@ impl Seen {
         self.late.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Works at once, unless it is stopped.
+    /// Runs a member that acks each event immediately, except while `stopped` is set.
     fn member(&self, mut consumer: Consumer, stopped: &AtomicBool) {
         while !self.is_over.load(Ordering::Relaxed) {
             if stopped.load(Ordering::Relaxed) {
@@ -129,8 +130,8 @@ impl Seen {
     }
 }
 
-/// Publishes at a steady pace while members are stopped in turn, or none is. Returns the time from sending an event to its first
-/// delivery that a member could see, as a histogram in microseconds.
+/// Publishes at a steady rate, optionally stalling the members in turn. Returns a histogram of the time from sending to
+/// the first visible delivery, in microseconds.
 fn run(engine: &Engine, length: Duration, stop: Option<(Duration, Duration)>) -> Histogram<u64> {
     let seen = Seen { began: Instant::now(), late: Mutex::default(), is_over: AtomicBool::new(false) };
     let stopped: [AtomicBool; MEMBERS] = Default::default();
@@ -186,7 +187,7 @@ fn members_that_stop_in_turn_delay_few_events_and_lose_none() {
         stopped.max()
     );
     assert!(stopped.max() < 2 * ACK_WAIT.as_micros() as u64, "an event was {} us late", stopped.max());
-    // Only what a member had when it was stopped waits for its timeout.
+    // Only the events in flight to a member when it stalls should wait for the ack timeout.
     let late = stopped.count_between(ACK_WAIT.as_micros() as u64 * 6 / 10, stopped.max());
     let rounds = length.as_secs() / every.as_secs();
     assert!(late <= rounds * (MAX_IN_FLIGHT + MAX_IN_FLIGHT / 2), "{late} late events in {rounds} rounds");

@@ -1,6 +1,6 @@
-//! Killed at any moment, the engine and its subscriber, again and again, and every other time the power is cut with the engine.
+//! Repeatedly kills the engine and its subscriber at random times. Every second engine kill also simulates a power cut.
 //!
-//! `KEPT_ROUNDS` says how many times, `KEPT_SEED` repeats what was drawn, if not what the scheduler did.
+//! `KEPT_ROUNDS` sets the number of rounds. `KEPT_SEED` reproduces the random choices, but not the thread scheduling.
 
 use std::collections::{HashMap, HashSet};
 use std::io::Write as _;
@@ -23,9 +23,10 @@ use crate::power_cut::power_cut;
 const PUBLISHERS: u64 = 2;
 const TOPICS: [&str; 2] = ["kept/orders", "kept/plant"];
 const MAX_IN_FLIGHT: usize = 64;
-/// Half a second goes by before one is written, and some time until it is on a disk that syncs for the log all the time.
+/// Maximum age of the positions on disk: half a second until they are written, plus the sync time on a disk that is
+/// busy with the log.
 const POSITIONS_AGE: Duration = Duration::from_secs(1);
-/// The last event of all.
+/// ID of the final event.
 const LAST: u64 = u64::MAX;
 
 fn number(variable: &str) -> Option<u64> {
@@ -39,14 +40,14 @@ fn seed() -> u64 {
     seed
 }
 
-/// What a subscriber remembers, and what the engine has told it twice.
+/// The subscriber's record of deliveries and redeliveries.
 #[derive(Default)]
 struct Memory {
     /// The id at each position.
     seen: HashMap<(u32, u64), u64>,
     ids: HashSet<u64>,
     again: Vec<u64>,
-    /// When anything was seen.
+    /// The time of each delivery.
     times: Vec<Instant>,
     clients_killed: u64,
     is_over: bool,
@@ -58,7 +59,7 @@ impl Memory {
         match self.seen.insert((event.epoch, event.offset), event.id) {
             None => assert!(self.ids.insert(event.id), "event {} has two positions", event.id),
             Some(id) => {
-                assert_eq!(id, event.id, "offset {} was another event's", event.offset);
+                assert_eq!(id, event.id, "offset {} was used for two events", event.offset);
                 self.again.push(event.offset);
             }
         }
@@ -67,7 +68,8 @@ impl Memory {
     }
 }
 
-/// Subscribes, works, goes without a word now and then, and comes back, until the engine is gone or everything was seen.
+/// Consumes events, occasionally disconnecting abruptly and reconnecting, until the engine is killed or the last event
+/// arrives.
 fn subscriber(port: u16, memory: &mut Memory, random: &mut Rng, gone: &AtomicBool) {
     let subscription = json!({
         "sub": 1, "filter": "kept/#", "durable": "books", "start": "earliest", "max_in_flight": MAX_IN_FLIGHT,
@@ -75,7 +77,7 @@ fn subscriber(port: u16, memory: &mut Memory, random: &mut Rng, gone: &AtomicBoo
     while !memory.is_over && !gone.load(Ordering::Relaxed) {
         let Ok(mut consumer) = Consumer::try_connect(port) else { return };
         match consumer.try_ask("$esc/subscribe", &subscription) {
-            // The engine has not noticed yet that the connection before is no more.
+            // The engine has not yet noticed that the previous connection closed.
             Ok(Err(refused)) if refused["code"] == "durable_in_use" => {
                 std::thread::sleep(Duration::from_millis(2));
                 continue;
@@ -90,7 +92,7 @@ fn subscriber(port: u16, memory: &mut Memory, random: &mut Rng, gone: &AtomicBoo
             undone.push(event.offset);
             left -= 1;
             if undone.len() == MAX_IN_FLIGHT || random.usize(..9) == 0 {
-                // In any order, and not always all.
+                // Sometimes leave an event unacknowledged, so that acks arrive out of order.
                 let kept = if random.bool() { undone.pop() } else { None };
                 if consumer.done(1, &undone).is_err() {
                     return;
@@ -102,11 +104,11 @@ fn subscriber(port: u16, memory: &mut Memory, random: &mut Rng, gone: &AtomicBoo
     }
 }
 
-/// What the engine has on disk of its one name: everything before the first number is done, but for the others.
+/// Reads the subscription's position from disk. Returns the next offset and the unacknowledged offsets before it.
 fn kept(folder: &DataFolder, file: &str) -> Option<(u64, HashSet<u64>)> {
     let text = std::fs::read_to_string(folder.path().join("subscriptions").join(file)).ok()?;
     let line = text.lines().nth(1)?;
-    let saved: Value = serde_json::from_str(&line[9..]).expect("JSON behind the checksum");
+    let saved: Value = serde_json::from_str(&line[9..]).expect("JSON after the checksum");
     let undone = saved["undone"].as_array().expect("a list");
     Some((saved["next"].as_u64()?, undone.iter().map(|one| one[0].as_u64().expect("an offset")).collect()))
 }
@@ -116,9 +118,9 @@ struct Kills {
     publishers: Vec<Publisher>,
     random: Rng,
     memory: Memory,
-    /// As it was when the engine was killed last.
+    /// The position on disk after the last kill.
     kept: (u64, HashSet<u64>),
-    /// Offsets seen by then, and how many were seen, or seen again, in [`POSITIONS_AGE`] before.
+    /// Offsets delivered before the last kill. `seen_last` counts the deliveries in the final [`POSITIONS_AGE`].
     seen: HashSet<u64>,
     seen_last: usize,
     again_after_kills: usize,
@@ -137,7 +139,7 @@ topics:
         Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &self.folder.next_run())
     }
 
-    /// Load, until a position was written that is not the last one; some more of it, and the end.
+    /// Runs load until a new position is saved, continues for a random time, and kills the engine.
     fn kill(&mut self) {
         let engine = self.setup().start();
         let (port, stop) = (engine.tcp_port(), AtomicBool::new(false));
@@ -168,25 +170,26 @@ topics:
         self.seen = self.memory.seen.keys().map(|(_, offset)| *offset).collect();
         let is_late = |time: &&Instant| killed.saturating_duration_since(**time) <= POSITIONS_AGE;
         self.seen_last = self.memory.times.iter().rev().take_while(is_late).count();
-        // A power cut before the folder is synced can undo the first write of positions. The name is then among the added ones.
-        self.kept = kept(&self.folder, "positions").or_else(|| kept(&self.folder, "added")).expect("it was written");
+        // A power cut before the directory is synced can undo the first write of `positions`. The subscription is then
+        // in the `added` file.
+        self.kept = kept(&self.folder, "positions").or_else(|| kept(&self.folder, "added")).expect("the position was saved");
         assert!(self.kept.1.len() <= MAX_IN_FLIGHT, "{:?}", self.kept.1);
     }
 
-    /// What was done when the position was written did not come again, and of what was seen before the kill no more than may have been
-    /// under way, and was seen since the position was taken.
+    /// Checks that events acked before the saved position were not redelivered, and that redeliveries are limited to
+    /// events in flight or delivered after that position was saved.
     fn check(&mut self) {
         let (next, undone) = &self.kept;
         let again = std::mem::take(&mut self.memory.again);
         let wrong: Vec<&u64> = again.iter().filter(|offset| *offset < next && !undone.contains(offset)).collect();
-        assert!(wrong.is_empty(), "{wrong:?} came again, though everything before {next} was done but {undone:?}");
+        assert!(wrong.is_empty(), "{wrong:?} were redelivered, but all offsets before {next} were acked except {undone:?}");
         let before: HashSet<u64> = again.iter().copied().filter(|offset| self.seen.contains(offset)).collect();
         let most = MAX_IN_FLIGHT + self.seen_last;
-        assert!(before.len() <= most, "{} came again, {most} may have", before.len());
+        assert!(before.len() <= most, "{} redeliveries, expected at most {most}", before.len());
         self.again_after_kills += again.len();
     }
 
-    /// A last run, in which everything is acknowledged, and seen.
+    /// Runs the engine a final time, until every event is acknowledged and delivered.
     fn end(&mut self) {
         let engine = self.setup().start();
         let (port, stop) = (engine.tcp_port(), AtomicBool::new(true));
@@ -230,10 +233,11 @@ fn every_acknowledged_event_is_delivered_and_done_ones_are_not_redelivered() {
     assert!(missing.is_empty(), "{} of {} were not seen: {missing:?}", missing.len(), acknowledged.len());
     let (records, _) = folder.read();
     let positions: HashSet<u64> = memory.seen.keys().map(|(_, offset)| *offset).collect();
-    assert!(records.iter().all(|record| positions.contains(&record.offset)), "records that nobody was given");
-    assert!(changed_files > 0, "power cuts that change nothing");
+    assert!(records.iter().all(|record| positions.contains(&record.offset)), "some records were never delivered");
+    assert!(changed_files > 0, "the power cuts changed no files");
     println!(
-        "{rounds} kills of the engine, {changed_files} files changed by power cuts, {} of the subscriber: {} events, none missing; {again_after_kills} came again",
+        "{rounds} engine kills, {changed_files} files changed by power cuts, {} subscriber kills: {} events, none \
+         missing; {again_after_kills} redelivered",
         memory.clients_killed,
         memory.ids.len()
     );

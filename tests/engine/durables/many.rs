@@ -1,4 +1,4 @@
-//! Many names on one stream, and many requests about them.
+//! Many durable subscriptions on one stream, and many requests for them.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -13,13 +13,14 @@ use serde_json::{Value, json};
 const TOPICS: u64 = 8;
 const EVENTS: u64 = 8000;
 
-/// Names at the same offset share a reader; those with little room leave it and come back, across several segments.
+/// Subscriptions at the same offset share a reader. Those with a low in-flight limit leave and rejoin it, across
+/// several segments.
 #[test]
 fn each_of_many_names_gets_its_own_events_once_and_in_order() {
     let folder = DataFolder::new();
     let engine = Setup::default().config(&folder.storage("segment_bytes: 2097152")).start();
     let (mut publisher, mut subscriber) = (connect(engine.tcp_port()), Subscriber::connect(engine.tcp_port()));
-    // Subscriptions 1 to 8 have a topic each, and the next two have all.
+    // Subscriptions 1 to 8 match one topic each, and the next two match all topics.
     let wants = |sub: u32, number: u64| u64::from(sub) > TOPICS || u64::from(sub) == number % TOPICS + 1;
     let rooms = [3, 1000, 7, 1000, 50, 1000, 1000, 1000, 1000, 64];
     for (sub, room) in (1..).zip(rooms) {
@@ -47,7 +48,8 @@ fn each_of_many_names_gets_its_own_events_once_and_in_order() {
     assert_eq!(ended.processed(), EVENTS);
 }
 
-/// New names keep the delivery thread at the disk, while several times as many requests come as may wait for it.
+/// New subscriptions keep the delivery thread busy with disk writes, while far more requests arrive than its queue
+/// holds.
 #[test]
 fn requests_that_find_no_room_wait_and_are_not_refused() {
     const NAMES: u32 = 300;

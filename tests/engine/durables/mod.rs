@@ -1,4 +1,5 @@
-//! Durable subscriptions and groups: nothing that was acknowledged is missed, whoever is killed, and what is done does not come again.
+//! Durable subscriptions and consumer groups. No accepted event is missed when the engine or a client is killed, and
+//! acknowledged deliveries are not repeated.
 
 mod groups;
 mod hung;
@@ -16,7 +17,7 @@ use eventstream_tests::client::connect;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::{Engine, Setup};
 
-/// Segments are as small as they may be: two of the longest frames fit.
+/// A frame limit that allows the smallest segments, which must hold two maximum-size frames.
 const LIMITS: &str = "limits: {frame_bytes: 262144}\n";
 
 fn start(folder: &DataFolder, more: &str) -> Engine {
@@ -29,7 +30,7 @@ fn publish(engine: &Engine, topic: &str, payloads: &[&[u8]]) {
     publish_as(engine, None, topic, payloads);
 }
 
-/// The same under an id.
+/// Like `publish`, with an optional event ID.
 fn publish_as(engine: &Engine, id: Option<u64>, topic: &str, payloads: &[&[u8]]) {
     let mut stream = connect(engine.tcp_port());
     let mut reader = Reader::new(&stream);

@@ -1,4 +1,4 @@
-//! Names: who may have one, what is known of them, and how they go.
+//! Ownership, listing and deletion of durable subscriptions.
 
 use eventstream_tests::consumer::{Consumer, Received};
 use eventstream_tests::data_folder::DataFolder;
@@ -32,7 +32,7 @@ fn a_name_has_one_subscriber_and_one_meaning() {
     assert_eq!(refused(json!({"classes": ["batch"]})), "durable_mismatch");
     assert_eq!(refused(json!({"stream": "other"})), "no_such_stream");
     assert_eq!(refused(json!({"durable": "late", "start": {"epoch": 900, "offset": 1}})), "truncated");
-    // A group of the same name is another name, and the last one there may be.
+    // A group with the same name is a separate subscription, and reaches the limit of two.
     let mut member = Consumer::subscribed(port, json!({"sub": 1, "filter": "a/+", "group": "books"}));
     assert_eq!(refused(json!({"durable": "third"})), "too_many_names");
     let error = json!({"sub": 3, "filter": "b", "group": "books"});
@@ -43,7 +43,7 @@ fn a_name_has_one_subscriber_and_one_meaning() {
     assert_eq!(count, json!({"sub": 1, "delivered": 2, "dropped": 0, "waiting": 0}));
     owner.unsubscribe(1);
     assert_eq!(owner.refusal("$esc/unsubscribe", &json!({"sub": 1})), "no_such_sub");
-    // Now it is free, and goes on.
+    // The subscription is now free, and resumes from its position.
     other.ask("$esc/subscribe", &durable(7)).unwrap();
     publish(&engine, "a/b", &[b"3"]);
     assert_eq!(other.take(7, 1)[0].payload, b"3");
@@ -70,7 +70,7 @@ fn names_are_listed_outlive_the_engine_and_are_deleted() {
 
     let engine = start(&folder, "");
     assert_eq!(listed(&engine)[0]["position"]["offset"], json!(events[1].offset));
-    // `start` counts only where the name is new.
+    // `start` applies only to a new subscription.
     let mut owner = Consumer::subscribed(engine.tcp_port(), {
         let mut asked = durable(1);
         asked["start"] = json!("live");
@@ -83,7 +83,7 @@ fn names_are_listed_outlive_the_engine_and_are_deleted() {
     assert!(engine.ask(&["subscriptions", "list"]).contains("durable  books"), "{:?}", listed(&engine));
     assert_eq!(engine.ask(&["subscriptions", "delete", "books"]).trim(), "durable books deleted");
     assert_eq!(listed(&engine), [] as [Value; 0]);
-    // It begins anew.
+    // A deleted subscription starts over.
     owner.ask("$esc/subscribe", &durable(1)).unwrap();
     assert_eq!(owner.take(1, 1)[0].payload, b"1");
     engine.drain().assert_balanced();
@@ -100,7 +100,7 @@ fn deleted_records_are_reported_as_a_gap() {
     owner.unsubscribe(1);
     let large = vec![7; 200_000];
     publish(&engine, "a/b", &vec![&large[..]; 40]);
-    engine.wait_until("segments that are gone", |status| status["counters"]["log_segments_removed"].as_u64() > Some(2));
+    engine.wait_until("deleted segments", |status| status["counters"]["log_segments_removed"].as_u64() > Some(2));
     owner.ask("$esc/subscribe", &durable(2)).unwrap();
     let Received::Control(topic, gap) = owner.received().unwrap() else { panic!("no gap") };
     assert_eq!((&topic[..], &gap["sub"], &gap["from"]), ("$esc/gap", &json!(2), &json!(first.offset)), "{gap}");

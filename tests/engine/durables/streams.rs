@@ -1,4 +1,4 @@
-//! Which stream of the event log a durable name reads.
+//! Stream selection for durable subscriptions.
 
 use eventstream_support::process::capture;
 use eventstream_tests::consumer::Consumer;
@@ -34,10 +34,11 @@ fn a_new_name_reads_the_stream_to_which_its_topics_go() {
         let answer = consumer.ask("$esc/subscribe", &asked(filter, &name)).unwrap();
         assert_eq!((&answer["stream"], &answer["left_out"]), (&json!(stream), &left_out), "{filter}");
         assert_eq!(consumer.take(1, 1)[0].payload, first, "{filter}");
-        // The engine notices a closed connection later, and the name is in use until then.
+        // Unsubscribe explicitly. The engine is slow to notice a closed connection, and the subscription is in use
+        // until then.
         consumer.unsubscribe(1);
         drop(consumer);
-        // It is known by its name, whatever the streams are by then.
+        // An existing subscription is found by its name, regardless of the current streams.
         Consumer::subscribed(engine.tcp_port(), asked(filter, &name));
     }
     engine.drain().assert_balanced();

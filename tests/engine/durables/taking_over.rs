@@ -1,4 +1,4 @@
-//! A durable name belongs to one connection: who may have it next, and when.
+//! A durable subscription belongs to one connection at a time. These tests cover takeovers and dead owners.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -25,7 +25,7 @@ fn a_client_can_take_over_a_name_and_the_other_gets_a_notice() {
     publish(&engine, "a/b", &[b"1", b"2"]);
     let mut first = Consumer::subscribed(port, durable(&json!({})));
     assert_eq!(first.take(1, 1)[0].payload, b"1");
-    // `done` has no answer. The answer to a later request shows that the engine has it before the name is taken over.
+    // `done` has no response. The response to a later request proves that the engine processed it before the takeover.
     first.ask("$esc/count", &json!({"sub": 1})).unwrap();
 
     let mut second = Consumer::connect(port);
@@ -33,13 +33,13 @@ fn a_client_can_take_over_a_name_and_the_other_gets_a_notice() {
     let features = second.ask("$esc/hello", &announced).unwrap()["features"].clone();
     assert!(features.as_array().unwrap().contains(&json!("take_over")), "{features}");
     assert_eq!(second.refusal("$esc/subscribe", &durable(&json!({}))), "durable_in_use");
-    // A mistake costs the one that has it nothing.
+    // An invalid takeover does not affect the current owner.
     let wrong = durable(&json!({"filter": "#", "take_over": true}));
     assert_eq!(second.refusal("$esc/subscribe", &wrong), "durable_mismatch");
     second.ask("$esc/subscribe", &durable(&json!({"take_over": true}))).unwrap();
     let again = second.event().unwrap();
     assert_eq!((&again.payload[..], again.delivery), (&b"2"[..], 2));
-    // The first one has the event that it did not do, and then the end.
+    // The first client reads its unacknowledged event, and then its connection closes.
     assert!(matches!(first.received(), Ok(Received::Event(event)) if event.payload == b"2"));
     assert!(first.received().is_err());
 
@@ -52,7 +52,7 @@ fn a_client_can_take_over_a_name_and_the_other_gets_a_notice() {
     engine.drain().assert_balanced();
 }
 
-/// Subscribes, and from then on drops every packet that comes for its socket, as a machine without power does.
+/// A client that subscribes and then drops all incoming packets, like a machine that has lost power.
 const DEAF: &str = r#"
 import ctypes, json, socket, struct, sys, time
 def frame(topic, payload):
@@ -74,7 +74,7 @@ impl Deaf {
         command.args(["-c", DEAF, &port.to_string(), &subscription.to_string()]).stdout(Stdio::piped());
         let mut child = command.spawn().expect("python3 runs");
         let mut line = String::new();
-        BufReader::new(child.stdout.take().expect("piped")).read_line(&mut line).expect("it says so");
+        BufReader::new(child.stdout.take().expect("piped")).read_line(&mut line).expect("the client prints a line");
         assert_eq!(line.trim(), "deaf");
         Self(child)
     }
@@ -92,7 +92,7 @@ fn the_name_of_a_client_that_has_lost_power_is_free_after_45_seconds() {
     let folder = DataFolder::new();
     let engine = start(&folder, "");
     let deaf = Deaf::subscribed(engine.tcp_port(), &durable(&json!({})));
-    // An idle client keeps its name, however long it has nothing to say.
+    // An idle client keeps its subscription indefinitely.
     let mut idle = Consumer::subscribed(engine.tcp_port(), durable(&json!({"durable": "idle", "filter": "b"})));
     let began = Instant::now();
     publish(&engine, "a/b", &[b"1"]);

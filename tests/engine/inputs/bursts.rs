@@ -16,7 +16,7 @@ use eventstream_tests::veth::Veth;
 
 const LINE: &[u8] = b"web.requests.count:1|c\n";
 
-/// Short rings, so that a burst which any socket buffer holds overflows them. Thresholds that any backlog reaches.
+/// Uses short rings, which overflow before any socket buffer does, and thresholds that any backlog exceeds.
 const CONFIG: &str = "
 listen: {udp_port: 0, tcp_port: 0}
 admin: {enabled: false}
@@ -121,7 +121,7 @@ fn bursts_on_many_inputs_share_a_small_pool() {
 
 #[test]
 fn a_burst_waits_in_the_rx_ring() {
-    // The lines of one datagram need two frames, so this many fit only if they wait unsplit.
+    // Splitting a datagram into lines needs two frames, so this many fit only if they wait unsplit.
     const DATAGRAMS: u64 = 320;
     let Some(link) = Veth::create("a_burst_waits_in_the_rx_ring") else { return };
     for (format, events) in [("lines", 62), ("datagram", 1)] {

@@ -29,7 +29,7 @@ fn two_copies_of_a_feed_become_one() {
             "{{udp_port: {port}, format: datagram, topic: feed, priority: high, id: {{at: 4, bytes: 8}}, name: {name}}}"
         )
     };
-    // No class deduplicates by itself here.
+    // Disable deduplication by class, so that only the inputs' IDs enable it.
     let config = format!("dedup: {{classes: []}}\ninputs: [{}, {}]\n", input(one, "one"), input(other, "other"));
     let engine = Setup::default().config(&config).start();
     let mut subscriber = Subscriber::connect(engine.tcp_port());
@@ -42,7 +42,7 @@ fn two_copies_of_a_feed_become_one() {
             if random.usize(..100) == 0 {
                 continue;
             }
-            // The copies differ in what is not their id.
+            // The copies have the same ID, but differ elsewhere.
             let message = [&[path as u8; 4][..], &number.to_be_bytes(), b"price"].concat();
             socket.send_to(&message, (Ipv4Addr::LOCALHOST, *port)).unwrap();
             union.insert(number);
@@ -57,7 +57,7 @@ fn two_copies_of_a_feed_become_one() {
     let mut found = BTreeSet::new();
     for event in subscriber.events(union.len()) {
         let number = u64::from_be_bytes(event.payload[4..12].try_into().unwrap());
-        assert!(found.insert(number), "message {number} came twice");
+        assert!(found.insert(number), "message {number} was delivered twice");
     }
     assert_eq!(found, union);
     assert!(union.len() as u64 > MESSAGES - MESSAGES / 1_000 && sent.iter().all(|sent| *sent < MESSAGES));

@@ -1,4 +1,4 @@
-//! Formats over the kernel's sockets, with their topics, against what was sent.
+//! Input formats and topic templates over kernel sockets, compared with what was sent.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -15,7 +15,7 @@ fn idle_inputs_leave_the_frames_to_others() {
     let input = |port: u16| format!("{{udp_port: {port}, format: datagram, topic: idle}}");
     let inputs = free_ports::<64>().map(input).join(", ");
     let engine = Setup::default().config(&format!("inputs: [{inputs}]\n")).start();
-    // The engine's own socket keeps those for its next batch.
+    // The engine's own socket holds some frames for its next batch.
     engine.wait_until("free frames", |report| {
         let pools = report["frames"]["pools"].as_array().unwrap();
         let pool = pools.iter().find(|pool| pool["owner"] == "udp-0").unwrap();
@@ -41,7 +41,7 @@ fn each_format_gives_its_events_their_topic() {
     for host in [2, 3, 200] {
         let from = Ipv4Addr::new(127, 0, 0, host);
         let socket = UdpSocket::bind((from, 0)).unwrap();
-        // Also what is the beginning of no frame, and what is text with line ends.
+        // Include payloads that are not valid frames, and text with line endings.
         for payload in [&b"<34>1 a message\n"[..], &[0xff; 1400], b"x"] {
             socket.send_to(payload, (Ipv4Addr::LOCALHOST, syslog)).unwrap();
             expect(format!("syslog/{from}"), payload);
@@ -77,7 +77,7 @@ fn each_format_gives_its_events_their_topic() {
     assert_eq!((ended.count("/events/accepted"), ended.processed()), (count, count));
 }
 
-/// Datagrams of every length up to the longest one, and senders without number: memory is bounded, and each is counted.
+/// Memory stays bounded and every datagram is counted, for all lengths up to the maximum and very many senders.
 #[test]
 fn any_length_and_a_hundred_thousand_senders() {
     const SENDERS: u32 = 100_000;
@@ -99,7 +99,7 @@ fn any_length_and_a_hundred_thousand_senders() {
         sent += 1;
         (too_long, events) =
             if length > 65_248 { (too_long + 1, events) } else { (too_long, events + text as u64 / 3) };
-        // At the engine's pace: long ones fill the socket's buffer.
+        // Wait for the engine, because long datagrams fill the socket buffer.
         if length < 2_000 && sent % 50 > 0 {
             continue;
         }
@@ -124,6 +124,6 @@ fn any_length_and_a_hundred_thousand_senders() {
     ended.assert_balanced();
     assert_eq!(ended.count("/datagrams/truncated"), 2 * too_long);
     assert_eq!(flow(&ended.report, "all")[3], sent - too_long + u64::from(SENDERS));
-    // One datagram may have more lines than a worker's ring has room for.
+    // One datagram may contain more lines than a worker's ring can hold.
     assert_eq!(ended.count("/events/accepted"), events + sent - too_long + u64::from(SENDERS));
 }

@@ -10,7 +10,7 @@ mod streams;
 use eventstream_tests::engine_process::Engine;
 use serde_json::Value;
 
-/// An input's ledger counts: datagrams received, parsed and malformed, events.
+/// Returns an input's ledger counts: datagrams received, parsed and malformed, and events.
 fn flow(report: &Value, name: &str) -> [u64; 4] {
     let inputs = report["ledger"]["inputs"].as_array().expect("inputs are reported");
     let input = inputs.iter().find(|input| input["name"] == name).unwrap_or_else(|| panic!("no input {name}"));
@@ -18,7 +18,7 @@ fn flow(report: &Value, name: &str) -> [u64; 4] {
     [number("/datagrams/received"), number("/datagrams/parsed"), number("/datagrams/malformed"), number("/events")]
 }
 
-/// Waits until an input has given `count` events.
+/// Waits until an input has produced `count` events.
 fn wait_for_events(engine: &Engine, name: &str, count: u64) {
     engine.wait_until(&format!("{count} events of {name}"), |report| flow(report, name)[3] >= count);
 }

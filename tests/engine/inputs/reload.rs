@@ -1,4 +1,4 @@
-//! A reload adds, changes and removes inputs, and the others lose nothing.
+//! A reload can add, change and remove inputs without any loss on the other inputs.
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
@@ -12,13 +12,13 @@ use super::{flow, wait_for_events};
 
 const BASE: &str = "udp: {sockets: 2}\ntcp: {agents: 2}\n";
 
-/// Gives the engine other inputs, which it serves when this returns.
+/// Reloads the engine with new inputs, which are active when this returns.
 fn reload(engine: &Engine, inputs: &str) {
     engine.rewrite_config(&format!("{BASE}inputs: [{inputs}]\n"));
     engine.ask(&["reload"]);
 }
 
-/// Ends the load also when the test fails.
+/// Stops the load on drop, even if the test fails.
 struct Over<'a>(&'a AtomicBool);
 
 impl Drop for Over<'_> {
@@ -39,7 +39,7 @@ fn a_reload_changes_inputs_and_the_others_lose_nothing() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_over.load(Ordering::Relaxed) {
-                // From many ports, so that each of the port's sockets has its share.
+                // Use many source ports, so that every socket of the input receives traffic.
                 let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
                 for _ in 0..10 {
                     socket.send_to(b"message", (Ipv4Addr::LOCALHOST, steady)).unwrap();
@@ -71,9 +71,9 @@ fn a_reload_changes_inputs_and_the_others_lose_nothing() {
             }
             client.write_all(b"the last").unwrap();
             reload(&engine, &input(steady, "steady"));
-            // Its port is closed once what it had is taken in.
-            engine.wait_until("the end of the port", |_| TcpStream::connect((Ipv4Addr::LOCALHOST, stream)).is_err());
-            engine.wait_until("the end of the other", |_| UdpSocket::bind(("::", second)).is_ok());
+            // A removed input's port closes after its pending data has been ingested.
+            engine.wait_until("the TCP port to close", |_| TcpStream::connect((Ipv4Addr::LOCALHOST, stream)).is_err());
+            engine.wait_until("the UDP port to close", |_| UdpSocket::bind(("::", second)).is_ok());
         }
     });
     let sent = sent.into_inner();

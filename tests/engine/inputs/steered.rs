@@ -1,4 +1,4 @@
-//! Inputs behind XDP: their ports are steered, datagrams become events where the NIC put them, and the books close.
+//! Inputs over AF_XDP: their ports are steered, datagrams become events in place, and the ledger balances.
 
 use std::net::UdpSocket;
 

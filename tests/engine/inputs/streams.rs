@@ -1,4 +1,4 @@
-//! TCP inputs: TLS, the PROXY protocol, `allow`, and the ways in which a connection can end.
+//! TCP inputs: TLS, the PROXY protocol, `allow`, and the ways in which a connection can close.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};

@@ -1,4 +1,4 @@
-//! A wall clock that is set forth and back, while the engine runs and while it does not.
+//! Wall clock jumps in both directions, while the engine is running and while it is stopped.
 
 use std::fs;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ const DAY: i64 = 86_400;
 const TOPIC: &str = "log/transactional";
 const EACH: u64 = 100;
 
-/// A wall clock that the engine reads.
+/// A simulated wall clock for the engine.
 struct WallClock(PathBuf);
 
 impl WallClock {
@@ -25,7 +25,7 @@ impl WallClock {
         this
     }
 
-    /// By so much it is wrong from now on. It is never seen half set.
+    /// Atomically sets the clock's offset from real time, in seconds.
     fn set(&self, seconds: i64) {
         let new = self.0.with_extension("new");
         fs::write(&new, seconds.to_string()).unwrap();
@@ -33,11 +33,11 @@ impl WallClock {
     }
 }
 
-/// Publishers that know how many of their events are durable.
+/// The number of durable events published so far.
 struct Published(u64);
 
 impl Published {
-    /// Events that are new are taken, those that came before are duplicates.
+    /// Publishes another batch. Checks that new events are accepted and earlier ones are duplicates.
     fn go_on(&mut self, engine: &Engine, when: &str) {
         self.repeat(engine, when);
         let ids = self.0..self.0 + EACH;
@@ -54,7 +54,7 @@ impl Published {
     }
 }
 
-/// Until the log has been looked through for what is too old, twice.
+/// Waits for two retention passes.
 fn retention_passes(engine: &Engine) {
     let seconds = |report: &serde_json::Value| report["seconds"].as_f64().expect("a number");
     let from = seconds(&engine.status());
@@ -68,7 +68,7 @@ fn steps_of_the_wall_clock_cost_no_event_and_forget_no_id() {
     let config = config(&folder, "fsync: always, retention_age_ms: 86400000") + "dedup: {window_ms: 600000}\n";
     let setup = Setup::default().config(&config).environment("EVENTSTREAM_CLOCK_FAULT", clock.0.to_str().unwrap());
     let mut published = Published(0);
-    // What the clock is at the start, and to what it is set while the engine runs.
+    // Clock offsets at startup and after a jump at run time.
     let steps = [(0, 0), (0, -5 * DAY), (400 * DAY, -5 * DAY), (0, 400 * DAY), (-5 * DAY, -5 * DAY), (0, 0)];
     for (at_start, later) in steps {
         clock.set(at_start);

@@ -1,6 +1,6 @@
-//! Killed at any moment, and the power cut with it, again and again.
+//! Repeatedly kills the engine at random times and simulates a power cut.
 //!
-//! `CRASH_ROUNDS` says how many times, `CRASH_SEED` repeats what was drawn, if not what the scheduler did.
+//! `CRASH_ROUNDS` sets the number of rounds. `CRASH_SEED` reproduces the random choices, but not the thread scheduling.
 
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, SystemTime};
@@ -57,7 +57,8 @@ impl Crashes {
         self.changed_files += power_cut(&self.folder, self.random.u64(..));
     }
 
-    /// Load, perhaps with a disk that fails for a while, the end, and perhaps another one before the next start is complete.
+    /// Runs load, sometimes with a temporary disk fault, and crashes the engine. Sometimes crashes it again during
+    /// startup.
     fn crash(&mut self) {
         let engine = self.setup().start();
         let (port, stop) = (engine.tcp_port(), AtomicBool::new(false));
@@ -88,7 +89,7 @@ impl Crashes {
         }
     }
 
-    /// A last run, in which everything is acknowledged.
+    /// Runs the engine a final time, until every event is acknowledged.
     fn end(&mut self) {
         let engine = self.setup().start();
         let (port, stop) = (engine.tcp_port(), AtomicBool::new(true));
@@ -121,7 +122,7 @@ fn acknowledged_events_survive(policy: &'static str, usually: u64) {
     );
     assert_eq!(crashes.told(WRITTEN) + crashes.told(DUPLICATE | WRITTEN), 0);
     assert!(durable > rounds * 100 && duplicates > rounds, "{durable} {duplicates}");
-    assert!(crashes.changed_files as u64 > rounds / 2, "power cuts that change nothing: {}", crashes.changed_files);
+    assert!(crashes.changed_files as u64 > rounds / 2, "the power cuts changed only {} files", crashes.changed_files);
 }
 
 #[test]
@@ -129,13 +130,13 @@ fn what_is_acknowledged_survives_every_power_cut() {
     acknowledged_events_survive("fsync: always", 12);
 }
 
-/// There another thread syncs, while more is written to the same file.
+/// With this policy, a separate thread syncs while writes to the same file continue.
 #[test]
 fn and_so_it_does_where_syncs_come_at_intervals() {
     acknowledged_events_survive("fsync: every, fsync_every_ms: 2", 6);
 }
 
-/// The same cuts where nothing is synced cost events that were acknowledged as written: the tests above can fail.
+/// Control test: without syncing, the same power cuts do lose events that were acknowledged as written.
 #[test]
 fn what_is_only_written_does_not() {
     let mut crashes = Crashes::new(seed(), "fsync: never");

@@ -1,4 +1,4 @@
-//! An engine that ends while its disk is dead, and does not hide what that costs; several streams, of which some fail.
+//! Shutdown with a failed disk reports the lost events. Also covers failures that affect only some streams.
 
 use std::collections::HashSet;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -14,9 +14,9 @@ use eventstream_tests::publisher::{DUPLICATE, DURABLE, payload_of};
 use super::{TOPICS, config, times_logged};
 
 const LOST: u8 = 5;
-/// The reason of a lost event that the log could not take.
+/// Ack reason code for an event that was lost because the log could not store it.
 const LOG_DISK: u8 = 6;
-/// Few enough to be read though nothing is written, and to be answered in one go.
+/// Few enough events that the engine can accept them without writing, and ack them all at once.
 const EVENTS: u64 = 600;
 
 fn frames(ids: std::ops::Range<u64>) -> Vec<u8> {
@@ -35,7 +35,7 @@ fn set_up(folder: &mut DataFolder, more: &str) -> Setup {
     Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &told)
 }
 
-/// How often a line with all of these words was logged.
+/// Counts the log lines that contain all of `words`.
 fn said(log: &[String], words: &[&str]) -> usize {
     log.iter().filter(|line| words.iter().all(|word| line.contains(word))).count()
 }
@@ -73,7 +73,7 @@ fn a_drain_whose_disk_stays_dead_says_what_is_lost_and_a_resend_is_taken() {
     let logged = times_logged(&folder.read().0);
     assert!((0..EVENTS).all(|id| logged.contains_key(&id)) && logged.len() as u64 == EVENTS, "{}", logged.len());
 
-    // The disk works again: what was lost is new, what was not is not.
+    // With a working disk, lost events count as new and stored events count as duplicates.
     let engine = set_up(&mut folder, "").start();
     let mut client = connect(engine.tcp_port());
     client.write_all(&frames(0..2 * EVENTS)).unwrap();
@@ -119,7 +119,7 @@ fn who_sends_from_the_command_line_is_told_why_it_takes_long() {
     engine.drain().assert_balanced();
 }
 
-/// What is lost is what the dead stream had; the other's is on disk, and each says for itself how it is.
+/// Only the failed stream loses events, and each stream logs its own state.
 #[test]
 fn each_stream_fails_and_is_given_up_by_itself() {
     let mut folder = DataFolder::new();
@@ -136,13 +136,13 @@ fn each_stream_fails_and_is_given_up_by_itself() {
     };
     let fails = |stream: &str| vec!["event log write failed".to_owned(), format!("stream={stream}")];
     let works = |stream: &str| vec!["event log writes work again".to_owned(), format!("stream={stream}")];
-    // What is said may come a little later than what follows from it.
+    // A log message may appear slightly after its effects.
     let says = |engine: &Engine, words: Vec<String>, times: usize| {
         let count = || said(&engine.log(), &words.iter().map(String::as_str).collect::<Vec<_>>());
         engine.wait_until("words", |_| count() >= times);
         assert_eq!(count(), times, "{words:?}: {:#?}", engine.log());
     };
-    // One after the other, so that one fails while another does already.
+    // Inject the faults in sequence, so that streams fail while another has already failed.
     for (fault, failing) in
         [("write=EIO,only=log/left", ["left"].as_slice()), ("write=EIO", &["left", "right", "default"])]
     {

@@ -112,7 +112,7 @@ fn the_engine_starts_on_a_full_disk_and_a_reload_of_retention_frees_it() {
     const NAME: &str = "the_engine_starts_on_a_full_disk_and_a_reload_of_retention_frees_it";
     let Some(mut disk) = SmallDisk::new(NAME, json!({"segment_bytes": 1 << 20})) else { return };
     disk.fill(disk.start());
-    // Whatever one start can free, the next one cannot.
+    // Refill the space that the first start frees, so that the next start cannot free any.
     disk.start().kill();
     disk.take_free_blocks();
     let engine = disk.start();
@@ -160,5 +160,5 @@ fn retention_follows_free_space_across_streams() {
     let free_bytes = disk.free_bytes();
     assert!(free_bytes.abs_diff(min_free_bytes) < 3 << 20, "{free_bytes} free for {min_free_bytes}");
     let files = fs::read_dir(disk.folder.path().join("log/old")).unwrap().count();
-    assert_eq!(files, 2, "the idle stream has the oldest events, and keeps only its last segment and that index");
+    assert_eq!(files, 2, "the idle stream has the oldest events, so it keeps only its last segment and index");
 }

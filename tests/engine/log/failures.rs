@@ -1,4 +1,5 @@
-//! A disk that fails for a while, or is slow: what is acknowledged is in the log once, and realtime events do not wait.
+//! Temporary disk failures and slow disks. Acknowledged events are logged exactly once, and realtime events are not
+//! delayed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,19 +16,19 @@ pub(super) fn counter(report: &Value, name: &str) -> u64 {
     report["counters"][name].as_u64().unwrap_or(0)
 }
 
-/// Does something and waits until a counter has grown by so many from before.
+/// Runs `once`, then waits until a counter has increased by `by`.
 pub(super) fn grows(engine: &Engine, name: &str, by: u64, once: impl FnOnce()) {
     let from = counter(&engine.status(), name);
     once();
     engine.wait_until(name, |report| counter(report, name) >= from + by);
 }
 
-/// Waits until the log goes on.
+/// Waits until the log makes progress.
 fn goes_on(engine: &Engine) {
     grows(engine, "log_records_appended", 1000, || {});
 }
 
-/// Does it while publishers publish, and then has all acknowledged and the books balanced.
+/// Runs `faults` under load. Then checks that every event is acknowledged and that the ledger balances.
 fn under_load(policy: &str, faults: impl FnOnce(&Engine, &mut DataFolder, &mut Realtime)) -> Value {
     let mut folder = DataFolder::new();
     let config = config(&folder, policy);
@@ -39,7 +40,7 @@ fn under_load(policy: &str, faults: impl FnOnce(&Engine, &mut DataFolder, &mut R
     std::thread::scope(|scope| {
         let publish = |publisher| scope.spawn(|| Publisher::publish(publisher, port, &stop));
         let publishing: Vec<_> = publishers.iter_mut().map(publish).collect();
-        // Also when a fault was not survived: publishers would go on for ever.
+        // Stop the publishers even if `faults` panics.
         let stops = Stops(&stop);
         faults(&engine, &mut folder, &mut Realtime::connect(port));
         drop(stops);
@@ -65,7 +66,7 @@ fn failing_for_a_while(policy: &str) {
         for syncs in [1, 3] {
             let abandoned = || counter(&engine.status(), "log_segments_abandoned");
             let before = abandoned();
-            // Most hit a segment that is written. A new one that cannot be made, or an index, is not given up.
+            // Retry until the fault hits the active segment. A failure on a new segment or an index abandons nothing.
             for _ in 0..100 {
                 folder.fault(&format!("sync={syncs}"));
                 goes_on(engine);
@@ -79,7 +80,7 @@ fn failing_for_a_while(policy: &str) {
             let before = engine.status();
             realtime.is_served(100);
             let after = engine.status();
-            assert_eq!(counter(&after, "log_bytes_written"), counter(&before, "log_bytes_written"), "it stands still");
+            assert_eq!(counter(&after, "log_bytes_written"), counter(&before, "log_bytes_written"), "the log must be stalled");
             let trouble = &after["disk_troubles"][0];
             assert_eq!(
                 (&trouble["what"], &trouble["disk_full"]),
@@ -87,12 +88,12 @@ fn failing_for_a_while(policy: &str) {
             );
             folder.fault("");
             goes_on(engine);
-            engine.wait_until("no trouble", |report| report["disk_troubles"].is_null());
+            engine.wait_until("the disk error to clear", |report| report["disk_troubles"].is_null());
         }
         assert!(engine.log().iter().any(|line| line.contains("event log write failed")));
         assert!(engine.log().iter().any(|line| line.contains("event log writes work again")));
     });
-    // Then a new one was begun.
+    // Each abandoned segment was followed by a new one.
     let [begun, abandoned] = ["log_segments_begun", "log_segments_abandoned"].map(|name| counter(&report, name));
     assert!(abandoned >= 2 && begun > abandoned, "{begun} {abandoned}");
 }
@@ -116,16 +117,16 @@ fn a_slow_disk_holds_up_nobody_else() {
     });
 }
 
-/// An interval is cut short before what waits for it stands in the way of more: here nothing would be durable for a minute.
+/// The log syncs early when unsynced events would block new ones. Otherwise nothing would be durable for a minute.
 #[test]
 fn a_long_interval_holds_up_nobody() {
     let folder = DataFolder::new();
-    // More events than a worker may have outstanding, in less than half of the buffer, and in one segment.
+    // Send more events than a worker may have outstanding, while staying within one segment and half of the buffer.
     let policy = "fsync: every, fsync_every_ms: 60000, buffer_bytes: 134217728";
     let engine = Setup::default().config(&folder.storage(policy)).start();
     const COUNT: u64 = 300_000;
     publish(engine.tcp_port(), Priority::Medium, COUNT);
-    engine.wait_until("half of the outstanding", |status| {
+    engine.wait_until("half of the outstanding events", |status| {
         count(status, "/events/accepted") == COUNT && count(status, "/events/processed/transactional") >= 1 << 17
     });
     let ended = engine.drain();

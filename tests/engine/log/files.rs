@@ -1,4 +1,4 @@
-//! The files in a data directory, for those who copy it and those who run commands on it.
+//! Ownership and backups of the files in a data directory.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, chown};
@@ -24,7 +24,7 @@ fn files_below(folder: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Otherwise the engine, which runs as the owner, could not open them any more.
+/// The engine normally runs as the directory's owner, and could not open files that belong to root.
 #[test]
 fn what_root_makes_belongs_to_the_owner_of_the_directory() {
     let folder = DataFolder::new();
@@ -49,7 +49,7 @@ fn a_backup_that_is_mounted_read_only_can_be_read() {
     assert_eq!(statuses(&engine, Priority::Medium, "log/transactional", 0..10), [DURABLE]);
     let program = engine.command(&[]).get_program().to_owned();
     engine.drain().assert_balanced();
-    // A mount of its own, which ends with the command.
+    // Use a private mount namespace, which disappears when the command exits.
     let mounted = |then: &str| {
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-c", &format!("{MOUNTED} && {then}")]).arg(&data).arg(&program);

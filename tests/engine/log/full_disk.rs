@@ -1,4 +1,4 @@
-//! A disk on which there is no room, until there is some.
+//! A disk that fills up, and later has free space again.
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use eventstream_tests::skipped;
 use super::{Realtime, TOPICS, assert_each_once, config, times_logged};
 
 const DISK_BYTES: usize = 48 << 20;
-/// What the log has room for at first: less than is published.
+/// Initial free space, in bytes. It is less than the test publishes.
 const FREE_BYTES: u64 = 6 << 20;
 const EVENTS_EACH: u64 = 15_000;
 
@@ -34,24 +34,24 @@ fn on_a_full_disk_publishers_wait_and_go_on_when_there_is_room() {
     let engine = std::thread::scope(|scope| {
         let publish = |publisher| scope.spawn(|| Publisher::publish(publisher, port, &never));
         let publishing: Vec<_> = publishers.iter_mut().map(publish).collect();
-        // Gone also when something below fails: publishers would wait for ever.
+        // Free the space even if an assertion fails, or the publishers would block forever.
         let ballast = Removed(ballast);
         assert!(engine.heard("event log write failed", PATIENCE).is_some(), "{:?}", engine.log());
-        let full = engine.wait_until("no room", |report| report["counters"]["log_failures"].as_u64() > Some(5));
+        let full = engine.wait_until("a full disk", |report| report["counters"]["log_failures"].as_u64() > Some(5));
         Realtime::connect(port).is_served(100);
         assert_eq!(full["disk_troubles"][0]["disk_full"], true);
         let log = engine.log();
         let lines = |text: &str| log.iter().filter(|line| line.contains(text)).count();
-        // A little room may come free, and be used up again. What repeats itself within a minute is held back.
+        // A little space may be freed and used up again. Repeats within a minute are suppressed.
         let (failed, resumed) = (lines("event log write failed"), lines("event log writes work again"));
-        assert!((1..=resumed + 1).contains(&failed), "one line, however often it is tried: {log:#?}");
-        // What has been acknowledged by now is on disk by now.
+        assert!((1..=resumed + 1).contains(&failed), "retries must not repeat the log line: {log:#?}");
+        // Every event acknowledged so far is already on disk.
         let told: Vec<u64> = acknowledged.iter().flat_map(Acknowledged::ids).collect();
         let times = times_logged(&folder.read().0);
         assert!(told.len() > 1000 && told.iter().all(|id| times.contains_key(id)), "{}", told.len());
-        assert!((told.len() as u64) < 4 * EVENTS_EACH, "nobody had to wait");
+        assert!((told.len() as u64) < 4 * EVENTS_EACH, "the publishers were never blocked");
         let after = engine.status();
-        assert_eq!(after["counters"]["log_bytes_written"], full["counters"]["log_bytes_written"], "it stands still");
+        assert_eq!(after["counters"]["log_bytes_written"], full["counters"]["log_bytes_written"], "the log must be stalled");
         drop(ballast);
         publishing.into_iter().for_each(|thread| assert!(thread.join().unwrap()));
         engine

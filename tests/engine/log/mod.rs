@@ -1,5 +1,5 @@
-//! What was acknowledged as durable is in the event log, once: though the engine is killed and the power cut, the disk full,
-//! slow, or failing.
+//! Events that were acknowledged as durable are in the event log exactly once, despite kills, power cuts, and full,
+//! slow or failing disks.
 
 mod clock;
 mod crashes;
@@ -21,10 +21,10 @@ use eventstream_tests::client::connect;
 use eventstream_tests::data_folder::{DataFolder, Logged};
 use eventstream_tests::publisher::{PROCESSED, Publisher};
 
-/// One of each logged class, and one whose events are handled in windows.
+/// One topic for each logged class, and one windowed topic.
 const TOPICS: [&str; 3] = ["log/transactional", "log/windows", "log/batch"];
 
-/// All three are deduplicated; segments are small.
+/// Returns a configuration with small segments and deduplication on all three topics.
 fn config(folder: &DataFolder, policy: &str) -> String {
     const REST: &str = "
 limits: {frame_bytes: 65536}
@@ -36,23 +36,23 @@ topics:
     folder.storage(&format!("segment_bytes: 1048576, {policy}")) + REST
 }
 
-/// How often each id is in the log.
+/// Counts the copies of each ID in the log.
 fn times_logged(records: &[Logged]) -> HashMap<u64, u64> {
     let mut times = HashMap::new();
     records.iter().for_each(|record| *times.entry(record.id).or_default() += 1);
     times
 }
 
-/// Everything was acknowledged: the log has each event once, at offsets that grow, and nothing else.
+/// Asserts that the log contains exactly the published events, once each, at increasing offsets.
 fn assert_each_once(folder: &DataFolder, publishers: &[Publisher]) -> Vec<Logged> {
     let (records, findings) = folder.read();
     let times = times_logged(&records);
     let twice: Vec<_> = times.iter().filter(|(_, times)| **times > 1).collect();
-    assert!(twice.is_empty(), "{} of {} are there again: {:?}", twice.len(), times.len(), &twice[..twice.len().min(9)]);
+    assert!(twice.is_empty(), "{} of {} events are duplicated: {:?}", twice.len(), times.len(), &twice[..twice.len().min(9)]);
     let ids: Vec<u64> = publishers.iter().flat_map(Publisher::ids).collect();
     let missing: Vec<_> = ids.iter().filter(|id| !times.contains_key(id)).collect();
-    assert!(missing.is_empty(), "{} of {} are not there: {findings:#?}", missing.len(), ids.len());
-    assert_eq!(times.len(), ids.len(), "events that nobody has sent");
+    assert!(missing.is_empty(), "{} of {} events are missing: {findings:#?}", missing.len(), ids.len());
+    assert_eq!(times.len(), ids.len(), "the log has events that were never sent");
     assert!(records.is_sorted_by(|a, b| a.offset < b.offset));
     assert_eq!(folder.read_by_indexes(), records);
     records
@@ -70,7 +70,7 @@ impl Realtime {
         Self { reader: Reader::new(&stream), stream }
     }
 
-    /// So many events, one after the other, each of them handled.
+    /// Sends `times` events one at a time, and asserts that each is processed.
     fn is_served(&mut self, times: usize) {
         for _ in 0..times {
             self.stream.write_all(&asking(Priority::High, None, "realtime", b".")).unwrap();

@@ -1,4 +1,4 @@
-//! Dead letters that are replayed while the disk fails, and the power cut with the engine: each is in the log once in the end.
+//! Replays dead letters during disk failures and a power cut. Each must end up in the log exactly once.
 
 use std::net::UdpSocket;
 use std::process::Stdio;
@@ -15,7 +15,7 @@ use super::{TOPICS, config, times_logged};
 use crate::power_cut::power_cut;
 
 const LETTERS: u64 = 2000;
-/// Far more time than the faults take.
+/// A replay rate low enough that the replay outlasts the faults.
 const PER_SECOND: &str = "150";
 
 fn start(folder: &mut DataFolder, policy: &str) -> Engine {
@@ -23,7 +23,7 @@ fn start(folder: &mut DataFolder, policy: &str) -> Engine {
     Setup::default().config(&config(folder, policy)).environment("EVENTSTREAM_DISK_FAULT", &told).start()
 }
 
-/// Has them shed, some at a time: no more than a socket holds.
+/// Makes the engine shed events, in chunks that fit the socket buffer.
 fn fill(engine: &Engine) {
     engine.set_state("dropping");
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -39,17 +39,17 @@ fn fill(engine: &Engine) {
     engine.set_state("running");
 }
 
-/// Replays go on under these, and then stand still.
+/// Injects faults that the replay survives, then a final one that stalls it.
 fn fail(engine: &Engine, folder: &mut DataFolder) {
     let processed = |status: &Value| count(status, "/events/processed/transactional");
     let goes_on = || {
         let before = processed(&engine.status());
-        engine.wait_until("the replay goes on", |status| processed(status) > before + 10);
+        engine.wait_until("replay progress", |status| processed(status) > before + 10);
     };
     for fault in ["sync=1", "sync=3"] {
         let failures = || counter(&engine.status(), "log_failures");
         let before = failures();
-        // Some of the syncs are those of the letters.
+        // Retry, because some of the faults hit syncs of the dead letter queue.
         for _ in 0..20 {
             folder.fault(fault);
             goes_on();
@@ -83,7 +83,7 @@ fn replayed_while_the_disk_fails(policy: &str, seed: u64) {
     let mut replaying = replaying.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     fail(&engine, &mut folder);
     engine.kill();
-    assert!(!replaying.wait().unwrap().success(), "it was under way still");
+    assert!(!replaying.wait().unwrap().success(), "the replay must still have been running");
     let changed_files = power_cut(&folder, seed);
     let engine = start(&mut folder, policy);
     let held = count(&engine.status(), "/dlq/held");

@@ -1,4 +1,4 @@
-//! What a new engine knows of what an earlier one had.
+//! State that the engine restores after a restart.
 
 use std::io::Write as _;
 
@@ -13,7 +13,7 @@ use super::config;
 
 const EVENTS: u64 = 300;
 
-/// Sends events with these ids and gives the statuses that there were.
+/// Sends events with these IDs and returns the distinct ack statuses.
 pub(super) fn statuses(engine: &Engine, priority: Priority, topic: &str, ids: std::ops::Range<u64>) -> Vec<u8> {
     let mut stream = connect(engine.tcp_port());
     let mut reader = Reader::new(&stream);
@@ -42,7 +42,7 @@ fn ids_in_the_log_are_duplicates_after_a_restart_and_others_are_not() {
     }
     assert_eq!(realtime(&engine), [PROCESSED]);
     assert_eq!(realtime(&engine), [DUPLICATE | PROCESSED]);
-    // Once in order, once not.
+    // Restart once after a graceful shutdown and once after a kill.
     let ended = engine.drain();
     ended.assert_balanced();
     let (syncs, timed) = (&ended.report["counters"]["log_syncs"], &ended.report["latency_ns"]["log_sync"]["count"]);
@@ -59,7 +59,7 @@ fn ids_in_the_log_are_duplicates_after_a_restart_and_others_are_not() {
     assert_eq!((records.len() as u64, findings.is_damage()), (3 * EVENTS, false));
 }
 
-/// A stream that never syncs beside it takes nothing from what is on disk.
+/// A stream with `fsync: never` does not weaken the acks of other streams.
 #[test]
 fn a_duplicate_is_answered_by_the_policy_of_its_own_stream() {
     let folder = DataFolder::new();
@@ -75,8 +75,7 @@ fn a_duplicate_is_answered_by_the_policy_of_its_own_stream() {
     engine.drain().assert_balanced();
 }
 
-/// Only what claims an id while the engine runs claims it after a restart: of topics and classes that are not deduplicated the
-/// log has ids that others may use, and that may come again.
+/// A restart restores only the IDs of deduplicated topics and classes. Other IDs in the log remain free to use.
 #[test]
 fn ids_in_the_log_that_nobody_claimed_are_free_after_a_restart() {
     let folder = DataFolder::new();

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use super::{file, frame};
 
 const RECORDS: u64 = 6;
-/// So many of the last ones are torn and flipped byte by byte.
+/// Number of trailing records that are torn and corrupted at every byte.
 const LAST: u64 = 3;
 const HEADER: usize = 128;
 
@@ -26,11 +26,11 @@ fn open(folder: &Path) -> (EventLog, Recovery) {
 }
 
 fn payload(offset: u64) -> Vec<u8> {
-    // Not a zero among them: what is torn off a record is never what zeros would say as well.
+    // Avoid zero bytes, so that a torn record always differs from an intact one.
     vec![offset as u8 + 1; 5 + 9 * offset as usize]
 }
 
-/// A segment as a killed engine leaves it, zeros behind its records, and where each of them lies.
+/// A segment as a killed engine leaves it, padded with zeros, and the byte range of each record.
 struct Written {
     name: String,
     bytes: Vec<u8>,
@@ -54,12 +54,12 @@ impl Written {
         }
         let path = file(scratch.path(), ".segment");
         let bytes = std::fs::read(&path).expect("reads");
-        assert_eq!(bytes.len(), 8192, "room is set aside");
+        assert_eq!(bytes.len(), 8192, "the segment is preallocated");
         assert!(bytes[end - 8..end] != [0; 8] && bytes[end..].iter().all(|byte| *byte == 0));
         Self { name: path.file_name().expect("a name").to_string_lossy().into_owned(), bytes, records }
     }
 
-    /// Opens a folder that has only these bytes for a segment.
+    /// Recovers a log whose only segment contains `bytes`.
     fn recovered(&self, bytes: &[u8]) -> (TempDir, EventLog, Recovery) {
         let scratch = TempDir::new().unwrap();
         std::fs::write(scratch.path().join(&self.name), bytes).expect("writes");
@@ -72,7 +72,7 @@ impl Written {
     }
 }
 
-/// The offsets of the records that a reader gives, each with the payload it was written with, and the gaps between them: from, until.
+/// Reads the log and verifies the payloads. Returns the record offsets, and the gaps as `(from, until)`.
 fn read(log: &EventLog) -> (Vec<u64>, Vec<(u64, u64)>) {
     let mut reader = log.view().reader(Start::Earliest, None).expect("a beginning");
     let (mut offsets, mut gaps) = (Vec::new(), Vec::new());
@@ -96,7 +96,7 @@ fn a_tail_torn_at_any_byte_costs_only_the_record_it_is_torn_in() {
         let mut zeroed = written.bytes.clone();
         zeroed[at..].fill(0);
         for bytes in [&written.bytes[..at], &zeroed] {
-            // Where zeros are torn off and zeros follow, nothing is.
+            // A record stays intact if only its trailing zeros were replaced with zeros.
             let is_whole = |record: &Range<usize>| bytes.get(record.clone()) == Some(&written.bytes[record.clone()]);
             let whole: Vec<u64> = (0..RECORDS).filter(|offset| is_whole(&written.records[*offset as usize])).collect();
             let torn = written.records.get(whole.len()).filter(|record| record.start < at);
@@ -104,13 +104,13 @@ fn a_tail_torn_at_any_byte_costs_only_the_record_it_is_torn_in() {
             assert!(!recovery.clean && recovery.epoch == 2, "byte {at}");
             assert_eq!(recovery.next_offset, whole.len() as u64, "byte {at}");
             assert!(!recovery.findings.is_damage(), "byte {at}: {recovery:?}");
-            // Of a record of which only the zeros at the beginning of its length are there, there is nothing to tell.
+            // A torn record is not reported if only the leading zeros of its length remain.
             let told = torn.filter(|record| bytes[record.start..at.min(record.end)].iter().any(|byte| *byte != 0));
             let cut: Vec<_> = recovery.findings.cut.iter().map(|cut| (cut.position as usize, cut.offset)).collect();
             let expected: Vec<_> = told.iter().map(|record| (record.start, whole.len() as u64)).collect();
             assert_eq!(cut, expected, "byte {at}");
             assert_eq!(read(&log), (whole.clone(), vec![]), "byte {at}");
-            // And it goes on from there.
+            // The log accepts appends after recovery.
             let next = frame("t", &payload(recovery.next_offset));
             assert_eq!(log.append(&Record::event(9, Class::Batch, &next)), Ok(recovery.next_offset));
             log.close(0).expect("closes");
@@ -130,7 +130,7 @@ fn a_bit_flipped_at_any_byte_costs_only_the_record_it_is_in() {
         let whole: Vec<u64> = (0..RECORDS).filter(|offset| *offset != hit).collect();
         let place = written.records[hit as usize].clone();
         if hit == RECORDS - 1 {
-            // Nothing valid behind it: it may as well have been torn.
+            // No valid record follows, so the corruption is indistinguishable from a torn write.
             let cut: Vec<_> = recovery.findings.cut.iter().map(|cut| (cut.position as usize, cut.offset)).collect();
             assert_eq!(cut, [(place.start, hit)], "byte {at}");
             assert_eq!(read(&log), (whole, vec![]), "byte {at}");
@@ -141,7 +141,7 @@ fn a_bit_flipped_at_any_byte_costs_only_the_record_it_is_in() {
             assert_eq!((range.from..range.until, &damaged.segment), (hit..hit + 1, &written.name), "byte {at}");
             assert_eq!(read(&log), (whole, vec![(hit, hit + 1)]), "byte {at}");
         }
-        // The next start knows it still, without looking again.
+        // The next start remembers the corrupt range without rescanning.
         drop(log);
         let (log, again) = open(scratch.path());
         assert_eq!(again.findings.quarantined, recovery.findings.quarantined, "byte {at}");

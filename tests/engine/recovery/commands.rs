@@ -1,4 +1,4 @@
-//! `eventstream log` on data directories that are whole, damaged, or somebody's.
+//! `eventstream log` on intact, corrupt and locked data directories.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -54,7 +54,7 @@ fn exported_records_import_unchanged() {
     assert!(exported.out.lines().nth(7).unwrap().contains(r#""topic":"a/1""#), "{}", exported.out);
     assert_eq!(feed("log import", &second, exported.out.as_bytes()).code, 0);
     assert_eq!(run("log export", &second).out, exported.out);
-    // A part of it.
+    // Export a subset.
     let part = run("log export --from 40 --topic a/+ --limit 5", &first).out;
     assert_eq!(part, exported.out.lines().skip(40).take(5).map(|line| line.to_owned() + "\n").collect::<String>());
     assert_eq!(run("log export --topic a/2", &first).out.lines().count(), 16);
@@ -69,7 +69,7 @@ fn frames_go_in_and_out_as_they_are() {
     assert_eq!(feed("log import --format frames --stream s", scratch.path(), &frames).code, 0);
     let exported = super::command("log export --format frames --stream s", scratch.path()).output().unwrap();
     assert!(exported.stdout == frames, "{} bytes of {}", exported.stdout.len(), frames.len());
-    // What is not whole is said; what came before is kept.
+    // An incomplete frame is reported, and the frames before it are kept.
     let torn = feed("log import --format frames --stream torn", scratch.path(), &frames[..frames.len() - 1]);
     assert!(torn.code == 2 && torn.err.contains("the last frame is incomplete"), "{}", torn.err);
     assert!(torn.out.contains("999 records imported"), "{}", torn.out);
@@ -86,7 +86,7 @@ fn damage_is_found_named_and_told_by_the_exit_code() {
     assert!(verified.out.contains("20 records in 1 segments"), "{}", verified.out);
     let segment = file(&stream(scratch.path()), ".segment");
     let mut bytes = std::fs::read(&segment).unwrap();
-    // In the twelfth record: each has 32 bytes, a frame of 16, and no padding.
+    // Corrupt the twelfth record. Each has a 32-byte header, a 16-byte frame and no padding.
     bytes[128 + 11 * 48 + 40] ^= 0x20;
     std::fs::write(&segment, &bytes).unwrap();
     let verified = run("log verify", scratch.path());
@@ -98,9 +98,9 @@ fn damage_is_found_named_and_told_by_the_exit_code() {
     assert_eq!((exported.code, exported.out.lines().count()), (1, 20));
     assert_eq!(exported.out.lines().nth(11), Some(r#"{"gap":{"from":11,"until":12}}"#));
     assert!(exported.err.contains("offsets 11 up to, not including, 12 cannot be read"), "{}", exported.err);
-    // Nothing was changed by looking.
+    // The read-only commands did not modify the segment.
     assert_eq!(std::fs::read(&segment).unwrap(), bytes);
-    // The end of it is gone.
+    // Truncate the segment.
     std::fs::write(&segment, &bytes[..128 + 15 * 48]).unwrap();
     let verified = run("log verify", scratch.path());
     assert!(verified.code == 1, "{}", verified.out);

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use super::{frame, run};
 
-/// Three letters that failed and two that were shed, a second apart from 1000 s after 1970 on.
+/// Writes three failed and two shed dead letters, one second apart, starting at Unix time 1000.
 fn filled(path: &Path) {
     let directory = DataDirectory::lock_or_make(path, Owner::this("test", "")).unwrap();
     let options = LetterOptions {
@@ -75,7 +75,7 @@ fn letters_are_listed_shown_counted_and_purged_by_filters() {
     assert_eq!((&shown["reason"], &shown["arrival_ns"]), (&"retries_exhausted".into(), &5.into()));
     assert_eq!(run("dlq show shed 7", scratch.path()).code, 2);
 
-    assert_eq!(run("dlq purge", scratch.path()).code, 2, "everything has to be asked for");
+    assert_eq!(run("dlq purge", scratch.path()).code, 2, "purging everything requires --all");
     assert_eq!(run("dlq purge --topic orders/#", scratch.path()).out, "3 letters purged\n");
     assert_eq!(count("dlq list"), 2);
     assert_eq!(run("dlq show failed 1", scratch.path()).code, 2);

@@ -1,5 +1,5 @@
-//! What is kept on disk is there after everything that may happen to it: torn tails, flipped bits, killed processes and
-//! power cuts; and the commands say so.
+//! Stored data survives torn writes, flipped bits, killed processes and power cuts, and the commands report any
+//! corruption.
 
 mod bytes;
 mod commands;
@@ -18,7 +18,7 @@ fn frame(topic: &str, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// The one file with this ending in a folder.
+/// Returns the only file in `folder` whose name has the suffix `ending`.
 fn file(folder: &Path, ending: &str) -> PathBuf {
     let mut found = files(folder, ending);
     assert_eq!(found.len(), 1, "{found:?}");
@@ -32,7 +32,7 @@ fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
     files
 }
 
-/// `eventstream` with these words and the data directory.
+/// Returns an `eventstream` command with these arguments and data directory.
 fn command(words: &str, directory: &Path) -> Command {
     let mut command = Command::new(binaries::engine());
     command.args(words.split_whitespace()).arg("--directory").arg(directory).stderr(Stdio::piped());
@@ -55,7 +55,7 @@ fn run(words: &str, directory: &Path) -> Ended {
     ended(command(words, directory).stdin(Stdio::null()).output().expect("runs"))
 }
 
-/// With something on standard input.
+/// Runs a command with `input` on stdin.
 fn feed(words: &str, directory: &Path, input: &[u8]) -> Ended {
     let mut child = command(words, directory).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("runs");
     let written = std::io::Write::write_all(&mut child.stdin.take().expect("a pipe"), input);
@@ -64,9 +64,9 @@ fn feed(words: &str, directory: &Path, input: &[u8]) -> Ended {
     ended
 }
 
-/// A line as `import` takes it; the payload says the number.
+/// Returns an `import` line whose payload encodes `number`.
 fn line(number: u64, topic: &str) -> String {
-    // Four letters for every three bytes: numbers of six digits need no padding.
+    // Base64 encodes three bytes as four characters, so six digits need no padding.
     let digits = format!("{number:06}");
     let payload: String = digits.as_bytes().chunks(3).map(base64_of_digits).collect();
     format!(r#"{{"class": "transactional", "time_ns": {}, "topic": "{topic}", "payload": "{payload}"}}"#, number + 1)

@@ -1,4 +1,4 @@
-//! A process killed at any time, and the power cut with it: what it called durable is there.
+//! Records that were reported as durable survive a kill and a power cut at any time.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::Stdio;
@@ -11,7 +11,8 @@ use super::{line, run};
 
 const RECORDS: u64 = 3000;
 
-/// Imports until so many records are durable, kills, cuts the power; gives how many were and how many are there.
+/// Imports a random number of records, kills the process and simulates a power cut. Returns the numbers of records
+/// reported durable and found afterwards.
 fn after_cut(seed: u64, faults: &str) -> (u64, u64) {
     let scratch = TempDir::new().unwrap();
     let (data, journal) = (scratch.path().join("data"), scratch.path().join("journal"));
@@ -20,7 +21,7 @@ fn after_cut(seed: u64, faults: &str) -> (u64, u64) {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("runs");
     let mut input = child.stdin.take().expect("a pipe");
     let writer = std::thread::spawn(move || {
-        // Ends with the reader's end of the pipe.
+        // The loop stops when the reader closes the pipe.
         let _ = (0..RECORDS).try_for_each(|number| writeln!(input, "{}", line(number, "t")));
     });
     let wanted = Rng::with_seed(seed).usize(..120);
@@ -35,7 +36,7 @@ fn after_cut(seed: u64, faults: &str) -> (u64, u64) {
     child.kill().expect("killed");
     child.wait().expect("gone");
     writer.join().expect("ended");
-    // It went on until it was killed.
+    // Count the records that became durable before the kill took effect.
     durable +=
         output.lines().filter(|line| line.as_ref().is_ok_and(|line| line.starts_with("durable "))).count() as u64;
     power_cut(&journal, &data.join("log/default"), seed).expect("cuts");
@@ -46,7 +47,7 @@ fn after_cut(seed: u64, faults: &str) -> (u64, u64) {
         let expected: serde_json::Value = serde_json::from_str(&line(number, "t")).expect("JSON");
         assert_eq!((&found["offset"], &found["payload"]), (&number.into(), &expected["payload"]));
     }
-    // And it can be gone on with.
+    // The log accepts further imports.
     let more = super::feed("log import", &data, line(7, "more").as_bytes());
     assert_eq!(more.code, 0, "{}", more.err);
     assert_eq!(run("log verify", &data).code, 0);

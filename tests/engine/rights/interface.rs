@@ -1,4 +1,4 @@
-//! What the control thread does with the rights that it keeps, long after the start.
+//! Operations for which the control thread keeps capabilities after startup.
 
 use std::fs;
 use std::process::Command;
@@ -12,7 +12,7 @@ use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde_json::Value;
 
-/// The interface's threads in the kernel, each with its CPUs.
+/// Returns the interface's NAPI threads and their CPU affinities.
 fn napi_threads(interface: &str) -> Vec<(Pid, CpuSet)> {
     let prefix = format!("napi/{interface}-");
     let cpus = |process: fs::DirEntry| {
@@ -42,12 +42,12 @@ fn an_interface_that_returns_gets_napi_threads_and_is_given_back() {
     let is_in_place = |report: &Value| {
         let queues = report["queues"].as_array().expect("a list of queues");
         let threads = napi_threads(&link.iface);
-        // The interface has new ones, which may run anywhere until the engine says where.
+        // The interface has new NAPI threads, which are unpinned until the engine pins them.
         let are_pinned = threads.len() == 2 && threads.iter().all(|(_, cpus)| cpus.count() == 1 && cpus.is_set(0));
         queues.iter().all(|queue| queue["mode"] == "xdp-native-copy") && are_pinned
     };
     engine.wait_until("steering, and threads on their CPU", is_in_place);
-    // As a new thread does by itself, when it first runs.
+    // Reset the affinity, as a new NAPI thread does when it first runs.
     let anywhere = sched_getaffinity(None).unwrap();
     napi_threads(&link.iface).iter().for_each(|(pid, _)| sched_setaffinity(Some(*pid), &anywhere).unwrap());
     engine.wait_until("threads that were moved, on their CPU", is_in_place);

@@ -1,4 +1,4 @@
-//! The rights of the process: what it does without any, what it gives up once it runs, and as which user.
+//! Process privileges: running without any, dropping them after startup, and switching users.
 
 mod interface;
 mod threads;
@@ -13,14 +13,14 @@ use eventstream_tests::veth::Veth;
 
 const NOBODY: u32 = 65534;
 
-/// A command that root starts the engine by: these words of a shell, in which `$folder` has the engine's configuration, and then the engine.
-/// `None`, said, for others than root.
+/// Returns a wrapper that starts the engine through the shell prefix `words`, in which `$folder` is the configuration
+/// directory. Reports a skip and returns `None` without root.
 fn as_root(test: &str, words: &str) -> Option<[String; 4]> {
     if !rustix::process::geteuid().is_root() || eventstream_support::process::find_program("setpriv").is_none() {
         skipped(test, "it takes root and setpriv");
         return None;
     }
-    // The engine's command line follows: its program, `run`, `--config` and the file.
+    // The script's arguments are the engine binary, `run`, `--config` and the file.
     let script = format!("folder=${{4%/*}}; {words} \"$@\"");
     Some(["sh".to_owned(), "-c".to_owned(), script, "start".to_owned()])
 }
@@ -51,7 +51,7 @@ fn without_capabilities_the_interface_is_served_by_the_socket() {
         assert_eq!((&queue["iface"], &queue["mode"]), (&link.iface.as_str().into(), &"socket".into()));
         assert!(queue["reason"].as_str().unwrap().contains("EPERM"), "{queue}");
     }
-    // Slow: without the right to a larger one, the socket's buffer is what the system grants everybody.
+    // Use a low rate, because an unprivileged socket gets only the system's standard buffer size.
     let sent = Blast::datagrams(&link, engine.udp_port(), "--rate 50k --seconds 1").finish();
     let ended = engine.drain();
     ended.assert_balanced();

@@ -22,10 +22,10 @@ const NET_RAW: u64 = 1 << 13;
 const IPC_LOCK: u64 = 1 << 14;
 const BPF: u64 = 1 << 39;
 
-/// What a container has where nobody asks for more or less.
+/// The default capability set of a container.
 const OF_A_CONTAINER: &str = "-all,+chown,+dac_override,+fsetid,+fowner,+mknod,+net_raw,+setgid,+setuid,+setfcap,+setpcap,+net_bind_service,+sys_chroot,+kill,+audit_write";
 
-/// One thread: all its capabilities, its user, and whether it gains rights no more and has a system call filter.
+/// A thread's capabilities and user ID, and whether it has both `no_new_privs` and a seccomp filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Thread {
     pub capabilities: u64,
@@ -51,7 +51,8 @@ pub fn threads(engine: &Engine) -> BTreeMap<String, Thread> {
     fs::read_dir(folder).unwrap().flatten().filter_map(read).collect()
 }
 
-/// The control thread has these, and the others none. Some threads may be just beginning.
+/// Asserts that the control thread has exactly `capabilities` and the others have none. Polls, because some threads may
+/// still be starting.
 fn assert_only_control_has(engine: &Engine, uid: u32, capabilities: u64) {
     let expected = |name: &str| {
         let capabilities = if name == "control" { capabilities } else { 0 };
@@ -76,7 +77,7 @@ fn root_keeps_what_an_interface_takes_on_the_control_thread_alone() {
     let engine = Setup::default().interface(&link.iface).start();
     assert_only_control_has(&engine, 0, NET_BIND_SERVICE | NET_ADMIN | NET_RAW | IPC_LOCK | BPF);
     assert!(engine.modes().iter().all(|(mode, _)| mode.starts_with("xdp-native")), "{:?}", engine.modes());
-    // The program's switch and its counters are the control thread's to touch.
+    // Pausing makes the control thread access the XDP program's switch and counters.
     engine.set_state("paused");
     engine.set_state("running");
     engine.drain().assert_balanced();
@@ -143,13 +144,13 @@ fn root_keeps_the_right_to_files_of_another_user_where_they_are_opened() {
     assert!(segments.len() > 2, "{segments:?}");
     assert!(
         segments.iter().all(|file| file.metadata().unwrap().uid() == NOBODY),
-        "root gives them to the owner of the folder"
+        "the segments belong to the directory's owner"
     );
 }
 
 #[test]
 fn what_a_container_refuses_to_take_is_said_and_costs_nothing_else() {
-    // The engine starts with the filter of the thread that starts it.
+    // The engine inherits the seccomp filter of the thread that spawns it.
     let run = || {
         let refused = [(libc::SYS_seccomp, Vec::new())].into_iter().collect();
         let (otherwise, then) = (SeccompAction::Allow, SeccompAction::Errno(libc::EPERM as u32));

@@ -1,4 +1,4 @@
-//! `process.user`: root starts the engine, and it runs as another.
+//! `process.user`: root starts the engine, which then switches to another user.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
@@ -11,7 +11,7 @@ use super::{NOBODY, as_root, publish};
 
 const RUN_AS_NOBODY: &str = "process: {user: nobody}\n";
 
-/// The folder with the configuration, the control socket and the report is that user's.
+/// Gives `nobody` the directory that holds the configuration, the control socket and the report.
 const OWN_FOLDER: &str = "chown -R nobody \"$folder\"; exec";
 
 #[test]
@@ -28,7 +28,7 @@ fn root_starts_an_engine_that_runs_as_another_user() {
     publish(&engine, 1, 1);
     engine.rewrite_config(&(config + "topics: [{name: a, class: batch}]\n"));
     assert!(engine.ask(&["reload"]).contains("reloaded"));
-    // Its socket goes, and its report comes.
+    // The engine can still remove its socket and write its report.
     let socket = engine.socket();
     engine.drain().assert_balanced();
     assert!(!socket.exists());
@@ -60,7 +60,7 @@ fn only_root_changes_the_user() {
     };
     let (status, said) = Setup::default().config(RUN_AS_NOBODY).wrapped_by(&start).launch().refused();
     assert!(status.code() == Some(2) && said.contains("cannot change to the user `nobody`"), "{said}");
-    // The user that it has already is no change.
+    // Naming the current user needs no privileges.
     let config = "process: {user: daemon}\n";
     Setup::default().config(config).wrapped_by(&start).start().drain().assert_balanced();
 }

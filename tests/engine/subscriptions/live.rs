@@ -1,4 +1,4 @@
-//! Without a log: what ends is sent to those who want it.
+//! Live subscriptions without a log: completed events are delivered to matching subscribers.
 
 use std::io::{Read as _, Write as _};
 use std::process::{Command, Stdio};
@@ -32,14 +32,14 @@ fn each_subscription_gets_only_matching_events() {
     got.sort_unstable();
     assert_eq!(got, [(7, 0, NO_OFFSET), (7, 3, NO_OFFSET), (8, 3, NO_OFFSET)]);
 
-    // Who has ended a subscription gets no more of it.
+    // No more events arrive after unsubscribing.
     some.ask("$esc/unsubscribe", r#"{"sub":7}"#);
     assert!(matches!(some.hear(), Some(Heard::Said(topic, _)) if topic == "$esc/ok"));
     publish(&mut publisher, Priority::Batch, "a/x", 9..10);
     let event = some.event();
     assert_eq!((event.sub, event.number()), (8, 9));
     assert_eq!(all.event().number(), 9);
-    // Its number may be used again, and counts from the beginning.
+    // The subscription number can be reused, and its counters start from zero.
     some.subscribe(r#"{"sub":7,"filter":"nothing"}"#);
     some.ask("$esc/count", r#"{"sub":7}"#);
     let Some(Heard::Said(_, count)) = some.hear() else { panic!("no count") };
@@ -63,7 +63,7 @@ fn a_hundred_subscribers_get_each_event_once_and_in_order() {
     let engine = Setup::default().start();
     let mut subscribers: Vec<_> = (0..100).map(|_| Subscriber::connect(engine.tcp_port())).collect();
     for (number, subscriber) in subscribers.iter_mut().enumerate() {
-        // Some have the same bytes sent to them, some have not.
+        // Vary the subscription number, so that only some subscribers receive identical bytes.
         subscriber.subscribe(&format!(r#"{{"sub":{},"filter":"fan/+"}}"#, number % 7));
     }
     publish(&mut connect(engine.tcp_port()), Priority::High, "fan/out", 0..EVENTS);
@@ -76,7 +76,7 @@ fn a_hundred_subscribers_get_each_event_once_and_in_order() {
     assert_eq!(ended.count("/subscriptions/delivered"), 100 * EVENTS);
 }
 
-/// Also over UDP, and though the engine ends while they are on their way.
+/// Events in flight are still delivered during shutdown.
 #[test]
 fn events_accepted_before_the_end_are_sent() {
     const EVENTS: u64 = 20_000;
@@ -88,7 +88,7 @@ fn events_accepted_before_the_end_are_sent() {
         while let Some(heard) = subscriber.hear() {
             match heard {
                 Heard::Event(event) => numbers.push(event.number()),
-                Heard::Said(_, notice) => dropped += notice["count"].as_u64().expect("events that are missing"),
+                Heard::Said(_, notice) => dropped += notice["count"].as_u64().expect("a count of dropped events"),
             }
         }
         (numbers, dropped)
@@ -98,7 +98,7 @@ fn events_accepted_before_the_end_are_sent() {
     let ended = engine.drain();
     ended.assert_balanced();
     let (numbers, dropped) = reader.join().unwrap();
-    // Events for which the delivery agent had no room are counted, and no worker waits for it.
+    // Events that overflow the delivery agent's queue are counted; workers never wait for it.
     assert_eq!(
         (numbers.len() as u64 + dropped, dropped),
         (ended.processed(), ended.count("/subscriptions/overflowed"))
@@ -115,7 +115,7 @@ fn the_documented_example_prints_what_is_published() {
     assert_ne!(script, example, "the default port");
     let mut python = Command::new("python3");
     let mut python = python.args(["-u", "-c", &script]).stdout(Stdio::piped()).spawn().expect("python3 is there");
-    engine.wait_until("it has subscribed", |status| status["counters"]["subscriptions_opened"].as_u64() == Some(1));
+    engine.wait_until("the subscription", |status| status["counters"]["subscriptions_opened"].as_u64() == Some(1));
     let mut publisher = connect(engine.tcp_port());
     publisher.write_all(&event(Priority::High, "sensor/temp", b"23.5")).expect("the engine reads");
     publisher.write_all(&event(Priority::High, "elsewhere", b"0")).expect("the engine reads");

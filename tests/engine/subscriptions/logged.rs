@@ -1,4 +1,4 @@
-//! With a log: from anywhere in it to its end and on, without a gap and without anything twice.
+//! Subscriptions with a log: from any position through to live events, without gaps or duplicates.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ fn start(folder: &DataFolder, storage: &str) -> Engine {
     Setup::default().config(&format!("limits: {{frame_bytes: 65536}}\n{}", folder.storage(storage))).start()
 }
 
-/// How many events go through the switch from the log to live; many more by hand.
+/// Returns the number of events for the switch from the log to live delivery. Set `LIVE_EVENTS` for a longer run.
 fn events() -> u64 {
     std::env::var("LIVE_EVENTS").map_or(200_000, |text| text.parse().expect("LIVE_EVENTS is a number"))
 }
@@ -30,7 +30,7 @@ fn from_the_beginning_to_live_nothing_is_missing_and_nothing_comes_twice() {
         status["ledger"]["events"]["processed"]["transactional"].as_u64() > Some(1000)
     });
     let producer = std::thread::spawn(move || {
-        // The subscription begins and catches up while this goes on.
+        // Keep publishing while the subscriptions start and catch up.
         let mut at = events / 2;
         while at < events {
             let next = (at + 1 + events / 400).min(events);
@@ -108,7 +108,7 @@ fn a_position_goes_on_after_a_crash_and_one_that_is_not_kept_is_told_as_a_gap() 
     let mut subscriber = Subscriber::connect(engine.tcp_port());
     subscriber.subscribe(r#"{"sub":1,"filter":"kept","start":{"epoch":1,"offset":700}}"#);
     assert!(subscriber.events(300).iter().map(|event| event.number()).eq(700..1000));
-    // Enough for the first segments to go.
+    // Publish enough for retention to delete the first segments.
     let mut publisher = connect(engine.tcp_port());
     publish(&mut publisher, Priority::Medium, "kept", 1000..100_000);
     engine.wait_until("segments are removed", |status| {
@@ -118,7 +118,7 @@ fn a_position_goes_on_after_a_crash_and_one_that_is_not_kept_is_told_as_a_gap() 
     assert!(deleted.is_some() && engine.log().iter().any(|line| line.contains("from=0 until=")), "{:#?}", engine.log());
     let mut late = Subscriber::connect(engine.tcp_port());
     late.subscribe(r#"{"sub":2,"filter":"kept","start":{"epoch":1,"offset":500}}"#);
-    let Some(Heard::Said(topic, gap)) = late.hear() else { panic!("an event where a gap is") };
+    let Some(Heard::Said(topic, gap)) = late.hear() else { panic!("expected a gap, got an event") };
     assert_eq!((topic.as_str(), gap["sub"].as_u64(), gap["from"].as_u64()), ("$esc/gap", Some(2), Some(500)));
     let to = gap["to"].as_u64().unwrap();
     assert_eq!(gap["count"].as_u64(), Some(to - 500));

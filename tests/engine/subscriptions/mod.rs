@@ -1,5 +1,5 @@
-//! Events come out as they are asked for: by topic and class, live and from the log, to all who asked, whether others read or
-//! not; and the ledger says of each what became of it.
+//! Subscriptions by topic and class, live and from the log. Slow subscribers do not affect others, and the ledger
+//! accounts for every delivery.
 
 mod live;
 mod logged;
@@ -26,7 +26,8 @@ fn publish(stream: &mut TcpStream, priority: Priority, topic: &str, numbers: std
     stream.write_all(&bytes).expect("the engine reads");
 }
 
-/// Two threads answer. The events behind the requests keep the first one busy while the second one has its answer ready.
+/// Two different threads send the responses. The trailing events keep the first thread busy while the second has its
+/// response ready.
 #[test]
 fn the_greeting_comes_before_the_answer_to_a_subscription() {
     let engine = Setup::default().start();

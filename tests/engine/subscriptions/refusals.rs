@@ -1,4 +1,4 @@
-//! What cannot be served is refused by its code, and the connection goes on.
+//! Invalid subscriptions are rejected with an error code, and the connection stays open.
 
 use eventstream::frame::Priority;
 use eventstream_tests::client::connect;
@@ -44,7 +44,7 @@ fn a_client_that_reads_no_answers_is_disconnected() {
     let engine = Setup::default().config("subscriptions: {backlog_bytes: 65536}\n").start();
     let mut subscriber = Subscriber::connect(engine.tcp_port());
     subscriber.subscribe(r#"{"sub":1,"filter":"a"}"#);
-    // Far more than the answers that sockets hold.
+    // Request far more responses than the socket buffers can hold.
     let asked = (0..1_000_000).take_while(|_| subscriber.try_ask("$esc/count", r#"{"sub":1}"#)).count();
     assert!(asked < 1_000_000);
     drop(subscriber);

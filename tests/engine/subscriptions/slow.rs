@@ -1,4 +1,4 @@
-//! One who does not read holds up nobody.
+//! A subscriber that stops reading does not delay others.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use eventstream_tests::subscriber::{Heard, Subscriber};
 
 use super::publish;
 
-/// More than the sockets' buffers and what may wait behind them.
+/// More events than the socket buffers and the backlog can hold.
 const EVENTS: u64 = 300_000;
 const SMALL: &str = "subscriptions: {backlog_bytes: 65536}\n";
 
@@ -37,7 +37,7 @@ fn live_events_are_dropped_only_for_the_slow_subscriber_with_a_notice() {
     }
     drop(publisher);
 
-    // It gets what had waited for it, and the word of what it has missed.
+    // The stalled subscriber receives its backlog, and notices with the number of dropped events.
     let (mut got, mut missed, mut last) = (0, 0, None);
     while got + missed < EVENTS {
         match stopped.hear().expect("an open connection") {
@@ -69,7 +69,8 @@ fn live_events_are_dropped_only_for_the_slow_subscriber_with_a_notice() {
     assert!(sum(&ended.report, "/subscriptions/dropped") > missed);
 }
 
-/// Far more than one thread can write to all of them: most events are left out before they are anybody's.
+/// Publishes far more than one thread can deliver, so that most events are dropped before they are matched to
+/// subscribers.
 #[test]
 fn each_subscriber_gets_a_notice_of_all_events_left_out() {
     const TOPICS: [&str; 2] = ["much/a", "much/b"];
@@ -79,7 +80,7 @@ fn each_subscriber_gets_a_notice_of_all_events_left_out() {
     let readers: Vec<_> = (0..12)
         .map(|number| {
             let mut subscriber = Subscriber::connect(port);
-            // Some want all, some every other one.
+            // Half of the subscribers match all events, and the rest match every second one.
             let (filter, wanted) = if number % 2 == 0 { ("much/#", 2 * EACH) } else { ("+/b", EACH) };
             subscriber.subscribe(&format!(r#"{{"sub":{number},"filter":"{filter}"}}"#));
             std::thread::spawn(move || {
@@ -107,7 +108,7 @@ fn each_subscriber_gets_a_notice_of_all_events_left_out() {
     drop(subscribers);
     let ended = engine.drain();
     ended.assert_balanced();
-    assert!(ended.count("/subscriptions/overflowed") > 0, "it kept up: this shows nothing");
+    assert!(ended.count("/subscriptions/overflowed") > 0, "the engine kept up, so the test proves nothing");
 }
 
 #[test]
@@ -127,7 +128,7 @@ fn events_in_the_log_wait_for_it_there() {
     for number in 0..EVENTS {
         assert_eq!(stopped.event().number(), number);
     }
-    // Both are at the end again.
+    // Both subscribers have caught up.
     publish(&mut connect(port), Priority::Medium, "slow", EVENTS..EVENTS + 1);
     assert_eq!((good.event().number(), stopped.event().number()), (EVENTS, EVENTS));
     drop((stopped, good));
@@ -145,7 +146,7 @@ fn a_live_one_begins_at_the_end_though_all_others_are_behind() {
     let mut stopped = Subscriber::connect(port);
     stopped.subscribe(r##"{"sub":1,"filter":"#"}"##);
     publish(&mut connect(port), Priority::Medium, "slow", 0..EVENTS);
-    engine.wait_until("it is behind, and all is logged", |status| {
+    engine.wait_until("a lagging subscriber and all events in the log", |status| {
         status["counters"]["subscriptions_fell_behind"].as_u64() > Some(0)
             && status["ledger"]["events"]["processed"]["transactional"].as_u64() == Some(EVENTS)
     });

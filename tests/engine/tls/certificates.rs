@@ -1,4 +1,4 @@
-//! Certificates that are renewed, wrong or missing while clients are connected.
+//! Certificates that are renewed, invalid or missing while clients are connected.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use eventstream_tests::engine_process::{Engine, Setup};
 
 use super::publisher;
 
-/// Publishes one event. Returns what has become of it.
+/// Publishes one event and returns its outcome.
 fn publish(publisher: &Publisher) -> Result<Status, Error> {
     let receipt = publisher.publish(Message::new("tls/one", "1")).unwrap();
     receipt.wait_for(PATIENCE).expect("an answer in time").map(|answer| answer.status)
@@ -40,7 +40,7 @@ fn a_reload_takes_renewed_certificates_and_keeps_connections() {
     let refused = publish(&publisher(&engine, old.trusted())).unwrap_err().to_string();
     assert!(refused.contains("an authority that this client does not trust"), "{refused}");
 
-    // Each of these is refused by its name, and changes nothing.
+    // Each of these reloads fails with a specific error and changes nothing.
     fs::copy(old.sign("other").key, &files.key).unwrap();
     let error = reload_error(&engine);
     assert!(error.contains("tls.key_file") && error.contains("is not the key of the certificate"), "{error}");

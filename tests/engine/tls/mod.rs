@@ -1,4 +1,4 @@
-//! TLS for TCP clients: what works without it works with it, and what is refused is refused in words.
+//! TLS for TCP clients: all features work over TLS, and rejections come with a clear error.
 
 mod certificates;
 mod refusals;
@@ -46,7 +46,7 @@ fn events_of_all_sizes_are_published_and_come_back_in_order() {
     let config = authority.sign("127.0.0.1").section("") + &folder.storage("fsync: every");
     let engine = Setup::default().config(&config).start();
     let publisher = publisher(&engine, authority.trusted());
-    // Above a record, a slot, and what sockets take at once.
+    // Include sizes that exceed a TLS record, a slot, and a single socket write.
     let sizes = [0, 1, 1000, 20_000, 100_000, 900_000];
     let payloads: Vec<Vec<u8>> = (0..60).map(|n: usize| vec![n as u8; sizes[n % sizes.len()]]).collect();
     let receipts: Vec<_> =
@@ -86,7 +86,7 @@ fn a_durable_name_keeps_what_a_client_has_done_last() {
             assert_eq!(event.payload, [n]);
             subscriber.done(&[&event]).unwrap();
         }
-        // It ends its side, and the engine reads to the end: nothing is delivered again.
+        // On drop, the subscriber half-closes and the engine reads all its acks, so nothing is redelivered.
     }
     let held = subscribe(false);
     let mut taken = subscribe(true);
@@ -96,7 +96,7 @@ fn a_durable_name_keeps_what_a_client_has_done_last() {
     engine.drain().assert_balanced();
 }
 
-/// A client that writes frames itself.
+/// Opens a TLS connection for writing raw frames.
 fn raw(engine: &Engine, authority: &Authority) -> StreamOwned<ClientConnection, TcpStream> {
     secure(TcpStream::connect(address(engine)).unwrap(), authority, None)
 }
@@ -123,8 +123,8 @@ pub fn secure(
     StreamOwned::new(ClientConnection::new(Arc::new(config), std::net::Ipv4Addr::LOCALHOST.into()).unwrap(), socket)
 }
 
-/// Waits until `holds` accepts the kernel's columns for the socket at port `local` that is connected to port `remote`. One port alone
-/// also matches closed connections of other tests, and the table may leave a row out while other sockets come and go.
+/// Waits until `holds` accepts the `/proc/net/tcp` row for the connection from port `local` to port `remote`. Matching
+/// one port would also find other tests' closed connections, and the table can skip rows while sockets change.
 fn wait_for_kernel_row(local: u16, remote: u16, what: &str, holds: impl Fn(&[&str]) -> bool) {
     let (local, remote) = (format!(":{local:04X}"), format!(":{remote:04X}"));
     let is_wanted = |line: &str| {
@@ -133,16 +133,16 @@ fn wait_for_kernel_row(local: u16, remote: u16, what: &str, holds: impl Fn(&[&st
     };
     let started = Instant::now();
     while !std::fs::read_to_string("/proc/net/tcp").unwrap().lines().any(is_wanted) {
-        assert!(started.elapsed() < PATIENCE, "waited in vain: {what}");
+        assert!(started.elapsed() < PATIENCE, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// Waits until the engine's host has everything that the client has sent.
+/// Waits until the engine's kernel has acknowledged all data that the client sent.
 fn wait_for_arrival(client: &TcpStream) {
     let (local, remote) = (client.local_addr().unwrap().port(), client.peer_addr().unwrap().port());
-    // Bytes without an ACK come first in their column.
-    wait_for_kernel_row(local, remote, "the engine's host takes all", |row| row[4].starts_with("00000000:"));
+    // The column starts with the number of unacknowledged bytes.
+    wait_for_kernel_row(local, remote, "all data to be acknowledged", |row| row[4].starts_with("00000000:"));
 }
 
 #[test]
@@ -163,7 +163,8 @@ fn a_drain_takes_in_what_clients_had_sent() {
     };
     send(&mut client, 1);
     engine.wait_until("the first event", |status| count(status, "/events/accepted") == 1);
-    // A keepalive timer runs: clients that vanish are found out. The kernel shows it once the engine's last bytes have their ACK.
+    // Check that TCP keepalive is on, to detect dead clients. The kernel shows the timer once the engine's last bytes
+    // are acknowledged.
     let client_port = client.sock.local_addr().unwrap().port();
     wait_for_kernel_row(engine.tcp_port(), client_port, "a keepalive timer", |row| row[5].starts_with("02:"));
     engine.set_state("paused");
@@ -177,7 +178,7 @@ fn a_drain_takes_in_what_clients_had_sent() {
 fn a_program_publishes_to_its_own_engine_without_a_certificate() {
     let authority = Authority::new();
     let config = eventstream_tests::local::config(&authority.sign("127.0.0.1").section("client_ca_file: /dev/null"));
-    let Err(error) = eventstream::engine::Engine::builder().config(config).start() else { panic!("no authority") };
+    let Err(error) = eventstream::engine::Engine::builder().config(config).start() else { panic!("the engine started without a CA") };
     assert!(error.0.contains("tls.client_ca_file") && error.0.contains("has no certificate"), "{error}");
 
     let more = format!("client_ca_file: {}", authority.file().display());

@@ -1,4 +1,4 @@
-//! Clients that speak no TLS, speak it where none is wanted, or do not go on with their handshake.
+//! Clients that omit TLS, use it on a plaintext port, or stall in the handshake.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -31,7 +31,7 @@ fn a_client_without_tls_is_told_so() {
     let ended = engine.drain();
     ended.assert_balanced();
     let told = ended.log.iter().filter(|line| line.contains("refused a TCP client without TLS")).count();
-    assert_eq!(told, 1, "within a minute: {:#?}", ended.log);
+    assert_eq!(told, 1, "logged at most once a minute: {:#?}", ended.log);
     assert_eq!(ended.report["counters"]["tls_handshakes_failed"], 3);
 }
 
@@ -54,20 +54,20 @@ fn clients_that_stall_in_the_handshake_keep_nobody_out() {
     let stall = || {
         let mut client = TcpStream::connect(address(&engine)).unwrap();
         client.set_read_timeout(Some(PATIENCE)).unwrap();
-        // The head of a record that announces more.
+        // Send only the header of a TLS record.
         client.write_all(&[22, 3, 1, 2, 0]).unwrap();
         client
     };
     let mut stalled: Vec<TcpStream> = (0..20).map(|_| stall()).collect();
     is_served(&engine, &authority);
     for client in &mut stalled[..16] {
-        assert!(matches!(client.read(&mut [0; 64]), Ok(0) | Err(_)), "the oldest go first");
+        assert!(matches!(client.read(&mut [0; 64]), Ok(0) | Err(_)), "the oldest connections are closed first");
     }
     drop(stalled);
     let short = "handshake_timeout_ms: 100";
     engine.rewrite_config(&authority.sign("127.0.0.1").section(short));
     engine.ask(&["reload"]);
-    assert!(matches!(stall().read(&mut [0; 64]), Ok(0) | Err(_)), "its time is over");
+    assert!(matches!(stall().read(&mut [0; 64]), Ok(0) | Err(_)), "the handshake times out");
     is_served(&engine, &authority);
     engine.drain().assert_balanced();
 }

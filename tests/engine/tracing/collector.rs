@@ -1,4 +1,4 @@
-//! A collector that takes OTLP over HTTP, and reads it with the protocol's own message types.
+//! A mock collector that accepts OTLP over HTTP and decodes it with the official message types.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -15,13 +15,13 @@ use prost::Message as _;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Manner {
     Answers,
-    /// With an error.
+    /// Responds with 503.
     Refuses,
     /// Responds with 200, and reports all spans as rejected.
     RejectsSpans,
     /// Responds with 429 and a `Retry-After` of an hour.
     Throttles,
-    /// Reads, and never answers.
+    /// Reads requests, but never responds.
     Hangs,
     /// Nothing listens on its port.
     IsDown,
@@ -40,7 +40,7 @@ pub fn unix_now() -> u64 {
 
 impl Collector {
     pub fn start(manner: Manner) -> Self {
-        // Reserved, so that no other test's server answers for a collector that is down.
+        // Reserve the port, so that another test's server cannot take it while the collector is down.
         let collector = Self { port: eventstream_tests::ports::reserved(), manner, spans: Arc::default() };
         if manner != Manner::IsDown {
             let listener = TcpListener::bind(("127.0.0.1", collector.port)).unwrap();
@@ -59,7 +59,7 @@ impl Collector {
         format!("http://127.0.0.1:{}", self.port)
     }
 
-    /// Answers requests until the client closes the connection.
+    /// Serves requests until the client closes the connection.
     fn serve(&self, client: &TcpStream) {
         let mut reader = BufReader::new(client);
         loop {
@@ -97,7 +97,7 @@ impl Collector {
         }
     }
 
-    /// The spans that `wanted` names, once there are `count` of them.
+    /// Waits until `count` spans match `wanted`, and returns them.
     pub fn wait_for(&self, count: usize, wanted: impl Fn(&Span) -> bool) -> Vec<Span> {
         let waits = |spans: &mut Vec<Span>| spans.iter().filter(|span| wanted(span)).count() < count;
         let (spans, waited) = self.spans.1.wait_timeout_while(self.spans.0.lock().unwrap(), PATIENCE, waits).unwrap();

@@ -1,5 +1,5 @@
-//! Single events as spans of OpenTelemetry: the collector gets their way through the stages, and one that is down or hangs costs nothing
-//! but the spans.
+//! OpenTelemetry tracing of individual events through the stages. A collector that is down or hangs causes only the
+//! loss of spans.
 
 mod collector;
 
@@ -31,7 +31,7 @@ fn attribute<'a>(span: &'a Span, key: &str) -> Option<&'a str> {
     }
 }
 
-/// Has one event with an id published, and waits until the engine has it.
+/// Publishes one event with an ID.
 fn publish_with_id(engine: &Engine, priority: Priority, topic: &str, id: [u8; 16]) {
     let mut bytes = Vec::new();
     encode(&mut bytes, &FrameHeader { id: Some(id), ..FrameHeader::new(priority) }, topic.as_bytes(), b"payload");
@@ -60,7 +60,7 @@ fn an_events_trace_has_its_id_and_a_span_for_each_stage() {
     }
     assert_eq!(at, root.end_time_unix_nano);
 
-    // A duplicate is in the same trace, and says so.
+    // A duplicate joins the same trace, with the outcome `duplicate`.
     std::thread::sleep(Duration::from_millis(10));
     publish_with_id(&engine, Priority::Medium, "orders/new", id);
     let is_duplicate = |span: &Span| attribute(span, "eventstream.outcome") == Some("duplicate");

@@ -1,7 +1,8 @@
-//! Whatever the bytes, the parser neither panics nor disagrees with the reference the property tests use.
+//! Checks that the parser never panics and always agrees with the reference parser of the property tests.
 //!
-//! From the folder `tests/fuzz`: `cargo +nightly fuzz run parser corpus/parser seeds/parser -- -max_total_time=60`. The seeds are frames
-//! at the limits and with each part there is, after the byte that chooses the cap. What is found is kept in `corpus`.
+//! Run from `tests/fuzz`: `cargo +nightly fuzz run parser corpus/parser seeds/parser -- -max_total_time=60`. Each seed
+//! is a byte that selects the priority cap, followed by frames that cover the limits and every field. The fuzzer saves
+//! new inputs in `corpus`.
 #![no_main]
 
 use eventstream_core::frame::{FrameView, LENGTH_BYTES, Limits, Malformed, ParsedFrame, Parser, Priority, StreamStep, Transport};
@@ -12,7 +13,7 @@ mod reference;
 
 use reference::{Frame, Refusal, Rules, Step};
 
-/// Small, so that the fuzzer reaches both sides of each.
+/// Small limits, so that the fuzzer reaches both sides of each.
 const LIMITS: Limits = Limits { frame_bytes: 300, topic_bytes: 40 };
 
 fn rules(transport: Transport, max_priority: Priority) -> Rules {
@@ -24,7 +25,7 @@ fn named(malformed: Malformed) -> Refusal {
     (malformed.reason.name(), malformed.at_byte as u64)
 }
 
-/// What the engine reads out of a frame is what the reference found in it.
+/// Checks that a parsed frame matches the reference parser's result.
 fn check(parser: &Parser, bytes: &[u8], found: &ParsedFrame, expected: &Frame) {
     assert_eq!((u64::from(found.offset), u64::from(found.length)), (expected.offset, expected.length));
     assert_eq!((found.shape.head(), found.topic_hash), (expected.head, parser.topic_hash(&expected.topic)));

@@ -1,8 +1,8 @@
-//! The Kafka cluster that librdkafka has for tests, in a process of its own. It speaks the protocol over TCP, but does not look for
-//! repeated records, as real brokers do.
+//! librdkafka's mock Kafka cluster, in a separate process. It speaks the real protocol over TCP, but unlike real
+//! brokers it does not deduplicate records.
 //!
-//! In the process of the tests, children of other tests would inherit its sockets. A broker that goes down then cannot bind its port
-//! again, and aborts.
+//! In the test process, children of other tests would inherit its sockets. A restarted broker could then not bind its
+//! port again, and would abort.
 
 use std::io::{BufRead as _, BufReader, Lines, Write as _};
 use std::process::{Child, ChildStdout, Stdio};
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 const BROKERS: i32 = 3;
 const PARTITIONS: i32 = 2;
-/// Set for the process that has the cluster.
+/// Environment variable that is set in the child process that runs the cluster.
 const CHILD: &str = "EVENTSTREAM_TEST_CHILD";
 /// The child prints this and its addresses at its start, and after each command.
 const READY: &str = "brokers at ";
@@ -73,7 +73,7 @@ impl Brokers {
             .set("bootstrap.servers", &self.addresses)
             .set("group.id", "reader")
             .set("enable.auto.commit", "false")
-            // The cluster waits the whole time, also when records come meanwhile.
+            // The mock cluster always waits this long, even if records arrive sooner.
             .set("fetch.wait.max.ms", "10")
             .set("fetch.queue.backoff.ms", "10")
             .set("socket.timeout.ms", "2000")
@@ -97,7 +97,7 @@ impl Drop for Brokers {
 }
 
 fn await_ready(output: &mut Lines<BufReader<ChildStdout>>) -> String {
-    output.find_map(|line| Some(line.unwrap().split_once(READY)?.1.to_owned())).expect("the brokers have ended")
+    output.find_map(|line| Some(line.unwrap().split_once(READY)?.1.to_owned())).expect("the broker process has exited")
 }
 
 fn serve(topics: u64) -> ! {

@@ -57,7 +57,7 @@ impl Target for Kafka {
     }
 
     fn stored(&mut self) -> Vec<String> {
-        // Errors are those of brokers that were down.
+        // Ignore errors, which come from brokers that were down.
         let records = std::iter::from_fn(|| self.consumer.poll(Duration::from_millis(10))).flatten();
         self.payloads.extend(records.map(|record| record.payload_view::<str>().unwrap().unwrap().to_owned()));
         self.payloads.clone()

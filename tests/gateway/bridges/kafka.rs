@@ -14,18 +14,18 @@ use super::brokers::Brokers;
 
 const LANES: u64 = 2;
 
-/// What the reader has found.
+/// The records that the reader has received.
 #[derive(Default)]
 struct Found {
-    /// The payload that each key came with.
+    /// The payload of each record, by key.
     payloads: HashMap<String, u64>,
-    /// By topic, the payload of its last new record.
+    /// The payload of the latest new record, by topic.
     last: HashMap<String, u64>,
     repeated: u64,
 }
 
 impl Found {
-    /// Events go round the topics, so the next payload of each is known.
+    /// Records an event and checks its order. Events cycle through the topics, so each topic's next payload is known.
     fn add(&mut self, topic: String, key: String, payload: u64) {
         if let Some(first) = self.payloads.insert(key, payload) {
             assert_eq!(first, payload, "two events have one key");
@@ -36,7 +36,7 @@ impl Found {
     }
 }
 
-/// Reads all topics as they grow: the cluster keeps little.
+/// Reads all topics continuously, because the mock cluster retains little data.
 struct Reader {
     found: Arc<Mutex<Found>>,
     is_done: Arc<AtomicBool>,
@@ -50,7 +50,7 @@ impl Reader {
         let (read, is_over) = (found.clone(), is_done.clone());
         let thread = std::thread::spawn(move || {
             while !is_over.load(Ordering::Relaxed) {
-                // Errors are those of brokers that are down.
+                // Ignore errors, which come from brokers that are down.
                 let Some(Ok(message)) = consumer.poll(Duration::from_millis(50)) else { continue };
                 let headers = message.headers().unwrap();
                 let header =
@@ -66,7 +66,7 @@ impl Reader {
         Self { found, is_done, thread: Some(thread) }
     }
 
-    /// Of different events.
+    /// Returns the number of distinct events.
     fn count(&self) -> u64 {
         self.found.lock().unwrap().payloads.len() as u64
     }
@@ -86,7 +86,7 @@ fn kafka_has_every_event_in_order_whatever_fails() {
     let folder = DataFolder::new();
     let engine = engine(&folder);
     let target = format!("kafka: {{brokers: '{}'}}", brokers.addresses);
-    // The cluster holds small answers back for up to 40 ms, so a run has at most 1250 full batches.
+    // The mock cluster delays small responses by up to 40 ms, so limit a run to 1250 full batches.
     let batch = (events / 1250).max(200);
     let start = || Gateway::start(&engine, &format!("batch: {{events: {batch}}}\n  lanes: {LANES}"), &target);
     let mut gateway = start();
@@ -94,13 +94,14 @@ fn kafka_has_every_event_in_order_whatever_fails() {
     let before = |part: u64| if part > kills { events } else { part * events / (kills + 1) / TOPICS * TOPICS };
     let part = |number: u64| (before(number)..before(number + 1)).map(|number| number.to_string());
     for kill in 0..kills {
-        // The cluster forgets what nobody has read in time.
+        // Let the reader catch up, because the mock cluster discards old records.
         wait_until("the reader", || reader.count() >= before(kill));
         if kill % 2 == 0 {
             publish(&engine, part(kill));
             wait_until("progress", || reader.count() > before(kill));
             gateway.kill();
-            // A member that joins beside the dead one gets later events before those that the dead one holds.
+            // Wait for the dead member to leave. Otherwise the new member would get later events before those that the
+            // dead one holds.
             wait_until("an empty group", || group(&engine)["members"] == 0);
             gateway = start();
         } else {
@@ -120,9 +121,9 @@ fn kafka_has_every_event_in_order_whatever_fails() {
     let mut there: Vec<u64> = payloads.into_values().collect();
     there.sort_unstable();
     assert_eq!(there, (0..events).collect::<Vec<_>>());
-    println!("Kafka: {events} events, {repeated} of them twice after {kills} faults");
+    println!("Kafka: {events} events, {repeated} duplicates after {kills} faults");
     assert!(
         repeated <= Load::chosen().repeated_max(LANES * batch),
-        "{repeated} are there twice: more than were under way"
+        "{repeated} duplicates, more than were in flight"
     );
 }

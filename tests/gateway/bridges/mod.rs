@@ -1,4 +1,4 @@
-//! The gateway between a real engine and real targets: what comes through, also when the target or the gateway is killed.
+//! Bridges between a real engine and real targets, including crashes of the target or the gateway.
 
 mod brokers;
 mod check;
@@ -28,7 +28,7 @@ fn an_http_target_has_every_event_when_it_is_down_or_the_gateway_is_killed() {
     let Load { events, kills } = Load::chosen();
     let (folder, server) = (DataFolder::new(), Server::new());
     let (engine, target) = (engine(&folder), format!("http: {{url: '{}'}}", server.url()));
-    // The server goes down whenever it has `limit` events, so that no fault comes too late.
+    // The server fails once it has `limit` events, so that the run cannot finish before a fault is injected.
     let (seen, counts) = (Mutex::new(vec![false; events as usize]), Arc::<[AtomicU64; 3]>::default());
     let ([different, repeated, limit], shared) = (&*counts, counts.clone());
     server.listen(move |request| {
@@ -55,8 +55,8 @@ fn an_http_target_has_every_event_when_it_is_down_or_the_gateway_is_killed() {
     limit.store(u64::MAX, Relaxed);
     wait_until("the last event", || different.load(Relaxed) == events);
     assert!(gateway.stop().status.success());
-    println!("HTTP: {events} events, {repeated:?} of them twice after {kills} faults");
-    assert!(repeated.load(Relaxed) <= Load::chosen().repeated_max(2 * 200), "more are there twice than were under way");
+    println!("HTTP: {events} events, {repeated:?} duplicates after {kills} faults");
+    assert!(repeated.load(Relaxed) <= Load::chosen().repeated_max(2 * 200), "more duplicates than events in flight");
     assert_eq!(engine.ask(&["dlq", "list"]), "");
     engine.drain().assert_balanced();
 }
@@ -74,8 +74,8 @@ fn each_document_has_its_own_fate_in_elasticsearch() {
         }),
     );
     let target = format!("http: {{url: '{}', format: elasticsearch, index: 'events-{{2}}'}}", server.url());
-    // Nobody answers yet, for more than twice as long as the engine waits for a member that says nothing. The gateway
-    // asks for more time within half of that wait; the other half is for stalls, which must cause no redelivery.
+    // The target is down for more than twice the ack timeout. The gateway extends the deadline within half of the
+    // timeout, and the other half absorbs stalls, so nothing should be redelivered.
     let gateway = Gateway::start(&engine, "ack_wait_ms: 2000", &target);
     wait_until("an attempt", || gateway.metric("failed_attempts_total") > 0);
     std::thread::sleep(Duration::from_secs(5));

@@ -14,7 +14,7 @@ impl OpenSearch {
     /// Creates an index on the server at this port of 127.0.0.1.
     pub fn at(port: u16) -> Self {
         let server = Self { port, index: format!("conformance-{:x}", fastrand::u64(..)), relay: Relay::to(port) };
-        // Lucene rejects a keyword of more than 32766 bytes, as the poison event is.
+        // Lucene rejects keywords longer than 32766 bytes, such as the poison event.
         server
             .request("PUT", "", &json!({"mappings": {"properties": {"payload": {"type": "keyword"}}}}).to_string())
             .unwrap();

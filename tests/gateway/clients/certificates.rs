@@ -1,4 +1,4 @@
-//! The gateway and the engine accept the same certificate files, and explain the same mistakes.
+//! The gateway and the engine accept the same certificate files and report the same errors.
 
 use std::fs;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Clients over gRPC: what they publish and what they receive.
+//! Publishing and subscribing over gRPC.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use tonic_prost::ProstCodec;
 use super::limits::{begin, status};
 use super::{lines, wait_for_buffered};
 
-/// Some fields of `gateway/proto/eventstream.proto`, by their numbers there.
+/// A subset of the fields in `gateway/proto/eventstream.proto`, with the same tags.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct NewEvent {
     #[prost(string, tag = "1")]
@@ -139,12 +139,12 @@ fn events_that_are_not_done_come_again_over_grpc() {
             let done = events.iter().take(6).filter_map(|event| event.offset).collect();
             say.send(SubscribeRequest { subscription: None, done: Some(Offsets { offsets: done }) }).unwrap();
             let left = if first == 0 { "4" } else { "0" };
-            engine.wait_until("the engine to know what is done", |_| {
+            engine.wait_until("the engine to record the acks", |_| {
                 let names = engine.ask(&["subscriptions", "list"]);
-                // Kind, name, stream, epoch, offset, lag.
+                // The columns are kind, name, stream, epoch, offset and lag.
                 names.lines().any(|line| line.contains("billing") && line.split_whitespace().nth(5) == Some(left))
             });
-            // The name is refused to the next call until the engine has seen this one end.
+            // The subscription stays in use until the engine notices that this call has closed.
             drop((say, answers, client));
             engine.wait_until("the name to be free", |_| {
                 let names: Value = serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();
@@ -225,7 +225,7 @@ fn messages_have_the_limits_of_bodies() {
     ended.assert_balanced();
 }
 
-/// Publishes this request again and again, with this many calls at the same time.
+/// Publishes `request` repeatedly over `calls` concurrent calls.
 pub fn publish_often(gateway: &Gateway, request: &PublishRequest, calls: usize, requests: usize) {
     Runtime::new().unwrap().block_on(async {
         let request = Arc::new(request.clone());
@@ -268,7 +268,7 @@ struct ReflectionAnswer {
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Services {
-    /// Each has its name as field 1, as a topic has in an event.
+    /// The services. `NewEvent` can decode them, because the name is field 1, like an event's topic.
     #[prost(message, repeated, tag = "1")]
     names: Vec<NewEvent>,
 }
@@ -283,7 +283,7 @@ fn tools_find_the_service_and_its_health() {
         let asked = NewEvent { topic: service.clone(), payload: Vec::new() };
         let mut health: Streaming<HealthAnswer> =
             client.call("grpc.health.v1.Health/Check", stream::iter([asked])).await.unwrap();
-        assert_eq!(health.message().await.unwrap().unwrap().status, 1, "it serves");
+        assert_eq!(health.message().await.unwrap().unwrap().status, 1, "the status is SERVING");
         for version in ["v1", "v1alpha"] {
             let method = format!("grpc.reflection.{version}.ServerReflection/ServerReflectionInfo");
             let asked = ReflectionRequest { list_services: Some(String::new()) };

@@ -1,4 +1,4 @@
-//! Many subscribers at once. The figures are printed; `GATEWAY_SUBSCRIBERS` says how many wait:
+//! Many concurrent subscribers. `GATEWAY_SUBSCRIBERS` sets the number of idle ones. To print the measurements, run:
 //!
 //! `GATEWAY_SUBSCRIBERS=10000 cargo test --package eventstream-tests --test gateway many -- --nocapture`
 
@@ -9,7 +9,7 @@ use eventstream_tests::serve::Gateway;
 
 const BUSY: usize = 200;
 const EVENTS: usize = 200;
-/// Events that are published before all subscribers must have read them. The gateway keeps 64 for one that stalls.
+/// Number of events to publish before waiting for all subscribers. The gateway buffers 64 for a stalled subscriber.
 const ROUND: usize = 50;
 
 fn resident_bytes(pid: u32) -> u64 {
@@ -23,7 +23,7 @@ fn many_wait_while_others_are_busy() {
     let idle: usize = std::env::var("GATEWAY_SUBSCRIBERS").map_or(1000, |text| text.parse().expect("a number"));
     let engine = Setup::default().start();
     let gateway = Gateway::start(&engine, "");
-    // What the first subscriber costs is not for one.
+    // Exclude the one-time cost of the first subscriber.
     let _first = gateway.subscribe("/v1/events?filter=idle", &[]);
     let before = resident_bytes(gateway.pid());
     let waiting: Vec<_> = (0..idle).map(|_| gateway.subscribe("/v1/events?filter=idle", &[])).collect();
@@ -35,7 +35,7 @@ fn many_wait_while_others_are_busy() {
             for one in &mut busy {
                 scope.spawn(move || {
                     for number in first..first + ROUND {
-                        assert_eq!(one.next().unwrap().data["payload"], number.to_string(), "each gets all, in order");
+                        assert_eq!(one.next().unwrap().data["payload"], number.to_string(), "every subscriber gets all events in order");
                     }
                 });
             }

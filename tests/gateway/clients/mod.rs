@@ -1,4 +1,4 @@
-//! The gateway between a real engine and clients that do not speak its protocol: what they publish, what they get, and what they may not.
+//! HTTP, gRPC and WebSocket clients of the gateway with a real engine: publishing, subscribing and permissions.
 
 mod certificates;
 mod grpc;
@@ -17,7 +17,7 @@ use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
 use serde_json::json;
 
-/// Waits until `eventstream_gateway_buffered_bytes` is as wanted.
+/// Waits until `eventstream_gateway_buffered_bytes` satisfies `is_wanted`.
 fn wait_for_buffered(gateway: &Gateway, is_wanted: impl Fn(usize) -> bool) {
     let deadline = std::time::Instant::now() + eventstream_tests::client::PATIENCE;
     loop {
@@ -31,7 +31,7 @@ fn wait_for_buffered(gateway: &Gateway, is_wanted: impl Fn(usize) -> bool) {
     }
 }
 
-/// Lines of JSON with these payloads, all of one topic.
+/// Returns JSON lines with these payloads, all for the same topic.
 fn lines(payloads: impl Iterator<Item = String>) -> String {
     payloads.map(|payload| format!("{}\n", json!({"topic": "orders/new", "payload": payload}))).collect()
 }
@@ -102,7 +102,7 @@ fn a_subscriber_of_the_log_goes_on_behind_its_last_event() {
     for number in 20..50 {
         assert_eq!(second.next().unwrap().data["payload"], number.to_string());
     }
-    // The engine is told, and the caller is, too.
+    // When the engine shuts down, the subscriber receives an error.
     engine.drain().assert_balanced();
     assert_eq!(second.next().unwrap().data["error"]["code"], "engine_unreachable");
     assert!(second.next().is_none());
@@ -117,10 +117,10 @@ fn a_subscriber_that_does_not_read_is_told_what_it_misses_and_disturbs_nobody() 
     let mut slow = gateway.subscribe(path, &[]);
     let mut quick = gateway.subscribe(path, &[]);
     let payload = "x".repeat(100_000);
-    // The quick one reads each event before the next is published, so that a stall cannot make it a slow one.
+    // The fast subscriber reads each event before the next is published, so that a machine stall cannot make it lag.
     for _ in 0..EVENTS {
         assert_eq!(gateway.post("/v1/events?topic=orders/new", &payload).status, 200);
-        assert_eq!(quick.next().unwrap().data["topic"], "orders/new", "the quick one misses nothing");
+        assert_eq!(quick.next().unwrap().data["topic"], "orders/new", "the fast subscriber misses nothing");
     }
     let (mut events, mut dropped) = (0, 0);
     while events + dropped < EVENTS as u64 {
@@ -147,7 +147,7 @@ fn a_gateway_that_stops_ends_subscriptions_and_answers_requests() {
 
 #[test]
 fn operators_see_whether_the_gateway_works() {
-    // No other test's server may get the port once the engine has ended.
+    // Reserve the port, so that another test's server cannot take it after the engine exits.
     let engine = Setup::default().same_tcp_port().start();
     let gateway = Gateway::start(&engine, "status: {address: '127.0.0.1:0'}");
     assert_eq!(gateway.post("/v1/events?topic=a", "").status, 200);

@@ -12,7 +12,7 @@ fn only_pages_that_are_configured_may_use_the_gateway() {
     assert_eq!(status(&[("origin", "https://dashboard.example")]), 200);
     assert_eq!(status(&[("origin", &own)]), 200);
     assert_eq!(status(&[("origin", "https://evil.example")]), 403);
-    assert_eq!(status(&[("host", "evil.example")]), 403, "a name that was made to lead here");
+    assert_eq!(status(&[("host", "evil.example")]), 403, "DNS rebinding is rejected");
     let (head, _) = gateway.get("/v1/openapi.json", &[("origin", "https://dashboard.example")]);
     assert!(head.contains("access-control-allow-origin: https://dashboard.example"), "{head}");
     let ended = engine.drain();

@@ -1,4 +1,4 @@
-//! How fast events come in over HTTP and gRPC, beside the engine's own protocol. The figures are printed:
+//! Compares publishing throughput over HTTP, gRPC and the native protocol. To print the results, run:
 //!
 //! `GATEWAY_EVENTS=1000000 cargo test --package eventstream-tests --test gateway rates -- --nocapture`
 
@@ -13,12 +13,12 @@ use eventstream_tests::serve::Gateway;
 use super::grpc::{self, NewEvent, PublishRequest};
 
 const BATCH: usize = 100;
-/// Callers, each with one request under way.
+/// Number of concurrent clients, each with one request in flight.
 const CALLERS: usize = 8;
 const TOPIC: &str = "orders/new";
 const PAYLOAD: &str = "GET /orders/4711 HTTP/1.1 200 512 0.003 curl/8.5.0";
 
-/// Sends requests over one connection, each when the last is answered.
+/// Sends requests over one connection, waiting for each response.
 fn call(port: u16, requests: usize) {
     let line = format!("{{\"topic\":\"{TOPIC}\",\"payload\":\"{PAYLOAD}\"}}\n");
     let body = line.repeat(BATCH);

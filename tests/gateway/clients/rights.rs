@@ -1,4 +1,4 @@
-//! Callers have the rights of their own tokens, and the gateway has none.
+//! Clients have the permissions of their own tokens. The gateway has none of its own.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -39,7 +39,7 @@ fn callers_have_the_rights_of_their_tokens() {
         let (head, _) = gateway.get(&format!("/v1/events?filter={filter}"), &[("authorization", token)]);
         assert!(head.contains(status), "{filter} with {token}: {head}");
     }
-    // A batch says for each event whether it was allowed.
+    // A batch response reports permission errors per event.
     let body = "{\"topic\":\"press/7/a\",\"payload\":\"\"}\n{\"topic\":\"press/8/a\",\"payload\":\"\"}\n";
     let answer = gateway.post_with("/v1/events/lines", body, &[("authorization", &bearer)]);
     assert_eq!((answer.status, &answer.json()["ok"]), (207, &json!(1)), "{answer:?}");
@@ -63,7 +63,7 @@ fn wrong_tokens_of_one_caller_lock_out_nobody() {
     assert!(head.contains(" 429 "), "the same cause has the same status on every route: {head}");
     assert_eq!(publish(&press), 200);
     let (head, _) = gateway.get("/v1/events?filter=a", &[("authorization", &format!("Bearer {press}"))]);
-    assert!(head.contains(" 403 "), "the engine still answers new connections: {head}");
+    assert!(head.contains(" 403 "), "the engine still accepts new connections: {head}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Subscriptions by WebSocket under a name, whose events are done when the caller says so.
+//! WebSocket subscriptions, including durable ones with explicit acks.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -22,7 +22,8 @@ impl Socket {
         Self::open_as(gateway, query, None).unwrap()
     }
 
-    /// As a browser does, which can send a token only as a subprotocol. An error: the status of the refusal.
+    /// Connects like a browser, which can send a token only as a subprotocol. Returns the HTTP status if the handshake
+    /// is rejected.
     fn open_as(gateway: &Gateway, query: &str, token: Option<&str>) -> Result<Self, u16> {
         let stream = TcpStream::connect(("127.0.0.1", gateway.port())).unwrap();
         let url = format!("ws://127.0.0.1:{}/v1/socket?{query}", gateway.port());
@@ -34,7 +35,7 @@ impl Socket {
         match tungstenite::client(request, stream) {
             Ok((socket, response)) => {
                 let chosen = response.headers().get("sec-websocket-protocol").map(|name| name.to_str().unwrap());
-                assert_eq!(chosen, token.map(|_| "eventstream"), "a browser insists on one that it has offered");
+                assert_eq!(chosen, token.map(|_| "eventstream"), "browsers require one of the offered subprotocols");
                 Ok(Self(socket))
             }
             Err(HandshakeError::Failure(tungstenite::Error::Http(response))) => Err(response.status().as_u16()),
@@ -126,7 +127,7 @@ fn a_caller_too_many_is_told() {
     let (head, _) = gateway.get("/livez", &[]);
     assert!(head.contains(" 503 ") && head.contains("retry-after: 1"), "{head}");
     drop(socket);
-    engine.wait_until("a free place", |_| gateway.get("/livez", &[]).0.contains(" 200 "));
+    engine.wait_until("a free connection slot", |_| gateway.get("/livez", &[]).0.contains(" 200 "));
 }
 
 #[test]

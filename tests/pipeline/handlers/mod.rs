@@ -1,4 +1,4 @@
-//! What a handler is told, and what becomes of its answer.
+//! The events that handlers receive, and the effects of their outcomes.
 
 mod outcomes;
 mod shedding;
@@ -13,7 +13,7 @@ use eventstream::metrics::{Counter, Ledger};
 use eventstream::worker::Outcome;
 use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec, datagram, topic};
 
-/// An id of producer and sequence.
+/// Builds an event ID from a producer and a sequence number.
 fn id(producer: u64, sequence: u64) -> [u8; 16] {
     let mut id = [0; 16];
     id[..8].copy_from_slice(&producer.to_be_bytes());
@@ -48,7 +48,7 @@ fn dead(ledger: &Ledger, reason: &str) -> u64 {
     ledger.events.dead_lettered.get(reason).copied().unwrap_or(0)
 }
 
-/// The counts of duplicates, and of everything dead-lettered.
+/// Returns the numbers of duplicates and dead letters.
 fn ends(ledger: &Ledger) -> (u64, u64) {
     (ledger.events.duplicate, ledger.events.dead_lettered.values().sum())
 }
@@ -99,7 +99,7 @@ fn an_id_that_was_dead_lettered_is_a_duplicate_too() {
 
 #[test]
 fn an_id_that_was_lost_is_new_again() {
-    // A link for one dead letter, which nobody takes: the second is lost.
+    // The link holds one dead letter and is not drained in time, so the second is lost.
     let spec = PipelineSpec { dead_letter_depth: 1, ..PipelineSpec::default() };
     let mut pipeline = Pipeline::new(&spec, |_, _| FnHandler::new(|_, _| Outcome::Reject("no")));
     for sequence in [1, 2] {
@@ -139,7 +139,7 @@ fn a_topics_own_word_on_deduplication_wins_over_its_class() {
 fn gaps_in_a_producers_sequence_are_counted() {
     let spec = PipelineSpec { gaps: true, ..PipelineSpec::default() };
     let mut pipeline = Pipeline::new(&spec, |_, _| FnHandler::new(|_, _| Outcome::Done));
-    // 3 and 4 are passed over; 3 comes late, 4 never; 6 comes twice. The other producer misses nothing.
+    // 3 and 4 are skipped, 3 arrives late, and 6 arrives twice. The other producer has no gaps.
     for (place, sequence) in [1, 2, 5, 6, 3, 6, 7].into_iter().enumerate() {
         send(&mut pipeline, &with_id(Priority::Critical, id(1, sequence)), "a", b"x");
         send(&mut pipeline, &with_id(Priority::Medium, id(2, place as u64)), "b", b"x");

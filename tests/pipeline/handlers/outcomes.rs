@@ -1,4 +1,4 @@
-//! Done, retry, reject, panic.
+//! Handler outcomes: done, retry, reject and panic.
 
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,7 @@ use super::{dead, ends, id, send, with_id};
 
 const MS: Nanos = 1_000_000;
 
-/// Answers as the payload says, and notes which attempt it was asked for.
+/// Returns a handler whose outcome is selected by the payload, and which records each attempt number.
 fn obedient(attempts: &Arc<Mutex<Vec<u32>>>) -> FnHandler {
     let attempts = attempts.clone();
     FnHandler::new(move |event, _| {
@@ -27,7 +27,7 @@ fn obedient(attempts: &Arc<Mutex<Vec<u32>>>) -> FnHandler {
             b"reject later" if event.attempt() > 1 => Outcome::Reject("as asked"),
             b"panic later" if event.attempt() > 1 => resume_unwind(Box::new("as asked")),
             b"reject later" | b"panic later" => Outcome::Retry,
-            // Not `panic!`: its message would stand among the results as if something were wrong.
+            // Avoid `panic!`, whose message would look like a failure in the test output.
             _ => resume_unwind(Box::new("as asked")),
         }
     })
@@ -84,7 +84,7 @@ fn retries_wait_twice_as_long_each_time_and_are_bounded() {
         let ledger = pipeline.finish();
         assert_eq!(dead(&ledger, "retries_exhausted"), 1);
         assert_eq!(pipeline.sum(Counter::HANDLER_RETRIES), 4);
-        assert_eq!(pipeline.sum(Counter::COPIED_OUT), 1, "it waits outside its frame");
+        assert_eq!(pipeline.sum(Counter::COPIED_OUT), 1, "the event is copied out of its frame");
     }
 }
 

@@ -1,4 +1,4 @@
-//! What the states keep from the handlers, and what the dead letter queue keeps of it.
+//! Load shedding in each overload state, and how the dead letter queue stores shed events.
 
 use eventstream::control::State;
 use eventstream::frame::{Class, FrameHeader, Priority};
@@ -8,7 +8,7 @@ use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec, topic};
 
 use super::{Log, dead, payloads, recorder, send};
 
-/// Sends one event of each priority in `state`; the ledger and the priorities that were handled.
+/// Sends one event of each priority in `state`. Returns the ledger and the priorities that were handled.
 fn one_of_each(state: State, spec: &PipelineSpec) -> (Ledger, Vec<String>) {
     let log = Log::default();
     let mut pipeline = Pipeline::new(spec, |_, _| recorder(&log));
@@ -51,7 +51,7 @@ fn nothing_is_taken_in_while_paused_and_nothing_is_missing_afterwards() {
     pipeline.state.set(State::Paused);
     send(&mut pipeline, &FrameHeader::new(Priority::High), "t", b"while");
     pipeline.settle();
-    assert_eq!(payloads(&log), ["before"], "what is in flight finishes");
+    assert_eq!(payloads(&log), ["before"], "events in flight still complete");
     assert_eq!(pipeline.ledger().events.accepted, 1);
     pipeline.state.set(State::Running);
     pipeline.settle();
@@ -118,8 +118,8 @@ fn shed_events_above_the_budget_are_lost_and_the_budget_comes_back_with_time() {
     pipeline.advance(500_000_000);
     assert_eq!(shed(&mut pipeline, 10), (15, 20));
     pipeline.advance(3_600_000_000_000);
-    assert_eq!(shed(&mut pipeline, 15), (25, 25), "it gathers for one second at most");
-    // Events that failed are no load to be shed: the budget is not for them.
+    assert_eq!(shed(&mut pipeline, 15), (25, 25), "the budget accumulates for at most one second");
+    // The budget applies only to shed events, not to failed ones.
     pipeline.state.set(State::Running);
     send(&mut pipeline, &FrameHeader::new(Priority::High), "t", &[0; 96]);
     let ledger = pipeline.finish();

@@ -1,4 +1,4 @@
-//! Topics in strict order: a retry holds back what comes after it, and only that.
+//! Strictly ordered topics: a retry holds back later events of the same topic, and no others.
 
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex};
@@ -13,11 +13,11 @@ use super::{dead, ends, id, send, with_id};
 
 const MS: u64 = 1_000_000;
 
-/// Payload and attempt of every call of a handler.
+/// The payload and attempt number of each handler call.
 type Calls = Arc<Mutex<Vec<String>>>;
 
-/// Does what the payload's first letter says: `r` retries for ever, `o` once, `p` panics on its second attempt, `x` is rejected
-/// then, and all else is done at once.
+/// Returns a handler controlled by the first payload byte. `r` always retries and `o` retries once. `p` panics and `x`
+/// is rejected on the second attempt. Other events succeed immediately.
 fn obedient(calls: &Calls) -> FnHandler {
     let calls = calls.clone();
     FnHandler::new(move |event, _| {
@@ -32,7 +32,7 @@ fn obedient(calls: &Calls) -> FnHandler {
     })
 }
 
-/// `strict` and `loose` are topics of one class, and go to one worker.
+/// Builds a pipeline in which the topics `strict` and `loose` share a class and a worker.
 fn pipeline(class: Class, spec: PipelineSpec) -> (Pipeline, Calls) {
     let calls = Calls::default();
     let topics = vec![TopicEntry { strict: true, ..topic("strict", class) }, topic("loose", class)];
@@ -49,7 +49,7 @@ fn called(calls: &Calls) -> String {
     std::mem::take(&mut *calls.lock().unwrap()).join(" ")
 }
 
-/// Settles after each of so many pauses.
+/// Advances the clock by each pause, in milliseconds, and runs the pipeline until it is idle.
 fn wait(pipeline: &mut Pipeline, pauses: &[u64]) {
     for pause in pauses {
         pipeline.advance(pause * MS);
@@ -66,7 +66,7 @@ fn a_retry_holds_back_its_topic_and_no_other() {
         send_all(&mut pipeline, &burst);
         pipeline.settle();
         assert_eq!(called(&calls), "a1 o1 o1 c1");
-        // A later burst finds the topic waiting.
+        // A later burst is also held back by the pending retry.
         send_all(&mut pipeline, &[("strict", "e"), ("loose", "f")]);
         wait(&mut pipeline, &[9]);
         assert_eq!(called(&calls), "f1");
@@ -74,7 +74,7 @@ fn a_retry_holds_back_its_topic_and_no_other() {
         wait(&mut pipeline, &[1]);
         assert_eq!(called(&calls), "o2 o2 b1 d1 e1");
         assert_eq!(pipeline.sum(Counter::COPIED_OUT), 5);
-        // Nothing waits any more.
+        // The topic is no longer blocked.
         send_all(&mut pipeline, &[("strict", "g")]);
         pipeline.settle();
         assert_eq!(called(&calls), "g1");
@@ -115,8 +115,8 @@ fn events_without_room_behind_a_retry_are_dead_lettered() {
     pipeline.finish();
 }
 
-/// A first one that is not to wait, or finds no room, has ended when its burst does: what is behind it in the same burst
-/// goes on.
+/// If an event has no retries left or the retry queue is full, it completes within its burst and does not hold back the
+/// events after it.
 #[test]
 fn nothing_waits_behind_what_does_not_wait_itself() {
     let once = RetryPolicy { max_attempts: 1, ..PipelineSpec::default().retry };

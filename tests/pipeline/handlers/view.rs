@@ -1,4 +1,4 @@
-//! What an event looks like to a handler.
+//! The view of an event that a handler receives.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -9,7 +9,7 @@ use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec, START_NS, d
 
 use super::{Log, id, payloads, recorder, send, with_id};
 
-/// Everything a handler can read of an event.
+/// All event fields that are visible to a handler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Seen {
     topic: String,
@@ -42,7 +42,7 @@ impl Seen {
     }
 }
 
-/// A pipeline whose handler notes what it sees and asks for a retry of what says so.
+/// Builds a pipeline whose handler records each event, and retries once if the payload is `retry`.
 fn watched(spec: &PipelineSpec) -> (Pipeline, Arc<Mutex<Vec<Seen>>>) {
     let seen: Arc<Mutex<Vec<Seen>>> = Arc::default();
     let pipeline = Pipeline::new(spec, |_, _| {
@@ -125,11 +125,11 @@ fn a_retried_event_is_the_same_but_for_its_attempt() {
     let (first, second) = seen.split_at(3);
     assert_eq!(first.iter().map(|event| event.source).collect::<Vec<_>>(), froms);
     let expected: Vec<_> = first.iter().map(|event| Seen { attempt: 2, ..event.clone() }).collect();
-    assert_eq!(second, expected, "also their senders, though they waited in one slot");
+    assert_eq!(second, expected, "each event keeps its source, although they shared a slot");
     pipeline.finish();
 }
 
-/// Which of the handled events were marked as the last of a batch.
+/// Returns the indexes of the handled events that were marked as the last of a batch.
 fn marks(log: &Log) -> Vec<usize> {
     log.lock().unwrap().iter().enumerate().filter(|(_, (_, end))| *end).map(|(index, _)| index).collect()
 }
@@ -146,11 +146,11 @@ fn the_last_event_at_hand_is_marked() {
             encode(&mut bytes, &FrameHeader::new(Priority::High), b"t", b"");
             pipeline.send(0, &bytes, 1, None);
         }
-        // All of it is there before the worker looks.
+        // Queue the whole batch before the worker runs.
         while pipeline.step_one("source-0") + pipeline.step_one("dispatcher") > 0 {}
         pipeline.settle();
     }
-    // A batch ends at the worker's burst of 256 too.
+    // A batch also ends at the worker's burst limit of 256 events.
     assert_eq!(marks(&log), [0, 5, 261, 305]);
     pipeline.finish();
 }

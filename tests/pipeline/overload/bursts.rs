@@ -1,4 +1,5 @@
-//! Backpressure on datagram sources, stepped by hand: when events wait, and when they no longer may.
+//! Backpressure on datagram sources, stepped manually: when events wait for capacity, and when they are dead-lettered
+//! instead.
 
 use eventstream::control::State;
 use eventstream::dispatch::BurstLimits;
@@ -20,7 +21,7 @@ fn link_full(pipeline: &Pipeline) -> u64 {
     pipeline.ledger().events.dead_lettered.get("link_full").copied().unwrap_or(0)
 }
 
-/// Lets 100 ms pass for each of `steps`, in which the batch worker completes what its ring holds.
+/// Advances the clock by 100 ms per step. In each step, the batch worker completes the events in its ring.
 fn work_slowly(pipeline: &mut Pipeline, steps: u64) {
     for _ in 0..steps {
         pipeline.advance(100 * MS);
@@ -31,7 +32,7 @@ fn work_slowly(pipeline: &mut Pipeline, steps: u64) {
 
 #[test]
 fn a_burst_waits_in_order_for_as_long_as_its_worker_makes_progress() {
-    // Limited by the ring, and by slots and the spill pool.
+    // The ring is the limit in the first case, and the slots and spill pool are in the second.
     for spsc_depth in [8, 1024] {
         let (mut pipeline, seen) = watched(&PipelineSpec { spsc_depth, ..bursty() });
         send(&mut pipeline, Priority::Batch, BURST);
@@ -88,7 +89,7 @@ fn kernel_drops_end_the_wait_until_the_overload_is_over() {
     pipeline.settle();
     send(&mut pipeline, Priority::Batch, BURST);
     settle_without(&mut pipeline, &["batch-0"]);
-    assert_eq!(link_full(&pipeline), 0, "drops before the burst are not its doing");
+    assert_eq!(link_full(&pipeline), 0, "earlier drops are not attributed to the burst");
     pipeline.backpressure(0).set_kernel_drops(2);
     pipeline.step_one("dispatcher");
     settle_without(&mut pipeline, &["batch-0"]);

@@ -1,4 +1,4 @@
-//! A class that falls behind, or stands still for good, costs the others nothing, and everything is accounted for.
+//! A slow or stalled class does not affect other classes, and the ledger accounts for every event.
 
 mod bursts;
 mod slow_class;
@@ -14,8 +14,8 @@ use eventstream::worker::Outcome;
 use eventstream_tests::local;
 use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec, datagram};
 
-/// A small engine with threads and sockets, in which the workers of these classes have threads of their own: a handler that waits
-/// takes with it what shares its thread.
+/// Returns the configuration of a small engine in which the workers of `classes` have dedicated threads, because a
+/// blocked handler stalls every agent on its thread.
 fn apart(classes: &[&str], more: &str) -> Config {
     const SMALL: &str = "
 udp: {slots: 128}
@@ -31,7 +31,7 @@ layout:
     local::config(&format!("{SMALL}{runners}{more}"))
 }
 
-/// Deep links and few frames: frames are what runs out.
+/// Returns a spec with deep links and few frames, so that frames run out first.
 fn spec() -> PipelineSpec {
     PipelineSpec {
         spsc_depth: 1024,
@@ -42,16 +42,17 @@ fn spec() -> PipelineSpec {
     }
 }
 
-/// One class may pin this many frames of a source.
+/// Maximum number of a source's frames that one class may pin.
 const PIN_LIMIT: u64 = 64 / 4;
-/// Copies that fit the spill pool: frame of 3 + 1 + 100 bytes and the sender's 18, packed.
+/// Number of copies that fit in the spill pool. Each needs 3 + 1 + 100 bytes for the frame and 18 for the source
+/// address.
 const COPIES: u64 = 4 * (1024 / (3 + 1 + 100 + 18));
 
 fn from(number: u64) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, 1], 1000 + number as u16))
 }
 
-/// A pipeline whose handlers note which senders' events they were given, by class.
+/// Builds a pipeline whose handlers record the source port of each event, by class.
 fn watched(spec: &PipelineSpec) -> (Pipeline, Arc<Mutex<[Vec<u16>; 3]>>) {
     let seen: Arc<Mutex<[Vec<u16>; 3]>> = Arc::default();
     let pipeline = Pipeline::new(spec, |class, _| {
@@ -64,7 +65,7 @@ fn watched(spec: &PipelineSpec) -> (Pipeline, Arc<Mutex<[Vec<u16>; 3]>>) {
     (pipeline, seen)
 }
 
-/// Sends `count` events, each in a frame and from a sender of its own.
+/// Sends `count` events, each in its own frame and from a different source address.
 fn send(pipeline: &mut Pipeline, priority: Priority, count: u64) {
     for _ in 0..count {
         let number = pipeline.sent_events();
@@ -72,7 +73,7 @@ fn send(pipeline: &mut Pipeline, priority: Priority, count: u64) {
     }
 }
 
-/// Steps everybody but `asleep` until nobody has anything to do.
+/// Steps all agents except those in `asleep` until they are idle.
 fn settle_without(pipeline: &mut Pipeline, asleep: &[&str]) {
     let awake: Vec<String> =
         pipeline.agents.iter().filter(|agent| !asleep.contains(&agent.as_str())).cloned().collect();
@@ -101,7 +102,7 @@ fn a_class_that_stands_still_pins_its_share_then_is_copied_out_then_dead_lettere
     let ledger = pipeline.ledger();
     assert_eq!(ledger.events.dead_lettered["link_full"], 30);
     assert_eq!(ledger.events.in_flight, PIN_LIMIT + COPIES);
-    assert_eq!(ledger.events.processed.realtime, batch, "the others go on");
+    assert_eq!(ledger.events.processed.realtime, batch, "other classes make progress");
     let ledger = pipeline.finish();
     assert_eq!(ledger.events.processed.batch, PIN_LIMIT + COPIES);
     let senders: Vec<_> = (0..PIN_LIMIT + COPIES).map(|number| from(2 * number).port()).collect();
@@ -131,7 +132,7 @@ fn a_copy_that_has_ended_makes_room_for_the_next() {
         settle_without(&mut pipeline, &["batch-0"]);
         assert_eq!(pipeline.sum(Counter::COPIED_OUT), round * COPIES);
         pipeline.settle();
-        // The spill slots' releases are taken in by the dispatcher's housekeeping.
+        // The dispatcher reclaims released spill slots during housekeeping.
         pipeline.step_one("dispatcher");
         assert_eq!(in_flight(&pipeline, "spill batch"), 0);
     }
@@ -158,17 +159,17 @@ fn a_slow_class_leaves_frames_of_a_sender_that_can_wait_to_the_others() {
     let (mut pipeline, seen) = watched(&spec);
     let copies = 16 / 4 * COPIES;
     let batch = PIN_LIMIT + copies;
-    assert!(batch > spec.source_slots as u64, "in their frames they would stop the source");
+    assert!(batch > spec.source_slots as u64, "without copying, these events would use up the source's slots");
     for round in 1..=batch {
         send(&mut pipeline, Priority::Batch, 1);
         send(&mut pipeline, Priority::High, 1);
-        // No time passes: the worker is slow, it has not stalled.
+        // The clock does not advance, so the worker counts as slow, not as stalled.
         settle_without(&mut pipeline, &["batch-0"]);
         assert!(in_flight(&pipeline, "source-0") <= PIN_LIMIT);
         assert_eq!(pipeline.ledger().events.processed.realtime, round);
     }
     assert_eq!((pipeline.sum(Counter::COPIED_OUT), pipeline.settled(0)), (copies, copies + batch));
-    // The spill pool is full: what comes now stays in its frame, and keeps its credit.
+    // The spill pool is full, so new events stay in their frames and keep their credits.
     send(&mut pipeline, Priority::Batch, 5);
     settle_without(&mut pipeline, &["batch-0"]);
     assert_eq!((in_flight(&pipeline, "source-0"), pipeline.settled(0)), (PIN_LIMIT + 5, copies + batch));
@@ -194,7 +195,7 @@ fn a_copy_takes_no_place_on_a_ring_that_credits_were_given_for() {
 
 #[test]
 fn credits_held_by_a_stalled_worker_come_back() {
-    // Without any room for copies on the ring.
+    // Reserve the whole ring, leaving no capacity for copies.
     let spec = PipelineSpec { reliable: true, stall_ns: 1000, reserved: 1024, ..spec() };
     let (mut pipeline, _) = watched(&spec);
     send(&mut pipeline, Priority::Batch, PIN_LIMIT + 5);
@@ -224,7 +225,7 @@ fn events_beyond_a_stalled_workers_share_leave_tcp_frames() {
     pipeline.advance(1001);
     send(&mut pipeline, Priority::Batch, 5);
     settle_without(&mut pipeline, &["batch-0"]);
-    assert!(pipeline.progress(0).full.is_empty(), "nobody waits for it");
+    assert!(pipeline.progress(0).full.is_empty(), "a stalled class causes no backpressure");
     assert_eq!(in_flight(&pipeline, "source-0"), PIN_LIMIT);
     let ledger = pipeline.finish();
     assert_eq!(ledger.events.dead_lettered["link_full"], 5);
@@ -233,7 +234,7 @@ fn events_beyond_a_stalled_workers_share_leave_tcp_frames() {
 
 #[test]
 fn feedback_names_the_classes_that_hold_their_share() {
-    // By credits, and by slots.
+    // Credits limit the share in the first case, and slots in the second.
     for (class_credits, share) in [(10, 10), (u64::MAX, PIN_LIMIT)] {
         let (mut pipeline, _) = watched(&PipelineSpec { reliable: true, class_credits, ..spec() });
         send(&mut pipeline, Priority::Batch, share - 1);
@@ -282,7 +283,7 @@ fn a_full_ingest_queue_makes_sources_wait_and_loses_nothing() {
     }
     while pipeline.step_one("source-0") > 0 {}
     let ledger = pipeline.ledger();
-    // 512 cells hold 51 datagrams; the next one's events wait at ingest, and none after it is taken in.
+    // 512 cells hold 51 datagrams. The events of the next one wait at ingest, and later datagrams stay unread.
     assert_eq!((ledger.stages.ingest_queue, ledger.stages.waiting_at_ingest, ledger.events.accepted), (510, 10, 520));
     assert!(pipeline.sum(Counter::MPSC_BACKPRESSURED) > 0);
     pipeline.finish();

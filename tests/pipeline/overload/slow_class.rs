@@ -1,4 +1,4 @@
-//! Classes whose handlers hardly get on, over TCP: their own senders wait, and nobody else's.
+//! Slow handlers apply TCP backpressure only to the senders of their own class.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -14,11 +14,11 @@ use eventstream_tests::pipeline::FnHandler;
 
 use super::apart;
 
-/// Longer than anything here takes on the slowest machine; shorter than somebody's patience.
+/// Timeout for each wait, long enough for the slowest machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const LIMITS: &str = "limits: {frame_bytes: 131000}\ntcp: {large_slots: 4, slots: 16}\n";
-/// As long as they stand still here they only count as slow.
+/// A stall timeout so long that blocked workers only count as slow.
 const NEVER_STALLED: &str = "workers: {stall_ms: 60000}\n";
 const SOON_STALLED: &str = "workers: {stall_ms: 20}\n";
 
@@ -34,7 +34,7 @@ fn wait_for(control: &Control, what: &str, mut done: impl FnMut(&Control) -> boo
     }
 }
 
-/// Waits until nothing more has been taken in for a while.
+/// Waits until the engine has accepted no new events for a while.
 fn wait_until_quiet(control: &Control) {
     let (mut accepted, mut quiet) = (0, 0);
     wait_for(control, "the slow classes' senders wait", |control| {
@@ -53,7 +53,7 @@ fn priority(class: Class) -> Priority {
     }
 }
 
-/// An event that names its sender and its place among that one's.
+/// Returns a frame whose payload identifies its sender and sequence number.
 fn frame(class: Class, sender: u64, number: u64, payload_bytes: usize) -> Vec<u8> {
     let mut payload = vec![b'.'; payload_bytes.max(16)];
     payload[..8].copy_from_slice(&sender.to_be_bytes());
@@ -63,7 +63,8 @@ fn frame(class: Class, sender: u64, number: u64, payload_bytes: usize) -> Vec<u8
     bytes
 }
 
-/// An engine whose slow classes handle nothing until `open` says so. Every sender's events must come in order.
+/// Starts an engine whose slow classes block until `open` is set. The handlers check that each sender's events arrive
+/// in order.
 fn start(config: &str, slow: &'static [Class], open: &Arc<AtomicBool>) -> Engine {
     let config = apart(&["transactional", "batch"], &format!("{LIMITS}{config}"));
     let handlers = |class: Class, _: usize| {
@@ -83,7 +84,7 @@ fn start(config: &str, slow: &'static [Class], open: &Arc<AtomicBool>) -> Engine
     Engine::builder().config(config).handlers(handlers).start().unwrap()
 }
 
-/// Lets the handlers go on, also when a test fails: its senders would wait for ever.
+/// Unblocks the handlers on drop, so that the senders of a failed test do not block forever.
 struct OpenedAtLast(Arc<AtomicBool>);
 
 impl Drop for OpenedAtLast {
@@ -92,19 +93,19 @@ impl Drop for OpenedAtLast {
     }
 }
 
-/// What one of the tests below is about.
+/// Parameters of one test case.
 struct Case {
     config: &'static str,
     slow: &'static [Class],
-    /// Payloads of the slow classes' events, and of the others'.
+    /// Payload size for the slow classes, in bytes. `other_bytes` applies to the other classes.
     slow_bytes: usize,
     other_bytes: usize,
-    /// Events of each sender to a slow class.
+    /// Number of events that each sender sends to a slow class.
     count: u64,
 }
 
-/// Sends to the slow classes until their senders wait, then to realtime, which must go on. Then lets everybody go on. Returns
-/// the reports of both moments.
+/// Sends to the slow classes until their senders block, and checks that realtime events still complete. Then unblocks
+/// the handlers. Returns the reports from before and after unblocking.
 fn run(case: &Case) -> (Report, Report) {
     let open = Arc::new(AtomicBool::new(false));
     let engine = start(case.config, case.slow, &open);
@@ -132,16 +133,16 @@ fn run(case: &Case) -> (Report, Report) {
                 other.write_all(&frame(Class::Realtime, senders, sent, case.other_bytes)).unwrap();
                 sent += 1;
             }
-            wait_for(&control, "realtime goes on", |control| control.ledger().events.processed.realtime == round * 20);
+            wait_for(&control, "realtime events to complete", |control| control.ledger().events.processed.realtime == round * 20);
         }
         if case.config == SOON_STALLED {
-            // What has been taken in is told about a millisecond after it may have been handled.
+            // The count of accepted events can lag about a millisecond behind their handling.
             let all = senders * case.count + sent;
-            wait_for(&control, "all is taken in", |control| control.ledger().events.accepted == all);
+            wait_for(&control, "all events to be accepted", |control| control.ledger().events.accepted == all);
         }
         midway = Some(control.report());
         drop(opened);
-        wait_for(&control, "everybody goes on", |control| {
+        wait_for(&control, "all events to complete", |control| {
             let events = control.ledger().events;
             let ended = events.processed.total() + events.dead_lettered.values().sum::<u64>();
             finished.load(Ordering::Relaxed) == senders && ended == sent + senders * case.count
@@ -152,7 +153,7 @@ fn run(case: &Case) -> (Report, Report) {
     (midway.unwrap(), report)
 }
 
-/// The slow classes' events waited, all of them, and most of the memory was left to others.
+/// Checks that all events of the slow classes waited, and that they left memory for the other classes.
 fn check_waited(case: &Case, midway: &Report, end: &Report) {
     let all = SENDERS * case.slow.len() as u64 * case.count;
     assert_eq!(midway.ledger.events.processed.total(), ROUNDS * 20);

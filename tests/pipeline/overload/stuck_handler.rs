@@ -13,9 +13,9 @@ use eventstream_tests::pipeline::FnHandler;
 
 use super::apart;
 
-/// Set for the process that has the engine.
+/// Environment variable that is set in the child process that runs the engine.
 const CHILD: &str = "EVENTSTREAM_TEST_CHILD";
-/// Longer than anything here takes on the slowest machine; shorter than somebody's patience.
+/// Timeout for each wait, long enough for the slowest machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const CONFIG: &str = "
@@ -26,7 +26,7 @@ drain: {timeout_ms: 300}
 ";
 
 const ROUNDS: u64 = 60;
-/// Events of each class in a round, over UDP and TCP each.
+/// Number of events per class, round and transport (UDP and TCP).
 const PER_CLASS: u64 = 20;
 /// Batch events that are handled before the handler hangs.
 const HANDLED: u64 = 10;
@@ -50,7 +50,7 @@ fn a_batch_handler_that_never_returns_stops_neither_the_others_nor_the_drain_nor
             None if started.elapsed() > 2 * PATIENCE => {
                 child.kill().unwrap();
                 child.wait().unwrap();
-                panic!("the process does not end");
+                panic!("the process did not exit");
             }
             None => std::thread::sleep(Duration::from_millis(20)),
         }
@@ -58,7 +58,7 @@ fn a_batch_handler_that_never_returns_stops_neither_the_others_nor_the_drain_nor
     assert!(status.success(), "{status}");
 }
 
-/// One class at a time, in one datagram or one write.
+/// Returns frames of one class, to be sent in one datagram or write.
 fn frames(priority: Priority) -> Vec<u8> {
     let mut bytes = Vec::new();
     for _ in 0..PER_CLASS {
@@ -99,17 +99,17 @@ fn stuck_engine() {
     let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
     udp.connect(("127.0.0.1", ports.udp)).unwrap();
     let mut tcp = TcpStream::connect(("127.0.0.1", ports.tcp.unwrap())).unwrap();
-    // The first few end, in a duty cycle of their own, right before one hangs.
+    // The first few events complete in a separate duty cycle, just before the handler hangs.
     let mut first = Vec::new();
     (0..HANDLED).for_each(|_| encode(&mut first, &FrameHeader::new(Priority::Batch), b"t", b""));
     udp.send(&first).unwrap();
-    wait_for(&control, "the first", |control| control.ledger().events.processed.batch == HANDLED);
+    wait_for(&control, "the first events", |control| control.ledger().events.processed.batch == HANDLED);
     for round in 1..=ROUNDS {
         for priority in [Priority::Batch, Priority::Critical, Priority::Medium] {
             udp.send(&frames(priority)).unwrap();
             tcp.write_all(&frames(priority)).unwrap();
         }
-        wait_for(&control, "realtime and transactional go on", |control| {
+        wait_for(&control, "realtime and transactional events to complete", |control| {
             let processed = control.ledger().events.processed;
             processed.realtime == round * 2 * PER_CLASS && processed.transactional == processed.realtime
         });
@@ -117,7 +117,7 @@ fn stuck_engine() {
     wait_for(&control, "all are accepted", |control| {
         control.ledger().events.accepted == HANDLED + ROUNDS * 6 * PER_CLASS
     });
-    wait_for(&control, "one link is known to stand still", |control| control.report().stalled_links == 1);
+    wait_for(&control, "one link to be reported as stalled", |control| control.report().stalled_links == 1);
     let report = engine.drain();
     let (ledger, events) = (&report.ledger, &report.ledger.events);
     assert_eq!(events.accepted, HANDLED + ROUNDS * 6 * PER_CLASS);
@@ -129,7 +129,7 @@ fn stuck_engine() {
     assert_eq!(dead, events.dead_lettered["link_full"]);
     assert_eq!(events.accepted, events.processed.total() + events.duplicate + dead + lost + events.in_flight);
     assert!(!ledger.balanced);
-    // Every other equation holds.
+    // All other ledger equations hold.
     assert_eq!(ledger.imbalances, [format!("{} events are still in flight", events.in_flight)]);
     for pool in &report.frames.pools {
         assert_eq!(pool.free + pool.kernel + pool.in_flight, pool.slots, "{pool:?}");

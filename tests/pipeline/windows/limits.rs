@@ -1,4 +1,4 @@
-//! When a window closes, and what it holds until then.
+//! When a window closes, and how much it can hold.
 
 use eventstream::frame::{Class, FrameHeader, Priority};
 use eventstream::worker::Outcome;
@@ -16,7 +16,7 @@ fn a_window_closes_with_its_last_event() {
     send(&mut pipeline, "b", &["y"]);
     assert_eq!(called(&calls), ["a: 1 2 3", "b: x y"]);
     let ledger = pipeline.finish();
-    assert_eq!(called(&calls), ["a: 4"], "a drain waits for nothing");
+    assert_eq!(called(&calls), ["a: 4"], "a drain closes the window immediately");
     assert_eq!((ledger.events.processed.batch, closed(&pipeline)), (6, [2, 0, 0, 0, 1]));
 }
 
@@ -46,9 +46,9 @@ fn a_window_never_has_more_bytes_than_it_may_but_for_a_single_event() {
     let payload = |bytes: usize| "p".repeat(bytes - 4);
     let sizes = |calls: Vec<String>| calls.iter().map(|call| call.matches('p').count()).collect::<Vec<_>>();
     send(&mut pipeline, "a", &[&payload(400), &payload(400), &payload(201)]);
-    assert_eq!(sizes(called(&calls)), [792], "the third has no room");
+    assert_eq!(sizes(called(&calls)), [792], "the third event does not fit");
     send(&mut pipeline, "a", &[&payload(799)]);
-    assert_eq!(sizes(called(&calls)), [197 + 795], "it is full to the last byte");
+    assert_eq!(sizes(called(&calls)), [197 + 795], "the window is exactly full");
     send(&mut pipeline, "a", &[&payload(10), &payload(1500), &payload(10)]);
     assert_eq!(sizes(called(&calls)), [6, 1496]);
     pipeline.finish();
@@ -72,7 +72,7 @@ fn an_event_larger_than_a_slot_is_a_window_of_its_own_in_order() {
 
 #[test]
 fn the_window_that_is_due_next_makes_room() {
-    // Places for four events, slots for more.
+    // Limit the capacity to four events. The slots could hold more.
     let spec = PipelineSpec { window_events: 4, ..spec(vec![windowed("a", 100), windowed("b", 100)]) };
     let (mut pipeline, calls) = watched(&spec, done);
     send(&mut pipeline, "a", &["1", "2"]);
@@ -86,7 +86,7 @@ fn the_window_that_is_due_next_makes_room() {
     pipeline.finish();
     assert_eq!(closed(&pipeline), [0, 0, 0, 2, 1]);
 
-    // Two slots of copies, places for more; and one window for each of the topics but one.
+    // First run out of slots (two), then out of windows (one fewer than there are topics).
     let large = "x".repeat(900);
     let spec = PipelineSpec { window_slots: 2, ..super::spec(vec![windowed("a", 100), windowed("b", 100)]) };
     let (mut pipeline, _) = watched(&spec, done);
@@ -114,7 +114,7 @@ fn an_event_without_room_behind_waiting_windows_is_handled_alone() {
     });
     send(&mut pipeline, "a", &["1", "2"]);
     send(&mut pipeline, "b", &["x", "y"]);
-    // One that would have to be retried has no room to wait in.
+    // This event needs a retry, but there is no capacity to hold it.
     send(&mut pipeline, "a", &["3"]);
     assert_eq!(called(&calls), ["a: 1 2", "b: x", "b: y", "a: 3"]);
     wait(&mut pipeline, 10);
@@ -152,7 +152,7 @@ fn topics_without_entry_have_the_windows_of_the_class() {
 fn a_reload_changes_windows_and_keeps_the_order() {
     let (mut pipeline, calls) = watched(&spec(vec![windowed("a", 3)]), done);
     send(&mut pipeline, "a", &["1"]);
-    // From now on none; what is open goes on to its end.
+    // Disable windows for the topic. The open window stays open until it reaches a limit.
     pipeline.topics.publish(&[topic("a", Class::Batch)]);
     for _ in 0..3 {
         pipeline.invoker.step(pipeline.now());
@@ -160,7 +160,7 @@ fn a_reload_changes_windows_and_keeps_the_order() {
     send(&mut pipeline, "a", &["2"]);
     assert_eq!(called(&calls).len(), 0);
     send(&mut pipeline, "a", &["3", "4"]);
-    // The fourth was on its way while the window was still open: it comes behind it.
+    // The fourth event was dispatched while the window was still open, so it is handled after that window.
     assert_eq!(called(&calls), ["a: 1 2 3", "a: 4"]);
     send(&mut pipeline, "a", &["5"]);
     assert_eq!(called(&calls), ["[5]"]);

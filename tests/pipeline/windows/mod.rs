@@ -1,4 +1,4 @@
-//! Batch topics with windows: what is handled together, when, and what becomes of it.
+//! Windowed batch topics: which events are handled together, when, and with what outcome.
 
 mod limits;
 mod outcomes;
@@ -14,12 +14,12 @@ use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec, datagram, t
 
 const MS: u64 = 1_000_000;
 
-/// A window of at most so many events, a thousand bytes and 100 ms.
+/// Returns window limits of `max_events` events, 1000 bytes and 100 ms.
 fn limits(max_events: u32) -> WindowLimits {
     WindowLimits { max_events, max_bytes: 1000, max_ns: 100 * MS }
 }
 
-/// A batch topic with such windows.
+/// Returns a batch topic whose windows hold up to `max_events` events.
 fn windowed(name: &str, max_events: u32) -> TopicEntry {
     TopicEntry { window: Some(limits(max_events)), ..topic(name, Class::Batch) }
 }
@@ -32,8 +32,8 @@ fn spec(topics: Vec<TopicEntry>) -> PipelineSpec {
     PipelineSpec { topics, window_slots: 4, ..PipelineSpec::default() }
 }
 
-/// Every call of a handler: `topic: payloads`, with the attempt if it is not the first; events that were handled by themselves
-/// in brackets.
+/// Handler calls, formatted as `topic: payloads`, followed by the attempt number for retries. Events that were handled
+/// individually are in brackets.
 type Calls = Arc<Mutex<Vec<String>>>;
 
 fn shown(window: &WindowView<'_>) -> String {
@@ -42,7 +42,7 @@ fn shown(window: &WindowView<'_>) -> String {
     format!("{}: {}{attempt}", window.topic().unwrap_or("?"), payloads.join(" "))
 }
 
-/// Notes windows, and answers as `answer` says of each.
+/// Builds a pipeline whose handler records each window and returns the outcome from `answer`.
 fn watched(
     spec: &PipelineSpec,
     answer: impl Fn(&WindowView<'_>) -> Outcome + Clone + Send + 'static,
@@ -82,7 +82,7 @@ fn called(calls: &Calls) -> Vec<String> {
     std::mem::take(&mut *calls.lock().unwrap())
 }
 
-/// Windows closed by count, bytes, time, memory, drain.
+/// Returns the numbers of windows closed by count, bytes, time, memory and drain.
 fn closed(pipeline: &Pipeline) -> [u64; 5] {
     [
         Counter::WINDOWS_CLOSED_BY_COUNT,

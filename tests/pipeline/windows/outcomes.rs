@@ -1,4 +1,4 @@
-//! What becomes of the events of a window.
+//! Outcomes of the events in a window.
 
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex};
@@ -23,7 +23,7 @@ fn a_window_that_is_refused_is_dead_lettered_event_by_event() {
 fn a_window_is_tried_again_as_a_whole_with_growing_pauses() {
     let (mut pipeline, calls) = watched(&spec(vec![windowed("a", 2)]), |_| Outcome::Retry);
     send(&mut pipeline, "a", &["1", "2"]);
-    // Others are not held up.
+    // The retry does not block later events.
     send(&mut pipeline, "a", &["3"]);
     for (pause, call) in [(9, ""), (1, "a: 1 2 (2)"), (19, ""), (1, "a: 1 2 (3)")] {
         called(&calls);
@@ -93,7 +93,7 @@ fn windows_of_a_strict_topic_wait_for_the_one_before() {
     assert_eq!(ledger.events.processed.batch, 13);
 }
 
-/// More events than the link to the dead letter queue takes at once.
+/// The window has more events than the link to the dead letter queue can hold.
 #[test]
 fn dead_letters_of_a_large_window_wait_for_room() {
     let large = TopicEntry { window: Some(super::limits(100)), ..strict("a", 100) };
@@ -131,7 +131,7 @@ fn ids_are_settled_when_their_window_has_ended() {
     assert_eq!((ledger.events.duplicate, ledger.events.processed.batch), (5, 3));
 }
 
-/// Payload, attempt and mark of every event that a handler without windows was given.
+/// Returns a handler without window support. It records each event's payload, attempt number and end-of-batch mark.
 fn obedient(calls: &Arc<Mutex<Vec<String>>>) -> FnHandler {
     let calls = calls.clone();
     FnHandler::new(move |event, end_of_batch| {

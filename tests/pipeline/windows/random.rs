@@ -1,5 +1,5 @@
-//! Runs made from a seed: whatever closes windows and whatever handlers answer, each topic's events are handled in order, each
-//! ends once, and windows are no larger than they may be.
+//! Seeded random runs. However windows close and whatever handlers return, events stay in order, each completes once,
+//! and no window exceeds its limits.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -16,10 +16,10 @@ const TOPICS: usize = 8;
 const SEEDS: u64 = 60;
 const STEPS: usize = 800;
 
-/// Topic and sequence of every event that was handled for good, in order.
+/// Topic and sequence number of each successfully handled event, in order.
 type Log = Arc<Mutex<Vec<(String, u32)>>>;
 
-/// Handles windows, and sometimes has them retried or refuses one of their events.
+/// Returns a window handler that randomly retries windows and rejects single events.
 fn handler(log: &Log, seed: u64) -> FnHandler {
     let (log, mut random) = (log.clone(), Rng::with_seed(seed));
     FnHandler::new(|_, _| Outcome::Done).with_windows(move |window| {
@@ -47,7 +47,7 @@ struct Run {
 }
 
 impl Run {
-    /// The first topics are in strict order, the last have no entry.
+    /// Creates a run. The first topics are strictly ordered, and the last ones are not configured.
     fn new(seed: u64) -> Self {
         let mut random = Rng::with_seed(seed);
         let entry = |number: usize| -> TopicEntry {
@@ -108,14 +108,14 @@ fn check(seed: u64) -> [u64; 5] {
     let mut distinct: Vec<_> = log.iter().collect();
     distinct.sort();
     distinct.dedup();
-    assert_eq!(distinct.len(), log.len(), "seed {seed}: an event was handled for good twice");
+    assert_eq!(distinct.len(), log.len(), "seed {seed}: an event completed twice");
     let failed: u64 =
         ["rejected", "retries_exhausted", "retry_overflow"].map(|reason| dead(&ledger, reason)).iter().sum();
     assert_eq!(ledger.events.accepted, log.len() as u64 + failed + lost(&ledger), "seed {seed}: {:?}", ledger.events);
     closed(&run.pipeline)
 }
 
-/// Single events refused while the link to the dead letter queue is full.
+/// Returns the number of rejected events that were lost because the link to the dead letter queue was full.
 fn lost(ledger: &eventstream::metrics::Ledger) -> u64 {
     ledger.events.lost.values().sum()
 }
@@ -123,5 +123,5 @@ fn lost(ledger: &eventstream::metrics::Ledger) -> u64 {
 #[test]
 fn each_event_ends_once_and_in_order_whatever_closes_its_window() {
     let closed = (0..SEEDS).map(check).fold([0; 5], |sum, of| std::array::from_fn(|cause| sum[cause] + of[cause]));
-    assert!(closed.iter().all(|count| *count > 100), "every cause plays a part: {closed:?}");
+    assert!(closed.iter().all(|count| *count > 100), "every close reason must occur: {closed:?}");
 }

@@ -9,7 +9,7 @@ use super::conformance::{Condition, PAYLOAD_BYTES_MAX, REQUEST_BYTES_MAX, Target
 use super::relay::Relay;
 use super::web::{Answered, Server};
 
-/// Responds to a request's body, and stores what it accepts.
+/// A function that stores the accepted parts of a request body and returns the response.
 type Handler = fn(&mut State, &str) -> (u16, String);
 
 #[derive(Default)]

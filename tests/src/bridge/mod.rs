@@ -17,23 +17,24 @@ use crate::data_folder::DataFolder;
 use crate::engine_process::{Engine, Setup};
 
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Topics with events: enough for lanes to have equal shares.
+/// Number of topics, large enough to spread events evenly over the lanes.
 pub const TOPICS: u64 = 64;
 
-/// How much the tests do in which something is killed.
+/// Size of the workload in crash tests.
 pub struct Load {
     pub events: u64,
     pub kills: u64,
 }
 
 impl Load {
-    /// A little, unless the environment asks for more, in `BRIDGE_EVENTS` and `BRIDGE_KILLS`.
+    /// Returns a small workload, unless `BRIDGE_EVENTS` and `BRIDGE_KILLS` override it.
     pub fn chosen() -> Self {
         Self { events: chosen("BRIDGE_EVENTS", 40_000), kills: chosen("BRIDGE_KILLS", 6) }
     }
 
-    /// The most events that a target may get twice, with one batch for each lane having `events` together. Every other fault kills the
-    /// gateway, which holds four batches a lane; the others make it repeat one.
+    /// Returns the maximum number of events that a target may receive twice. `events` is the total size of one batch
+    /// per lane. Every second fault kills the gateway, which holds four batches per lane; the other faults repeat one
+    /// batch.
     pub fn repeated_max(&self, events: u64) -> u64 {
         (4 * self.kills.div_ceil(2) + self.kills / 2) * events
     }
@@ -63,18 +64,19 @@ pub fn publish_to(engine: &Engine, events: impl IntoIterator<Item = (String, Vec
 pub fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !is_so() {
-        assert!(Instant::now() < deadline, "{what} has not come about in {PATIENCE:?}");
+        assert!(Instant::now() < deadline, "timed out after {PATIENCE:?} waiting for {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// The bridge's group, as the engine lists it.
+/// Returns the bridge's consumer group from `subscriptions list`.
 pub fn group(engine: &Engine) -> Value {
     let names: Value = serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();
     names[0].clone()
 }
 
-/// The engine's dead letters, once it has one. The gateway counts a rejection before it tells the engine.
+/// Waits for at least one dead letter and returns the listing. The wait is needed because the gateway counts a
+/// rejection before it notifies the engine.
 pub fn dead_letters(engine: &Engine) -> String {
     wait_until("the dead letter", || !engine.ask(&["dlq", "list"]).is_empty());
     engine.ask(&["dlq", "list"])

@@ -17,7 +17,7 @@ pub struct Gateway {
     log_file: NamedTempFile,
 }
 
-/// A gateway that has ended by itself.
+/// The result of a gateway process that has exited.
 #[derive(Debug)]
 pub struct Ended {
     pub status: ExitStatus,
@@ -29,12 +29,12 @@ fn new_file(bytes: &[u8]) -> NamedTempFile {
     file
 }
 
-/// What the gateway says to a configuration.
+/// Checks a bridge configuration. Returns the gateway's exit status and output.
 pub fn check(config: &[u8]) -> (ExitStatus, String) {
     check_with(&["bridge"], config)
 }
 
-/// The same for any command and flags.
+/// Like [`check`], with any subcommand and flags.
 pub fn check_with(arguments: &[&str], config: &[u8]) -> (ExitStatus, String) {
     let file = new_file(config);
     let output = Command::new(binaries::gateway())
@@ -47,7 +47,7 @@ pub fn check_with(arguments: &[&str], config: &[u8]) -> (ExitStatus, String) {
 }
 
 impl Gateway {
-    /// Bridges `orders/#`, and waits until it says that it runs.
+    /// Starts a gateway that bridges `orders/#`, and waits until it is ready.
     pub fn start(engine: &Engine, options: &str, target: &str) -> Self {
         let config = format!(
             "engine: {{address: '127.0.0.1:{}'}}\nstatus: {{address: '127.0.0.1:0'}}\nbridges:\n- name: archive\n  filter: 'orders/#'\n  {options}\n  target:\n    {target}\n",
@@ -66,7 +66,7 @@ impl Gateway {
         gateway
     }
 
-    /// Returns its standard error so far.
+    /// Returns the gateway's stderr output so far.
     pub fn log(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(&self.log_file).unwrap_or_default()).into_owned()
     }
@@ -87,7 +87,7 @@ impl Gateway {
         line.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("no {name} in {metrics}"))
     }
 
-    /// What keeps events from flowing.
+    /// Returns the body of `/readyz`, which explains why events are not flowing.
     pub fn readiness(&self) -> String {
         http::get(self.port, "/readyz").unwrap().body
     }
@@ -97,7 +97,7 @@ impl Gateway {
         self.child.wait().unwrap();
     }
 
-    /// As a supervisor does.
+    /// Sends SIGTERM and waits for the gateway to exit.
     pub fn stop(mut self) -> Ended {
         kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
         let mut rest = String::new();

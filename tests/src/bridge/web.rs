@@ -1,11 +1,11 @@
-//! A server that takes HTTP requests as the test says, and remembers them.
+//! An HTTP server that records requests and returns scripted responses.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// An address where nobody listens yet.
+/// A server that has reserved an address but is not listening yet.
 pub struct Server {
     address: SocketAddr,
 }
@@ -44,7 +44,7 @@ impl Server {
         format!("http://{}", self.address)
     }
 
-    /// Answers from now on, until the test ends.
+    /// Starts serving with `answer`, and records each request.
     pub fn answer(self, answer: impl FnMut(&str) -> Answered + Send + 'static) -> Serving {
         let requests = Arc::<Mutex<Vec<Request>>>::default();
         let (seen, answer) = (requests.clone(), Mutex::new(answer));
@@ -56,7 +56,7 @@ impl Server {
         Serving { requests }
     }
 
-    /// Takes every request, and keeps only the number of lines: to remember gigabytes would take longer than to send them.
+    /// Accepts every request and only counts its lines, because storing gigabytes would take longer than sending them.
     pub fn count_lines(self) -> Arc<AtomicU64> {
         let lines = Arc::<AtomicU64>::default();
         let counted = lines.clone();
@@ -67,7 +67,7 @@ impl Server {
         lines
     }
 
-    /// Answers from now on, and remembers nothing.
+    /// Starts serving with `answer`, without recording requests.
     pub fn listen(self, answer: impl Fn(Request) -> Answered + Send + Sync + 'static) {
         let (listener, answer) = (TcpListener::bind(self.address).unwrap(), Arc::new(answer));
         std::thread::spawn(move || {
@@ -85,7 +85,7 @@ impl Serving {
     }
 }
 
-/// One connection, until the client closes it. `None`: it has.
+/// Serves one connection. Returns `None` when the client closes it.
 fn serve(stream: TcpStream, answer: impl Fn(Request) -> Answered) -> Option<()> {
     let mut reader = BufReader::new(stream);
     loop {
@@ -100,7 +100,7 @@ fn serve(stream: TcpStream, answer: impl Fn(Request) -> Answered) -> Option<()> 
         reader.read_exact(&mut body).ok()?;
         let (path, body) = (head[0].split(' ').nth(1)?.to_owned(), String::from_utf8(body).ok()?);
         let Answered { status, body } = answer(Request { path, body });
-        // In one packet: the client's kernel acknowledges the first of several late.
+        // Send the response in one packet, to avoid the client's delayed TCP ack.
         let answer = format!("HTTP/1.1 {status} -\r\ncontent-length: {}\r\n\r\n{body}", body.len());
         reader.get_mut().write_all(answer.as_bytes()).ok()?;
     }

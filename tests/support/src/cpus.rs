@@ -7,17 +7,17 @@ use serde_json::Value;
 
 use crate::{Error, Result, process};
 
-/// The processor that the engine would leave to others with this configuration.
+/// Returns the CPU that the engine leaves for the control plane with this configuration.
 pub fn left_cpu(eventstream: &Path, config: &Path) -> Result<usize> {
     let said =
         process::capture(process::bound_to_us(eventstream).args(["topology", "--json", "--config"]).arg(config))?;
     let described: Value = serde_json::from_str(&said).unwrap_or_default();
     let left = described["plan"]["log_cpu"].as_u64();
     left.map(|cpu| cpu as usize)
-        .ok_or_else(|| Error::failed("`eventstream topology` names no CPU for the control plane"))
+        .ok_or_else(|| Error::failed("`eventstream topology` reported no CPU for the control plane"))
 }
 
-/// The processors this process may use.
+/// Returns the CPUs that this process may run on.
 pub fn allowed_cpus() -> Vec<usize> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap_or_default();
@@ -25,7 +25,7 @@ pub fn allowed_cpus() -> Vec<usize> {
     if cpus.is_empty() { vec![0] } else { cpus }
 }
 
-/// `0-2,5` as the kernel writes lists of processors.
+/// Parses a CPU list in the kernel's format, such as `0-2,5`.
 fn parsed_list(text: &str) -> Vec<usize> {
     let range = |part: &str| -> Option<std::ops::RangeInclusive<usize>> {
         let (first, last) = part.split_once('-').unwrap_or((part, part));

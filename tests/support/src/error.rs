@@ -1,7 +1,7 @@
-//! What can go wrong, by what the caller does about it.
+//! Errors, classified by how the caller handles them.
 //!
-//! Missing prerequisites have an exit code of their own, so that a script can tell "run setup first" from "it failed".
-//! Missing rights are told apart because `run` answers them with the socket backend and not with an error.
+//! Missing prerequisites have their own exit code, so that scripts can distinguish "run setup first" from a failure.
+//! Missing privileges are separate because `run` falls back to the socket backend in that case.
 
 use std::fmt;
 
@@ -9,13 +9,13 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 #[derive(Debug)]
 pub enum Error {
-    /// Something has to be installed first; the text says what, and the command that does it.
+    /// A prerequisite is missing. The message names it and the command that installs it.
     Prerequisites(String),
-    /// The kernel, or a tool speaking for it, said that we may not.
+    /// The kernel or a system tool denied permission.
     NotPermitted(String),
-    /// Anything else.
+    /// Any other failure.
     Failed(String),
-    /// A failure of which everything has been said.
+    /// A failure that has already been reported.
     Reported,
 }
 
@@ -24,7 +24,7 @@ impl Error {
         Error::Failed(text.into())
     }
 
-    /// Sorts the failure of a system tool by what it printed: the tools have no exit code for "you may not".
+    /// Classifies a system tool's failure by its stderr, because the tools have no exit code for "permission denied".
     pub fn of_tool(command: &str, stderr: &str) -> Self {
         match stderr.lines().find(|line| is_refusal(line)) {
             Some(line) => Error::NotPermitted(format!("`{command}`: {}", line.trim())),
@@ -64,7 +64,7 @@ fn is_refusal(line: &str) -> bool {
     ["not permitted", "permission denied", "access denied"].iter().any(|words| line.contains(words))
 }
 
-/// The last `count` lines that say something, on one line.
+/// Joins the last `count` non-empty lines into one.
 fn last_lines(text: &str, count: usize) -> String {
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     lines[lines.len().saturating_sub(count)..].join("; ")

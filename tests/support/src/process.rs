@@ -1,4 +1,4 @@
-//! Starting other programs: where they are, how they end when we do, how what they say is kept.
+//! Child processes: finding binaries, tying their lifetime to this process, and capturing their output.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use std::{env, thread};
 use crate::signals::Stop;
 use crate::{Error, Result};
 
-/// How often a child is asked whether it has ended. Only the latency of ending depends on it.
+/// Interval for polling whether a child has exited. It only affects how quickly the exit is noticed.
 const POLL: Duration = Duration::from_millis(20);
 
 /// Returns the root of the workspace that this program runs in.
@@ -26,7 +26,7 @@ pub fn workspace_root() -> PathBuf {
 pub fn cargo() -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(workspace_root());
-    // What `cargo run` tells this package must not reach other packages' builds: they would be built again each time.
+    // Remove the variables that `cargo run` sets for this package. They would make other packages rebuild every time.
     for (key, _) in env::vars_os() {
         if key.to_str().is_some_and(|key| key.starts_with("CARGO_PKG_") || key.starts_with("CARGO_MANIFEST_")) {
             command.env_remove(key);
@@ -35,13 +35,13 @@ pub fn cargo() -> Command {
     command
 }
 
-/// Where cargo keeps what it downloads and installs.
+/// Returns cargo's home directory.
 pub fn cargo_home() -> PathBuf {
     env::var_os("CARGO_HOME")
         .map_or_else(|| PathBuf::from(env::var_os("HOME").unwrap_or_default()).join(".cargo"), PathBuf::from)
 }
 
-/// rustup. What it runs by another toolchain must not see the names of the one that runs us.
+/// Returns a `rustup` command, without the variables that refer to the current toolchain.
 pub fn rustup() -> Command {
     let own = cargo_home().join("bin/rustup");
     let found = find_program("rustup").or_else(|| is_executable(&own).then_some(own));
@@ -49,7 +49,7 @@ pub fn rustup() -> Command {
     for name in ["CARGO", "RUSTC", "CARGO_MANIFEST_DIR", "CARGO_TARGET_DIR"] {
         command.env_remove(name);
     }
-    // To look whether a toolchain is there must not download it.
+    // Checking for a toolchain must not install it.
     command.env("RUSTUP_AUTO_INSTALL", "0");
     command
 }
@@ -70,11 +70,11 @@ pub fn target_directory() -> Result<&'static Path> {
     metadata()?["target_directory"]
         .as_str()
         .map(Path::new)
-        .ok_or_else(|| Error::failed("cargo names no target directory"))
+        .ok_or_else(|| Error::failed("cargo metadata reported no target directory"))
 }
 
-/// Looks for a program in `PATH` and then where administrators' tools are: an ordinary user's `PATH` lacks those on some
-/// distributions, although the user may call them.
+/// Searches `PATH` and then the system directories, such as `/usr/sbin`. Some distributions omit those from a normal
+/// user's `PATH`.
 pub fn find_program(name: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path)
@@ -88,18 +88,18 @@ fn is_executable(file: &Path) -> bool {
     file.metadata().is_ok_and(|data| data.is_file() && data.permissions().mode() & 0o111 != 0)
 }
 
-/// A command for a system tool, by its full path where there is one.
+/// Returns a command for a system tool, using its full path if it is found.
 pub fn tool(name: &str) -> Command {
     let mut command = Command::new(find_program(name).unwrap_or_else(|| name.into()));
-    // Their messages are read by `Error::of_tool`.
+    // `Error::of_tool` matches English messages.
     command.env("LC_ALL", "C");
     command
 }
 
-/// A command that the kernel kills when this process is gone, however it went, and that a ctrl-c does not reach.
+/// Returns a command whose process is killed when this process exits for any reason, and which does not receive Ctrl-C.
 ///
-/// A killed run would otherwise leave an engine behind that holds the ports the next run needs. For the kernel "this
-/// process" is the thread that spawns: spawn from one that lives as long as the child should.
+/// Otherwise a killed run would leave behind an engine that holds the next run's ports. The kernel ties the child to
+/// the spawning thread, so spawn from a thread that outlives the child.
 pub fn bound_to_us(program: impl AsRef<OsStr>) -> Command {
     let mut command = match find_program("setpriv") {
         Some(setpriv) => {
@@ -119,10 +119,10 @@ pub fn own_group(command: &mut Command) {
     command.process_group(0);
 }
 
-/// Characters of a command line that are shown, which leaves room on the line for what is said about it.
+/// Maximum number of characters of a command line to show, leaving space for the error message.
 const SHOWN_CHARS: usize = 200;
 
-/// How a command line is shown to people: its beginning, when it is long.
+/// Formats a command line for display, truncating it if it is long.
 pub fn shown(command: &Command) -> String {
     let program = Path::new(command.get_program());
     let mut text = program.file_name().unwrap_or(program.as_os_str()).to_string_lossy().into_owned();
@@ -137,7 +137,7 @@ pub fn shown(command: &Command) -> String {
     text
 }
 
-/// Runs to the end and returns standard output; a failure carries what was said on standard error.
+/// Runs a command and returns its stdout. If it fails, the error includes its stderr.
 pub fn capture(command: &mut Command) -> Result<String> {
     let output = command
         .stdin(Stdio::null())
@@ -151,13 +151,13 @@ pub fn capture(command: &mut Command) -> Result<String> {
     }
 }
 
-/// Runs to the end in view of the user.
+/// Runs a command with inherited stdout and stderr.
 pub fn visible(command: &mut Command) -> Result<()> {
     let status = command.status().map_err(|error| Error::failed(format!("`{}`: {error}", shown(command))))?;
     if status.success() { Ok(()) } else { Err(Error::failed(format!("`{}`: {status}", shown(command)))) }
 }
 
-/// Waits for the child, at most until `deadline`, and not on after a stop was asked for. `None`: it still runs.
+/// Waits until the child exits, `deadline` passes or a stop is requested. Returns `None` if the child is still running.
 pub fn wait(child: &mut Child, deadline: Instant, stop: Option<&Stop>) -> Result<Option<ExitStatus>> {
     loop {
         if let Some(status) = child.try_wait().map_err(|error| Error::of_io("wait", &error))? {
@@ -170,7 +170,7 @@ pub fn wait(child: &mut Child, deadline: Instant, stop: Option<&Stop>) -> Result
     }
 }
 
-/// Sleeps, but wakes when a stop is asked for. Says whether the whole time has passed.
+/// Sleeps for `duration`. Returns false if a stop request cut the sleep short.
 pub fn sleep(duration: Duration, stop: &Stop) -> bool {
     let deadline = Instant::now() + duration;
     while Instant::now() < deadline {
@@ -182,10 +182,10 @@ pub fn sleep(duration: Duration, stop: &Stop) -> bool {
     true
 }
 
-/// Asks the child to end, and makes it end when it has not after `patience`.
+/// Sends SIGTERM, then SIGKILL if the child has not exited after `patience`.
 pub fn terminate(child: &mut Child, patience: Duration) -> Result<ExitStatus> {
     let process = rustix::process::Pid::from_child(child);
-    // An error means that it has ended already, which the wait below finds out.
+    // An error means that the child has already exited, which the wait below detects.
     let _ = rustix::process::kill_process(process, rustix::process::Signal::TERM);
     if let Some(status) = wait(child, Instant::now() + patience, None)? {
         return Ok(status);

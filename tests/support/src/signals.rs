@@ -1,7 +1,7 @@
-//! Interrupt and terminate, as a flag.
+//! Turns SIGINT and SIGTERM into a stop flag.
 //!
-//! Children run in process groups of their own, so a ctrl-c reaches only this process; it then ends them in the order
-//! that keeps the books: load first, the engine after it, the network last.
+//! Children run in their own process groups, so Ctrl-C reaches only this process. It then stops them in an order that
+//! keeps the ledger balanced: the load, then the engine, then the network.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,16 +10,16 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::{Error, Result};
 
-/// Set once a signal asked this process to end. Cloning shares the flag.
+/// A flag that is set when a signal requests shutdown. Clones share the flag.
 #[derive(Clone, Debug, Default)]
 pub struct Stop(Arc<AtomicBool>);
 
 impl Stop {
-    /// Handles SIGINT and SIGTERM for the rest of the process. A second such signal ends the process at once.
+    /// Handles SIGINT and SIGTERM from now on. A second signal terminates the process immediately.
     pub fn on_signals() -> Result<Self> {
         let stop = Stop::default();
         for signal in [SIGINT, SIGTERM] {
-            // The order matters: the one that ends the process looks at the flag before the other sets it.
+            // Order matters: the terminating handler must check the flag before the other handler sets it.
             signal_hook::flag::register_conditional_shutdown(signal, 130, Arc::clone(&stop.0))
                 .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&stop.0)))
                 .map_err(|error| Error::of_io("signal handler", &error))?;
@@ -28,7 +28,7 @@ impl Stop {
     }
 
     pub fn requested(&self) -> bool {
-        // Relaxed: the flag orders nothing, it is only looked at again and again.
+        // Relaxed: the flag is only polled and does not synchronize other data.
         self.0.load(Ordering::Relaxed)
     }
 

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-/// Counters of the ledger at one moment, summed over queues and reasons.
+/// A snapshot of the ledger's counters, summed over queues and reasons.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Totals {
     pub program_runs: u64,
@@ -10,7 +10,7 @@ pub struct Totals {
     pub socket_received: u64,
     pub socket_dropped: u64,
     pub truncated: u64,
-    /// From senders that may not send, or not so fast.
+    /// Datagrams from sources that are not allowed or exceed their rate limit.
     pub source_refused: u64,
     pub rx_dropped: u64,
     pub rx_ring_full: u64,
@@ -24,12 +24,12 @@ pub struct Totals {
     pub lost: u64,
     pub in_flight: u64,
     pub bits: f64,
-    /// The total run time of all runners, and how much of it went into rounds that found work.
+    /// Total run time of all runners. `busy_ns` is the part spent in duty cycles that did work.
     pub elapsed_ns: u64,
     pub busy_ns: u64,
 }
 
-/// Adds up every number below a value: a counter, or counters by reason, class or queue.
+/// Sums all numbers in a JSON value, such as counters by reason, class or queue.
 fn sum(value: &Value) -> u64 {
     match value {
         Value::Number(number) => number.as_u64().unwrap_or(0),
@@ -70,7 +70,7 @@ impl Totals {
             dead_lettered: sum(&events["dead_lettered"]),
             lost: sum(&events["lost"]),
             in_flight: sum(&events["in_flight"]),
-            // The engine's rates are means over its run so far.
+            // The engine reports rates as averages since startup.
             bits: report["rates"]["bits_per_s"].as_f64().unwrap_or(0.0) * report["seconds"].as_f64().unwrap_or(0.0),
             elapsed_ns: runners("elapsed_ns"),
             busy_ns: runners("busy_ns"),
@@ -96,7 +96,7 @@ impl Totals {
             duplicate: less(self.duplicate, earlier.duplicate),
             dead_lettered: less(self.dead_lettered, earlier.dead_lettered),
             lost: less(self.lost, earlier.lost),
-            // A level and no count: what is still there now.
+            // This is a gauge, so keep the current value.
             in_flight: self.in_flight,
             bits: (self.bits - earlier.bits).max(0.0),
             elapsed_ns: less(self.elapsed_ns, earlier.elapsed_ns),
@@ -104,28 +104,28 @@ impl Totals {
         }
     }
 
-    /// Whether nothing was counted between two moments. Runners go round all the same, and rates are means over time.
+    /// Returns whether the counters are equal. Ignores run times and rates, which change even when the engine is idle.
     pub fn counts_as(&self, other: &Totals) -> bool {
         let counts = |totals: &Totals| Totals { bits: 0.0, elapsed_ns: 0, busy_ns: 0, ..*totals };
         counts(self) == counts(other)
     }
 
-    /// The share of the runners' time in which they found work.
+    /// Returns the fraction of time that the runners were busy.
     pub fn busy_share(&self) -> f64 {
         self.busy_ns as f64 / self.elapsed_ns.max(1) as f64
     }
 
-    /// One event's share of that time.
+    /// Returns the busy time per accepted event, in nanoseconds.
     pub fn busy_ns_per_event(&self) -> f64 {
         self.busy_ns as f64 / self.accepted.max(1) as f64
     }
 
-    /// Datagrams the XDP program sent to a socket that had no room for them.
+    /// Returns the number of datagrams that the XDP program failed to redirect to a socket.
     pub fn redirects_failed(&self) -> u64 {
         self.rx_dropped + self.rx_ring_full + self.redirect_failed
     }
 
-    /// Where datagrams can go that reach neither the parser nor the engine's own books of malformed ones.
+    /// Returns the numbers of datagrams that were neither parsed nor counted as malformed, by cause.
     pub fn lost_datagrams(&self) -> [(&'static str, u64); 7] {
         [
             ("rx_dropped", self.rx_dropped),

@@ -30,12 +30,13 @@ impl Server {
         jetstream::new(client).get_or_create_stream(config).await.ok()
     }
 
-    /// Messages in the stream, which is made if it is not there; 0 while the server starts.
+    /// Returns the number of messages in the stream, creating the stream if needed. Returns 0 while the server is
+    /// starting.
     pub fn messages(&self) -> u64 {
         self.runtime.block_on(self.stream()).map_or(0, |stream| stream.cached_info().state.messages)
     }
 
-    /// Whether the stream is there.
+    /// Returns whether the stream is available.
     pub fn is_ready(&self) -> bool {
         self.runtime.block_on(self.stream()).is_some()
     }
@@ -44,7 +45,7 @@ impl Server {
         &self.runtime
     }
 
-    /// What `count` messages say.
+    /// Returns the payloads of the first `count` messages.
     pub fn payloads(&self, count: u64) -> Vec<String> {
         use futures_util::StreamExt as _;
         self.runtime.block_on(async {
@@ -84,7 +85,7 @@ fn nats_has_each_event_once_when_server_or_gateway_is_killed() {
     wait_until("the last event", || server.messages() >= events);
     wait_until("balance", || gateway.metric("held_events") == 0);
     std::thread::sleep(Duration::from_millis(200));
-    assert_eq!(server.messages(), events, "each is there once");
+    assert_eq!(server.messages(), events, "each event is stored once");
     assert_eq!(BTreeSet::from_iter(server.payloads(events)), (0..events).map(|number| number.to_string()).collect());
     assert!(gateway.stop().status.success());
     assert_eq!(engine.ask(&["dlq", "list"]), "");

@@ -62,7 +62,7 @@ fn a_row_that_the_table_refuses_becomes_a_dead_letter_alone() {
     publish(&engine, (0..200).map(payload));
     let gateway =
         Gateway::start(&engine, "lanes: 2", &format!("postgres: {{url: '{}', table: events}}", database.url()));
-    wait_until("all that is JSON", || database.count("events") == 199);
+    wait_until("all valid JSON events", || database.count("events") == 199);
     wait_until("the rejection", || gateway.metric("events_rejected_total") == 1);
     let letters = dead_letters(&engine);
     assert_eq!(letters.lines().count(), 1, "{letters}");

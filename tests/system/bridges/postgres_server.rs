@@ -1,4 +1,4 @@
-//! A PostgreSQL server of the test's own, on loopback, that can be killed, and PgBouncer in front of it.
+//! A private PostgreSQL server on loopback that tests can kill, and a PgBouncer in front of it.
 
 use std::fs;
 use std::net::TcpStream;
@@ -23,7 +23,7 @@ pub struct Postgres {
     server: Child,
 }
 
-/// The folder with the server's programs, which Debian keeps out of `PATH`.
+/// Returns the directory of the server binaries, which Debian does not add to `PATH`.
 fn programs() -> Result<PathBuf, String> {
     let by_version = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let found = by_version.map(|version| version.path().join("bin")).find(|folder| folder.join("initdb").exists());
@@ -33,7 +33,7 @@ fn programs() -> Result<PathBuf, String> {
     Ok(folder)
 }
 
-/// As another user than root.
+/// Returns a command that runs `program` as a non-root user.
 fn command(program: &Path) -> Command {
     let mut command = Command::new("setpriv");
     if rustix::process::geteuid().is_root() {
@@ -45,7 +45,7 @@ fn command(program: &Path) -> Command {
 }
 
 impl Postgres {
-    /// An error: why there is none here.
+    /// Starts a server. The error explains why that is not possible on this host.
     pub fn start() -> Result<Self, String> {
         let programs = programs()?;
         let folder = TempDir::new().map_err(|error| error.to_string())?;
@@ -94,21 +94,21 @@ impl Postgres {
         self.try_ask(question).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Rows of a table; 0 while the server starts.
+    /// Returns the number of rows in a table, or 0 while the server is starting.
     pub fn count(&self, table: &str) -> u64 {
         self.try_ask(&format!("SELECT count(*) FROM {table}")).ok().and_then(|count| count.parse().ok()).unwrap_or(0)
     }
 
     /// Kills the server, and starts it again.
     pub fn kill(&mut self) {
-        self.server.kill().expect("it runs");
+        self.server.kill().expect("the server is running");
         let _ = self.server.wait();
         self.server = serve(&self.programs, self.folder.path(), self.port);
         self.wait();
     }
 
-    /// Until the server answers. A killed server leaves processes that end a little later; a new server exits while
-    /// they are there, and is started again.
+    /// Waits until the server responds. The children of a killed server linger briefly and make a new server exit, so
+    /// restart it as needed.
     fn wait(&mut self) {
         let deadline = Instant::now() + PATIENCE;
         while let Err(error) = self.try_ask("SELECT 1") {

@@ -1,8 +1,8 @@
-//! How fast bridges are, beside the target's own client that writes alone: the same messages, and bare ones without key, id and
-//! time. The figures are printed:
+//! Measures bridge throughput against the target's native client. The client sends both identical messages and bare
+//! ones without key, ID and time. To print the results, run:
 //!
-//! `EVENTSTREAM_TEST_PROGRAMS=$PWD/target/release BRIDGE_EVENTS=3000000 cargo test --release --package eventstream-tests
-//! --test system rates -- --nocapture --test-threads 1`
+//! `EVENTSTREAM_TEST_PROGRAMS=$PWD/target/release BRIDGE_EVENTS=3000000 cargo test --release --package
+//! eventstream-tests --test system rates -- --nocapture --test-threads 1`
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,12 +24,12 @@ use serde_json::json;
 use super::nats;
 use super::postgres_server::Postgres;
 
-/// Lanes of a bridge, and events in a batch: as many are under way, with the client alone, too.
+/// Number of bridge lanes. The native client keeps the same number of events in flight: `LANES * BATCH`.
 const LANES: usize = 4;
 const BATCH: usize = 1000;
 const UNDER_WAY: usize = LANES * BATCH;
 
-/// A line as a log has it.
+/// Returns a typical access log line.
 fn payload(number: u64) -> String {
     format!(
         "{number:08} GET /orders/{} HTTP/1.1 200 {} 0.0{:02} curl/8.5.0",
@@ -43,17 +43,17 @@ fn topic(number: u64) -> u64 {
     number % TOPICS
 }
 
-/// What a client that writes alone puts into its messages.
+/// The content of the native client's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Content {
-    /// All that a bridge does.
+    /// The same fields that a bridge sends.
     Same,
     Bare,
 }
 
 const LOG: &str = "5f0c2a9e71d3b648c41e07ab92f6d385";
 
-/// An event's key, topic and id, as a bridge has them in headers.
+/// Returns the key, topic and ID that a bridge would put in an event's headers.
 fn headers(number: u64) -> [String; 3] {
     [format!("{LOG}.default.1.{number}"), format!("orders/{}", topic(number)), id(number)]
 }
@@ -62,7 +62,7 @@ fn id(number: u64) -> String {
     format!("9d27e4b0a3c8165f{number:016x}")
 }
 
-/// Prints a bridge's rate beside those of the client alone.
+/// Prints a bridge's throughput next to that of the native client.
 fn compare(target: &str, events: u64, bridged: Duration, alone: impl Fn(Content)) {
     for content in [Content::Same, Content::Bare] {
         let begin = Instant::now();
@@ -71,12 +71,12 @@ fn compare(target: &str, events: u64, bridged: Duration, alone: impl Fn(Content)
     }
 }
 
-/// How long a bridge takes for events that the engine has already.
+/// Measures how long a bridge takes to deliver events that are already in the log.
 fn bridged(target: &str, events: u64) -> Duration {
     let folder = DataFolder::new();
     let engine = engine(&folder);
     publish(&engine, (0..events).map(payload));
-    let _ = binaries::gateway(); // built
+    let _ = binaries::gateway(); // build it before timing
     let begin = Instant::now();
     let gateway = Gateway::start(&engine, &format!("lanes: {LANES}"), target);
     wait_until("all events", || gateway.metric("events_delivered_total") == events);
@@ -149,7 +149,7 @@ async fn nats_alone(server: &nats::Server, events: u64, content: Content) {
     context.delete_stream("alone").await.unwrap();
 }
 
-/// Counts the records under way.
+/// Counts the records in flight.
 struct UnderWay(Arc<AtomicU64>);
 
 impl ClientContext for UnderWay {}
@@ -213,7 +213,7 @@ fn rates_of_http() {
 
 /// Posts one lane's share of the events.
 fn http_alone(url: &str, numbers: Range<u64>, content: Content) {
-    // A proxy in the environment is not for loopback.
+    // Ignore any proxy configured in the environment.
     let agent: ureq::Agent = ureq::Agent::config_builder().proxy(None).build().into();
     for batch in numbers.step_by(LANES).collect::<Vec<_>>().chunks(BATCH) {
         let mut body = String::new();

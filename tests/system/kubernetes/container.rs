@@ -1,4 +1,5 @@
-//! A container without a container engine: the image's files, the rights and volumes of a manifest, and a network of its own.
+//! Emulates a container without a container runtime: the image's files, a manifest's capabilities and volumes, and a
+//! private network.
 
 use std::fs;
 use std::path::Path;
@@ -13,22 +14,23 @@ use eventstream_tests::client::PATIENCE;
 use serde_json::{Map, Value};
 use tempfile::TempDir;
 
-/// In a new mount and network namespace: a link `eth0`, the file systems that a container has, and files that cannot be written but for
-/// the volumes. The limit of locked memory is a usual one. `chroot` needs a capability, which the engine has besides.
+/// Script that sets up the container in new mount and network namespaces: an `eth0` link, the usual file systems, a
+/// read-only root with writable volumes, and a typical locked memory limit. The engine also gets the capability that
+/// `chroot` needs.
 const ENTER: &str = "set -e; root=$1 rights=$2; shift 2; ip link set lo up; ip link add eth0 type veth peer name peer0; \
     ip link set eth0 up; ip link set peer0 up; \
     mount --bind $root $root; for volume in $VOLUMES; do mount -t tmpfs volume $root$volume; done; \
     mount -o remount,bind,ro $root; mount -t proc proc $root/proc; mount --rbind /sys $root/sys; mount --rbind /dev $root/dev; \
     exec prlimit --memlock=8388608 setpriv --bounding-set=-all,+sys_chroot$rights chroot $root \"$@\"";
 
-/// A running engine. Dropped, it is killed, and its files go.
+/// An engine running in a container. Dropping it kills the process and deletes its files.
 pub struct Container {
     _directory: TempDir,
     process: Child,
 }
 
 impl Container {
-    /// Starts what a manifest says of a container. An error: this is not possible here.
+    /// Starts the container that `manifest` describes. Fails if this host cannot run it.
     pub fn start(manifest: &Value, files: &Map<String, Value>) -> Result<Self> {
         if !rustix::process::geteuid().is_root() {
             return Err(Error::NotPermitted("only root can mount file systems".into()));
@@ -64,13 +66,13 @@ impl Container {
         capture(command.stdin(Stdio::null()))
     }
 
-    /// As `kubectl exec` runs it.
+    /// Runs an engine command in the container, like `kubectl exec`.
     pub fn command(&self, arguments: &[&str]) -> String {
         let arguments = [&["/usr/bin/eventstream"], arguments].concat();
         self.beside(&["--mount", "--net", "--root", "--wd=/"], &arguments).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Asks as the kubelet does, from the host's network, until the answer is good.
+    /// Polls an HTTP probe from the host network, as the kubelet does, until it succeeds.
     pub fn wait_for_probe(&mut self, probe: &Value) {
         let [host, path] = ["host", "path"].map(|key| probe[key].as_str().expect("text"));
         let ask = format!(
@@ -83,7 +85,7 @@ impl Container {
             if answer.as_ref().is_ok_and(|answer| answer.contains(" 200 ")) {
                 return;
             }
-            assert!(self.process.try_wait().unwrap().is_none(), "the engine has ended");
+            assert!(self.process.try_wait().unwrap().is_none(), "the engine has exited");
             assert!(Instant::now() < deadline, "{path}: {answer:?}");
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -101,9 +103,9 @@ impl Drop for Container {
     }
 }
 
-/// What the image starts.
+/// Returns the image's entry point.
 fn entry_point() -> String {
-    let text = fs::read_to_string(workspace_root().join("configs/kubernetes/Containerfile")).expect("it is there");
+    let text = fs::read_to_string(workspace_root().join("configs/kubernetes/Containerfile")).expect("the Containerfile exists");
     let line = text.lines().find_map(|line| line.strip_prefix("ENTRYPOINT ")).expect("an entry point");
     let program: Vec<String> = serde_json::from_str(line).expect("a list");
     assert!(text.contains("\nCOPY . /\n") && Path::new(&program[0]).is_absolute());

@@ -1,4 +1,5 @@
-//! The manifests for Kubernetes: valid for the releases that are supported, and the engine runs in its image with what they give it.
+//! Checks that the Kubernetes manifests are valid for all supported releases, and that the engine runs in its image
+//! with their settings.
 
 mod container;
 
@@ -16,14 +17,15 @@ const MANIFESTS: &str = "configs/kubernetes/eventstream.yaml";
 const CLUSTER_MANIFESTS: &str = "configs/kubernetes/cluster.yaml";
 /// The current release, and the oldest one that is supported.
 const RELEASES: [&str; 2] = ["1.37", "1.35"];
-/// Brings the schemas of all releases up to its own version.
+/// The validator package. It includes the schemas of all releases up to its own version.
 const VALIDATOR: &str = "kubernetes-validate==1.37.0";
 
 fn manifests() -> String {
     fs::read_to_string(workspace_root().join(MANIFESTS)).unwrap()
 }
 
-/// What the validator says of each resource, and whether all are valid. Fields that a release does not know are mistakes.
+/// Validates the manifests. Returns whether all resources are valid, and the validator's output. Unknown fields are
+/// errors.
 fn validated(validator: &Package, release: &str, text: &str) -> (bool, String) {
     let folder = DataFolder::new();
     let file = folder.path().with_extension("yaml");

@@ -20,16 +20,16 @@ use service::{DROP_INS, Service, UNIT, Unit};
 
 const CONFIGURATION: &str = "etc/eventstream/eventstream.yaml";
 
-/// A package of this engine, or of an older one.
+/// Builds a package from the current or an older engine binary.
 fn package(program: &Path, version: &str, folder: &DataFolder) -> PathBuf {
     let (program, documented_by) = (program.to_path_buf(), binaries::engine().to_path_buf());
     let contents = Contents { product: &ENGINE, program, documented_by, version: version.into() };
     eventstream_packaging::build(&contents, folder.path().parent().unwrap()).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// What systemd itself says of the installed unit.
+/// Checks the installed unit with `systemd-analyze`.
 fn assert_unit_is_sound(root: &Root, product: &Product) {
-    // Before release 250 it cannot look at another root.
+    // systemd-analyze supports `--root` only since release 250.
     if !capture(tool("systemd-analyze").arg("--help")).is_ok_and(|help| help.contains("--recursive-errors")) {
         return skipped("the_package (unit)", "there is no systemd-analyze of release 250 or later");
     }
@@ -41,11 +41,11 @@ fn assert_unit_is_sound(root: &Root, product: &Product) {
     };
     // The root has no other units, network-online.target among them.
     analyze(&["--recursive-errors=no", "--man=no", "verify"]);
-    // Exposure in tenths. A service without any hardening has 96.
+    // The threshold is an exposure score in tenths. A service without hardening scores 96.
     analyze(&["security", "--offline=true", "--threshold=30"]);
 }
 
-/// The rights in `xdp.conf` are enough for it.
+/// Checks that the capabilities in `xdp.conf` are sufficient for AF_XDP.
 fn assert_xdp_works(root: &Root) {
     fs::create_dir_all(root.path(DROP_INS)).unwrap();
     fs::copy(root.path("usr/share/eventstream/xdp.conf"), root.path(DROP_INS).join("xdp.conf")).unwrap();
@@ -75,7 +75,7 @@ fn the_package_installs_upgrades_and_goes_and_keeps_events() {
             root.install(&package(binaries::engine(), "0.0.1", &folder));
         }
     }
-    assert!(root.path("etc/systemd/system/multi-user.target.wants/eventstream.service").is_symlink(), "it is enabled");
+    assert!(root.path("etc/systemd/system/multi-user.target.wants/eventstream.service").is_symlink(), "the unit is enabled");
     let old = Service::start(&root).wait();
     old.command(&["send", "jobs/new", "one"]);
     old.stop();

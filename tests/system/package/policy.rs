@@ -1,4 +1,4 @@
-//! What the packages must contain besides the programs.
+//! Checks the files that packages must contain besides the binaries.
 
 use std::fs;
 use std::path::Path;

@@ -1,6 +1,6 @@
-//! A fresh Debian system in a folder: the host's release, with the packages that every Debian has and those that the engine's needs.
+//! A fresh Debian root file system: the host's release, with the essential packages and the engine's dependencies.
 //!
-//! It is made once, from the host's own mirror, and kept as an archive. Nothing is installed on the host.
+//! It is built once from the host's mirror and cached as an archive. Nothing is installed on the host.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,22 +15,23 @@ use tempfile::TempDir;
 /// The packages that ours depend on, in this version or in the engine's first release.
 const DEPENDENCIES: &str = "adduser,libelf1,libhwloc15,libssl3";
 
-/// In a new mount and network namespace: the file systems that a container has, a loopback interface, and the link `nic0`.
+/// Script that sets up new mount and network namespaces with a container's usual file systems, loopback, and the link
+/// `nic0`.
 const ENTER: &str = "set -e; root=$1; shift; ip link set lo up; ip link add nic0 type veth peer name nic1; \
     ip link set nic0 up; ip link set nic1 up; mount -t proc proc $root/proc; mount --rbind /sys $root/sys; mount --rbind /dev $root/dev; exec chroot $root \"$@\"";
 
-/// Unpacked for one test. Dropped, it goes.
+/// A root file system that is unpacked for one test and deleted on drop.
 pub struct Root(TempDir);
 
 impl Root {
-    /// An error: none can be made here.
+    /// Unpacks a root file system. Fails if this host cannot build one.
     pub fn unpack() -> Result<Self> {
         if !rustix::process::geteuid().is_root() {
             return Err(Error::NotPermitted("only root can install packages in a folder".into()));
         }
         static ARCHIVE_LOCK: Mutex<()> = Mutex::new(());
         let archive = {
-            // One test after the other: the first makes the archive.
+            // Serialize the tests, so that only the first one builds the archive.
             let _guard = ARCHIVE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
             archive()?
         };
@@ -43,7 +44,7 @@ impl Root {
         self.0.path().join(inner.trim_start_matches('/'))
     }
 
-    /// A command in the root, with a network of its own.
+    /// Returns a command that runs in the chroot, in a new network namespace.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = bound_to_us("unshare");
         command.args(["--mount", "--net", "sh", "-c", ENTER, "enter"]).arg(self.0.path()).args(arguments);
@@ -61,11 +62,11 @@ impl Root {
     /// Installs a package, or upgrades to it, as an administrator does.
     pub fn install(&self, package: &Path) {
         fs::copy(package, self.path("tmp/package.deb")).unwrap();
-        // Without waiting for the disk.
+        // Skip fsync, for speed.
         self.run(&["dpkg", "--force-unsafe-io", "--install", "/tmp/package.deb"]);
     }
 
-    /// A command beside a process that runs in the root: in its network, too.
+    /// Returns a command that runs in the same chroot and network namespace as `process`.
     pub fn beside(&self, process: &Child, arguments: &[&str]) -> Command {
         let mut command = tool("nsenter");
         command.args(["--target", &process.id().to_string(), "--mount", "--net", "--root", "--wd=/"]);

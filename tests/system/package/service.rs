@@ -1,4 +1,4 @@
-//! The service as systemd starts it: the unit's own command line, with the user, the rights and the folders that the unit names.
+//! Starts the service as systemd would, with the unit's command line, user, capabilities and directories.
 
 use std::fs;
 use std::process::{Child, Stdio};
@@ -13,10 +13,10 @@ use super::root::Root;
 
 pub const UNIT: &str = "usr/lib/systemd/system/eventstream.service";
 
-/// Files that add to the unit.
+/// Directory of the unit's drop-in files.
 pub const DROP_INS: &str = "etc/systemd/system/eventstream.service.d";
 
-/// The text of the unit, and of what adds to it.
+/// The concatenated text of a unit and its drop-ins.
 pub struct Unit(String);
 
 impl Unit {
@@ -27,7 +27,7 @@ impl Unit {
         Self(files.map(|file| fs::read_to_string(file).unwrap()).collect())
     }
 
-    /// All values of a key, as systemd adds them up.
+    /// Returns all values of a key, joined as systemd accumulates them.
     pub fn value(&self, key: &str) -> String {
         let values = self.0.lines().filter_map(|line| line.strip_prefix(key)?.strip_prefix('='));
         let values = values.collect::<Vec<_>>().join(" ");
@@ -68,17 +68,17 @@ impl<'a> Service<'a> {
         Self { root, process, supervisor }
     }
 
-    /// A command of the engine's, by root, on the same machine.
+    /// Runs an engine command as root in the service's namespaces.
     pub fn command(&self, arguments: &[&str]) -> String {
         let arguments = [&["/usr/bin/eventstream"], arguments].concat();
         capture(&mut self.root.beside(&self.process, &arguments)).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Waits for an engine that may be too old to say that it is ready.
+    /// Polls until the engine responds, because older engines do not send a readiness notification.
     pub fn wait(self) -> Self {
         let deadline = std::time::Instant::now() + PATIENCE;
         while capture(&mut self.root.beside(&self.process, &["/usr/bin/eventstream", "state", "get"])).is_err() {
-            assert!(std::time::Instant::now() < deadline, "the engine does not answer");
+            assert!(std::time::Instant::now() < deadline, "the engine does not respond");
             std::thread::sleep(Duration::from_millis(50));
         }
         self
@@ -91,7 +91,7 @@ impl<'a> Service<'a> {
 
 impl Drop for Service<'_> {
     fn drop(&mut self) {
-        // A process that changes its user outlives the test that has started it.
+        // Changing the user clears the parent-death signal, so kill the process explicitly.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

@@ -46,7 +46,7 @@ impl State {
     }
 }
 
-/// Dropping it stops all clients.
+/// The running clients. Dropping this stops them.
 pub struct Clients {
     state: Arc<State>,
     python: ChildStdin,

@@ -1,11 +1,11 @@
-//! What the clients saw during a run, and the check of it against the promises in `docs/cluster.md`.
+//! The history that the clients observed, and its validation against the guarantees in `docs/cluster.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Offsets and payloads, in the order in which a subscriber received them.
 pub type Records = Vec<(u64, String)>;
 
-/// Each event has a unique payload, `SENDER/NUMBER`.
+/// The observations of one run. Each event has a unique payload, `SENDER/NUMBER`.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     pub sent: BTreeSet<String>,
@@ -24,7 +24,7 @@ pub struct History {
 }
 
 impl History {
-    /// Returns a description of each broken promise.
+    /// Returns a description of each violated guarantee.
     pub fn violations(&self) -> Vec<String> {
         let mut found: Vec<String> = self.errors.iter().map(|error| format!("a client failed: {error}")).collect();
         let mut report = |promise: &str, example: Option<String>| {
@@ -58,7 +58,7 @@ impl History {
         found
     }
 
-    /// Checks that each promise is reported when a copy of this valid history breaks it.
+    /// Injects each kind of violation into a copy of this valid history, and checks that it is detected.
     pub fn assert_violations_are_detected(&self) {
         let acknowledged = self.acknowledged.first().expect("an acknowledged event").clone();
         let with_id = self.streams[0].iter().find(|(_, payload)| payload.starts_with(self.deduplicated[0]));

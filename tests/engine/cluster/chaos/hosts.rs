@@ -85,7 +85,7 @@ impl Host {
             Fault::Freeze => kill_process(self.engine().pid(), Signal::CONT).unwrap(),
             Fault::Cut => network.connect(self.index, true).unwrap(),
             Fault::FullDisk => self.disk.free(),
-            // The node has to repair it.
+            // The node must repair the corruption itself.
             Fault::BitFlip => {}
         }
     }

@@ -91,7 +91,8 @@ fn run(seed: u64, rounds: u64, first_feed_id: &str) -> Result<History, String> {
     Ok(in_namespace(network.namespace(NODES), on_client_host).unwrap())
 }
 
-/// Each round has one fault, and sometimes a second one on another node, which costs the majority. Every kind occurs in turn.
+/// Injects one fault per round, cycling through all kinds. Some rounds add a fault on a second node, which breaks the
+/// quorum.
 fn inject_faults(hosts: &mut [Host], network: &Network, rounds: u64, random: &mut fastrand::Rng) {
     let mut kinds = FAULTS;
     random.shuffle(&mut kinds);

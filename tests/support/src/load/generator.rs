@@ -1,8 +1,8 @@
-//! Which generator sends load as fast as it goes: the fastest that this kernel allows.
+//! Selects the fastest load generator that the kernel supports.
 //!
-//! From one CPU over a veth pair, 1472 bytes a datagram: live frames 7 M datagrams/s; in one run on a kernel that refuses
-//! those, a socket with segmentation offload 0.46 M, AF_XDP 0.30 M from one queue or from two, sendmmsg 0.20 M. A second
-//! sending thread would need the CPU that the engine has.
+//! From one CPU over a veth pair, with 1472-byte datagrams, live frames reach 7 M datagrams/s. In one run on a kernel
+//! without live frames, a socket with segmentation offload reached 0.46 M, AF_XDP 0.30 M with one or two queues, and
+//! sendmmsg 0.20 M. A second sending thread would compete for the engine's CPU.
 
 use std::fmt;
 use std::path::Path as FilePath;
@@ -12,23 +12,24 @@ use crate::cpus::allowed_cpus;
 use crate::process::shown;
 use crate::{Error, Result};
 
-/// Fastest first.
+/// Generators, from fastest to slowest.
 const BY_SPEED: [Kind; 4] = [Kind::TestRun, Kind::Gso, Kind::AfXdp, Kind::Udp];
 
-/// Events a datagram from all but live frames, whose datagrams are fewer: as many of 42 bytes, the least with an id, as the
-/// demonstration's link has room for. That keeps the engine busy for 98 to 100 % of the time; 23 of 64 bytes, for 60 %.
+/// Events per datagram for generators other than live frames, to make up for their lower packet rate. This many 42-byte
+/// events, the smallest with an ID, fit the demo link's MTU. They keep the engine 98 to 100 % busy, compared with 60 %
+/// for 23 events of 64 bytes.
 const SMALL_EVENTS: u32 = 41;
 
-/// The generator for load as fast as it goes, and why no faster one.
+/// The fastest generator that works on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Generator {
     pub kind: Kind,
-    /// The reasons of the faster ones.
+    /// The reason why each faster generator failed.
     refused: Vec<String>,
 }
 
 impl Generator {
-    /// Tries them one after the other. Nothing is sent.
+    /// Probes the generators in order of speed, without sending anything.
     pub fn fastest(blast: &FilePath, target: &Target) -> Result<Self> {
         let mut refused = Vec::new();
         for kind in BY_SPEED {
@@ -43,7 +44,7 @@ impl Generator {
         Err(Error::failed(refused.join("; ")))
     }
 
-    /// This generator in the place of live frames; any other load stays as it is.
+    /// Substitutes this generator if `load` uses live frames. Other loads are returned unchanged.
     pub fn in_place_of(&self, load: &Load) -> Load {
         match (load.kind, self.kind) {
             (Kind::TestRun, Kind::TestRun) => *load,
@@ -60,7 +61,8 @@ impl fmt::Display for Generator {
     }
 }
 
-/// The load of the generator that was asked for, if it works here; the fastest one's if none was.
+/// Returns the load for the requested generator, or for the fastest one if `kind` is `None`. Fails if the generator
+/// does not work on this host.
 pub fn choose(kind: Option<Kind>, blast: &FilePath, target: &Target) -> Result<Load> {
     let Some(kind) = kind else {
         let generator = Generator::fastest(blast, target)?;
@@ -68,15 +70,15 @@ pub fn choose(kind: Option<Kind>, blast: &FilePath, target: &Target) -> Result<L
         return Ok(generator.in_place_of(&load_of(Kind::TestRun)));
     };
     check_reach(kind, target)?;
-    // Sockets work everywhere, and a stream needs the engine, which may not run yet.
+    // Socket generators need no probe. Probing TCP would also need the engine, which may not be running yet.
     if kind.writes_packets() {
-        let advice = "without a name, the fastest that works is taken";
+        let advice = "omit the generator name to use the fastest one that works";
         attempt(blast, kind, target).map_err(|error| Error::failed(format!("{error}; {advice}")))?;
     }
     Ok(load_of(kind))
 }
 
-/// Packets written past the kernel's sockets need a device to be written to.
+/// Checks that a generator that writes raw packets has a network device to write to.
 pub fn check_reach(kind: Kind, target: &Target) -> Result<()> {
     match kind {
         kind if kind.writes_packets() && target.link.is_none() => Err(Error::failed(format!(
@@ -87,13 +89,13 @@ pub fn check_reach(kind: Kind, target: &Target) -> Result<()> {
     }
 }
 
-/// The default for a kind of load: the demonstration's mix.
+/// Returns the default load for a generator, which is the demo's event mix.
 pub fn load_of(kind: Kind) -> Load {
     let path = if kind == Kind::Tcp { Path::Loopback } else { Path::Link };
     Load { kind, path, queues: "0", rate: Rate::Max, events_per_datagram: 23, duplicates: 0.01, tick_ms: None }
 }
 
-/// Lets a generator prepare everything and send nothing. An error names the generator and its reason.
+/// Runs a generator's setup without sending anything. The error names the generator and the cause.
 pub fn attempt(blast: &FilePath, kind: Kind, target: &Target) -> Result<()> {
     let load = load_of(kind);
     let slot = Slot { seconds: 1.0, rate: None, producer: 1, cpu: allowed_cpus()[0] };
@@ -114,7 +116,7 @@ mod tests {
     use super::*;
     use crate::process::write_script;
 
-    /// The first that works on loopback, of a load generator that does what `script` says.
+    /// Selects a generator for loopback, using `script` as a fake `blast`.
     fn fastest(script: &str) -> Result<Generator> {
         let scratch = tempfile::tempdir().unwrap();
         let blast = scratch.path().join("blast");

@@ -9,13 +9,13 @@ pub enum Path {
     Loopback,
 }
 
-/// The kinds of load the generator knows, by its names for them.
+/// The load generator's modes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Frames made and transmitted inside the kernel: the highest rate there is, and no way to pace it.
+    /// Frames that are built and transmitted inside the kernel. This is the fastest mode, but it cannot be paced.
     TestRun,
     AfXdp,
-    /// Packets of the kernel's own generator, which are no frames.
+    /// Packets from the kernel's pktgen, which do not contain valid event frames.
     Pktgen,
     Gso,
     Udp,
@@ -36,7 +36,7 @@ impl Kind {
         }
     }
 
-    /// Whether it writes whole packets, past the kernel's sockets.
+    /// Returns whether this mode writes raw packets, bypassing kernel sockets.
     pub fn writes_packets(self) -> bool {
         matches!(self, Kind::TestRun | Kind::AfXdp | Kind::Pktgen)
     }
@@ -50,7 +50,7 @@ impl Kind {
 pub enum Rate {
     Max,
     EventsPerS(u64),
-    /// A share of the rate that the first load of the last phase marked `measures` reached.
+    /// A fraction of the rate reached by the first load of the latest phase marked `measures`.
     OfMeasured(f64),
 }
 
@@ -58,12 +58,12 @@ pub enum Rate {
 pub struct Load {
     pub kind: Kind,
     pub path: Path,
-    /// Transmit queues, with each one's share where there are several; only AF_XDP chooses.
+    /// Transmit queues, with a weight for each if there are several. Only AF_XDP uses this.
     pub queues: &'static str,
     pub rate: Rate,
     pub events_per_datagram: u32,
     pub duplicates: f64,
-    /// Sends everything that is due once in this many milliseconds, and sleeps in between.
+    /// Interval between bursts, in milliseconds. The generator sleeps between them.
     pub tick_ms: Option<u32>,
 }
 

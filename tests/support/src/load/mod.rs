@@ -1,4 +1,4 @@
-//! The load generator as child processes: its command line, and what it says it has sent.
+//! Runs the load generator as a child process: builds its command line and parses its counts.
 
 pub mod generator;
 mod kind;
@@ -18,13 +18,13 @@ use crate::signals::Stop;
 use crate::testbed::Link;
 use crate::{Error, Result};
 
-/// A generator loads its programs before its seconds begin, and counts what it sent after they end.
+/// Extra time for a generator to load its programs before the run and to collect its counts afterwards.
 const OVERTIME: Duration = Duration::from_secs(15);
 const PATIENCE: Duration = Duration::from_secs(5);
-/// What the MTU of [`crate::testbed::Options::demo`] leaves to a datagram, behind the IPv4 and UDP headers.
+/// Maximum UDP payload size for the MTU of [`crate::testbed::Options::demo`], in bytes.
 const DATAGRAM_BYTES: u32 = 1_778 - 28;
 
-/// Where the engine can be reached.
+/// The engine's link and ports.
 #[derive(Clone, Debug)]
 pub struct Target {
     pub link: Option<Link>,
@@ -32,7 +32,7 @@ pub struct Target {
     pub tcp_port: u16,
 }
 
-/// What a load has sent, by its own count.
+/// A generator's own counts of what it sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Sent {
     pub datagrams: u64,
@@ -46,7 +46,7 @@ pub struct Sent {
 }
 
 impl AddAssign for Sent {
-    /// Of loads side by side: their counts add up, the time is the longest one's.
+    /// Combines concurrent loads: adds the counts and keeps the longest duration.
     fn add_assign(&mut self, other: Self) {
         self.datagrams += other.datagrams;
         self.events += other.events;
@@ -59,7 +59,7 @@ impl AddAssign for Sent {
 }
 
 impl Sent {
-    /// The generator's last line.
+    /// Parses the JSON summary on the generator's last output line.
     fn of_output(kind: Kind, output: &str) -> Result<Self> {
         let line = output.lines().rev().find(|line| line.trim_start().starts_with('{'));
         let value: Value = line
@@ -67,7 +67,7 @@ impl Sent {
             .or_else(|| serde_json::from_str(output.trim()).ok())
             .ok_or_else(|| Error::failed(format!("generator `{}` printed no count of what it sent", kind.name())))?;
         let count = |key: &str| value[key].as_u64().unwrap_or(0);
-        // A stream has no datagrams, whatever its generator counts by that name.
+        // Ignore the datagram counts that the generator reports for TCP.
         let datagrams = |key: &str| if kind == Kind::Tcp { 0 } else { count(key) };
         Ok(Sent {
             datagrams: datagrams("sent_datagrams"),
@@ -88,13 +88,13 @@ impl Sent {
     }
 }
 
-/// One load's place in a run.
+/// Parameters of one load within a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Slot {
     pub seconds: f64,
-    /// Events a second; `None` is as many as it can.
+    /// Events per second, or `None` for the maximum rate.
     pub rate: Option<f64>,
-    /// Becomes part of every event id: different for every load of every run, as ids must be.
+    /// Part of every event ID. It must be unique across loads and runs.
     pub producer: u64,
     pub cpu: usize,
 }
@@ -109,7 +109,7 @@ impl Slot {
     }
 }
 
-/// The generator's arguments for one load. Each kind has those that mean something to it, and refuses the others.
+/// Returns the generator's arguments for one load. Each mode rejects options that do not apply to it.
 pub fn arguments(load: &Load, target: &Target, slot: &Slot) -> Vec<String> {
     let mut list: Vec<String> = vec![load.kind.name().into(), "--json".into(), "--quiet".into(), "--ids".into()];
     let mut add = |key: &str, value: String| list.extend([format!("--{key}"), value]);
@@ -147,12 +147,12 @@ pub fn arguments(load: &Load, target: &Target, slot: &Slot) -> Vec<String> {
     list
 }
 
-/// Bytes of an event: 64, or what a datagram of the demonstration's link has for each when there are many.
+/// Returns the event size: 64 bytes, or less if needed to fit the events into one datagram on the demo link.
 fn frame_bytes(events_per_datagram: u32) -> u32 {
     (DATAGRAM_BYTES / events_per_datagram.max(1)).min(64)
 }
 
-/// Defaults with the caller's own arguments in their place.
+/// Merges the caller's arguments into the defaults, overriding options with the same name.
 pub fn merged(defaults: Vec<String>, own: &[String]) -> Vec<String> {
     let mut list = Vec::new();
     let mut defaults = defaults.into_iter().peekable();
@@ -172,15 +172,15 @@ pub fn key(argument: &str) -> &str {
     argument.split('=').next().unwrap_or(argument)
 }
 
-/// `--key value` or `--key=value`.
-/// Different for every load of every run: an engine that remembers ids from its log would take equal ones for duplicates.
+/// Returns a producer ID that is unique across loads and runs. An engine that restores IDs from its log would treat
+/// reused ones as duplicates.
 pub fn producer(phase: usize, load: usize) -> u64 {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs());
-    // A load numbers its queues and connections upwards from its own: sixteen of them have room.
+    // Leave 16 IDs per load, because a load assigns consecutive IDs to its queues and connections.
     (seconds << 16) | ((phase as u64) << 8) | ((load as u64 + 1) << 4)
 }
 
-/// A load that runs.
+/// A running load generator.
 #[derive(Debug)]
 pub struct Running {
     kind: Kind,
@@ -202,7 +202,7 @@ impl Running {
             .spawn()
             .map_err(|error| Error::of_io(&format!("load `{}`", kind.name()), &error))?;
         let mut stdout = child.stdout.take();
-        // Read from the start: a generator that says more than a pipe holds would stop sending.
+        // Read continuously, because a generator that fills the pipe would block and stop sending.
         let output = thread::spawn(move || {
             let mut text = Vec::new();
             let _ = stdout.as_mut().map(|pipe| pipe.read_to_end(&mut text));
@@ -216,13 +216,13 @@ impl Running {
         matches!(self.child.try_wait(), Ok(Some(_)) | Err(_))
     }
 
-    /// Whether it has had all its time and more.
+    /// Returns whether the generator has run past its deadline.
     pub fn is_overdue(&self) -> bool {
         Instant::now() > self.deadline
     }
 
-    /// Waits for the load's own end, or ends it when a stop is asked for: it counts what it has sent until then, and so
-    /// does one that fails on its way.
+    /// Waits for the generator to exit, or terminates it if a stop is requested. Returns its counts even if it was
+    /// stopped or failed.
     pub fn finish(mut self, stop: &Stop) -> Result<(Sent, Option<Error>)> {
         let status = match process::wait(&mut self.child, self.deadline, Some(stop))? {
             Some(status) => status,
@@ -232,7 +232,7 @@ impl Running {
         let failure = (!status.success()).then(|| Error::failed(format!("load `{}`: {status}", self.kind.name())));
         match (Sent::of_output(self.kind, &text), failure) {
             (Ok(sent), failure) => Ok((sent, failure)),
-            // That it has not said anything says less than how it ended.
+            // The exit status is more informative than the missing output.
             (Err(_), Some(failure)) => Err(failure),
             (Err(error), None) => Err(error),
         }
@@ -246,7 +246,7 @@ impl Drop for Running {
     }
 }
 
-/// The generator, where the load has to come from.
+/// Returns a command that runs the generator in the right network namespace for `path`.
 pub fn command(blast: &FilePath, target: &Target, path: Path) -> Command {
     match (&target.link, path) {
         (Some(link), Path::Link) => link.command(PathBuf::from(blast)),

@@ -1,19 +1,19 @@
-//! Which addresses a testbed takes: a /30 of 198.18.0.0/15, which is set aside for benchmarks, and a /64 of a unique
-//! local prefix, neither overlapping anything this host has or routes to.
+//! Address allocation for testbeds. Each gets a /30 from the benchmarking range 198.18.0.0/15 and a /64 from a unique
+//! local prefix, avoiding the host's addresses and routes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde_json::Value;
 
-/// First address of 198.18.0.0/15 and the number of /30 in it.
+/// First address of 198.18.0.0/15. `SUBNET_COUNT` is the number of /30 subnets in that range.
 const BENCHMARK_V4: u32 = 0xC612_0000;
 const SUBNET_COUNT: u32 = 1 << 15;
-/// fd45:5343::/32, of which a testbed takes the /64 with its subnet's number.
+/// The prefix fd45:5343::/32. Each testbed uses the /64 with its subnet number.
 const LOCAL_V6: u128 = 0xfd45_5343_u128 << 96;
 pub const PREFIX_V4: u8 = 30;
 pub const PREFIX_V6: u8 = 64;
 
-/// IPv4 prefixes are kept as IPv4-mapped IPv6 ones, so that there is one kind of overlap.
+/// An IP prefix. IPv4 prefixes are stored as IPv4-mapped IPv6, so that one overlap check handles both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prefix {
     bits: u128,
@@ -28,7 +28,7 @@ impl Prefix {
         }
     }
 
-    /// `198.18.0.0/30`, or an address alone.
+    /// Parses a prefix such as `198.18.0.0/30`, or a bare address.
     fn parse(text: &str) -> Option<Self> {
         let (address, length) = match text.split_once('/') {
             Some((address, length)) => (address, Some(length.parse().ok()?)),
@@ -44,14 +44,16 @@ impl Prefix {
         (self.bits ^ other.bits) & mask == 0
     }
 
-    /// A default route, or one of the halves and quarters VPNs split it into: it covers everything and reserves nothing.
+    /// Returns whether this is a default route, or one of the halves or quarters that VPNs split it into. Such routes
+    /// do not reserve addresses.
     fn is_default(self) -> bool {
         let mapped = self.bits >> 32 == 0xffff;
         if mapped { self.length < 96 + 8 } else { self.length < 8 }
     }
 }
 
-/// The addresses of one testbed: the engine's end has the first of each subnet, the senders' end the second.
+/// The addresses of one testbed. The engine's end has the first address of each subnet, and the senders' end has the
+/// second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Addresses {
     pub engine_v4: Ipv4Addr,
@@ -73,7 +75,7 @@ impl Addresses {
     }
 }
 
-/// The first free subnet at or after `start`.
+/// Returns the first free subnet at or after `start`.
 pub fn choose(start: u32, taken: &[Prefix]) -> Option<Addresses> {
     let taken: Vec<Prefix> = taken.iter().copied().filter(|prefix| !prefix.is_default()).collect();
     (0..SUBNET_COUNT).map(|step| Addresses::of_subnet((start + step) % SUBNET_COUNT)).find(|candidate| {
@@ -83,7 +85,7 @@ pub fn choose(start: u32, taken: &[Prefix]) -> Option<Addresses> {
     })
 }
 
-/// Prefixes in what `ip -json address` and `ip -json route` print.
+/// Extracts the prefixes from the output of `ip -json address` and `ip -json route`.
 pub fn prefixes(addresses: &Value, routes: &Value) -> Vec<Prefix> {
     let items = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let mut found = Vec::new();

@@ -1,39 +1,41 @@
-//! What the link itself lost between the senders and the engine's XDP program.
+//! Counts packets that the link dropped between the senders and the engine's XDP program.
 //!
-//! A packet can be refused on its way into a veth in two places: senders that hand over frames (in-kernel generators,
-//! redirects) are counted by the sending device as `tx_queue_*_xdp_xmit_errors`, senders that hand over socket buffers
-//! (sockets, AF_XDP TX in copy mode) in its `tx_dropped`. The kernel adds the first into the second when it is asked for
-//! the device's statistics (50 frames above the receiver's MTU, redirected: both counters showed 50), so they are never
-//! summed here. The receiving end drops a buffer it cannot turn into a frame before the program sees it, but counts in the
-//! same place what its program redirected to a socket in vain (of 7 million frames both counters showed the 6,205,111
-//! that found no room in the socket); the engine's ledger has those, and they have to be taken off.
+//! The sending veth counts drops in two places. XDP frames (in-kernel generators, redirects) go to
+//! `tx_queue_*_xdp_xmit_errors`, and socket buffers (sockets, AF_XDP TX in copy mode) go to `tx_dropped`. The kernel
+//! includes the first counter in the second when it reports statistics, so they must not be summed. Redirecting 50
+//! frames larger than the receiver's MTU raised both by 50.
+//!
+//! The receiving veth counts buffers that it cannot convert to frames, but the same counter includes failed redirects
+//! to a socket. In a run of 7 million frames, it matched the 6,205,111 drops at the full socket. The engine's ledger
+//! already counts those, so they must be subtracted.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-/// Counters of both ends at one moment.
+/// A snapshot of the counters at both ends of the link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkCounters {
     pub peer_tx_packets: u64,
     pub peer_tx_bytes: u64,
-    /// All packets the senders' end could not hand over; holds `peer_xdp_xmit_errors`.
+    /// Packets dropped at the senders' end, including `peer_xdp_xmit_errors`.
     pub peer_tx_dropped: u64,
     pub peer_xdp_xmit_errors: u64,
-    /// Packets the engine's end took over and dropped: before its XDP program ran, or because a redirect failed.
+    /// Packets dropped at the engine's end, either before the XDP program ran or because a redirect failed.
     pub engine_rx_drops: u64,
 }
 
 impl LinkCounters {
-    /// What was lost before the engine's XDP program ran since `earlier`, of whose redirects `redirects_failed` failed in
-    /// that time: the socket's `rx_dropped`, `rx_ring_full` and what the program itself saw fail.
+    /// Returns the number of packets dropped before the XDP program since `earlier`. `redirects_failed` is the number
+    /// of failed redirects in that period: the socket's `rx_dropped` and `rx_ring_full`, plus the failures that the
+    /// program counted.
     pub fn dropped_since(&self, earlier: &LinkCounters, redirects_failed: u64) -> u64 {
         let engine = self.engine_rx_drops.saturating_sub(earlier.engine_rx_drops);
         self.peer_tx_dropped.saturating_sub(earlier.peer_tx_dropped) + engine.saturating_sub(redirects_failed)
     }
 }
 
-/// Reads both ends' statistics from what `ip -json -statistics link` and `ethtool -S` print.
+/// Parses the counters from the output of `ip -json -statistics link` and `ethtool -S`.
 pub fn read(peer_link: &Value, peer_ethtool: &str, engine_ethtool: &str) -> LinkCounters {
     let tx = &peer_link[0]["stats64"]["tx"];
     let peer = statistics(peer_ethtool);
@@ -47,7 +49,7 @@ pub fn read(peer_link: &Value, peer_ethtool: &str, engine_ethtool: &str) -> Link
     }
 }
 
-/// `     rx_queue_0_drops: 5` lines of `ethtool -S`.
+/// Parses `ethtool -S` lines such as `rx_queue_0_drops: 5`.
 pub fn statistics(text: &str) -> BTreeMap<String, u64> {
     let pair = |line: &str| {
         let (name, value) = line.trim().rsplit_once(':')?;
@@ -56,7 +58,7 @@ pub fn statistics(text: &str) -> BTreeMap<String, u64> {
     text.lines().filter_map(pair).collect()
 }
 
-/// Sums a per-queue counter: `prefix`, the queue's number, `suffix`, and nothing else between them.
+/// Sums the per-queue counters whose names are exactly `prefix`, a queue number and `suffix`.
 fn sum(statistics: &BTreeMap<String, u64>, prefix: &str, suffix: &str) -> u64 {
     let of_queue = |name: &str| {
         let number = name.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(suffix));

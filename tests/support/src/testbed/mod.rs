@@ -1,8 +1,8 @@
-//! A test network for the engine: a veth pair. The engine's end stays in the caller's network namespace, so that ordinary clients
-//! reach it. The senders' end is in a namespace of its own, so that packets really cross the link.
+//! A test network for the engine: a veth pair. The engine's end stays in the caller's network namespace, so that
+//! ordinary clients can reach it. The senders' end has its own namespace, so that packets really cross the link.
 //!
-//! Everything goes away when the [`Testbed`] is dropped, and what a killed owner left is removed by the next one to
-//! build. Names are numbered and claimed under a lock, so testbeds of several processes do not collide.
+//! Dropping the [`Testbed`] removes everything. If its owner is killed, the next testbed to be created cleans up. Names
+//! are numbered and claimed under a lock, so testbeds of different processes do not collide.
 
 mod address;
 mod counters;
@@ -27,10 +27,10 @@ use record::{Record, Turn};
 use crate::process::{capture, own_group, tool};
 use crate::{Error, Result};
 
-/// More than anybody runs at a time; keeps the search for a free name finite.
+/// Maximum number of concurrent testbeds, which bounds the search for a free name.
 const MAX_TESTBEDS: u32 = 100;
 
-/// What a testbed is for; part of its names, so that someone who sees one knows whose it is.
+/// The purpose of a testbed. It appears in interface and namespace names, to identify their owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     Demo,
@@ -41,24 +41,24 @@ pub enum Purpose {
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     pub purpose: Purpose,
-    /// Queues of each end. One number for both: an XDP program cannot be attached to an end whose peer has more transmit
-    /// queues than it has receive queues.
+    /// Number of queues at each end. Both ends use the same number, because XDP cannot attach to a veth that has fewer
+    /// receive queues than its peer has transmit queues.
     pub queue_count: u32,
-    /// At most 3500, unless the XDP program handles frames in fragments.
+    /// The MTU, in bytes. At most 3500, unless the XDP program supports fragmented frames.
     pub mtu: u32,
-    /// Off: the link carries not one packet that nobody sent. On, the kernel reports the multicast groups of the
-    /// addresses, for which there is no switch.
+    /// Whether to enable IPv6. With IPv6, the kernel sends multicast membership reports, which cannot be disabled.
+    /// Without it, the link carries only test traffic.
     pub ipv6: bool,
 }
 
 impl Options {
-    /// A packet as long as the MTU, with its Ethernet header, just fits an AF_XDP frame of 2048 bytes, of which the kernel
-    /// takes 256.
+    /// Returns the demo's options. An MTU-sized packet with its Ethernet header just fits a 2048-byte AF_XDP frame, of
+    /// which the kernel reserves 256 bytes.
     pub fn demo() -> Self {
         Options { purpose: Purpose::Demo, queue_count: 2, mtu: 1778, ipv6: false }
     }
 
-    /// One queue: whichever flow a load chooses, it goes where the only receiver is.
+    /// Returns the benchmarks' options. With a single queue, every flow reaches the only receiver.
     pub fn bench() -> Self {
         Options { purpose: Purpose::Bench, queue_count: 1, ..Self::demo() }
     }
@@ -68,7 +68,7 @@ impl Options {
     }
 }
 
-/// Names and addresses of a link; enough to send over it from any process.
+/// The names and addresses that any process needs to send over a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
     /// The engine's end, in the caller's namespace.
@@ -85,7 +85,7 @@ pub struct Link {
     pub peer_ip6: Ipv6Addr,
 }
 
-/// A [`Link`] that exists as long as this does.
+/// Owns a [`Link`] and removes it on drop.
 #[derive(Debug)]
 pub struct Testbed {
     link: Link,
@@ -118,7 +118,7 @@ impl Testbed {
         match written.and_then(|()| testbed.build(options)) {
             Ok(()) => Ok(testbed),
             Err(error) => {
-                // Removing waits for the turn that is still ours.
+                // Release the lock first, because dropping the testbed acquires it.
                 drop(turn);
                 drop(testbed);
                 Err(error)
@@ -153,7 +153,8 @@ impl Testbed {
                 ip(&["address", "add", &format!("{own6}/{PREFIX_V6}"), "dev", device, "nodad"])?;
             }
             ip(&["link", "set", device, "up"])?;
-            // A generator that writes its own headers answers no ARP, and a flooded link must not lose one.
+            // Use static neighbor entries: raw packet generators do not reply to ARP, and a flooded link could drop ARP
+            // packets.
             let mut others = vec![IpAddr::V4(other)];
             others.extend(options.ipv6.then_some(IpAddr::V6(other6)));
             for other in others {
@@ -207,12 +208,12 @@ impl Link {
         }
     }
 
-    /// The links of testbeds whose owners live, this process's included.
+    /// Returns the links of all testbeds whose owners are running, including this process.
     pub fn living() -> Vec<Link> {
         record::living(Path::new(record::FOLDER)).iter().filter_map(Link::from_json).collect()
     }
 
-    /// A command that runs at the senders' end and is killed when this process is gone.
+    /// Returns a command that runs in the senders' namespace and is killed when this process exits.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = tool("ip");
         command.args(["netns", "exec", &self.namespace]);
@@ -264,7 +265,7 @@ impl Link {
     }
 }
 
-/// `esc-d0`, `esc-d1` and `esc-demo-0` for the first demonstration.
+/// Returns the interface, peer and namespace names, such as `esc-d0`, `esc-d1` and `esc-demo-0` for the first demo.
 fn names(purpose: Purpose, number: u32) -> (String, String, String) {
     let (letter, word) = match purpose {
         Purpose::Demo => ('d', "demo"),
@@ -274,7 +275,8 @@ fn names(purpose: Purpose, number: u32) -> (String, String, String) {
     (format!("esc-{letter}{}", 2 * number), format!("esc-{letter}{}", 2 * number + 1), format!("esc-{word}-{number}"))
 }
 
-/// The first number whose names are free. The record is named by the number alone, because the number is part of the addresses, too.
+/// Claims the first number whose names are free. The record's name omits the purpose, because the number also
+/// determines the addresses.
 fn claim(turn: &Turn, purpose: Purpose, present: &Value) -> Result<(u32, Record)> {
     let exists = |name: &str| present.as_array().is_some_and(|list| list.iter().any(|item| item["ifname"] == name));
     for number in 0..MAX_TESTBEDS {
@@ -286,12 +288,12 @@ fn claim(turn: &Turn, purpose: Purpose, present: &Value) -> Result<(u32, Record)
             return Ok((number, record));
         }
     }
-    Err(Error::failed(format!("{MAX_TESTBEDS} test networks exist already; end some runs first")))
+    Err(Error::failed(format!("{MAX_TESTBEDS} test networks already exist; stop some runs first")))
 }
 
 fn remove_leftovers(turn: &Turn) -> Result<()> {
     for (record, content) in turn.leftovers()? {
-        // An empty record was claimed, and nothing built.
+        // An empty record means that the owner died before building anything.
         let Some(link) = Link::from_json(&content) else {
             record.remove();
             continue;
@@ -308,8 +310,8 @@ fn remove_leftovers(turn: &Turn) -> Result<()> {
     Ok(())
 }
 
-/// Removes both ends and the namespace; says whether all are gone. The pair goes by its own name and not with the
-/// namespace, which lives on as long as any process is in it.
+/// Removes the veth pair and the namespace, and returns whether both are gone. The pair is deleted explicitly, because
+/// a namespace persists while any process is in it.
 fn remove(link: &Link) -> bool {
     let namespace = Path::new("/run/netns").join(&link.namespace);
     let device = Path::new("/sys/class/net").join(&link.iface);
@@ -338,7 +340,7 @@ pub fn in_namespace<R: Send>(name: &str, work: impl FnOnce() -> R + Send) -> Res
     }
 }
 
-/// Ends all processes in a namespace of ours. They were started there by us.
+/// Kills all processes in one of our test namespaces. Only our own children run there.
 pub(crate) fn end_processes_in(namespace: &str) {
     let text = capture(tool("ip").args(["netns", "pids", namespace])).unwrap_or_default();
     for process in text.lines().filter_map(|line| rustix::process::Pid::from_raw(line.trim().parse().ok()?)) {
@@ -346,11 +348,11 @@ pub(crate) fn end_processes_in(namespace: &str) {
     }
 }
 
-/// Keeps the kernel from sending anything of its own over the link. Sees the calling thread's namespace.
+/// Configures IPv6 to minimize the kernel's own traffic on the link. Applies to the calling thread's namespace.
 fn configure_ipv6(device: &str, wanted: bool) -> Result<()> {
     let folder = Path::new("/proc/sys/net/ipv6/conf").join(device);
     if !folder.exists() {
-        // The kernel has no IPv6: nothing to be quiet about.
+        // The kernel has no IPv6 support, so there is nothing to disable.
         return if wanted { Err(Error::failed("this kernel has no IPv6")) } else { Ok(()) };
     }
     let disable = if wanted { "0" } else { "1" };
@@ -376,7 +378,7 @@ fn ip(arguments: &[&str]) -> Result<()> {
 
 fn json(command: &mut Command) -> Result<Value> {
     let text = capture(command)?;
-    // Asked for an empty list, some versions print nothing at all.
+    // Some versions of `ip` print nothing for an empty list.
     if text.trim().is_empty() {
         return Ok(Value::Array(Vec::new()));
     }

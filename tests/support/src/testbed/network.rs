@@ -1,4 +1,5 @@
-//! A switch and a host for each node, all of them network namespaces. The machine's own network sees nothing of it.
+//! A cluster network: a switch and one host per node, each in its own network namespace and isolated from the machine's
+//! network.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +13,7 @@ use crate::{Error, Result};
 const FOLDER: &str = "/run/netns";
 const PREFIX: &str = "esc-cluster-";
 
-/// Dropped, it is removed, with all that still runs in it.
+/// A cluster network. Dropping it removes the namespaces and kills the processes in them.
 pub struct Network {
     switch: String,
     hosts: Vec<String>,
@@ -44,7 +45,7 @@ impl Network {
         Ok(this)
     }
 
-    /// Pulls a host's cable, or puts it in again.
+    /// Connects a host to the switch, or disconnects it.
     pub fn connect(&self, host: usize, is_connected: bool) -> Result<()> {
         let state = if is_connected { "up" } else { "down" };
         ip(&["-netns", &self.switch, "link", "set", &port(host), state])
@@ -55,7 +56,7 @@ impl Network {
         &self.hosts[host]
     }
 
-    /// A program on a host, which ends with us.
+    /// Returns a command that runs on a host and is killed when this process exits.
     pub fn command(&self, host: usize, program: &Path) -> Command {
         let mut command = bound_to_us(find_program("ip").unwrap_or_else(|| "ip".into()));
         command.args(["netns", "exec", &self.hosts[host]]).arg(program);
@@ -69,7 +70,7 @@ impl Drop for Network {
     }
 }
 
-/// Of the network that is kept for tests of network devices.
+/// Returns a host's address, from the range that is reserved for benchmarking network devices.
 pub fn address(host: usize) -> String {
     format!("198.18.200.{}", host + 1)
 }
@@ -87,7 +88,7 @@ fn remove(namespace: &str) {
     let _ = ip(&["netns", "delete", namespace]);
 }
 
-/// Removes what runs have left behind that were killed.
+/// Removes namespaces left behind by killed runs.
 fn remove_leftovers() {
     let names =
         fs::read_dir(FOLDER).into_iter().flatten().flatten().filter_map(|file| file.file_name().into_string().ok());

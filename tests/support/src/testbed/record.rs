@@ -1,8 +1,8 @@
-//! Who owns which testbed, across processes and their deaths.
+//! Tracks testbed ownership across processes, including those that crash.
 //!
-//! Every testbed has a file whose lock its owner holds as long as it lives: the kernel lets go of the lock when the owner
-//! is gone, however it went, so there is no process number to be mistaken for another's. The file's text says what has to
-//! be removed. One more lock serialises building and removing among processes.
+//! Each testbed has a file that its owner keeps locked. The kernel releases the lock when the owner exits, so there is
+//! no PID that could be reused. The file lists the resources to remove. A separate lock serializes creation and removal
+//! across processes.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, Write};
@@ -14,14 +14,14 @@ use crate::{Error, Result};
 
 pub const FOLDER: &str = "/run/eventstream/testbeds";
 
-/// The right to build or remove testbeds, until dropped.
+/// An exclusive lock for creating and removing testbeds, released on drop.
 #[derive(Debug)]
 pub struct Turn {
     folder: PathBuf,
     _lock: File,
 }
 
-/// A testbed's file. Held: the testbed is in use.
+/// A testbed's record file, which stays locked while the testbed is in use.
 #[derive(Debug)]
 pub struct Record {
     path: PathBuf,
@@ -37,7 +37,7 @@ impl Turn {
         Ok(Turn { folder: folder.to_path_buf(), _lock: lock })
     }
 
-    /// Claims a free name. `None`: a living owner has it, or a dead one left its record.
+    /// Claims a name. Returns `None` if it is in use or a dead owner left its record behind.
     pub fn claim(&self, name: &str) -> Result<Option<Record>> {
         let path = self.folder.join(format!("{name}.json"));
         if path.exists() {
@@ -49,7 +49,7 @@ impl Turn {
         Ok(Some(Record { path, file }))
     }
 
-    /// The records whose owners are gone, now ours.
+    /// Locks and returns the records whose owners have exited.
     pub fn leftovers(&self) -> Result<Vec<(Record, Value)>> {
         let mut found = Vec::new();
         for path in files(&self.folder) {
@@ -76,18 +76,17 @@ impl Record {
             .map_err(|error| Error::of_io(&self.path.display().to_string(), &error))
     }
 
-    /// Forgets the testbed; to be called when all of it is gone.
+    /// Deletes the record. Call this only after the whole testbed has been removed.
     pub fn remove(self) {
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// What living owners have written.
+/// Returns the contents of the records whose owners are running.
 pub fn living(folder: &Path) -> Vec<Value> {
     let mut found = Vec::new();
     for path in files(folder) {
-        // A shared lock is refused exactly while an owner holds its exclusive one, and two onlookers do not disturb
-        // each other.
+        // A shared lock fails only while an owner holds the exclusive lock, so concurrent readers do not interfere.
         if let Ok(mut file) = File::open(&path)
             && matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock))
         {
@@ -109,7 +108,7 @@ fn open(path: &Path) -> std::io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
 }
 
-/// An owner that died between creating and writing its record has left an empty one, which reads as null.
+/// Reads a record. The result is null if the owner died between creating and writing it.
 fn read(file: &mut File) -> Value {
     let mut text = String::new();
     let _ = file.rewind().and_then(|()| file.read_to_string(&mut text));

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use super::*;
 
-/// One test at a time: the next one to build removes what this one's killed owner left.
+/// Serializes the tests, because creating a testbed cleans up the leftovers that another test is checking.
 static TURN: Mutex<()> = Mutex::new(());
 
-/// Set for a copy of this program that only holds a testbed until it is killed.
+/// Environment variable that makes a child process hold a testbed until it is killed.
 const HOLD: &str = "EVENTSTREAM_TEST_HOLDS_TESTBED";
 
-/// Without the rights to build a network there is nothing to test.
+/// Creates a testbed, or reports a skip without the required privileges.
 fn create(test: &str, options: &Options) -> Option<Testbed> {
     match Testbed::create(options) {
         Ok(testbed) => Some(testbed),
@@ -23,7 +23,7 @@ fn create(test: &str, options: &Options) -> Option<Testbed> {
     }
 }
 
-/// A link by a number the kernel gives only once: another process may have built one with the same names since.
+/// A link identified by its unique interface index, because another process may reuse its names.
 struct Built {
     link: Link,
     index: Option<String>,
@@ -46,7 +46,7 @@ impl Built {
     }
 }
 
-/// One datagram from the senders' end to the engine's.
+/// Sends one datagram from the senders' end and checks that it arrives at the engine's end.
 fn exchange(link: &Link, to: IpAddr, from: IpAddr) {
     let receiver = UdpSocket::bind((to, 0)).unwrap();
     receiver.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
@@ -104,7 +104,8 @@ fn two_testbeds_stand_side_by_side_and_leave_nothing() {
     assert!(built[0].is_gone() && built[1].is_gone());
 }
 
-/// With the rights it fails at the link, without them at the namespace: either way it must come back and leave nothing.
+/// Creation fails at the link with privileges, and at the namespace without them. In both cases it must return and
+/// clean up.
 #[test]
 fn a_failed_testbed_leaves_nothing_behind() {
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -149,7 +150,7 @@ fn a_killed_owners_testbed_is_removed_and_a_living_ones_is_not() {
     straggler.wait().unwrap();
 }
 
-/// A copy of this program that holds a testbed, and the testbed.
+/// Starts a child process that holds a testbed. Returns the child and its link.
 fn start_holder() -> (Child, Link) {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", "testbed::tests::holds_a_testbed_when_asked_to"]).env(HOLD, "1");
