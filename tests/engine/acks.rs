@@ -15,7 +15,7 @@ use eventstream::frame::{Class, Priority};
 use eventstream::metrics::Report;
 use eventstream::worker::Outcome;
 use eventstream_support::process::capture;
-use eventstream_tests::acks::{Ack, Reader, asking, wire_id};
+use eventstream_tests::acks::{Ack, Reader, frame_with_ack, wire_id};
 use eventstream_tests::client::{PATIENCE, connect, publish};
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::flag::SetWhenDropped;
@@ -42,10 +42,10 @@ fn start(more: &str, gate: &Arc<AtomicBool>) -> Engine {
     let handlers = |_: Class, _: usize| {
         let gate = gate.clone();
         FnHandler::new(move |event, _| match event.payload().first() {
-            Some(b'x') => Outcome::Reject("as asked"),
+            Some(b'x') => Outcome::Reject("requested by the test"),
             Some(b'r') => Outcome::Retry,
             Some(b'2') if event.attempt() == 1 => Outcome::Retry,
-            Some(b'p') => panic!("as asked"),
+            Some(b'p') => panic!("requested by the test"),
             _ => {
                 while !gate.load(Ordering::Acquire) {
                     std::thread::sleep(Duration::from_micros(100));
@@ -111,28 +111,28 @@ fn each_outcome_has_its_status_and_reason() {
     let control = engine.control();
     let mut client = client_of(&control);
     let mut reader = Reader::new(&client);
-    let mut told = |priority, payload: &[u8]| {
-        client.write_all(&asking(priority, Some(payload.len() as u64), "t", payload)).unwrap();
+    let mut acked = |priority, payload: &[u8]| {
+        client.write_all(&frame_with_ack(priority, Some(payload.len() as u64), "t", payload)).unwrap();
         let Ack { status, reason, id, .. } = reader.read(1).acks[0];
         assert_eq!(id, wire_id(payload.len() as u64));
         (status, reason)
     };
-    assert_eq!(told(Priority::High, b"."), (PROCESSED, 0));
-    assert_eq!(told(Priority::Medium, b".."), (PROCESSED, 0));
-    assert_eq!(told(Priority::Batch, b"..."), (PROCESSED, 0));
-    assert_eq!(told(Priority::High, b"x"), (DEAD_LETTERED, 1));
-    assert_eq!(told(Priority::Medium, b"xxxx"), (DEAD_LETTERED, 1));
-    assert_eq!(told(Priority::Medium, b"rrrrr"), (DEAD_LETTERED, 2));
-    assert_eq!(told(Priority::High, b"r"), (DEAD_LETTERED, 2));
-    assert_eq!(told(Priority::Medium, b"2222222"), (PROCESSED, 0));
-    assert_eq!(told(Priority::Batch, b"p"), (DEAD_LETTERED, 4));
-    assert_eq!(told(Priority::High, &[b'.'; 100_000]), (PROCESSED, 0), "an event that needs a large slot");
+    assert_eq!(acked(Priority::High, b"."), (PROCESSED, 0));
+    assert_eq!(acked(Priority::Medium, b".."), (PROCESSED, 0));
+    assert_eq!(acked(Priority::Batch, b"..."), (PROCESSED, 0));
+    assert_eq!(acked(Priority::High, b"x"), (DEAD_LETTERED, 1));
+    assert_eq!(acked(Priority::Medium, b"xxxx"), (DEAD_LETTERED, 1));
+    assert_eq!(acked(Priority::Medium, b"rrrrr"), (DEAD_LETTERED, 2));
+    assert_eq!(acked(Priority::High, b"r"), (DEAD_LETTERED, 2));
+    assert_eq!(acked(Priority::Medium, b"2222222"), (PROCESSED, 0));
+    assert_eq!(acked(Priority::Batch, b"p"), (DEAD_LETTERED, 4));
+    assert_eq!(acked(Priority::High, &[b'.'; 100_000]), (PROCESSED, 0), "an event that needs a large slot");
     control.set_state(State::Dropping).unwrap();
     // TCP clients get backpressure instead of load shedding.
-    assert_eq!(told(Priority::Batch, b"shed"), (PROCESSED, 0));
-    assert_eq!(told(Priority::Low, &[b's'; 2000]), (PROCESSED, 0));
+    assert_eq!(acked(Priority::Batch, b"shed"), (PROCESSED, 0));
+    assert_eq!(acked(Priority::Low, &[b's'; 2000]), (PROCESSED, 0));
     control.set_state(State::Emergency).unwrap();
-    assert_eq!(told(Priority::High, b"shed"), (PROCESSED, 0));
+    assert_eq!(acked(Priority::High, b"shed"), (PROCESSED, 0));
     let (report, acks) = end(engine);
     assert_eq!(acks, [13, 13, 0]);
     assert!(report.ledger.events.lost.is_empty(), "{:?}", report.ledger.events);
@@ -146,7 +146,8 @@ fn a_duplicate_is_acknowledged_with_its_first_copys_outcome() {
     let mut client = client_of(&control);
     let mut reader = Reader::new(&client);
     // Send both copies together, so that the second arrives while the first is in flight.
-    let (once, twice) = (asking(Priority::Medium, Some(1), "t", b"."), asking(Priority::Medium, Some(2), "t", b"2"));
+    let (once, twice) =
+        (frame_with_ack(Priority::Medium, Some(1), "t", b"."), frame_with_ack(Priority::Medium, Some(2), "t", b"2"));
     client.write_all(&[once.clone(), once.clone(), twice.clone(), twice].concat()).unwrap();
     wait_for(&control, "all four", |control| control.ledger().acks.asked == 4);
     gate.store(true, Ordering::Release);
@@ -158,7 +159,7 @@ fn a_duplicate_is_acknowledged_with_its_first_copys_outcome() {
     // Send a duplicate after the original has completed.
     client.write_all(&once).unwrap();
     assert_eq!(reader.read(1).acks[0].status, DUPLICATE | PROCESSED);
-    let dead = asking(Priority::Medium, Some(3), "t", b"x");
+    let dead = frame_with_ack(Priority::Medium, Some(3), "t", b"x");
     client.write_all(&[dead.clone(), dead.clone()].concat()).unwrap();
     let mut statuses: Vec<_> = reader.read(2).acks.iter().map(|ack| ack.status).collect();
     statuses.sort_unstable();
@@ -179,7 +180,7 @@ fn events_in_a_window_are_acknowledged_when_it_has_been_handled() {
     let mut client = client_of(&control);
     let mut reader = Reader::new(&client);
     let mut send = |priority, topic: &str, payloads: &[&[u8]]| {
-        let frame = |payload: &&[u8]| asking(priority, None, topic, payload);
+        let frame = |payload: &&[u8]| frame_with_ack(priority, None, topic, payload);
         client.write_all(&payloads.iter().flat_map(frame).collect::<Vec<u8>>()).unwrap();
     };
     let mut next = |count: usize| {
@@ -198,10 +199,10 @@ fn events_in_a_window_are_acknowledged_when_it_has_been_handled() {
     assert_eq!(next(5), [0, 1, 2, 3, 5].map(|ordinal| (ordinal, PROCESSED, 0)));
     // Each event is acked with its own outcome, regardless of the other events in its window.
     send(Priority::Batch, "t", &[b".", b"x", b"p", b".", b"x"]);
-    let told = [PROCESSED, DEAD_LETTERED, DEAD_LETTERED, PROCESSED, DEAD_LETTERED].iter().zip([0, 1, 4, 0, 1]);
+    let acked = [PROCESSED, DEAD_LETTERED, DEAD_LETTERED, PROCESSED, DEAD_LETTERED].iter().zip([0, 1, 4, 0, 1]);
     assert_eq!(
         next(5),
-        (6..).zip(told).map(|(ordinal, (status, reason))| (ordinal, *status, reason)).collect::<Vec<_>>()
+        (6..).zip(acked).map(|(ordinal, (status, reason))| (ordinal, *status, reason)).collect::<Vec<_>>()
     );
     // A drain closes the window that is open.
     send(Priority::Batch, "t", &[&b"."[..]; 3]);
@@ -216,14 +217,14 @@ fn events_in_a_window_are_acknowledged_when_it_has_been_handled() {
 /// Covers all classes, retries, rejections and duplicates, with several agents of each kind and clients that read and
 /// write independently.
 #[test]
-fn many_at_once_get_each_answer_once() {
+fn concurrent_clients_get_each_ack_once() {
     const CLIENTS: u64 = 8;
     const EACH: u64 = 20_000;
     let more =
         "tcp: {agents: 3}\ndispatchers: 2\nworkers: {realtime: 2, transactional: 2}\nretry: {backoff_initial_ms: 1}";
     let engine = start(more, &open());
     let control = engine.control();
-    let told: Vec<_> = std::thread::scope(|scope| {
+    let acked: Vec<_> = std::thread::scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS)
             .map(|number| {
                 scope.spawn({
@@ -235,10 +236,10 @@ fn many_at_once_get_each_answer_once() {
         clients.into_iter().map(|client| client.join().unwrap()).collect()
     });
     let mut by_status: BTreeMap<u8, u64> = BTreeMap::new();
-    for told in &told {
-        told.assert_each_once(EACH);
-        assert!(told.frames < told.acks.len() / 2, "{} frames", told.frames);
-        told.acks.iter().for_each(|ack| *by_status.entry(ack.status).or_default() += 1);
+    for acked in &acked {
+        acked.assert_each_once(EACH);
+        assert!(acked.frames < acked.acks.len() / 2, "{} frames", acked.frames);
+        acked.acks.iter().for_each(|ack| *by_status.entry(ack.status).or_default() += 1);
     }
     let (report, acks) = end(engine);
     assert_eq!(acks, [CLIENTS * EACH, CLIENTS * EACH, 0]);
@@ -251,7 +252,7 @@ fn many_at_once_get_each_answer_once() {
     assert_eq!(duplicates, events.duplicate);
 }
 
-fn ask_many(mut stream: TcpStream, seed: u64, count: u64) -> eventstream_tests::acks::Told {
+fn ask_many(mut stream: TcpStream, seed: u64, count: u64) -> eventstream_tests::acks::Responses {
     let mut reader = Reader::new(&stream);
     let reading = std::thread::spawn(move || reader.read_to_end());
     let mut random = Rng::with_seed(seed);
@@ -264,7 +265,7 @@ fn ask_many(mut stream: TcpStream, seed: u64, count: u64) -> eventstream_tests::
             1 => b"2",
             _ => b".",
         };
-        bytes.extend(asking(*random.choice(&Priority::ALL).unwrap(), Some(id), "topic", payload));
+        bytes.extend(frame_with_ack(*random.choice(&Priority::ALL).unwrap(), Some(id), "topic", payload));
         if bytes.len() > 1 << 15 {
             stream.write_all(&bytes).unwrap();
             bytes.clear();
@@ -280,7 +281,7 @@ fn a_client_that_never_reads_is_closed_without_delaying_others() {
     let engine = Setup::default().config("tcp: {ack_wait_ms: 200}\n").start();
     let mut deaf = connect(engine.tcp_port());
     deaf.set_write_timeout(Some(PATIENCE)).unwrap();
-    let stream = asking(Priority::High, None, "t", b".").repeat(1000);
+    let stream = frame_with_ack(Priority::High, None, "t", b".").repeat(1000);
     // Write until the engine closes the connection.
     while deaf.write_all(&stream).is_ok() {}
     publish(engine.tcp_port(), Priority::High, 1000);
@@ -299,14 +300,14 @@ fn undeliverable_acknowledgements_are_counted() {
     let engine = start(APART, &gate);
     let control = engine.control();
     let mut client = client_of(&control);
-    client.write_all(&asking(Priority::High, None, "t", b".").repeat(ASKED as usize)).unwrap();
+    client.write_all(&frame_with_ack(Priority::High, None, "t", b".").repeat(ASKED as usize)).unwrap();
     wait_for(&control, "the events", |control| control.ledger().acks.asked == ASKED);
     rustix::net::sockopt::set_socket_linger(&client, Some(Duration::ZERO)).unwrap();
     drop(client);
     wait_for(&control, "the reset", |control| counter(control, "tcp_connections_closed") == 1);
     gate.store(true, Ordering::Release);
     let mut another = client_of(&control);
-    another.write_all(&asking(Priority::High, None, "t", b".")).unwrap();
+    another.write_all(&frame_with_ack(Priority::High, None, "t", b".")).unwrap();
     assert_eq!(Reader::new(&another).read(1).acks[0].ordinal, 0);
     let (_, [asked, sent, undeliverable]) = end(engine);
     assert_eq!((asked, sent, undeliverable), (ASKED + 1, 1, ASKED));
@@ -328,7 +329,7 @@ fn a_drain_acknowledges_accepted_events() {
     });
     // Write until the engine closes its side, staying a bounded distance ahead of the acks.
     let writing = std::thread::spawn(move || {
-        let stream = asking(Priority::Medium, None, "t", b".").repeat(100);
+        let stream = frame_with_ack(Priority::Medium, None, "t", b".").repeat(100);
         let mut written = 0;
         while !ended.load(Ordering::Acquire) {
             if written > read.load(Ordering::Relaxed) + 10_000 {
@@ -341,19 +342,21 @@ fn a_drain_acknowledges_accepted_events() {
     engine.wait_until("some", |report| count(report, "/acks/sent") > 10_000);
     let ended = engine.drain();
     writing.join().unwrap();
-    let told = reading.join().unwrap();
+    let acked = reading.join().unwrap();
     ended.assert_balanced();
     let accepted = ended.count("/events/accepted");
     assert_eq!((ended.count("/acks/asked"), ended.count("/acks/sent")), (accepted, accepted));
-    told.assert_each_once(accepted);
-    assert!(told.acks.iter().all(|ack| ack.status == PROCESSED));
+    acked.assert_each_once(accepted);
+    assert!(acked.acks.iter().all(|ack| ack.status == PROCESSED));
 }
 
 #[test]
-fn over_udp_the_flag_is_counted_and_means_nothing() {
+fn the_ack_flag_is_counted_and_ignored_over_udp() {
     let engine = Setup::default().start();
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    socket.send_to(&asking(Priority::High, None, "t", b".").repeat(3), ("127.0.0.1", engine.udp_port())).unwrap();
+    socket
+        .send_to(&frame_with_ack(Priority::High, None, "t", b".").repeat(3), ("127.0.0.1", engine.udp_port()))
+        .unwrap();
     engine.wait_until("the events", |report| count(report, "/events/processed/realtime") == 3);
     let ended = engine.drain();
     ended.assert_balanced();

@@ -75,7 +75,7 @@ fn start(setup: &Setup) -> Engine {
     let handlers = |_, _| {
         FnHandler::new(|event, _| match event.payload().first() {
             Some(b'r') if event.attempt() == 1 => Outcome::Retry,
-            Some(b'x') => Outcome::Reject("as asked"),
+            Some(b'x') => Outcome::Reject("requested by the test"),
             _ => Outcome::Done,
         })
     };
@@ -88,13 +88,13 @@ struct Mix {
     next_id: u64,
     made: u64,
     /// If set to `n`, one event in `n` requests an ack. TCP only.
-    asking_one_in: Option<usize>,
+    ack_one_in: Option<usize>,
     asked: u64,
 }
 
 impl Mix {
     fn new(seed: u64) -> Self {
-        Self { random: Rng::with_seed(seed), next_id: 0, made: 0, asking_one_in: None, asked: 0 }
+        Self { random: Rng::with_seed(seed), next_id: 0, made: 0, ack_one_in: None, asked: 0 }
     }
 
     fn event(&mut self, out: &mut Vec<u8>) {
@@ -103,7 +103,7 @@ impl Mix {
         }
         let mut id = [7; 16];
         id[8..].copy_from_slice(&self.next_id.to_be_bytes());
-        let asks = self.asking_one_in.is_some_and(|times| self.random.usize(..times) == 0);
+        let asks = self.ack_one_in.is_some_and(|times| self.random.usize(..times) == 0);
         self.asked += u64::from(asks);
         let flags = if asks { FLAG_ACK } else { 0 };
         let header =
@@ -209,26 +209,26 @@ fn tcp_allocates_nothing_in_a_million_events() {
 
 /// The topic changes with nearly every event, so nearly every event needs a permission check.
 #[test]
-fn nor_does_it_where_clients_have_rights() {
+fn permission_checks_allocate_nothing() {
     if !child::is_isolated() {
         return;
     }
     let users = Users::new();
-    let rights = ["--publish", "other/#", "--publish", "topic/+", "--publish", "large", "--max-priority", "high"];
-    let token = users.add("sender", &[&rights[..], &["--events-per-s", "1000000000"]].concat());
+    let permissions = ["--publish", "other/#", "--publish", "topic/+", "--publish", "large", "--max-priority", "high"];
+    let token = users.add("sender", &[&permissions[..], &["--events-per-s", "1000000000"]].concat());
     let report = over_tcp(&users.section(""), Some(&token));
     assert!(report.ledger.tcp_frames.refused > 1000, "{:?}", report.ledger.tcp_frames);
 }
 
 /// Only the log writer thread allocates, and it is not on the data path.
 #[test]
-fn nor_does_it_with_an_event_log() {
+fn logging_events_allocates_nothing() {
     if !child::is_isolated() {
         return;
     }
-    let folder = DataFolder::new();
+    let dir = DataFolder::new();
     // Use small segments, so that the log rolls over and writes indexes.
-    let report = over_tcp(&folder.storage("segment_bytes: 4194304, fsync_every_ms: 1"), None);
+    let report = over_tcp(&dir.storage("segment_bytes: 4194304, fsync_every_ms: 1"), None);
     let counter = |name: &str| report.counters.get(name).copied().unwrap_or(0);
     let processed = &report.ledger.events.processed;
     assert_eq!(counter("log_records_appended"), processed.transactional + processed.batch);
@@ -237,13 +237,13 @@ fn nor_does_it_with_an_event_log() {
 
 /// No collector is listening, so the traces are dropped.
 #[test]
-fn nor_does_it_where_events_are_traced() {
+fn tracing_allocates_nothing() {
     if !child::is_isolated() {
         return;
     }
-    let folder = DataFolder::new();
+    let dir = DataFolder::new();
     let tracing = "tracing: {endpoint: 'http://127.0.0.1:9', events_per_s: 1000}\n";
-    let report = over_tcp(&(folder.storage("") + tracing), None);
+    let report = over_tcp(&(dir.storage("") + tracing), None);
     assert!(report.counters["traces_lost"] > 100, "{:?}", report.counters);
 }
 
@@ -254,7 +254,7 @@ fn over_tcp(more: &str, token: Option<&str>) -> Report {
     let engine = start(&setup);
     let port = engine.control().ports().tcp.unwrap();
     let mut connections: Vec<_> = (0..4).map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap()).collect();
-    let told: Vec<_> = connections
+    let acked: Vec<_> = connections
         .iter()
         .map(|connection| {
             let mut reader = Reader::new(connection);
@@ -269,7 +269,7 @@ fn over_tcp(more: &str, token: Option<&str>) -> Report {
         connections.iter_mut().for_each(|connection| connection.write_all(&auth).unwrap());
     }
     let controls = if token.is_some() { connections.len() as u64 } else { 0 };
-    let (mut pacer, mut mix) = (Pacer::new(&engine, &setup), Mix { asking_one_in: Some(5), ..Mix::new(2) });
+    let (mut pacer, mut mix) = (Pacer::new(&engine, &setup), Mix { ack_one_in: Some(5), ..Mix::new(2) });
     let mut random = Rng::with_seed(3);
     // Short-lived connections, control requests and malformed input may allocate, but not on the data path.
     let mut others = 0;
@@ -301,9 +301,9 @@ fn over_tcp(more: &str, token: Option<&str>) -> Report {
     check(&report, mix.made, before);
     let frames = &report.ledger.tcp_frames;
     assert_eq!((frames.accepted, frames.control), (mix.made, others + controls));
-    let told: usize = told.into_iter().map(|told| told.join().unwrap().acks.len()).sum();
-    assert!(told > 100_000, "{told}");
-    assert_eq!((report.ledger.acks.asked, report.ledger.acks.sent, told as u64), (mix.asked, mix.asked, mix.asked));
+    let acked: usize = acked.into_iter().map(|acked| acked.join().unwrap().acks.len()).sum();
+    assert!(acked > 100_000, "{acked}");
+    assert_eq!((report.ledger.acks.asked, report.ledger.acks.sent, acked as u64), (mix.asked, mix.asked, mix.asked));
     assert_eq!(frames.malformed["length_short"], others);
     assert!(report.counters["reassembly_copied_bytes"] > 0, "{:?}", report.counters);
     report
@@ -312,7 +312,7 @@ fn over_tcp(more: &str, token: Option<&str>) -> Report {
 /// After a connection has sent large frames, the engine reads many bytes per credit from it. When small frames follow
 /// and almost no credit is available, nearly all of that data has to stay buffered.
 #[test]
-fn many_connections_that_wait_for_credit_with_much_read_allocate_nothing() {
+fn buffering_under_backpressure_allocates_nothing() {
     if !child::is_isolated() {
         return;
     }

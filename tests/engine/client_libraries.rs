@@ -57,8 +57,8 @@ impl Publishing<'_> {
 
 #[test]
 fn acknowledged_events_are_in_the_log_once_after_a_kill() {
-    let folder = DataFolder::new();
-    let setup = Setup::default().same_tcp_port().config(&folder.storage("fsync: always, segment_bytes: 4194304"));
+    let dir = DataFolder::new();
+    let setup = Setup::default().same_tcp_port().config(&dir.storage("fsync: always, segment_bytes: 4194304"));
     let mut engine = setup.start();
     let options = Options { max_outstanding: 256, give_up_after: Some(PATIENCE) };
     let publisher = Publisher::with_options(&address(engine.tcp_port()), options).unwrap();
@@ -77,14 +77,14 @@ fn acknowledged_events_are_in_the_log_once_after_a_kill() {
     });
     let mut duplicates = 0;
     for receipt in &receipts {
-        let told = receipt.wait_for(PATIENCE).expect("an answer in time").unwrap();
-        assert_eq!((told.status, told.id), (Status::Durable, receipt.id()));
-        duplicates += u64::from(told.is_duplicate);
+        let acked = receipt.wait_for(PATIENCE).expect("an ack before the timeout").unwrap();
+        assert_eq!((acked.status, acked.id), (Status::Durable, receipt.id()));
+        duplicates += u64::from(acked.is_duplicate);
     }
     println!("{} events, {duplicates} of them sent again although they were in the log", receipts.len());
     engine.drain().assert_balanced();
     // The reader also checks that each payload matches its event number.
-    let records: Vec<u64> = folder.read().0.iter().map(|record: &Logged| record.id).collect();
+    let records: Vec<u64> = dir.read().0.iter().map(|record: &Logged| record.id).collect();
     assert!(records.iter().copied().eq(0..receipts.len() as u64), "{} of {}", records.len(), receipts.len());
 }
 
@@ -109,8 +109,8 @@ fn next_payload(subscriber: &mut Subscriber) -> Vec<u8> {
 #[test]
 fn a_subscription_gets_logged_events_once_over_a_kill() {
     const TEST: &str = "a_subscription_gets_logged_events_once_over_a_kill";
-    let folder = DataFolder::new();
-    let setup = Setup::default().same_tcp_port().config(&folder.storage("fsync: always, segment_bytes: 4194304"));
+    let dir = DataFolder::new();
+    let setup = Setup::default().same_tcp_port().config(&dir.storage("fsync: always, segment_bytes: 4194304"));
     let mut engine = setup.start();
     let Some(mut subscriber) = subscribe(TEST, &engine, Subscription::new("log/#").start(Start::Earliest)) else {
         return;
@@ -139,10 +139,10 @@ fn a_subscription_gets_logged_events_once_over_a_kill() {
 }
 
 #[test]
-fn a_live_subscription_says_when_it_was_away() {
+fn a_live_subscription_reports_a_reconnect() {
     let setup = Setup::default().same_tcp_port();
     let engine = setup.start();
-    let Some(mut subscriber) = subscribe("a_live_subscription_says_when_it_was_away", &engine, Subscription::new("#"))
+    let Some(mut subscriber) = subscribe("a_live_subscription_reports_a_reconnect", &engine, Subscription::new("#"))
     else {
         return;
     };
@@ -195,7 +195,7 @@ fn datagrams_are_parsed_whole() {
 }
 
 #[test]
-fn frames_are_the_engines() {
+fn client_and_engine_encode_identical_frames() {
     let mut random = Rng::with_seed(1);
     for _ in 0..1000 {
         let (number, flags) = (random.u64(..), if random.bool() { wire::FLAG_ACK } else { 0 });
@@ -218,7 +218,7 @@ fn frames_are_the_engines() {
     }
 }
 
-fn said(example: &str, arguments: &[&str]) -> String {
+fn reported(example: &str, arguments: &[&str]) -> String {
     capture(Command::new(binaries::example(example)).args(arguments))
         .unwrap_or_else(|error| panic!("{example}: {error}"))
 }
@@ -226,8 +226,8 @@ fn said(example: &str, arguments: &[&str]) -> String {
 #[test]
 fn the_examples_run() {
     let engine: Engine = Setup::default().start();
-    assert_eq!(said("publish", &[&address(engine.tcp_port())]), "{Processed: 10000}\n");
-    assert!(said("udp", &[&address(engine.udp_port())]).contains("sent"));
+    assert_eq!(reported("publish", &[&address(engine.tcp_port())]), "{Processed: 10000}\n");
+    assert!(reported("udp", &[&address(engine.udp_port())]).contains("sent"));
     let ended = engine.drain();
     ended.assert_balanced();
     assert_eq!(ended.count("/events/processed/transactional"), 10_000);
@@ -285,11 +285,12 @@ fn the_python_client_passes_its_tests() {
     command.args(["-m", "unittest", "discover", "--verbose"]).current_dir(workspace_root().join("clients/python"));
     command.env("EVENTSTREAM_BIN", binaries::engine());
     let output = command.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}");
-    let reasons: BTreeSet<&str> = said.lines().filter_map(|line| Some(line.split_once(" ... skipped ")?.1)).collect();
+    let reported = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{reported}");
+    let reasons: BTreeSet<&str> =
+        reported.lines().filter_map(|line| Some(line.split_once(" ... skipped ")?.1)).collect();
     for reason in reasons {
         skipped("the_python_client_passes_its_tests", &format!("some of them: {reason}"));
     }
-    println!("{said}");
+    println!("{reported}");
 }

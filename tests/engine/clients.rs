@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use eventstream::frame::Priority;
 use eventstream_support::process::capture;
-use eventstream_tests::acks::{Reader, asking};
+use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::{connect, event, publish, read_answers};
 use eventstream_tests::engine_process::{Engine, Setup, count};
 use eventstream_tests::{ports, skipped};
@@ -45,7 +45,7 @@ fn a_client_of_three_lines_is_understood() {
 }
 
 /// Input with exactly one protocol error, the expected reason, and the transports that it applies to.
-struct Mistake {
+struct Malformed {
     reason: &'static str,
     bytes: Vec<u8>,
     over_udp: bool,
@@ -57,10 +57,10 @@ fn frame(length: u32, head: u8, topic_length: u16, rest: &[u8]) -> Vec<u8> {
     [&length.to_be_bytes()[..], &[head], &topic_length.to_be_bytes(), rest].concat()
 }
 
-fn mistakes() -> Vec<Mistake> {
-    let both = |reason, bytes| Mistake { reason, bytes, over_udp: true, over_tcp: true };
-    let udp = |reason, bytes| Mistake { reason, bytes, over_udp: true, over_tcp: false };
-    let tcp = |reason, bytes| Mistake { reason, bytes, over_udp: false, over_tcp: true };
+fn malformed_inputs() -> Vec<Malformed> {
+    let both = |reason, bytes| Malformed { reason, bytes, over_udp: true, over_tcp: true };
+    let udp = |reason, bytes| Malformed { reason, bytes, over_udp: true, over_tcp: false };
+    let tcp = |reason, bytes| Malformed { reason, bytes, over_udp: false, over_tcp: true };
     let whole = |head, topic: &[u8]| frame(3 + topic.len() as u32, head, topic.len() as u16, topic);
     vec![
         both("length_short", frame(2, 0, 0, b"")),
@@ -111,23 +111,23 @@ fn while_events_flow(engine: &Engine, meanwhile: impl FnOnce()) -> u64 {
 }
 
 /// Returns the expected count for each reason.
-fn expected(mistakes: &[&Mistake]) -> BTreeMap<String, u64> {
+fn expected(malformed_inputs: &[&Malformed]) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
-    for mistake in mistakes {
-        *counts.entry(mistake.reason.to_owned()).or_default() += 1;
+    for input in malformed_inputs {
+        *counts.entry(input.reason.to_owned()).or_default() += 1;
     }
     counts
 }
 
 #[test]
-fn each_mistake_in_a_datagram_is_counted_by_its_name() {
+fn each_malformed_datagram_is_counted_by_reason() {
     let engine = Setup::default().start();
-    let mistakes = mistakes();
-    let sent: Vec<_> = mistakes.iter().filter(|mistake| mistake.over_udp).collect();
+    let malformed_inputs = malformed_inputs();
+    let sent: Vec<_> = malformed_inputs.iter().filter(|input| input.over_udp).collect();
     let good = while_events_flow(&engine, || {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        for mistake in &sent {
-            socket.send_to(&mistake.bytes, ("127.0.0.1", engine.udp_port())).unwrap();
+        for input in &sent {
+            socket.send_to(&input.bytes, ("127.0.0.1", engine.udp_port())).unwrap();
         }
         let datagrams = sent.len() as u64;
         engine.wait_until("all datagrams", |report| count(report, "/datagrams/socket_received") == datagrams);
@@ -140,23 +140,23 @@ fn each_mistake_in_a_datagram_is_counted_by_its_name() {
 }
 
 #[test]
-fn each_mistake_in_a_stream_is_counted_told_and_ends_that_stream() {
+fn each_malformed_tcp_frame_is_counted_reported_and_closes_the_connection() {
     let engine = Setup::default().start();
-    let mistakes = mistakes();
-    let sent: Vec<_> = mistakes.iter().filter(|mistake| mistake.over_tcp).collect();
+    let malformed_inputs = malformed_inputs();
+    let sent: Vec<_> = malformed_inputs.iter().filter(|input| input.over_tcp).collect();
     let good = while_events_flow(&engine, || {
-        for mistake in &sent {
+        for input in &sent {
             let mut stream = connect(engine.tcp_port());
             // A valid event before the error must still be accepted.
             stream.write_all(&event(Priority::High, "good/before", b"")).unwrap();
-            stream.write_all(&mistake.bytes).unwrap();
+            stream.write_all(&input.bytes).unwrap();
             stream.shutdown(Shutdown::Write).unwrap();
             let answers = read_answers(&mut stream);
-            assert_eq!(answers.len(), 1, "{}: {answers:?}", mistake.reason);
+            assert_eq!(answers.len(), 1, "{}: {answers:?}", input.reason);
             let (topic, payload) = &answers[0];
-            assert_eq!((topic.as_str(), &payload["fatal"]), ("$esc/error", &json!(true)), "{}", mistake.reason);
+            assert_eq!((topic.as_str(), &payload["fatal"]), ("$esc/error", &json!(true)), "{}", input.reason);
             let message = payload["message"].as_str().unwrap();
-            assert!(message.contains(mistake.reason) || mistake.reason == "control_payload", "{message}");
+            assert!(message.contains(input.reason) || input.reason == "control_payload", "{message}");
             assert!(payload["at_byte"].as_u64().unwrap() >= 18, "the error must follow the valid event: {payload}");
         }
     });
@@ -207,8 +207,8 @@ fn allow_files(count: u64) -> bool {
 }
 
 #[test]
-fn ten_thousand_idle_connections_disturb_nobody() {
-    const TEST: &str = "ten_thousand_idle_connections_disturb_nobody";
+fn ten_thousand_idle_connections_do_not_affect_other_clients() {
+    const TEST: &str = "ten_thousand_idle_connections_do_not_affect_other_clients";
     const IDLE: u64 = 10_000;
     if !allow_files(IDLE) {
         return skipped(TEST, "the limit of open files is below 10,500");
@@ -299,7 +299,7 @@ fn a_million_distinct_topics_take_no_memory() {
 
 /// Simulates a restart, where all clients try to connect before the engine is up.
 #[test]
-fn clients_are_served_once_an_operator_gets_through() {
+fn the_control_socket_opens_before_clients_are_served() {
     let port = ports::reserved();
     let socket = OnceLock::<PathBuf>::new();
     let reconnect = || {
@@ -309,7 +309,7 @@ fn clients_are_served_once_an_operator_gets_through() {
                 Err(_) => std::thread::sleep(Duration::from_micros(200)),
             }
         };
-        stream.write_all(&asking(Priority::High, Some(1), "t", b"")).unwrap();
+        stream.write_all(&frame_with_ack(Priority::High, Some(1), "t", b"")).unwrap();
         Reader::new(&stream).read(1);
         UnixStream::connect(socket.get().expect("the engine was launched"))
     };

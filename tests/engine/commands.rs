@@ -23,7 +23,7 @@ fn run(engine: &Engine, arguments: &[&str], input: &str) -> Output {
         // A command that rejects its arguments may exit before the input is written.
         assert_eq!(error.kind(), ErrorKind::BrokenPipe, "{arguments:?}: {error}");
     }
-    child.wait_with_output().expect("it ends")
+    child.wait_with_output().expect("the process exits")
 }
 
 fn code(output: &Output) -> i32 {
@@ -36,19 +36,19 @@ fn text(bytes: &[u8]) -> String {
 
 #[test]
 fn tail_prints_sent_events_in_lines() {
-    let folder = DataFolder::new();
-    let engine = Setup::default().config(&folder.storage("fsync: always")).start();
+    let dir = DataFolder::new();
+    let engine = Setup::default().config(&dir.storage("fsync: always")).start();
     assert_eq!(code(&run(&engine, &["send", "room/1", "warm"], "")), 0);
     assert_eq!(code(&run(&engine, &["send", "room/2", "--lines"], "one\ntwo\n")), 0);
     assert_eq!(code(&run(&engine, &["send", "room/3"], "all\nof it")), 0);
     let line = r#"{"topic":"room/4","payload_base64":"AAH/","priority":"low","id":"000102030405060708090a0b0c0d0e0f"}"#;
     for duplicate in [false, true] {
-        let told = run(&engine, &["send", "--json"], line);
-        let told: Value = serde_json::from_slice(&told.stdout).expect("JSON");
+        let response = run(&engine, &["send", "--json"], line);
+        let response: Value = serde_json::from_slice(&response.stdout).expect("JSON");
         let wanted = serde_json::json!({
             "id": "000102030405060708090a0b0c0d0e0f", "status": "durable", "reason": null, "duplicate": duplicate
         });
-        assert_eq!(told, wanted);
+        assert_eq!(response, wanted);
     }
     let out = run(&engine, &["tail", "room/1", "room/2", "--start", "earliest", "-n", "3"], "");
     let mut lines: Vec<String> = text(&out.stdout).lines().map(str::to_owned).collect();
@@ -87,7 +87,7 @@ fn invalid_input_is_refused_with_its_line() {
 }
 
 #[test]
-fn a_reader_that_goes_ends_a_tail_in_order() {
+fn tail_exits_cleanly_on_a_closed_pipe() {
     let engine = Setup::default().start();
     let mut tail = eventstream(&engine, &["tail", "#"]);
     let mut tail = tail.stdout(Stdio::piped()).spawn().expect("the program starts");
@@ -96,17 +96,17 @@ fn a_reader_that_goes_ends_a_tail_in_order() {
     // Stdout is buffered, so `tail` notices the closed pipe only when the buffer fills.
     let lines = "x\n".repeat(200_000);
     assert_eq!(code(&run(&engine, &["send", "a", "--lines"], &lines)), 0);
-    assert_eq!(tail.wait().expect("it ends").code(), Some(0));
+    assert_eq!(tail.wait().expect("the process exits").code(), Some(0));
     engine.drain().assert_balanced();
 }
 
 #[test]
-fn a_reload_says_what_came_of_it() {
+fn reload_reports_its_result() {
     let engine = Setup::default().config("topics: [{name: a, class: batch}]\n").start();
     let path = engine.socket().with_file_name("config.yaml");
     let config = std::fs::read_to_string(&path).expect("the configuration is readable");
     let reload = |config: &str| {
-        std::fs::write(&path, config).expect("the folder is the engine's");
+        std::fs::write(&path, config).expect("the directory is writable");
         let out = engine.command(&["reload"]).output().expect("the program starts");
         (code(&out), text(&out.stdout) + &text(&out.stderr))
     };
@@ -121,11 +121,11 @@ fn a_reload_says_what_came_of_it() {
     // The command reads the socket path from its configuration, so give it a valid copy while the engine's own file is
     // broken.
     let elsewhere = path.with_file_name("asker.yaml");
-    std::fs::write(&elsewhere, &config).expect("the folder is the engine's");
+    std::fs::write(&elsewhere, &config).expect("the directory is writable");
     for (wrong, why) in
         [("", "the file is empty"), (&*without_topics, "`topics: []` removes them"), ("udp: 5", "expected a group")]
     {
-        std::fs::write(&path, wrong).expect("the folder is the engine's");
+        std::fs::write(&path, wrong).expect("the directory is writable");
         let out =
             Command::new(binaries::engine()).args(["reload", "--config"]).arg(&elsewhere).output().expect("starts");
         assert!(code(&out) == 2 && text(&out.stderr).contains(why), "{out:?}");
@@ -135,7 +135,7 @@ fn a_reload_says_what_came_of_it() {
 }
 
 #[test]
-fn a_command_that_waits_says_for_what() {
+fn a_timed_out_command_reports_the_cause() {
     // Keep the port reserved, so that another test's engine cannot take it after the drain.
     let engine = Setup::default().same_tcp_port().start();
     let ends = |arguments: &[&str], wanted: &str| {
@@ -157,37 +157,37 @@ fn a_command_that_waits_says_for_what() {
 }
 
 #[test]
-fn a_report_that_cannot_be_written_is_found_out_at_the_start() {
-    let folder = DataFolder::new();
-    std::fs::create_dir_all(folder.path()).expect("a folder of ours");
+fn an_unwritable_report_fails_at_startup() {
+    let dir = DataFolder::new();
+    std::fs::create_dir_all(dir.path()).expect("the directory is writable");
     let run = |report: &str| {
         let mut command = Command::new(binaries::engine());
-        command.args(["run", "--seconds", "0", "--quiet", "--config"]).arg(folder.path().join("engine.yaml"));
-        command.arg("--report").arg(folder.path().join(report)).output().expect("the program starts")
+        command.args(["run", "--seconds", "0", "--quiet", "--config"]).arg(dir.path().join("engine.yaml"));
+        command.arg("--report").arg(dir.path().join(report)).output().expect("the program starts")
     };
-    let socket = folder.path().join("control.sock");
+    let socket = dir.path().join("control.sock");
     let config = format!(
         "listen: {{udp_port: 0, tcp_port: 0}}\nadmin: {{enabled: false}}\ncontrol: {{socket: {}}}\n",
         socket.display()
     );
-    std::fs::write(folder.path().join("engine.yaml"), config).expect("a folder of ours");
+    std::fs::write(dir.path().join("engine.yaml"), config).expect("the directory is writable");
     for report in ["nowhere/report.json", "."] {
         let out = run(report);
         assert!(code(&out) == 2 && text(&out.stderr).contains("--report") && out.stdout.is_empty(), "{out:?}");
     }
     assert_eq!(code(&run("report.json")), 0);
-    let report = std::fs::read(folder.path().join("report.json")).expect("written");
+    let report = std::fs::read(dir.path().join("report.json")).expect("written");
     assert!(serde_json::from_slice::<Value>(&report).is_ok());
 }
 
 #[test]
 fn long_commands_show_their_progress_on_a_terminal() {
-    let folder = DataFolder::new();
+    let dir = DataFolder::new();
     let line = r#"{"class": "batch", "topic": "a", "payload": ""}"#;
-    let (program, directory) = (binaries::engine().display(), folder.path());
+    let (program, directory) = (binaries::engine().display(), dir.path());
     let import = format!("(echo '{line}'; sleep 10) | {program} log import --directory {}", directory.display());
     let mut terminal = Command::new("python3");
     terminal.args(["-c", "import pty, sys; sys.exit(pty.spawn(sys.argv[1:]))", "sh", "-c", &import]);
-    let shown = text(&terminal.output().expect("python3 is there").stdout);
+    let shown = text(&terminal.output().expect("python3 is installed").stdout);
     assert!(shown.contains("1 records imported in ") && shown.contains("offsets 0 up to"), "{shown:?}");
 }

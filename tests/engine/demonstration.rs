@@ -16,8 +16,8 @@ const LINES_MAX: usize = 70;
 const LINE_CHARS_MAX: usize = 300;
 
 #[test]
-fn all_that_is_sent_is_accounted_for_in_lines_that_fit_a_screen() {
-    const TEST: &str = "all_that_is_sent_is_accounted_for_in_lines_that_fit_a_screen";
+fn the_demo_accounts_for_all_traffic_and_fits_a_screen() {
+    const TEST: &str = "the_demo_accounts_for_all_traffic_and_fits_a_screen";
     let _turn = veth::turn();
     let directory = tempfile::tempdir().unwrap();
     let (config, report) = (directory.path().join("config.yaml"), directory.path().join("report.json"));
@@ -25,25 +25,25 @@ fn all_that_is_sent_is_accounted_for_in_lines_that_fit_a_screen() {
     let mut run = binaries::xtask();
     let output =
         run.args(["run", "--seconds", "4", "--config"]).arg(config).arg("--report").arg(&report).output().unwrap();
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    if let Some(reason) = said.lines().find(|line| line.contains("on loopback") || line.contains("EPERM")) {
+    let reported = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if let Some(reason) = reported.lines().find(|line| line.contains("on loopback") || line.contains("EPERM")) {
         return skipped(TEST, reason);
     }
-    assert!(output.status.success(), "{said}");
+    assert!(output.status.success(), "{reported}");
     let report: Value = serde_json::from_str(&fs::read_to_string(report).unwrap()).unwrap();
 
     let modes: Vec<&Value> = report["queues"].as_array().unwrap().iter().map(|queue| &queue["mode"]).collect();
     assert_eq!(modes, ["xdp-native-copy"; 2]);
     let phases = report["phases"].as_array().unwrap();
-    assert_eq!(phases.len(), 3, "{said}");
+    assert_eq!(phases.len(), 3, "{reported}");
     for phase in phases {
         assert!(phase["load"]["sent_datagrams"].as_u64() > Some(0), "{phase:#}");
         assert_eq!(phase["unattributed"]["datagrams"], 0, "{phase:#}");
     }
-    assert_eq!(said.lines().filter(|line| line.starts_with("Fastest generator here: `")).count(), 1, "{said}");
-    let long: Vec<&str> = said.lines().filter(|line| line.chars().count() > LINE_CHARS_MAX).collect();
+    assert_eq!(reported.lines().filter(|line| line.starts_with("Fastest generator here: `")).count(), 1, "{reported}");
+    let long: Vec<&str> = reported.lines().filter(|line| line.chars().count() > LINE_CHARS_MAX).collect();
     assert!(long.is_empty(), "{long:#?}");
-    assert!(said.lines().count() <= LINES_MAX, "{said}");
+    assert!(reported.lines().count() <= LINES_MAX, "{reported}");
 }
 
 #[test]
@@ -55,8 +55,11 @@ fn a_generator_is_tried_without_sending_and_its_refusal_is_one_line() {
     match chosen(Some(Kind::TestRun)) {
         Ok(kind) => assert_eq!((kind, fastest), (Kind::TestRun, Kind::TestRun)),
         Err(error) => {
-            let said = error.to_string();
-            assert!(said.starts_with("`testrun` does not work here: ") && said.lines().count() == 1, "{said}");
+            let reported = error.to_string();
+            assert!(
+                reported.starts_with("`testrun` does not work here: ") && reported.lines().count() == 1,
+                "{reported}"
+            );
             assert_ne!(fastest, Kind::TestRun);
         }
     }
@@ -64,9 +67,9 @@ fn a_generator_is_tried_without_sending_and_its_refusal_is_one_line() {
 }
 
 /// Returns a configuration with unused ports and a private control socket.
-fn configuration(folder: &Path) -> String {
+fn configuration(dir: &Path) -> String {
     let socket = std::net::UdpSocket::bind("[::]:0").unwrap();
-    let (port, control) = (socket.local_addr().unwrap().port(), folder.join("control.sock"));
+    let (port, control) = (socket.local_addr().unwrap().port(), dir.join("control.sock"));
     format!(
         "admin: {{enabled: false}}\ncontrol: {{socket: {}}}\nlisten: {{udp_port: {port}, tcp_port: 0}}\n",
         control.display()

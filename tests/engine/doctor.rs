@@ -14,15 +14,15 @@ use serde_json::Value;
 /// The JSON output and exit code of `doctor`.
 struct Findings {
     code: Option<i32>,
-    said: Value,
+    reported: Value,
 }
 
 impl Findings {
     fn of(command: &mut Command) -> Self {
         let output = command.arg("--json").output().unwrap();
-        let said = serde_json::from_slice(&output.stdout);
-        let said = said.unwrap_or_else(|error| panic!("{error}: {}", String::from_utf8_lossy(&output.stderr)));
-        Self { code: output.status.code(), said }
+        let reported = serde_json::from_slice(&output.stdout);
+        let reported = reported.unwrap_or_else(|error| panic!("{error}: {}", String::from_utf8_lossy(&output.stderr)));
+        Self { code: output.status.code(), reported }
     }
 
     fn on(interface: &str) -> Self {
@@ -31,7 +31,7 @@ impl Findings {
 
     /// Returns the level and suggested fix of a check's first finding, and asserts that it states an impact.
     fn finding(&self, check: &str) -> Option<(&str, &str)> {
-        let checks = self.said["checks"].as_array().unwrap();
+        let checks = self.reported["checks"].as_array().unwrap();
         let found = checks.iter().find(|found| found["check"] == check && found["level"] != "ok")?;
         assert!(found["costs"].is_string(), "{found}");
         Some((found["level"].as_str()?, found["fix"].as_str()?))
@@ -49,8 +49,8 @@ fn sh(script: &str) {
 }
 
 #[test]
-fn what_is_wrong_with_an_interface_is_found_and_mended_by_the_command_it_names() {
-    let Some(link) = Veth::create("what_is_wrong_with_an_interface_is_found_and_mended_by_the_command_it_names") else {
+fn interface_problems_are_found_and_fixed_by_the_suggested_command() {
+    let Some(link) = Veth::create("interface_problems_are_found_and_fixed_by_the_suggested_command") else {
         return;
     };
     let name = &link.iface;
@@ -62,7 +62,7 @@ fn what_is_wrong_with_an_interface_is_found_and_mended_by_the_command_it_names()
     for (check, level, plant) in planted {
         sh(&plant);
         let findings = Findings::on(name);
-        let (found, fix) = findings.finding(check).unwrap_or_else(|| panic!("no {check} in {:#}", findings.said));
+        let (found, fix) = findings.finding(check).unwrap_or_else(|| panic!("no {check} in {:#}", findings.reported));
         assert_eq!(found, level, "{check}");
         if level == "problem" {
             assert_eq!(findings.code, Some(1));
@@ -70,37 +70,37 @@ fn what_is_wrong_with_an_interface_is_found_and_mended_by_the_command_it_names()
         sh(fix);
         let findings = Findings::on(name);
         assert_eq!(findings.finding(check), None, "after {fix}");
-        assert_eq!(findings.code, Some(i32::from(findings.said["problems"] != 0)));
+        assert_eq!(findings.code, Some(i32::from(findings.reported["problems"] != 0)));
     }
     assert_eq!(Findings::on("no-such-nic").finding("nic").unwrap().0, "problem");
 }
 
 #[test]
-fn missing_rights_taken_ports_and_a_disk_without_room_are_problems() {
-    let folder = DataFolder::new();
+fn missing_privileges_used_ports_and_low_disk_space_are_problems() {
+    let dir = DataFolder::new();
     // Reserve the port, so that no other test takes it after the listener closes. `doctor` ignores the reservation,
     // which never listens.
     let taken = ports::reserved();
     let listener = TcpListener::bind(("127.0.0.1", taken)).unwrap();
-    let config = folder.path().with_file_name("config.yaml");
+    let config = dir.path().with_file_name("config.yaml");
     let listen = format!("listen: {{udp_port: 514, tcp_port: {taken}}}\n");
-    fs::write(&config, listen + &folder.storage("retention_bytes: 1125899906842624")).unwrap();
+    fs::write(&config, listen + &dir.storage("retention_bytes: 1125899906842624")).unwrap();
     let stripped = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"];
-    let before = fs::read_dir(folder.path().parent().unwrap()).unwrap().count();
+    let before = fs::read_dir(dir.path().parent().unwrap()).unwrap().count();
     let findings = Findings::of(doctor().arg("--config").arg(&config));
     assert_eq!(findings.code, Some(1));
     let own = format!("(process {}) has port {taken}", std::process::id());
-    assert!(findings.said.to_string().contains(&own), "{:#}", findings.said);
+    assert!(findings.reported.to_string().contains(&own), "{:#}", findings.reported);
     assert_eq!(findings.finding("ports").unwrap().0, "problem");
     let (level, fix) = findings.finding("disk space").unwrap();
     assert!(level == "problem" && fix.starts_with("storage.retention_bytes: "), "{fix}");
-    assert_eq!(fs::read_dir(folder.path().parent().unwrap()).unwrap().count(), before, "doctor must not create files");
+    assert_eq!(fs::read_dir(dir.path().parent().unwrap()).unwrap().count(), before, "doctor must not create files");
     drop(listener);
     assert_eq!(Findings::of(doctor().arg("--config").arg(&config)).finding("ports"), None);
 
     if find_program(stripped[0]).is_none() {
         return skipped(
-            "missing_rights_taken_ports_and_a_disk_without_room_are_problems (rights)",
+            "missing_privileges_used_ports_and_low_disk_space_are_problems (privileges)",
             "there is no setpriv here",
         );
     }
@@ -121,12 +121,12 @@ fn the_service_is_judged_by_its_own_user_capabilities_and_limits() {
             "only root can change its user",
         );
     }
-    let folder = DataFolder::new();
-    let (data, config) = (folder.path(), folder.path().with_file_name("config.yaml"));
+    let dir = DataFolder::new();
+    let (data, config) = (dir.path(), dir.path().with_file_name("config.yaml"));
     let units = data.parent().unwrap();
     fs::set_permissions(units, fs::Permissions::from_mode(0o755)).unwrap();
     fs::create_dir(&data).unwrap();
-    fs::write(&config, folder.storage("") + "xdp: {interface: lo}\n").unwrap();
+    fs::write(&config, dir.storage("") + "xdp: {interface: lo}\n").unwrap();
     let unit = include_str!("../../packaging/eventstream.service");
     let unit = unit.replace("/etc/eventstream/eventstream.yaml", config.to_str().unwrap());
     fs::write(units.join("eventstream.service"), unit).unwrap();
@@ -150,7 +150,7 @@ fn the_service_is_judged_by_its_own_user_capabilities_and_limits() {
     assert!(findings.finding("files").is_some(), "the directory is root's");
 
     let as_user = config.with_file_name("user.yaml");
-    fs::write(&as_user, folder.storage("") + "process: {user: nobody}\n").unwrap();
+    fs::write(&as_user, dir.storage("") + "process: {user: nobody}\n").unwrap();
     let by_process_user = || Findings::of(doctor().arg("--config").arg(&as_user));
     assert_eq!(by_process_user().finding("user").unwrap().0, "problem");
     chown(&data, Some(NOBODY), None).unwrap();
@@ -159,16 +159,16 @@ fn the_service_is_judged_by_its_own_user_capabilities_and_limits() {
 }
 
 #[test]
-fn people_read_a_list_and_a_wrong_configuration_is_refused_as_by_run() {
+fn doctor_prints_a_list_and_rejects_an_invalid_configuration() {
     let text = String::from_utf8(doctor().output().unwrap().stdout).unwrap();
     assert!(text.lines().any(|line| line.starts_with("advice   kernel")), "{text}");
     assert!(text.lines().last().unwrap().starts_with("problems: "), "{text}");
-    let folder = DataFolder::new();
-    let config = folder.path().with_file_name("config.yaml");
+    let dir = DataFolder::new();
+    let config = dir.path().with_file_name("config.yaml");
     fs::write(&config, "listen: {udp_prot: 1}\n").unwrap();
     let refused = doctor().arg("--config").arg(&config).output().unwrap();
-    let said = String::from_utf8(refused.stderr).unwrap();
-    assert!(refused.status.code() == Some(2) && said.contains("udp_prot"), "{said}");
+    let reported = String::from_utf8(refused.stderr).unwrap();
+    assert!(refused.status.code() == Some(2) && reported.contains("udp_prot"), "{reported}");
 }
 
 #[test]

@@ -22,7 +22,10 @@ fn publish(control: &Control, topic: &str, payloads: &[&str]) -> Vec<Status> {
     let publisher = control.publisher().unwrap();
     let receipts: Vec<_> =
         payloads.iter().map(|payload| publisher.publish(Message::new(topic, *payload)).unwrap()).collect();
-    receipts.iter().map(|receipt| receipt.wait_for(PATIENCE).expect("an answer in time").unwrap().status).collect()
+    receipts
+        .iter()
+        .map(|receipt| receipt.wait_for(PATIENCE).expect("an ack before the timeout").unwrap().status)
+        .collect()
 }
 
 fn next(events: &mut Events) -> Delivered {
@@ -37,20 +40,20 @@ fn next_payload(events: &mut Events) -> String {
 }
 
 #[test]
-fn the_example_goes_on_where_it_ended() {
-    let folder = DataFolder::new();
-    let run = || capture(Command::new(binaries::example("shop")).arg(folder.path())).unwrap();
+fn the_example_resumes_from_its_position() {
+    let dir = DataFolder::new();
+    let run = || capture(Command::new(binaries::example("shop")).arg(dir.path())).unwrap();
     let wanted = "published: Durable \npublished: DeadLettered rejected\npublished: Durable \nbilled: 3 apples\nbilled: 1 pear\n";
     for _ in 0..2 {
-        let said = run();
-        assert!(said.starts_with(wanted) && said.ends_with("balanced: true\n"), "{said}");
+        let reported = run();
+        assert!(reported.starts_with(wanted) && reported.ends_with("balanced: true\n"), "{reported}");
     }
 }
 
 #[test]
-fn a_durable_name_keeps_what_is_not_done() {
-    let folder = DataFolder::new();
-    let engine = Engine::builder().config(config(&folder.storage("fsync: always"))).start().unwrap();
+fn a_durable_subscription_keeps_unacknowledged_events() {
+    let dir = DataFolder::new();
+    let engine = Engine::builder().config(config(&dir.storage("fsync: always"))).start().unwrap();
     let control = engine.control();
     let wanted = || Subscription::to("orders/#").durable("billing").from_earliest();
     let mut billing = control.events(wanted()).unwrap();
@@ -71,8 +74,8 @@ fn a_durable_name_keeps_what_is_not_done() {
 
 #[test]
 fn members_of_a_group_share_events_and_reject_them() {
-    let folder = DataFolder::new();
-    let engine = Engine::builder().config(config(&folder.storage("fsync: always"))).start().unwrap();
+    let dir = DataFolder::new();
+    let engine = Engine::builder().config(config(&dir.storage("fsync: always"))).start().unwrap();
     let control = engine.control();
     let member = || control.events(Subscription::to("jobs").group("workers").max_in_flight(1)).unwrap();
     let mut members = [member(), member()];
@@ -90,8 +93,8 @@ fn members_of_a_group_share_events_and_reject_them() {
 
 #[test]
 fn a_subscription_begins_with_the_last_event_or_reads_one_stream() {
-    let folder = DataFolder::new();
-    let storage = folder.storage("fsync: always, streams: [{name: orders, topics: ['orders/#']}]");
+    let dir = DataFolder::new();
+    let storage = dir.storage("fsync: always, streams: [{name: orders, topics: ['orders/#']}]");
     let engine = Engine::builder().config(config(&storage)).start().unwrap();
     let control = engine.control();
     publish(&control, "orders/new", &["1", "2"]);
@@ -161,14 +164,14 @@ fn rejections(control: &Control, count: usize) -> BTreeMap<Vec<u8>, Option<Strin
 
 #[test]
 fn the_text_of_a_rejection_is_in_the_dead_letter() {
-    let folder = DataFolder::new();
+    let dir = DataFolder::new();
     let windows =
         "topics: [{name: w, class: batch, window: {max_events: 2, max_ms: 20}}]\nretry: {backoff_initial_ms: 1}\n";
-    let config = config(&(folder.storage("fsync: always") + windows));
+    let config = config(&(dir.storage("fsync: always") + windows));
     let engine = Engine::builder().config(config).handlers(|_: Class, _: usize| Strict).start().unwrap();
     let control = engine.control();
-    let told = publish(&control, "t", &["yes", "no", "fine", "later"]);
-    assert_eq!(told, [Status::Durable, Status::DeadLettered, Status::Durable, Status::DeadLettered]);
+    let acked = publish(&control, "t", &["yes", "no", "fine", "later"]);
+    assert_eq!(acked, [Status::Durable, Status::DeadLettered, Status::Durable, Status::DeadLettered]);
     assert_eq!(publish(&control, "w", &["good", "window"]), [Status::Durable, Status::DeadLettered]);
     let text = |payload: &[u8], text: &str| (payload.to_vec(), Some(text.to_owned()));
     let wanted = [text(b"no", "no means no"), text(b"later", "tried twice"), text(b"window", "one of a window")];
@@ -178,7 +181,7 @@ fn the_text_of_a_rejection_is_in_the_dead_letter() {
 
 #[test]
 #[allow(clippy::useless_conversion, reason = "released programs convert between the two paths of `Priority`")]
-fn a_publisher_of_the_process_is_told_when_the_engine_has_ended() {
+fn an_embedded_publisher_fails_after_shutdown() {
     // The publisher reconnects after the drain, and must not find another test's engine at the port.
     let mut config = config("");
     config.listen.tcp_port = ports::reserved();
@@ -189,7 +192,8 @@ fn a_publisher_of_the_process_is_told_when_the_engine_has_ended() {
     assert_eq!(Priority::from(eventstream::frame::Priority::Low), Priority::Low);
     let report = engine.drain();
     assert!(report.ledger.balanced && report.ledger.acks.asked == 1);
-    let refused = publisher.publish(Message::new("t", "2")).unwrap().wait_for(PATIENCE).expect("an answer in time");
+    let refused =
+        publisher.publish(Message::new("t", "2")).unwrap().wait_for(PATIENCE).expect("an ack before the timeout");
     assert!(refused.is_err(), "{refused:?}");
 }
 

@@ -60,7 +60,10 @@ fn is_noticed_at_every_stage(kind: &str) {
         let ledger = &ended.report["ledger"];
         assert_eq!(ledger["balanced"], false, "{fault}: {ledger:#}");
         assert_eq!(ended.status.code(), Some(1), "{fault}");
-        assert!(ledger["imbalances"].as_array().is_some_and(|list| !list.is_empty()), "the ledger names the imbalance: {ledger:#}");
+        assert!(
+            ledger["imbalances"].as_array().is_some_and(|list| !list.is_empty()),
+            "the ledger names the imbalance: {ledger:#}"
+        );
     }
 }
 

@@ -46,23 +46,23 @@ fn run(arguments: &[&str], input: &[u8]) -> Output {
     let mut child = child.expect("the program starts");
     // The command may exit before it has read all the input.
     let _ = child.stdin.take().expect("piped").write_all(input);
-    child.wait_with_output().expect("it ends")
+    child.wait_with_output().expect("the process exits")
 }
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).expect("text")
 }
 
-fn assert_ends(output: &Output, code: i32, says: &str) {
-    let said = text(&output.stderr);
-    assert!(output.status.code() == Some(code) && said.contains(says), "no `{says}`: {output:?}");
+fn assert_exits(output: &Output, code: i32, says: &str) {
+    let reported = text(&output.stderr);
+    assert!(output.status.code() == Some(code) && reported.contains(says), "no `{says}`: {output:?}");
 }
 
 #[test]
 fn configurations_are_read_in_every_form() {
-    let folder = DataFolder::new();
-    fs::create_dir_all(folder.path()).unwrap();
-    let path = folder.path().join("engine.yaml");
+    let dir = DataFolder::new();
+    fs::create_dir_all(dir.path()).unwrap();
+    let path = dir.path().join("engine.yaml");
     let read = |name: &str| fs::read_to_string(workspace_root().join("configs").join(name)).unwrap();
     let configurations = [read("default.yaml"), read("dedicated.yaml"), SHOP.into(), NIC.into(), DATABASE.into()];
     for configuration in &configurations {
@@ -82,24 +82,24 @@ fn configurations_are_read_in_every_form() {
 fn an_import_reads_every_form() {
     let lines = "{\"class\": \"batch\", \"topic\": \"größe\", \"payload\": \"b3Blbg==\", \"time_ns\": 7}\n\
                  {\"class\": \"transactional\", \"topic\": \"a/b\", \"payload_base64\": \"AAH/\", \"time_ns\": 8}\n";
-    let folder = DataFolder::new();
+    let dir = DataFolder::new();
     let mut exported = Vec::new();
     for (number, form) in same(lines).into_iter().enumerate() {
-        let directory = folder.path().join(number.to_string());
+        let directory = dir.path().join(number.to_string());
         let directory = directory.to_str().unwrap();
-        assert_ends(&run(&["log", "import", "--directory", directory], &form.bytes), 0, "");
+        assert_exits(&run(&["log", "import", "--directory", directory], &form.bytes), 0, "");
         exported.push((form.name, text(&run(&["log", "export", "--directory", directory], b"").stdout)));
     }
     let (_, first) = &exported[0];
     assert_eq!(first.lines().count(), 2);
     assert!(exported.iter().all(|(_, other)| other == first), "{exported:#?}");
-    let directory = folder.path().join("page");
+    let directory = dir.path().join("page");
     let import = |more: &[&str]| {
         let arguments = [&["log", "import", "--directory", directory.to_str().unwrap()], more].concat();
         run(&arguments, &windows_1252(lines))
     };
-    assert_ends(&import(&[]), 2, "line 1: not UTF-8 text");
-    assert_ends(&import(&["--encoding", "windows-1252"]), 0, "");
+    assert_exits(&import(&[]), 2, "line 1: not UTF-8 text");
+    assert_exits(&import(&["--encoding", "windows-1252"]), 0, "");
     assert!(text(&run(&["log", "export", "--directory", directory.to_str().unwrap()], b"").stdout).contains("größe"));
 }
 
@@ -117,20 +117,20 @@ fn payloads(engine: &Engine, topic: &str, count: usize) -> String {
 
 #[test]
 fn lines_are_sent_as_they_are_in_every_form() {
-    let folder = DataFolder::new();
-    let engine = Setup::default().config(&folder.storage("fsync: always")).start();
+    let dir = DataFolder::new();
+    let engine = Setup::default().config(&dir.storage("fsync: always")).start();
     let lines = "Größe 7\n\n  zwei Worte \nletzte\n";
     for (number, form) in same(lines).into_iter().enumerate() {
         let topic = format!("form/{number}");
-        assert_ends(&send(&engine, &[&topic, "--lines"], &form.bytes), 0, "");
+        assert_exits(&send(&engine, &[&topic, "--lines"], &form.bytes), 0, "");
         // Send a marker, which reveals any extra or missing lines.
-        assert_ends(&send(&engine, &[&topic, "end"], b""), 0, "");
+        assert_exits(&send(&engine, &[&topic, "end"], b""), 0, "");
         assert_eq!(payloads(&engine, &topic, 5), format!("{lines}end\n"), "{}", form.name);
     }
     // Windows-1252 input is sent unchanged with a warning, unless `--encoding` is given.
-    assert_ends(&send(&engine, &["page", "--lines"], &windows_1252(lines)), 0, "standard input:1: not UTF-8");
+    assert_exits(&send(&engine, &["page", "--lines"], &windows_1252(lines)), 0, "standard input:1: not UTF-8");
     let named = ["page", "--lines", "--encoding", "windows-1252"];
-    assert_ends(&send(&engine, &named, &windows_1252(lines)), 0, "");
+    assert_exits(&send(&engine, &named, &windows_1252(lines)), 0, "");
     let tail = ["tail", "page", "--start", "earliest", "--payload", "-n", "8"];
     let address = format!("127.0.0.1:{}", engine.tcp_port());
     let got = run(&[&tail[..], &["--address", &address]].concat(), b"").stdout;
@@ -139,39 +139,39 @@ fn lines_are_sent_as_they_are_in_every_form() {
 }
 
 #[test]
-fn a_bad_line_costs_no_good_one() {
-    let folder = DataFolder::new();
-    let engine = Setup::default().config(&folder.storage("fsync: always")).start();
+fn a_bad_line_does_not_lose_valid_lines() {
+    let dir = DataFolder::new();
+    let engine = Setup::default().config(&dir.storage("fsync: always")).start();
     let event = |number: usize| format!("{{\"topic\": \"json\", \"payload\": \"{number}\"}}\n");
     let lines: String =
         (1..=1000).map(|number| if number == 873 { "{\"topic\n".to_owned() } else { event(number) }).collect();
     let sent = send(&engine, &["--json"], lines.as_bytes());
-    assert_ends(&sent, 2, "standard input:873: ");
+    assert_exits(&sent, 2, "standard input:873: ");
     assert_eq!(text(&sent.stdout).lines().count(), 872, "each good line before it is acknowledged");
     let sent = send(&engine, &["--json", "--skip-bad"], lines.as_bytes());
-    assert_ends(&sent, 0, "standard input:873: ");
+    assert_exits(&sent, 0, "standard input:873: ");
     assert_eq!(text(&sent.stdout).lines().count(), 999);
     // The line number is also reported when the engine rejects the event.
     let long = format!("one\n{}\nthree\n", "x".repeat(2 << 20));
-    assert_ends(&send(&engine, &["lines", "--lines"], long.as_bytes()), 2, "standard input:2: ");
-    assert_ends(&send(&engine, &["lines", "--lines", "--skip-bad"], long.as_bytes()), 0, "standard input:2: ");
+    assert_exits(&send(&engine, &["lines", "--lines"], long.as_bytes()), 2, "standard input:2: ");
+    assert_exits(&send(&engine, &["lines", "--lines", "--skip-bad"], long.as_bytes()), 0, "standard input:2: ");
     let ended = engine.drain();
     ended.assert_balanced();
     assert!(ended.processed() >= 872 + 999 + 3, "{}", ended.processed());
 }
 
 #[test]
-fn what_one_command_prints_another_reads() {
-    let (folder, copy) = (DataFolder::new(), DataFolder::new());
-    let engine = Setup::default().config(&folder.storage("fsync: always")).start();
+fn command_output_is_valid_input_for_other_commands() {
+    let (dir, copy) = (DataFolder::new(), DataFolder::new());
+    let engine = Setup::default().config(&dir.storage("fsync: always")).start();
     let lines = "{\"topic\": \"a/text\", \"payload\": \"open\", \"priority\": \"batch\"}\n\
                  {\"topic\": \"a/bytes\", \"payload_base64\": \"/wA=\", \"id\": \"000102030405060708090a0b0c0d0e0f\"}\n";
-    assert_ends(&send(&engine, &["--json"], lines.as_bytes()), 0, "");
+    assert_exits(&send(&engine, &["--json"], lines.as_bytes()), 0, "");
     let address = format!("127.0.0.1:{}", engine.tcp_port());
     let tail = ["tail", "--json", "a/#", "--start", "earliest", "-n", "2", "--address", &address];
     let printed = run(&tail, b"").stdout;
     let other = Setup::default().config(&copy.storage("fsync: always")).start();
-    assert_ends(&send(&other, &["--json"], &printed), 0, "");
+    assert_exits(&send(&other, &["--json"], &printed), 0, "");
     let without = |line: &str| {
         let mut line: serde_json::Value = serde_json::from_str(line).unwrap();
         for key in ["offset", "sent_time_ns", "received_time_ns"] {
@@ -193,21 +193,21 @@ fn what_one_command_prints_another_reads() {
 
     // Export the event log in the same format, and import it again.
     let directory = |path: &Path| path.to_str().unwrap().to_owned();
-    let exported = run(&["log", "export", "--text", "--directory", &directory(&folder.path())], b"").stdout;
+    let exported = run(&["log", "export", "--text", "--directory", &directory(&dir.path())], b"").stdout;
     assert!(text(&exported).contains(r#""payload":"open""#) && text(&exported).contains(r#""payload_base64":"/wA=""#));
     let third = directory(&copy.path().join("third"));
-    assert_ends(&run(&["log", "import", "--text", "--directory", &third], &exported), 0, "");
+    assert_exits(&run(&["log", "import", "--text", "--directory", &third], &exported), 0, "");
     assert_eq!(run(&["log", "export", "--text", "--directory", &third], b"").stdout, exported);
     // Without `--text`, such a line is rejected, and text that happens to be valid base64 causes a warning.
-    assert_ends(&run(&["log", "import", "--directory", &third], &exported), 2, "--text");
+    assert_exits(&run(&["log", "import", "--directory", &third], &exported), 2, "--text");
     let open = br#"{"class": "batch", "topic": "a", "payload": "open"}"#;
-    assert_ends(&run(&["log", "import", "--directory", &third], open), 0, "line 1: a payload is read as base64");
+    assert_exits(&run(&["log", "import", "--directory", &third], open), 0, "line 1: a payload is read as base64");
 }
 
 #[test]
 fn a_repeated_import_stores_nothing_twice() {
-    let folder = DataFolder::new();
-    let directory = folder.path().to_str().unwrap().to_owned();
+    let dir = DataFolder::new();
+    let directory = dir.path().to_str().unwrap().to_owned();
     let line = |number: usize| {
         format!("{{\"class\": \"batch\", \"topic\": \"t\", \"payload\": \"\", \"time_ns\": {}}}\n", number / 2 + 1)
     };
@@ -217,17 +217,17 @@ fn a_repeated_import_stores_nothing_twice() {
     for (broken, stored) in [(4, 4), (7, 7)] {
         let mut lines = good.clone();
         lines.insert(broken, "{\"class\": \"batch\", \"topic\": \"a/+\", \"payload\": \"\"}\n".to_owned());
-        assert_ends(&import(&lines.concat()), 2, &format!("line {}: topic `a/+`", broken + 1));
+        assert_exits(&import(&lines.concat()), 2, &format!("line {}: topic `a/+`", broken + 1));
         assert_eq!(count(), stored);
     }
     let imported = import(&good.concat());
-    assert_ends(&imported, 0, "");
+    assert_exits(&imported, 0, "");
     assert!(
         text(&imported.stdout).contains("3 records imported") && text(&imported.stdout).contains("; 7 are there"),
         "{imported:?}"
     );
     assert_eq!(count(), 10);
     // The import has finished, so the same lines now count as new records.
-    assert_ends(&import(&good.concat()), 0, "");
+    assert_exits(&import(&good.concat()), 0, "");
     assert_eq!(count(), 20);
 }

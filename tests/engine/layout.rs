@@ -15,22 +15,22 @@ use serde_json::Value;
 
 /// Returns a thread's CPU affinity.
 fn cpus(pid: Pid) -> Vec<usize> {
-    let set = sched_getaffinity(Some(pid)).expect("the thread lives");
+    let set = sched_getaffinity(Some(pid)).expect("the thread is running");
     (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect()
 }
 
 /// Returns the names and IDs of a process's threads.
 fn threads(process: Pid) -> Vec<(String, Pid)> {
-    let tasks = fs::read_dir(format!("/proc/{}/task", process.as_raw_nonzero())).expect("the process lives");
+    let tasks = fs::read_dir(format!("/proc/{}/task", process.as_raw_nonzero())).expect("the process is running");
     named_threads(tasks)
 }
 
-fn named_threads(folder: fs::ReadDir) -> Vec<(String, Pid)> {
+fn named_threads(dir: fs::ReadDir) -> Vec<(String, Pid)> {
     let thread = |entry: fs::DirEntry| {
         let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
         Some((fs::read_to_string(entry.path().join("comm")).ok()?.trim().to_owned(), pid))
     };
-    folder.flatten().filter_map(thread).collect()
+    dir.flatten().filter_map(thread).collect()
 }
 
 fn engine(arguments: &[&str], machine: Option<&str>) -> Output {
@@ -117,7 +117,8 @@ fn napi_threads_run_where_the_layout_puts_them_and_only_as_long() {
 
 /// Returns a process's resident set size, in KiB.
 fn resident(process: Pid) -> f64 {
-    let status = fs::read_to_string(format!("/proc/{}/status", process.as_raw_nonzero())).expect("the process lives");
+    let status =
+        fs::read_to_string(format!("/proc/{}/status", process.as_raw_nonzero())).expect("the process is running");
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a VmRSS line");
     line.trim().trim_end_matches(" kB").parse().expect("a number")
 }
@@ -126,12 +127,12 @@ fn resident(process: Pid) -> f64 {
 fn memory_use_equals_the_announced_size_and_does_not_grow() {
     const TEST: &str = "memory_use_equals_the_announced_size_and_does_not_grow";
     let Some(link) = Veth::create(TEST) else { return };
-    let said = engine(&["run", "--check-config", "--iface", &link.iface], None).stdout;
-    let said = String::from_utf8_lossy(&said);
-    let announced: f64 = said
+    let reported = engine(&["run", "--check-config", "--iface", &link.iface], None).stdout;
+    let reported = String::from_utf8_lossy(&reported);
+    let announced: f64 = reported
         .lines()
         .find_map(|line| line.strip_prefix("memory ")?.split(' ').next()?.parse().ok())
-        .unwrap_or_else(|| panic!("no memory in {said}"));
+        .unwrap_or_else(|| panic!("no memory in {reported}"));
     let engine = Setup::default().interface(&link.iface).start();
     let share = || resident(engine.pid()) / 1024.0 / announced;
     let at_start = share();
@@ -148,7 +149,7 @@ fn memory_use_equals_the_announced_size_and_does_not_grow() {
 }
 
 #[test]
-fn a_layout_that_cannot_work_is_refused_with_its_place() {
+fn an_invalid_layout_is_rejected_with_its_line_number() {
     let scratch = tempfile::tempdir().unwrap();
     let path = scratch.path().join("layout.yaml");
     fs::write(&path, "udp: {sockets: 1}\nlayout:\n  cpus:\n    - 8000\n").expect("a temporary file");
@@ -156,21 +157,21 @@ fn a_layout_that_cannot_work_is_refused_with_its_place() {
     let expected = format!("{file}:4:7: layout.cpus[0]: this machine has no CPU 8000");
     for arguments in [&["run", "--config", file][..], &["run", "--check-config", "--config", file]] {
         let output = engine(arguments, None);
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!((output.status.code(), said.trim()), (Some(2), format!("eventstream: {expected}").as_str()));
+        let reported = String::from_utf8_lossy(&output.stderr);
+        assert_eq!((output.status.code(), reported.trim()), (Some(2), format!("eventstream: {expected}").as_str()));
     }
     let output = engine(&["topology", "--json", "--config", file], None);
     let shown: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!((output.status.code(), shown["refused"].as_str()), (Some(2), Some(expected.as_str())));
 
     let output = engine(&["run", "--seconds", "1"], Some("package:1 core:4 pu:1"));
-    let said = String::from_utf8_lossy(&output.stderr);
+    let reported = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(2));
-    assert!(said.contains("hwloc describes another machine"), "{said}");
+    assert!(reported.contains("hwloc describes another machine"), "{reported}");
 }
 
 #[test]
-fn a_machine_that_is_not_at_hand_can_be_described() {
+fn topology_can_plan_for_a_synthetic_machine() {
     let machine = "package:2 [numa(memory=8GB)] l3:1 core:8 pu:2";
     let output = engine(&["topology", "--json"], Some(machine));
     let shown: Value = serde_json::from_slice(&output.stdout).expect("JSON");

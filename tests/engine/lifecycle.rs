@@ -44,7 +44,7 @@ fn wait_for_datagrams(engine: &Engine, more: u64) -> Value {
 }
 
 fn has_program(iface: &str) -> bool {
-    let text = capture(Command::new("ip").args(["-json", "link", "show", iface])).expect("the interface is there");
+    let text = capture(Command::new("ip").args(["-json", "link", "show", iface])).expect("the interface exists");
     let links: Value = serde_json::from_str(&text).expect("JSON");
     !links[0]["xdp"].is_null()
 }
@@ -58,13 +58,13 @@ struct Before {
 impl Before {
     /// Returns the baseline for an engine that has received no traffic.
     fn nothing(link: &Veth) -> Self {
-        Self { report: Value::Null, link: link.counters().expect("the link is there") }
+        Self { report: Value::Null, link: link.counters().expect("the link exists") }
     }
 
     /// Takes a snapshot once all events from earlier loads have completed.
     fn now(engine: &Engine, link: &Veth) -> Self {
-        let report = engine.wait_until("rest", |report| report["ledger"]["balanced"] == true);
-        Self { report, link: link.counters().expect("the link is there") }
+        let report = engine.wait_until("an idle engine", |report| report["ledger"]["balanced"] == true);
+        Self { report, link: link.counters().expect("the link exists") }
     }
 
     fn since(&self, ended: &Ended, path: &str) -> u64 {
@@ -74,7 +74,7 @@ impl Before {
     /// Asserts that every datagram either reached the XDP program or was counted as dropped by the link.
     fn assert_arrived(&self, ended: &Ended, sent: Sent, link: &Veth) {
         let failed = lost_by_kernel(&ended.report) - lost_by_kernel(&self.report);
-        let dropped = link.counters().expect("the link is there").dropped_since(&self.link, failed);
+        let dropped = link.counters().expect("the link exists").dropped_since(&self.link, failed);
         let arrived = self.since(ended, "/datagrams/program_runs");
         assert_eq!(sent.datagrams, arrived + dropped, "{:#}", ended.report["ledger"]);
     }
@@ -91,12 +91,14 @@ fn assert_handled(ended: &Ended) {
 /// Attaches an XDP program over netlink, so that it outlives its process. A killed engine does this on kernels without
 /// XDP links.
 fn leave_a_program(iface: &str) {
-    let index = std::fs::read_to_string(format!("/sys/class/net/{iface}/ifindex")).expect("the interface is there");
+    let index = std::fs::read_to_string(format!("/sys/class/net/{iface}/ifindex")).expect("the interface exists");
     let object = ObjectBuilder::default().open_memory(eventstream_steer::STEER_OBJECT).and_then(|open| open.load());
     let object = object.expect("the XDP program loads");
     let program = object.progs().next().expect("a program");
     let index = index.trim().parse().expect("a number");
-    libbpf_rs::Xdp::new(program.as_fd()).attach(index, libbpf_rs::XdpFlags::DRV_MODE).expect("the XDP program attaches");
+    libbpf_rs::Xdp::new(program.as_fd())
+        .attach(index, libbpf_rs::XdpFlags::DRV_MODE)
+        .expect("the XDP program attaches");
 }
 
 #[test]
@@ -123,8 +125,8 @@ fn after_a_kill_the_same_command_works_again() {
 }
 
 #[test]
-fn asked_to_end_under_load_it_ends_what_it_has_begun() {
-    const TEST: &str = "asked_to_end_under_load_it_ends_what_it_has_begun";
+fn shutdown_under_load_completes_accepted_events() {
+    const TEST: &str = "shutdown_under_load_completes_accepted_events";
     let Some(link) = Veth::create(TEST) else { return };
     let Some(engine) = start(TEST, &link) else { return };
     assert!(has_program(&link.iface));
@@ -142,16 +144,16 @@ fn asked_to_end_under_load_it_ends_what_it_has_begun() {
 }
 
 #[test]
-fn a_deleted_interface_is_said_and_streams_go_on() {
-    const TEST: &str = "a_deleted_interface_is_said_and_streams_go_on";
+fn a_deleted_interface_is_logged_and_tcp_keeps_working() {
+    const TEST: &str = "a_deleted_interface_is_logged_and_tcp_keeps_working";
     let Some(link) = Veth::create(TEST) else { return };
     let Some(engine) = start(TEST, &link) else { return };
     let load = load(&engine, &link, 1);
     wait_for_datagrams(&engine, 1_000);
     capture(Command::new("ip").args(["link", "delete", &link.iface])).unwrap();
     let deleted = Instant::now();
-    let heard = engine.heard("the interface is gone", PATIENCE).expect("said");
-    assert!(heard.saturating_duration_since(deleted) <= Duration::from_secs(2));
+    let logged_at = engine.heard("the interface is gone", PATIENCE).expect("the log message");
+    assert!(logged_at.saturating_duration_since(deleted) <= Duration::from_secs(2));
     drop(load); // the peer interface is gone too
     let modes = engine.modes();
     assert!(modes.iter().all(|(_, reason)| reason.contains("gone")), "{modes:?}");
@@ -252,8 +254,8 @@ fn detach_program(iface: &str) {
 }
 
 #[test]
-fn a_program_that_somebody_detached_is_attached_again_under_load() {
-    const TEST: &str = "a_program_that_somebody_detached_is_attached_again_under_load";
+fn a_detached_xdp_program_is_reattached_under_load() {
+    const TEST: &str = "a_detached_xdp_program_is_reattached_under_load";
     let Some(link) = Veth::create(TEST) else { return };
     let Some(engine) = start(TEST, &link) else { return };
     let load = load(&engine, &link, 1);
@@ -275,8 +277,8 @@ fn a_program_that_somebody_detached_is_attached_again_under_load() {
 }
 
 #[test]
-fn paused_it_refuses_and_resumed_it_goes_on() {
-    const TEST: &str = "paused_it_refuses_and_resumed_it_goes_on";
+fn a_paused_engine_refuses_datagrams_until_resumed() {
+    const TEST: &str = "a_paused_engine_refuses_datagrams_until_resumed";
     let Some(link) = Veth::create(TEST) else { return };
     let Some(engine) = start(TEST, &link) else { return };
     let before = Before::nothing(&link);
@@ -328,7 +330,7 @@ fn status_is_json_unless_it_goes_to_a_terminal() {
 /// The control socket falls back to a subdirectory of the temporary directory, which must be created only if it is
 /// used.
 #[test]
-fn no_folder_is_made_for_a_control_socket_that_lies_elsewhere() {
+fn the_fallback_socket_directory_is_created_only_if_used() {
     let scratch = tempfile::tempdir().unwrap();
     let temporary = scratch.path();
     let config = temporary.join("config.yaml");
@@ -343,8 +345,8 @@ fn no_folder_is_made_for_a_control_socket_that_lies_elsewhere() {
     eventstream(&["status"]);
     assert_eq!(made(), 0, "a client command must not create the directory");
     let output = eventstream(&["run", "--seconds", "0", "--quiet"]);
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
-    let socket = said.split_whitespace().find_map(|word| word.strip_prefix("control=")).expect(&said);
-    assert_eq!(made(), usize::from(socket.starts_with(&*temporary.to_string_lossy())), "{said}");
+    let reported = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{reported}{}", String::from_utf8_lossy(&output.stderr));
+    let socket = reported.split_whitespace().find_map(|word| word.strip_prefix("control=")).expect(&reported);
+    assert_eq!(made(), usize::from(socket.starts_with(&*temporary.to_string_lossy())), "{reported}");
 }

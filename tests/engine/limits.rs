@@ -37,8 +37,8 @@ fn idle_clients(engine: &Engine) -> Vec<TcpStream> {
 
 #[test]
 fn idle_clients_leave_descriptors_to_the_event_log_and_to_operators() {
-    let folder = DataFolder::new();
-    let config = folder.storage("fsync: always, segment_bytes: 1048576") + "limits: {frame_bytes: 65536}\n";
+    let dir = DataFolder::new();
+    let config = dir.storage("fsync: always, segment_bytes: 1048576") + "limits: {frame_bytes: 65536}\n";
     let engine = with_descriptors("-n").config(&config).start();
     let mut publisher = Publisher::new(1, 0, &["log/a"]);
     let (acknowledged, port, stop) = (publisher.acknowledged(), engine.tcp_port(), AtomicBool::new(false));
@@ -63,8 +63,8 @@ fn idle_clients_leave_descriptors_to_the_event_log_and_to_operators() {
     publish(port, Priority::High, 10);
     let ended = engine.drain();
     ended.assert_balanced();
-    let said: Vec<_> = ended.log.iter().filter(|line| line.contains("refusing TCP clients")).collect();
-    assert!(matches!(said[..], [line] if line.contains("descriptor_limit=256")), "{:#?}", ended.log);
+    let reported: Vec<_> = ended.log.iter().filter(|line| line.contains("refusing TCP clients")).collect();
+    assert!(matches!(reported[..], [line] if line.contains("descriptor_limit=256")), "{:#?}", ended.log);
 }
 
 #[test]
@@ -105,16 +105,16 @@ fn without_ipv6_events_come_over_ipv4() {
     let ended = engine.drain();
     ended.assert_balanced();
     assert_eq!(ended.processed(), 11);
-    let said = ended.log.iter().filter(|line| line.contains("the host has no IPv6")).count();
-    assert_eq!(said, 2, "one for UDP, one for TCP: {:#?}", ended.log);
+    let reported = ended.log.iter().filter(|line| line.contains("the host has no IPv6")).count();
+    assert_eq!(reported, 2, "one for UDP, one for TCP: {:#?}", ended.log);
 }
 
 #[test]
-fn a_receive_buffer_that_is_cut_is_told() {
+fn a_capped_receive_buffer_is_logged() {
     let limit = std::fs::read_to_string("/proc/sys/net/core/rmem_max").unwrap();
     let limit: u64 = limit.trim().parse().unwrap();
     if limit >= 1 << 30 {
-        return skipped("a_receive_buffer_that_is_cut_is_told", "this host cuts none");
+        return skipped("a_capped_receive_buffer_is_logged", "this host cuts none");
     }
     // Root can exceed `rmem_max`, so drop CAP_NET_ADMIN.
     let setup = if rustix::process::geteuid().is_root() {
@@ -125,7 +125,7 @@ fn a_receive_buffer_that_is_cut_is_told() {
     let engine = setup.config("udp: {receive_buffer_bytes: 1073741824}\n").start();
     let ended = engine.drain();
     ended.assert_balanced();
-    let said: Vec<_> = ended.log.iter().filter(|line| line.contains("net.core.rmem_max")).collect();
+    let reported: Vec<_> = ended.log.iter().filter(|line| line.contains("net.core.rmem_max")).collect();
     let granted = format!("granted={limit}");
-    assert!(matches!(said[..], [line] if line.ends_with(&granted)), "{limit}: {:#?}", ended.log);
+    assert!(matches!(reported[..], [line] if line.ends_with(&granted)), "{limit}: {:#?}", ended.log);
 }

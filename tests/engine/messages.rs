@@ -33,7 +33,7 @@ fn json_has_one_object_a_line_with_the_fields_of_the_message() {
 }
 
 #[test]
-fn what_ends_an_engine_is_json_too() {
+fn fatal_errors_are_logged_as_json() {
     let engine = Setup::default().config("log: {format: json}\n").start();
     let taken =
         format!("inputs: [{{udp_port: {}, format: lines, topic: a}}]\nlog: {{format: json}}\n", engine.udp_port());
@@ -73,7 +73,7 @@ fn a_reload_changes_levels_and_format() {
 }
 
 #[test]
-fn users_with_the_right_change_levels_over_http() {
+fn authorized_users_can_change_levels_over_http() {
     let users = Users::new();
     let [operator, reader] = ["control", "report"].map(|right| users.add(right, &["--admin", right]));
     let engine = Setup::default().config(&users.section("")).config("log: {level: warn}\n").with_http().start();
@@ -97,7 +97,7 @@ fn users_with_the_right_change_levels_over_http() {
 }
 
 #[test]
-fn without_users_nobody_changes_levels_over_http() {
+fn levels_cannot_be_changed_over_http_without_users() {
     let engine = Setup::default().with_http().start();
     assert_eq!(put_as(engine.http_port(), "/log/level", "debug", None).unwrap().status, 403);
     engine.drain().assert_balanced();

@@ -35,28 +35,28 @@ fn without_standard_output_there_is_no_status_line_and_nothing_else_is_missing()
 #[test]
 fn without_standard_error_log_lines_are_lost_and_nothing_else() {
     for place in [FULL, UNREAD] {
-        let mut folder = DataFolder::new();
+        let mut dir = DataFolder::new();
         let engine = with("2", place)
-            .config(&folder.storage("fsync: always"))
-            .environment("EVENTSTREAM_DISK_FAULT", &folder.next_run())
+            .config(&dir.storage("fsync: always"))
+            .environment("EVENTSTREAM_DISK_FAULT", &dir.next_run())
             .start();
         let mut publisher = Publisher::new(1, 0, &["log/a"]).limited(2_000);
         let port = engine.tcp_port();
         // Move the engine into the scope, so that a failed assertion kills it and unblocks the publisher.
         let engine = std::thread::scope(|scope| {
-            folder.fault("write=EIO");
+            dir.fault("write=EIO");
             let publishing = scope.spawn(|| publisher.publish(port, &AtomicBool::new(false)));
             engine.wait_until("a failure", |report| report["counters"]["log_failures"].as_u64() > Some(0));
             engine.set_state("dropping");
             engine.ask(&["reload"]);
             engine.set_state("running");
-            folder.fault("");
+            dir.fault("");
             assert!(publishing.join().unwrap(), "{place}: the event log did not resume");
             engine
         });
         let ended = engine.drain();
         ended.assert_balanced();
         assert_eq!(ended.log, [""; 0], "{place}");
-        assert_eq!(folder.read().0.len(), 2_000);
+        assert_eq!(dir.read().0.len(), 2_000);
     }
 }

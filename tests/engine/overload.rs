@@ -93,8 +93,8 @@ fn wait_for(control: &Control, what: &str, done: impl Fn(&Report) -> bool) -> Du
 }
 
 #[test]
-fn critical_events_get_through_and_the_state_holds_still() {
-    const TEST: &str = "critical_events_get_through_and_the_state_holds_still";
+fn critical_events_get_through_and_the_state_is_stable() {
+    const TEST: &str = "critical_events_get_through_and_the_state_is_stable";
     let Some(link) = Veth::create(TEST) else { return };
     let seen = Arc::new(Seen::default());
     let engine = start(&format!("xdp: {{interface: {}}}\n", link.iface), &seen);

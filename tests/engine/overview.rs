@@ -92,22 +92,22 @@ fn the_screen_of_a_healthy_engine_shows_its_traffic() {
 
 #[test]
 fn a_full_disk_is_named() {
-    let mut folder = DataFolder::new();
-    let config = folder.storage("fsync: always, buffer_bytes: 2097152");
-    let engine = Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &folder.next_run()).start();
-    folder.fault("write=ENOSPC");
+    let mut dir = DataFolder::new();
+    let config = dir.storage("fsync: always, buffer_bytes: 2097152");
+    let engine = Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &dir.next_run()).start();
+    dir.fault("write=ENOSPC");
     publish(engine.tcp_port(), Priority::Medium, 10);
     let screen = wait_for(&engine, "✗ The disk is full.");
     assert!(screen.contains("event log default") && !screen.contains("handler is too slow"), "{screen}");
-    folder.fault("");
+    dir.fault("");
     wait_for(&engine, "✓ Nothing is wrong.");
     engine.drain().assert_balanced();
 }
 
 #[test]
 fn a_consumer_that_hangs_is_named() {
-    let folder = DataFolder::new();
-    let engine = Setup::default().with_http().config(&folder.storage("fsync: always")).start();
+    let dir = DataFolder::new();
+    let engine = Setup::default().with_http().config(&dir.storage("fsync: always")).start();
     let wanted = json!({"sub": 1, "filter": "#", "group": "billing", "start": "earliest", "ack_wait_ms": 300_000});
     let mut consumer = Consumer::subscribed(engine.tcp_port(), wanted);
     publish(engine.tcp_port(), Priority::Medium, 20);
@@ -153,7 +153,7 @@ fn a_hot_receive_queue_is_named() {
     let screen = wait_for(&engine, "! One NIC queue is hot: ");
     assert!(screen.contains("1 other"), "{screen}");
     let sent = load.stop();
-    engine.wait_until("all are in", |report| {
+    engine.wait_until("all events to arrive", |report| {
         report["ledger"]["datagrams"]["parsed"].as_u64() >= Some(sent.datagrams - sent.link_dropped)
     });
     engine.drain().assert_balanced();

@@ -12,7 +12,7 @@ use serde_json::Value;
 const DATAGRAMS: u64 = 100;
 
 #[test]
-fn a_second_engine_on_the_same_port_is_refused_and_told_which_process_has_it() {
+fn a_second_engine_on_the_same_port_fails_and_names_the_owner() {
     const SHARED: &str = "udp: {sockets: 2}\ntcp: {agents: 2}\n";
     let first = Setup::default().config(SHARED).start();
     let holder = format!("eventstream (process {}) has port ", first.pid().as_raw_nonzero());
@@ -20,8 +20,8 @@ fn a_second_engine_on_the_same_port_is_refused_and_told_which_process_has_it() {
         (first.udp_port(), Setup::default().udp_port(first.udp_port())),
         (first.tcp_port(), Setup::default().tcp_port(first.tcp_port())),
     ] {
-        let (status, last_words) = setup.config(SHARED).launch().refused();
-        assert!(last_words.contains(&format!("{holder}{port}")), "{last_words}");
+        let (status, closing_error_code) = setup.config(SHARED).launch().refused();
+        assert!(closing_error_code.contains(&format!("{holder}{port}")), "{closing_error_code}");
         assert_eq!(status.code(), Some(2));
     }
     first.drain().assert_balanced();

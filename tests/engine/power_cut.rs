@@ -3,10 +3,10 @@
 use eventstream_tests::data_folder::DataFolder;
 
 /// Discards a random part of what the last run wrote and did not sync. Returns the number of files that changed.
-pub fn power_cut(folder: &DataFolder, seed: u64) -> usize {
-    if !folder.journal().exists() {
+pub fn power_cut(dir: &DataFolder, seed: u64) -> usize {
+    if !dir.journal().exists() {
         return 0; // the engine had not written anything yet
     }
-    let changed = eventstream::storage::disk::power_cut(&folder.journal(), &folder.path(), seed);
+    let changed = eventstream::storage::disk::power_cut(&dir.journal(), &dir.path(), seed);
     changed.expect("the journal is readable").len()
 }

@@ -15,11 +15,12 @@ fn wait_for(port: u16, reasons: &[&str]) {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let Answer { status, body } = http::get(port, "/readyz").unwrap();
-        let said: Value = serde_json::from_str(&body).unwrap();
-        let said: Vec<&str> = said.as_array().unwrap().iter().map(|one| one["reason"].as_str().unwrap()).collect();
-        assert_eq!(status, if said.is_empty() { 200 } else { 503 }, "{body}");
+        let reported: Value = serde_json::from_str(&body).unwrap();
+        let reported: Vec<&str> =
+            reported.as_array().unwrap().iter().map(|one| one["reason"].as_str().unwrap()).collect();
+        assert_eq!(status, if reported.is_empty() { 200 } else { 503 }, "{body}");
         assert_eq!(http::get(port, "/livez").unwrap().status, 200);
-        if said == reasons {
+        if reported == reasons {
             return;
         }
         assert!(Instant::now() < deadline, "{body} instead of {reasons:?}");
@@ -28,9 +29,9 @@ fn wait_for(port: u16, reasons: &[&str]) {
 }
 
 /// Returns a setup with the smallest log buffers, which fill up quickly.
-fn set_up(folder: &mut DataFolder) -> Setup {
-    let config = folder.storage("fsync: always, buffer_bytes: 2097152");
-    Setup::default().with_http().config(&config).environment("EVENTSTREAM_DISK_FAULT", &folder.next_run())
+fn set_up(dir: &mut DataFolder) -> Setup {
+    let config = dir.storage("fsync: always, buffer_bytes: 2097152");
+    Setup::default().with_http().config(&config).environment("EVENTSTREAM_DISK_FAULT", &dir.next_run())
 }
 
 #[test]
@@ -57,35 +58,35 @@ fn a_probe_without_a_token_learns_only_whether_the_engine_is_ready() {
 
 #[test]
 fn an_engine_whose_disk_is_full_or_hangs_is_not_ready() {
-    let mut folder = DataFolder::new();
-    let engine = set_up(&mut folder).start();
-    folder.fault("write=ENOSPC");
+    let mut dir = DataFolder::new();
+    let engine = set_up(&mut dir).start();
+    dir.fault("write=ENOSPC");
     publish(engine.tcp_port(), Priority::Medium, 10);
     wait_for(engine.http_port(), &["disk_full"]);
-    folder.fault("");
+    dir.fault("");
     wait_for(engine.http_port(), &[]);
     // A slow write stalls the log without failing.
-    folder.fault("slow_ms=5000");
+    dir.fault("slow_ms=5000");
     let port = engine.tcp_port();
     let publisher = std::thread::spawn(move || publish(port, Priority::Medium, 200_000));
     wait_for(engine.http_port(), &["log_stalled"]);
-    folder.fault("");
+    dir.fault("");
     publisher.join().unwrap();
     wait_for(engine.http_port(), &[]);
     engine.drain().assert_balanced();
 }
 
 #[test]
-fn a_draining_engine_is_not_ready_and_says_so() {
-    let mut folder = DataFolder::new();
-    let engine = set_up(&mut folder).start();
+fn a_draining_engine_is_not_ready() {
+    let mut dir = DataFolder::new();
+    let engine = set_up(&mut dir).start();
     let port = engine.http_port();
     // Make the drain take at least a second.
-    folder.fault("slow_ms=1000");
+    dir.fault("slow_ms=1000");
     publish(engine.tcp_port(), Priority::Medium, 10);
-    engine.wait_until("all are in", |report| report["ledger"]["events"]["accepted"] == 10);
+    engine.wait_until("all events to arrive", |report| report["ledger"]["events"]["accepted"] == 10);
     let draining = std::thread::spawn(move || engine.drain());
     wait_for(port, &["draining"]);
-    folder.fault("");
+    dir.fault("");
     draining.join().unwrap().assert_balanced();
 }

@@ -28,7 +28,7 @@ fn wait_for(control: &Control, what: &str, mut done: impl FnMut(&Control) -> boo
 }
 
 #[test]
-fn a_full_table_says_how_far_back_it_remembers() {
+fn a_full_dedup_table_reports_its_effective_window() {
     const IDS: u64 = 5000;
     let engine = start("dedup: {capacity: 1024}");
     let control = engine.control();
@@ -58,7 +58,7 @@ fn a_full_table_says_how_far_back_it_remembers() {
 }
 
 #[test]
-fn latencies_are_there_as_far_as_anything_was_measured() {
+fn only_measured_latencies_are_reported() {
     let engine = start("");
     let control = engine.control();
     let client = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -70,9 +70,9 @@ fn latencies_are_there_as_far_as_anything_was_measured() {
         client.send(&bytes).unwrap();
     };
     send(None);
-    wait_for(&control, "the first", |control| control.ledger().events.processed.realtime == 3);
+    wait_for(&control, "the first datagram", |control| control.ledger().events.processed.realtime == 3);
     send(Some(unix_now() + 5_000_000_000)); // future timestamps are ignored
-    wait_for(&control, "the second", |control| control.ledger().events.processed.realtime == 6);
+    wait_for(&control, "the second datagram", |control| control.ledger().events.processed.realtime == 6);
     let first = serde_json::to_value(control.report()).unwrap();
     assert!(first["latency_ns"]["send_to_handler"].is_null() && first["latency_ns"]["rx_to_consumed"].is_null());
     (0..10).for_each(|_| send(Some(unix_now() - 5_000_000_000)));
@@ -96,7 +96,7 @@ fn latencies_are_there_as_far_as_anything_was_measured() {
 }
 
 #[test]
-fn an_engine_that_deduplicates_nothing_says_nothing_about_it() {
+fn the_report_omits_deduplication_when_it_is_off() {
     let report = start("dedup: {classes: []}").drain();
     assert!(report.dedup.is_none());
     assert_eq!((serde_json::to_value(&report).unwrap()["dedup"].is_null(), report.stalled_links), (true, 0));
@@ -112,7 +112,7 @@ fn datagrams_refused_by_a_pause_have_their_own_counter() {
     let mut bytes = Vec::new();
     encode(&mut bytes, &FrameHeader::new(Priority::High), b"t", b"");
     client.send(&bytes).unwrap();
-    wait_for(&control, "the first", |control| control.ledger().datagrams.socket_received == 1);
+    wait_for(&control, "the first datagram", |control| control.ledger().datagrams.socket_received == 1);
     control.set_state(State::Paused).unwrap();
     let mut sent = 1;
     // The agent sees the pause in its next duty cycle, so it may still accept the first of these.

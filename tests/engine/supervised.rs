@@ -23,7 +23,7 @@ fn setup(supervisor: &Supervisor) -> Setup {
 }
 
 #[test]
-fn the_supervisor_learns_how_the_engine_is() {
+fn the_supervisor_receives_status_notifications() {
     let supervisor = Supervisor::new();
     let engine = setup(&supervisor).start();
     let ready = supervisor.wait_for("READY=1");
@@ -31,11 +31,14 @@ fn the_supervisor_learns_how_the_engine_is() {
     publish(engine.tcp_port(), Priority::Medium, 10);
     engine.drain().assert_balanced();
     let end = supervisor.wait_for("STOPPING=1");
-    assert!(end.contains("EXTEND_TIMEOUT_USEC=45000000"), "five seconds for the drain, plus the rest of the shutdown: {end}");
+    assert!(
+        end.contains("EXTEND_TIMEOUT_USEC=45000000"),
+        "five seconds for the drain, plus the rest of the shutdown: {end}"
+    );
 }
 
 #[test]
-fn the_watchdog_is_fed_only_while_every_data_thread_turns() {
+fn the_watchdog_is_fed_only_while_all_data_threads_make_progress() {
     let supervisor = Supervisor::new();
     let engine = setup(&supervisor).start();
     (0..3).for_each(|_| drop(supervisor.wait_for("WATCHDOG=1")));
@@ -57,8 +60,8 @@ fn a_failed_start_has_error_priority_and_is_retried_only_if_that_can_help() {
     let setting = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).expect(key);
     let final_code: i32 = setting("RestartPreventExitStatus=").parse().unwrap();
     let (variable, value) = setting("Environment=").split_once('=').unwrap();
-    let folder = DataFolder::new();
-    let [config, journal] = ["config.yaml", "journal"].map(|name| folder.path().with_file_name(name));
+    let dir = DataFolder::new();
+    let [config, journal] = ["config.yaml", "journal"].map(|name| dir.path().with_file_name(name));
     let start = |program: &std::path::Path, verb: &str, text: &str, value: &str| {
         fs::write(&config, text).unwrap();
         let stream = File::create(&journal).unwrap();

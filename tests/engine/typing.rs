@@ -19,7 +19,7 @@ fn text(bytes: &[u8]) -> &str {
 fn on_terminal(arguments: &[&str]) -> String {
     let mut python = Command::new("python3");
     python.args(["-c", "import pty, sys; pty.spawn(sys.argv[1:])"]).arg(binaries::engine()).args(arguments);
-    text(&python.output().expect("python3 is there").stdout).to_owned()
+    text(&python.output().expect("python3 is installed").stdout).to_owned()
 }
 
 #[test]
@@ -47,8 +47,8 @@ fn commands_reach_the_engine_without_its_variables_and_despite_a_typo() {
 
 #[test]
 fn senders_text_is_escaped_on_a_terminal_and_raw_in_a_pipe() {
-    let folder = DataFolder::new();
-    let engine = Setup::default().config(&folder.storage("fsync: always")).start();
+    let dir = DataFolder::new();
+    let engine = Setup::default().config(&dir.storage("fsync: always")).start();
     let address = format!("127.0.0.1:{}", engine.tcp_port());
     let (topic, payload) = ("a/\x1b[1m", "one\x1b[2J\ntwo\u{9b}");
     assert!(eventstream(&["send", "--address", &address, topic, payload]).status.success());
@@ -60,7 +60,7 @@ fn senders_text_is_escaped_on_a_terminal_and_raw_in_a_pipe() {
     ended.assert_balanced();
     assert_eq!(ended.processed(), 1);
 
-    let directory = folder.path().display().to_string();
+    let directory = dir.path().display().to_string();
     let export = ["log", "export", "--directory", &directory];
     for json in [json, on_terminal(&[&export[..], &["--text"]].concat())] {
         assert!(!json.trim_end().contains(char::is_control), "{json:?}");

@@ -51,7 +51,7 @@ fn recorder(log: &Log, seed: Option<u64>) -> FnHandler {
                 return Outcome::Retry;
             }
             if random.usize(..20) == 0 {
-                return Outcome::Reject("by chance");
+                return Outcome::Reject("random rejection");
             }
         }
         let topic = event.topic().strip_prefix("topic/").and_then(|number| number.parse().ok());
@@ -247,27 +247,27 @@ fn each_topic_of_a_source_is_handled_in_order_and_nothing_is_missing() {
 }
 
 #[test]
-fn the_order_stands_while_links_overflow_and_states_change() {
+fn order_is_kept_while_links_overflow_and_states_change() {
     check_seeds(Plan { ample: false, reloads: false, retries: false });
 }
 
 #[test]
-fn the_order_stands_across_reloads_that_move_topics_and_nothing_is_missing() {
+fn order_is_kept_without_loss_across_reloads_that_move_topics() {
     check_seeds(Plan { ample: true, reloads: true, retries: false });
 }
 
 #[test]
-fn the_order_stands_across_reloads_while_links_overflow_and_states_change() {
+fn order_is_kept_across_reloads_while_links_overflow_and_states_change() {
     check_seeds(Plan { ample: false, reloads: true, retries: false });
 }
 
 #[test]
-fn strict_order_stands_while_events_are_retried_and_nothing_is_missing() {
+fn strict_order_is_kept_without_loss_during_retries() {
     check_seeds(Plan { ample: true, reloads: false, retries: true });
 }
 
 #[test]
-fn strict_order_stands_while_events_are_retried_links_overflow_and_states_change() {
+fn strict_order_is_kept_during_retries_overflows_and_state_changes() {
     check_seeds(Plan { ample: false, reloads: false, retries: true });
 }
 
@@ -297,7 +297,7 @@ fn a_seed_repeats_its_run() {
 
 /// Control test: reloads must actually move topics under load, or the tests above would prove little.
 #[test]
-fn the_runs_move_topics_with_events_on_their_way() {
+fn the_runs_move_topics_with_events_in_flight() {
     let moved = |handled: &[Handled]| {
         let mut classes: HashMap<(u16, usize), Class> = HashMap::new();
         handled.iter().filter(|e| classes.insert((e.source, e.topic), e.class).is_some_and(|c| c != e.class)).count()

@@ -12,7 +12,7 @@ use serde_json::Value;
 const ACK_BYTES: usize = 26;
 
 /// Returns a frame that requests an acknowledgement.
-pub fn asking(priority: Priority, id: Option<u64>, topic: &str, payload: &[u8]) -> Vec<u8> {
+pub fn frame_with_ack(priority: Priority, id: Option<u64>, topic: &str, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let header = FrameHeader { id: id.map(wire_id), flags: FLAG_ACK, ..FrameHeader::new(priority) };
     encode(&mut bytes, &header, topic.as_bytes(), payload);
@@ -34,7 +34,7 @@ pub struct Ack {
 
 /// The responses that a client has received.
 #[derive(Debug, Default)]
-pub struct Told {
+pub struct Responses {
     pub acks: Vec<Ack>,
     /// Number of frames that carried the acks.
     pub frames: usize,
@@ -42,7 +42,7 @@ pub struct Told {
     pub others: Vec<Value>,
 }
 
-impl Told {
+impl Responses {
     pub fn ordinals(&self) -> Vec<u64> {
         let mut ordinals: Vec<u64> = self.acks.iter().map(|ack| ack.ordinal).collect();
         ordinals.sort_unstable();
@@ -74,29 +74,29 @@ impl Reader {
     }
 
     /// Reads until `count` acks have arrived.
-    pub fn read(&mut self, count: usize) -> Told {
-        let mut told = Told::default();
-        while told.acks.len() < count {
-            assert!(self.next(&mut told), "the engine closed the connection: {told:?}");
+    pub fn read(&mut self, count: usize) -> Responses {
+        let mut acked = Responses::default();
+        while acked.acks.len() < count {
+            assert!(self.next(&mut acked), "the engine closed the connection: {acked:?}");
         }
-        assert_eq!(told.acks.len(), count, "{told:?}");
-        told
+        assert_eq!(acked.acks.len(), count, "{acked:?}");
+        acked
     }
 
     /// Reads until the engine closes the connection.
-    pub fn read_to_end(&mut self) -> Told {
-        let mut told = Told::default();
-        while self.next(&mut told) {}
-        told
+    pub fn read_to_end(&mut self) -> Responses {
+        let mut acked = Responses::default();
+        while self.next(&mut acked) {}
+        acked
     }
 
-    fn next(&mut self, told: &mut Told) -> bool {
-        self.try_next(told).unwrap_or_else(|error| panic!("{error}: {told:?}"))
+    fn next(&mut self, acked: &mut Responses) -> bool {
+        self.try_next(acked).unwrap_or_else(|error| panic!("{error}: {acked:?}"))
     }
 
     /// Reads one frame. Returns false if the engine has closed the connection, or an error if the frame is truncated,
     /// as can happen when the engine is killed.
-    pub fn try_next(&mut self, told: &mut Told) -> io::Result<bool> {
+    pub fn try_next(&mut self, acked: &mut Responses) -> io::Result<bool> {
         let mut length = [0; 4];
         match self.stream.read_exact(&mut length) {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(false),
@@ -107,14 +107,14 @@ impl Reader {
         let topic_bytes = usize::from(u16::from_be_bytes([body[1], body[2]]));
         let (topic, payload) = body[3..].split_at(topic_bytes);
         if topic != b"$esc/ack" {
-            told.others.push(serde_json::from_slice(payload).expect("answers are JSON"));
+            acked.others.push(serde_json::from_slice(payload).expect("responses are JSON"));
             return Ok(true);
         }
-        told.frames += 1;
+        acked.frames += 1;
         self.count.fetch_add((payload.len() / ACK_BYTES) as u64, Ordering::Relaxed);
         let acks = payload.chunks_exact(ACK_BYTES);
         assert!(acks.remainder().is_empty() && !payload.is_empty());
-        told.acks.extend(acks.map(|ack| Ack {
+        acked.acks.extend(acks.map(|ack| Ack {
             status: ack[0],
             reason: ack[1],
             ordinal: u64::from_be_bytes(ack[2..10].try_into().expect("eight bytes")),

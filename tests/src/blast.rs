@@ -71,7 +71,7 @@ impl Blast {
 
     /// Stops the generator early and returns its counts.
     pub fn stop(mut self) -> Sent {
-        process::terminate(&mut self.child, PATIENCE).expect("a child of ours");
+        process::terminate(&mut self.child, PATIENCE).expect("the child can be waited for");
         self.finish()
     }
 
@@ -80,11 +80,11 @@ impl Blast {
         // The generator writes one line to each pipe, so reading them in turn cannot deadlock.
         let mut output = String::new();
         self.child.stdout.take().expect("piped").read_to_string(&mut output).expect("text");
-        let mut said = String::new();
-        self.child.stderr.take().expect("piped").read_to_string(&mut said).expect("text");
-        let status = self.child.wait().expect("a child of ours");
+        let mut reported = String::new();
+        self.child.stderr.take().expect("piped").read_to_string(&mut reported).expect("text");
+        let status = self.child.wait().expect("the child can be waited for");
         let report: Value = serde_json::from_str(&output)
-            .unwrap_or_else(|error| panic!("blast {}: {status}, {error}: {output}{said}", self.arguments));
+            .unwrap_or_else(|error| panic!("blast {}: {status}, {error}: {output}{reported}", self.arguments));
         let count = |key: &str| report[key].as_u64().unwrap_or(0);
         assert!(report["failure"].is_null(), "blast {}: {report}", self.arguments);
         Sent {

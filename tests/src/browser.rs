@@ -8,21 +8,21 @@ use eventstream_support::debian::Suite;
 use eventstream_support::process::bound_to_us;
 
 /// Returns the directory that contains the browser, or the reason why it is unavailable.
-fn folder() -> Result<&'static Path, &'static str> {
-    static FOLDER: LazyLock<Result<PathBuf, String>> = LazyLock::new(|| {
+fn dir() -> Result<&'static Path, &'static str> {
+    static DIRECTORY: LazyLock<Result<PathBuf, String>> = LazyLock::new(|| {
         let unpack = || Suite::open("bookworm")?.programs("browser", &["chromium"]);
         unpack().map_err(|error| error.to_string())
     });
-    FOLDER.as_deref().map_err(String::as_str)
+    DIRECTORY.as_deref().map_err(String::as_str)
 }
 
 /// Returns a command for a headless browser with its files in `profile` and background networking disabled. The error
 /// explains why the browser is unavailable.
 pub fn command(profile: &Path) -> Result<Command, &'static str> {
-    let folder = folder()?;
-    let libraries = folder.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
+    let dir = dir()?;
+    let libraries = dir.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
     let libraries = std::env::join_paths([libraries.join("pulseaudio"), libraries]).map_err(|_| "a `:` in its path")?;
-    let mut command = bound_to_us(folder.join("usr/lib/chromium/chromium"));
+    let mut command = bound_to_us(dir.join("usr/lib/chromium/chromium"));
     command.env("LD_LIBRARY_PATH", libraries).arg(format!("--user-data-dir={}", profile.display()));
     command.args(["--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--no-proxy-server"]);
     command.args(["--disable-background-networking", "--disable-component-update", "--disable-sync"]);

@@ -11,8 +11,8 @@ use rcgen::{
 use tempfile::TempDir;
 
 /// A test CA. Its certificate and those it signs are in a temporary directory, which is deleted on drop.
-pub struct Authority {
-    folder: TempDir,
+pub struct TestCa {
+    dir: TempDir,
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 
@@ -23,40 +23,40 @@ pub struct Signed {
     pub key: PathBuf,
 }
 
-impl Default for Authority {
+impl Default for TestCa {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Authority {
+impl TestCa {
     pub fn new() -> Self {
-        let folder = TempDir::new().expect("a temporary directory");
+        let dir = TempDir::new().expect("a temporary directory");
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         // The directory's random name gives each CA a distinct subject.
-        let name = folder.path().file_name().expect("a directory name").display();
+        let name = dir.path().file_name().expect("a directory name").display();
         params.distinguished_name.push(DnType::CommonName, format!("Test authority {name}"));
         let issuer = CertifiedIssuer::self_signed(params, key()).expect("a certificate");
-        fs::write(folder.path().join("ca.pem"), issuer.pem()).expect("the folder is ours");
-        Self { folder, issuer }
+        fs::write(dir.path().join("ca.pem"), issuer.pem()).expect("the directory is writable");
+        Self { dir, issuer }
     }
 
     pub fn file(&self) -> PathBuf {
-        self.folder.path().join("ca.pem")
+        self.dir.path().join("ca.pem")
     }
 
     /// Returns the CA's own certificate and key, which a server must not use.
     pub fn itself(&self) -> Signed {
-        let key = self.folder.path().join("ca.key");
-        fs::write(&key, self.issuer.key().serialize_pem()).expect("the folder is ours");
+        let key = self.dir.path().join("ca.key");
+        fs::write(&key, self.issuer.key().serialize_pem()).expect("the directory is writable");
         Signed { certificate: self.file(), key }
     }
 
     /// Returns the CA's directory, where tests can put other files.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     /// Signs a currently valid certificate for a host name or IP address.
@@ -74,10 +74,10 @@ impl Authority {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let key = key();
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
-        let path = |kind: &str| self.folder.path().join(format!("{name}-{year}.{kind}"));
+        let path = |kind: &str| self.dir.path().join(format!("{name}-{year}.{kind}"));
         let signed = Signed { certificate: path("pem"), key: path("key") };
-        fs::write(&signed.certificate, certificate.pem()).expect("the folder is ours");
-        fs::write(&signed.key, key.serialize_pem()).expect("the folder is ours");
+        fs::write(&signed.certificate, certificate.pem()).expect("the directory is writable");
+        fs::write(&signed.key, key.serialize_pem()).expect("the directory is writable");
         signed
     }
 

@@ -36,27 +36,27 @@ pub fn publish(port: u16, priority: Priority, count: u64) {
     for number in 0..count {
         bytes.extend(event(priority, "good/client", &number.to_be_bytes()));
         if bytes.len() > 1 << 16 {
-            stream.write_all(&bytes).expect("the engine reads");
+            stream.write_all(&bytes).expect("the write succeeds");
             bytes.clear();
         }
     }
-    stream.write_all(&bytes).expect("the engine reads");
+    stream.write_all(&bytes).expect("the write succeeds");
     stream.shutdown(Shutdown::Write).expect("an open connection");
-    let answers = stream.read_to_end(&mut bytes).expect("the engine ends the connection in order");
+    let answers = stream.read_to_end(&mut bytes).expect("the engine closes the connection cleanly");
     assert_eq!(answers, 0, "well-formed events are not answered");
 }
 
 /// Reads until the engine closes the connection. Returns the topic and JSON payload of each frame.
 pub fn read_answers(stream: &mut TcpStream) -> Vec<(String, Value)> {
     let mut bytes = Vec::new();
-    stream.read_to_end(&mut bytes).expect("the engine ends the connection in order");
+    stream.read_to_end(&mut bytes).expect("the engine closes the connection cleanly");
     let mut answers = Vec::new();
     let mut rest = &bytes[..];
     while let Some((length, body)) = rest.split_first_chunk::<4>() {
         let (frame, after) = body.split_at(u32::from_be_bytes(*length) as usize);
         let topic_bytes = usize::from(u16::from_be_bytes([frame[1], frame[2]]));
         let (topic, payload) = frame[3..].split_at(topic_bytes);
-        let payload = serde_json::from_slice(payload).expect("answers are JSON");
+        let payload = serde_json::from_slice(payload).expect("responses are JSON");
         answers.push((String::from_utf8(topic.to_vec()).expect("topics are UTF-8"), payload));
         rest = after;
     }

@@ -63,7 +63,7 @@ impl Consumer {
 
     /// Sends a request and waits for the response. Events that arrive first are kept for [`received`](Self::received).
     pub fn ask(&mut self, topic: &str, payload: &Value) -> Result<Value, Value> {
-        self.try_ask(topic, payload).expect("the engine answers")
+        self.try_ask(topic, payload).expect("the engine responds")
     }
 
     /// Sends a request and waits for the response. Returns an I/O error if the engine is down.
@@ -80,7 +80,7 @@ impl Consumer {
 
     /// Sends a request that must fail, and returns the error code.
     pub fn refusal(&mut self, topic: &str, payload: &Value) -> String {
-        let refused = self.ask(topic, payload).expect_err("it is refused");
+        let refused = self.ask(topic, payload).expect_err("the request is rejected");
         refused["code"].as_str().expect("a code").to_owned()
     }
 
@@ -123,7 +123,7 @@ impl Consumer {
         (0..count)
             .map(|_| {
                 let event = self.event().expect("an event");
-                self.done(sub, &[event.offset]).expect("the engine reads");
+                self.done(sub, &[event.offset]).expect("the write succeeds");
                 event
             })
             .collect()

@@ -64,8 +64,8 @@ impl DataFolder {
         // Make each file unique, so that repeating a fault triggers it again. The rename makes the update atomic.
         self.faults += 1;
         let (new, order) = (self.root.path().join("control.new"), "\n".repeat(self.faults as usize));
-        fs::write(&new, format!("{words}{order}")).expect("the folder is ours");
-        fs::rename(new, self.control()).expect("the folder is ours");
+        fs::write(&new, format!("{words}{order}")).expect("the directory is writable");
+        fs::rename(new, self.control()).expect("the directory is writable");
     }
 
     /// Verifies the stream `default`. Returns its records in order, and any problems found.
@@ -83,7 +83,7 @@ fn read(directory: &Path, trust: Trust) -> (Vec<Logged>, Findings) {
     let disk = Arc::new(RealDisk);
     let survey = Survey::of(&*disk, directory, "default", trust).expect("the log can be read");
     let (view, findings) = survey.into_view(disk, directory.to_owned(), "default");
-    let mut reader = Arc::new(view).reader(Start::Earliest, None).expect("a beginning");
+    let mut reader = Arc::new(view).reader(Start::Earliest, None).expect("a valid start position");
     let mut records = Vec::new();
     while let Some(item) = reader.read().expect("the log can be read") {
         let Item::Record(record) = item else { continue };

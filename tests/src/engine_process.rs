@@ -35,7 +35,7 @@ pub struct Setup {
 pub struct Engine {
     child: Child,
     binary: PathBuf,
-    folder: TempDir,
+    dir: TempDir,
     ready: String,
     output: Output,
     log: Output,
@@ -151,10 +151,10 @@ impl Setup {
 
     /// Starts the engine without waiting, so that a test can kill it during startup.
     pub fn launch(&self) -> Engine {
-        let folder = TempDir::new().expect("a temporary directory");
+        let dir = TempDir::new().expect("a temporary directory");
         // Disable load shedding, so that a busy machine cannot change the overload state. Other settings keep their
         // defaults.
-        let socket = folder.path().join("control.sock");
+        let socket = dir.path().join("control.sock");
         let config = format!(
             "admin: {{enabled: {}, port: 0{}}}\ncontrol: {{socket: {}, {}}}\n",
             self.has_http,
@@ -163,7 +163,7 @@ impl Setup {
             eventstream_support::NO_SHEDDING
         );
         let listen = format!("listen: {{udp_port: {}, tcp_port: {}{}}}\n", self.udp_port, self.tcp_port, self.listen);
-        fs::write(folder.path().join("config.yaml"), config + &listen + &self.config).expect("the folder is ours");
+        fs::write(dir.path().join("config.yaml"), config + &listen + &self.config).expect("the directory is writable");
         let (program, arguments) = match self.wrapper.split_first() {
             None => (self.binary.as_os_str(), &[][..]),
             Some((wrapper, arguments)) => (wrapper.as_ref(), arguments),
@@ -173,11 +173,8 @@ impl Setup {
         if !self.wrapper.is_empty() {
             command.arg(&self.binary);
         }
-        command
-            .args(["run", "--config"])
-            .arg(folder.path().join("config.yaml"))
-            .args(self.is_quiet.then_some("--quiet"));
-        command.arg("--report").arg(folder.path().join("report.json"));
+        command.args(["run", "--config"]).arg(dir.path().join("config.yaml")).args(self.is_quiet.then_some("--quiet"));
+        command.arg("--report").arg(dir.path().join("report.json"));
         // Older engines do not have the flag, and always print the tables.
         command.args((self.binary == crate::binaries::engine()).then_some("--verbose"));
         if let Some(interface) = &self.interface {
@@ -187,7 +184,7 @@ impl Setup {
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the engine starts");
         let output = Output::of(child.stdout.take().expect("piped"));
         let log = Output::of(child.stderr.take().expect("piped"));
-        Engine { child, binary: self.binary.clone(), folder, ready: String::new(), output, log }
+        Engine { child, binary: self.binary.clone(), dir, ready: String::new(), output, log }
     }
 }
 
@@ -232,22 +229,22 @@ impl Engine {
 
     /// Replaces the configuration that the test gave, for a reload.
     pub fn rewrite_config(&self, yaml: &str) {
-        let path = self.folder.path().join("config.yaml");
-        let text = fs::read_to_string(&path).expect("the engine has read it");
+        let path = self.dir.path().join("config.yaml");
+        let text = fs::read_to_string(&path).expect("the configuration is readable");
         // Keep the first three lines, which the harness wrote.
         let own: String = text.split_inclusive('\n').take(3).collect();
-        fs::write(path, own + yaml).expect("the folder is ours");
+        fs::write(path, own + yaml).expect("the directory is writable");
     }
 
     /// Returns a CLI command for this engine without running it.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.binary);
-        command.args(arguments).arg("--config").arg(self.folder.path().join("config.yaml"));
+        command.args(arguments).arg("--config").arg(self.dir.path().join("config.yaml"));
         command
     }
 
     pub fn socket(&self) -> PathBuf {
-        self.folder.path().join("control.sock")
+        self.dir.path().join("control.sock")
     }
 
     /// Polls the report until `done` returns true, and returns that report.
@@ -296,17 +293,18 @@ impl Engine {
 
     /// Returns the total CPU time of the engine's live threads.
     pub fn cpu_time(&self) -> Duration {
-        let threads = fs::read_dir(format!("/proc/{}/task", self.pid().as_raw_nonzero())).expect("the engine is running");
+        let threads =
+            fs::read_dir(format!("/proc/{}/task", self.pid().as_raw_nonzero())).expect("the engine is running");
         let texts = threads.flatten().filter_map(|thread| fs::read_to_string(thread.path().join("schedstat")).ok());
         Duration::from_nanos(texts.filter_map(|text| text.split(' ').next()?.parse::<u64>().ok()).sum())
     }
 
     /// Sends SIGTERM and waits for the engine to exit. Returns its status, report and log.
     pub fn drain(mut self) -> Ended {
-        let status = process::terminate(&mut self.child, PATIENCE).expect("a child of ours");
+        let status = process::terminate(&mut self.child, PATIENCE).expect("the child can be waited for");
         self.output.join();
         self.log.join();
-        let path = self.folder.path().join("report.json");
+        let path = self.dir.path().join("report.json");
         let text = fs::read_to_string(path).unwrap_or_else(|error| panic!("{status}, {error}: {:?}", self.log.lines()));
         let report = serde_json::from_str(&text).expect("the report is JSON");
         Ended { status, report, log: self.log.lines() }
@@ -314,8 +312,9 @@ impl Engine {
 
     /// Waits for an engine that fails to start. Returns its exit status and last log line.
     pub fn refused(mut self) -> (ExitStatus, String) {
-        let status =
-            process::wait(&mut self.child, Instant::now() + PATIENCE, None).expect("a child of ours").expect("the engine exits");
+        let status = process::wait(&mut self.child, Instant::now() + PATIENCE, None)
+            .expect("the child can be waited for")
+            .expect("the engine exits");
         self.log.join();
         (status, self.log.lines().pop().unwrap_or_default())
     }
@@ -372,17 +371,17 @@ pub fn sum(report: &Value, path: &str) -> u64 {
 
 /// Collects the lines from a pipe, with their arrival times.
 struct Output {
-    said: Arc<(Mutex<Said>, Condvar)>,
+    captured: Arc<(Mutex<Captured>, Condvar)>,
     reader: Option<JoinHandle<()>>,
 }
 
 #[derive(Default)]
-struct Said {
+struct Captured {
     lines: Vec<(String, Instant)>,
-    is_over: bool,
+    is_closed: bool,
 }
 
-impl Said {
+impl Captured {
     fn line_with(&self, text: &str) -> Option<(String, Instant)> {
         self.lines.iter().find(|(line, _)| line.contains(text)).cloned()
     }
@@ -390,30 +389,30 @@ impl Said {
 
 impl Output {
     fn of(pipe: impl Read + Send + 'static) -> Self {
-        let said: Arc<(Mutex<Said>, Condvar)> = Arc::default();
-        let shared = said.clone();
+        let captured: Arc<(Mutex<Captured>, Condvar)> = Arc::default();
+        let shared = captured.clone();
         let reader = std::thread::spawn(move || {
             for line in BufReader::new(pipe).split(b'\n').map_while(Result::ok) {
                 let line = String::from_utf8_lossy(&line).into_owned();
                 lock(&shared.0).lines.push((line, Instant::now()));
                 shared.1.notify_all();
             }
-            lock(&shared.0).is_over = true;
+            lock(&shared.0).is_closed = true;
             shared.1.notify_all();
         });
-        Self { said, reader: Some(reader) }
+        Self { captured, reader: Some(reader) }
     }
 
     /// Waits up to `within` for a line that contains `text`.
     fn wait_for(&self, text: &str, within: Duration) -> Option<(String, Instant)> {
-        let guard = lock(&self.said.0);
-        let waits = |said: &mut Said| !said.is_over && said.line_with(text).is_none();
-        let waited = self.said.1.wait_timeout_while(guard, within, waits);
+        let guard = lock(&self.captured.0);
+        let waits = |captured: &mut Captured| !captured.is_closed && captured.line_with(text).is_none();
+        let waited = self.captured.1.wait_timeout_while(guard, within, waits);
         waited.unwrap_or_else(PoisonError::into_inner).0.line_with(text)
     }
 
     fn lines(&self) -> Vec<String> {
-        lock(&self.said.0).lines.iter().map(|(line, _)| line.clone()).collect()
+        lock(&self.captured.0).lines.iter().map(|(line, _)| line.clone()).collect()
     }
 
     fn join(&mut self) {

@@ -12,7 +12,7 @@ pub struct Mounted(PathBuf);
 impl Mounted {
     /// Mounts a file system of `bytes` at `path`. Fails without the privilege to mount.
     pub fn at(path: PathBuf, bytes: usize) -> Result<Self, String> {
-        fs::create_dir_all(&path).expect("the directory is ours");
+        fs::create_dir_all(&path).expect("the directory is writable");
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"]).arg(&path);
         capture(&mut mount).map_err(|error| error.to_string())?;

@@ -10,7 +10,7 @@ use crate::data_folder::DataFolder;
 
 pub struct NatsServer {
     program: PathBuf,
-    folder: DataFolder,
+    dir: DataFolder,
     port: u16,
     process: Child,
 }
@@ -23,18 +23,18 @@ fn program() -> eventstream_support::Result<PathBuf> {
     Ok(suite.programs("nats", &["nats-server"])?.join("usr/sbin/nats-server"))
 }
 
-fn serve(program: &Path, folder: &Path, port: u16) -> Child {
+fn serve(program: &Path, dir: &Path, port: u16) -> Child {
     let mut server = bound_to_us(program);
-    server.args(["-js", "-a", "127.0.0.1", "-l", "/dev/null", "-p", &port.to_string(), "-sd"]).arg(folder);
+    server.args(["-js", "-a", "127.0.0.1", "-l", "/dev/null", "-p", &port.to_string(), "-sd"]).arg(dir);
     server.spawn().unwrap()
 }
 
 impl NatsServer {
     pub fn start() -> eventstream_support::Result<Self> {
-        let (program, folder) = (program()?, DataFolder::new());
+        let (program, dir) = (program()?, DataFolder::new());
         let port = crate::ports::reserved();
-        let process = serve(&program, &folder.path(), port);
-        Ok(Self { program, folder, port, process })
+        let process = serve(&program, &dir.path(), port);
+        Ok(Self { program, dir, port, process })
     }
 
     pub fn url(&self) -> String {
@@ -45,7 +45,7 @@ impl NatsServer {
     pub fn kill(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
-        self.process = serve(&self.program, &self.folder.path(), self.port);
+        self.process = serve(&self.program, &self.dir.path(), self.port);
     }
 }
 

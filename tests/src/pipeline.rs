@@ -490,8 +490,8 @@ impl Pipeline {
         assert_eq!(ledger.datagrams.socket_received, self.sent_datagrams);
         assert_eq!(ledger.datagrams.parsed, self.sent_datagrams);
         assert_eq!(ledger.events.accepted, self.sent_events);
-        let told = (0..self.senders.len()).map(|source| self.progress(source));
-        let (dispatched, settled) = told.fold((0, 0), |sum, of| (sum.0 + of.dispatched, sum.1 + of.settled));
+        let progress = (0..self.senders.len()).map(|source| self.progress(source));
+        let (dispatched, settled) = progress.fold((0, 0), |sum, of| (sum.0 + of.dispatched, sum.1 + of.settled));
         assert_eq!((dispatched, settled), (self.sent_events, self.sent_events), "credits");
         for (pool, in_flight) in self.frames_in_flight() {
             assert_eq!(in_flight, 0, "frames were not returned to {pool}");

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use eventstream::frame::Priority;
 use fastrand::Rng;
 
-use crate::acks::{Ack, Reader, Told, asking};
+use crate::acks::{Ack, Reader, Responses, frame_with_ack};
 use crate::client::try_connect;
 
 pub const DURABLE: u8 = 1;
@@ -132,12 +132,12 @@ impl Publisher {
                 return true;
             }
             let fresh = if stops { Vec::new() } else { self.make() };
-            let mut told = Told::default();
-            if self.send(&mut stream, &fresh).is_err() || !matches!(reader.try_next(&mut told), Ok(true)) {
+            let mut acked = Responses::default();
+            if self.send(&mut stream, &fresh).is_err() || !matches!(reader.try_next(&mut acked), Ok(true)) {
                 return false;
             }
-            assert!(told.others.is_empty(), "{told:?}");
-            told.acks.iter().for_each(|ack| self.take(ack));
+            assert!(acked.others.is_empty(), "{acked:?}");
+            acked.acks.iter().for_each(|ack| self.take(ack));
         }
     }
 
@@ -161,7 +161,7 @@ impl Publisher {
     fn send(&self, stream: &mut TcpStream, ids: &[u64]) -> std::io::Result<()> {
         let frame = |id: &u64| {
             let topic = self.topics[*id as usize % self.topics.len()];
-            asking(Priority::Medium, Some(*id), topic, &payload_of(*id))
+            frame_with_ack(Priority::Medium, Some(*id), topic, &payload_of(*id))
         };
         stream.write_all(&ids.iter().flat_map(frame).collect::<Vec<u8>>())
     }

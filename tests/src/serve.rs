@@ -53,8 +53,8 @@ impl Gateway {
 
     /// Like [`start`](Self::start), with extra keys for the `engine` and `listen` sections.
     pub fn start_with(engine: &Engine, engine_keys: &str, listen_keys: &str, config: &str) -> Self {
-        let folder = TempDir::new().unwrap();
-        let file = folder.path().join("serve.yaml");
+        let dir = TempDir::new().unwrap();
+        let file = dir.path().join("serve.yaml");
         let port = engine.tcp_port();
         let text = format!(
             "engine: {{address: '127.0.0.1:{port}'{engine_keys}}}\nlisten: {{address: '127.0.0.1:0'{listen_keys}}}\n{config}\n"
@@ -66,7 +66,7 @@ impl Gateway {
         BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut ready).unwrap();
         let mut ports = ready.trim().split(',').map(|address| address.rsplit(':').next()?.parse::<u16>().ok());
         let port = ports.next().flatten().unwrap_or_else(|| panic!("not ready: {ready:?}"));
-        Self { port, status_port: ports.next().flatten(), child, _folder: folder }
+        Self { port, status_port: ports.next().flatten(), child, _folder: dir }
     }
 
     pub fn port(&self) -> u16 {

@@ -103,7 +103,7 @@ impl Subscriber {
 
     /// Sends raw frames.
     pub fn send(&mut self, frames: &[u8]) {
-        self.stream.write_all(frames).expect("the engine reads");
+        self.stream.write_all(frames).expect("the write succeeds");
     }
 
     /// Sends a subscription request that must fail, and returns the error code.
@@ -133,8 +133,8 @@ impl Subscriber {
     }
 
     /// Reads frames until none arrives within the timeout.
-    pub fn heard_within(&mut self, patience: Duration) -> Vec<Heard> {
-        self.stream.set_read_timeout(Some(patience)).expect("a timeout above zero");
+    pub fn read_until_idle(&mut self, timeout: Duration) -> Vec<Heard> {
+        self.stream.set_read_timeout(Some(timeout)).expect("a timeout above zero");
         let mut heard = Vec::new();
         while let Ok(Some(next)) = self.try_next() {
             heard.push(next);

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 /// A users file in a temporary directory, which is deleted on drop.
 pub struct Users {
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Default for Users {
@@ -21,13 +21,13 @@ impl Default for Users {
 impl Users {
     /// Creates a file with no users.
     pub fn new() -> Self {
-        let folder = TempDir::new().expect("a temporary directory");
-        fs::write(folder.path().join("users.yaml"), "users: []\n").expect("the folder is ours");
-        Self { folder }
+        let dir = TempDir::new().expect("a temporary directory");
+        fs::write(dir.path().join("users.yaml"), "users: []\n").expect("the directory is writable");
+        Self { dir }
     }
 
     pub fn file(&self) -> PathBuf {
-        self.folder.path().join("users.yaml")
+        self.dir.path().join("users.yaml")
     }
 
     /// Returns an `eventstream user` command for this file.

@@ -12,7 +12,8 @@ use eventstream_support::testbed::{Options, Testbed};
 /// It locks the directory of the test binaries, because nextest runs each test in a process of its own.
 pub fn turn() -> File {
     let binary = std::env::current_exe().expect("the test binary exists");
-    let directory = File::open(binary.parent().expect("it is in a directory")).expect("the directory is readable");
+    let directory =
+        File::open(binary.parent().expect("the binary has a parent directory")).expect("the directory is readable");
     directory.lock().expect("the directory can be locked");
     directory
 }

@@ -17,10 +17,10 @@ fn page(mut browser: Command, engine: &Engine) -> String {
 }
 
 #[test]
-fn a_browser_shows_what_is_wrong_and_runs_nothing_that_senders_wrote() {
+fn the_page_shows_findings_and_escapes_sender_input() {
     let profile = tempfile::tempdir().unwrap();
     if let Err(reason) = browser::command(profile.path()) {
-        return skipped("a_browser_shows_what_is_wrong_and_runs_nothing_that_senders_wrote", reason);
+        return skipped("the_page_shows_findings_and_escapes_sender_input", reason);
     }
     let engine = Setup::default().with_http().start();
     let topic = "<img src=x onerror=document.title='run'>";

@@ -23,9 +23,9 @@ fn example(compiler: &mut Command, code: &Path, example: &mut Command) {
     std::fs::create_dir_all(code).unwrap();
     run(compiler.arg("-I").arg(workspace_root().join("gateway/proto")).arg("eventstream.proto"));
     example.env("no_proxy", "127.0.0.1").env("EVENTSTREAM_GATEWAY", format!("127.0.0.1:{}", gateway.port()));
-    let said = run(example);
-    assert_eq!(said.matches("published: OUTCOME_PROCESSED").count(), 3, "{said}");
-    assert!(said.ends_with("received: sensor/temp 2\n"), "{said}");
+    let reported = run(example);
+    assert_eq!(reported.matches("published: OUTCOME_PROCESSED").count(), 3, "{reported}");
+    assert!(reported.ends_with("received: sensor/temp 2\n"), "{reported}");
 }
 
 #[test]
@@ -34,8 +34,8 @@ fn the_python_example_publishes_and_reads() {
         Ok(package) => package,
         Err(error) => return skipped("the_python_example_publishes_and_reads", &error.to_string()),
     };
-    let folder = DataFolder::new();
-    let code = folder.path();
+    let dir = DataFolder::new();
+    let code = dir.path();
     let out = |kind: &str| format!("--{kind}={}", code.display());
     let mut compiler = tools.python();
     compiler.args(["-m", "grpc_tools.protoc"]).args([out("python_out"), out("grpc_python_out")]);
@@ -52,8 +52,8 @@ fn the_go_example_publishes_and_reads() {
     if !has_packages || ["go", "protoc"].into_iter().any(|name| Command::new(name).output().is_err()) {
         return skipped("the_go_example_publishes_and_reads", "there is no Go with Debian's packages for gRPC");
     }
-    let folder = DataFolder::new();
-    let code = folder.path().join("src");
+    let dir = DataFolder::new();
+    let code = dir.path().join("src");
     let mut compiler = Command::new("protoc");
     for kind in ["go", "go-grpc"] {
         compiler.arg(format!("--{kind}_out={}", code.display()));
@@ -61,6 +61,6 @@ fn the_go_example_publishes_and_reads() {
     }
     let mut program = Command::new("go");
     program.arg("run").arg(workspace_root().join("gateway/examples/grpc_client.go"));
-    program.env("GO111MODULE", "off").env("GOPATH", format!("{}:{PACKAGES}", folder.path().display()));
+    program.env("GO111MODULE", "off").env("GOPATH", format!("{}:{PACKAGES}", dir.path().display()));
     example(&mut compiler, &code, &mut program);
 }

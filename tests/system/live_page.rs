@@ -28,12 +28,13 @@ impl Browser {
         let mut command = browser::command(profile.path())?;
         command.arg("--remote-debugging-port=0");
         let mut child = command.arg(url).stderr(Stdio::piped()).spawn().unwrap();
-        let mut said = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
-        let address = said.find_map(|line| Some(line.split_once("ws://127.0.0.1:")?.1.to_owned()));
-        let port: u16 =
-            address.and_then(|rest| rest.split('/').next()?.parse().ok()).expect("the browser prints its DevTools address");
+        let mut reported = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
+        let address = reported.find_map(|line| Some(line.split_once("ws://127.0.0.1:")?.1.to_owned()));
+        let port: u16 = address
+            .and_then(|rest| rest.split('/').next()?.parse().ok())
+            .expect("the browser prints its DevTools address");
         // Keep draining stderr, so that the browser does not block on a full pipe.
-        std::thread::spawn(move || said.for_each(drop));
+        std::thread::spawn(move || reported.for_each(drop));
         let agent: ureq::Agent = ureq::Agent::config_builder().proxy(None).build().into();
         // The browser listens before it has opened its first page.
         let deadline = Instant::now() + PATIENCE;

@@ -17,8 +17,8 @@ fn the_server_does_what_its_description_says() {
         Ok(package) => package,
         Err(error) => return skipped(TEST, &error.to_string()),
     };
-    let folder = DataFolder::new();
-    let engine = engine(&folder);
+    let dir = DataFolder::new();
+    let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "");
     let mut command = schemathesis.python();
     command.arg(schemathesis.path().join("bin/schemathesis"));

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use eventstream::frame::Priority;
 use eventstream_support::debian::Suite;
 use eventstream_support::process::{bound_to_us, capture, terminate, workspace_root};
-use eventstream_tests::certificates::Authority;
+use eventstream_tests::certificates::TestCa;
 use eventstream_tests::client::{PATIENCE, publish};
 use eventstream_tests::consumer::Consumer;
 use eventstream_tests::data_folder::DataFolder;
@@ -35,11 +35,11 @@ const IRREGULAR: &[&str] = &[
 
 /// Returns the directory of the Prometheus binaries, or the reason why they are unavailable.
 fn programs() -> Result<&'static Path, &'static str> {
-    static FOLDER: LazyLock<Result<PathBuf, String>> = LazyLock::new(|| {
+    static DIRECTORY: LazyLock<Result<PathBuf, String>> = LazyLock::new(|| {
         let unpack = || Suite::open("bookworm")?.package("prometheus");
-        unpack().map(|folder| folder.join("usr/bin")).map_err(|error| error.to_string())
+        unpack().map(|dir| dir.join("usr/bin")).map_err(|error| error.to_string())
     });
-    FOLDER.as_deref().map_err(String::as_str)
+    DIRECTORY.as_deref().map_err(String::as_str)
 }
 
 fn metrics(engine: &Engine) -> String {
@@ -47,26 +47,26 @@ fn metrics(engine: &Engine) -> String {
 }
 
 /// Starts an engine that exports every metric that the alerts use.
-fn start(folder: &DataFolder) -> Engine {
+fn start(dir: &DataFolder) -> Engine {
     let [udp, tcp] = ports::free_ports();
     let inputs = format!(
         "inputs: [{{udp_port: {udp}, format: datagram, topic: a, id: {{bytes: 4}}, multicast_groups: [239.1.1.1], \
          multicast_interface: lo}}, {{tcp_port: {tcp}, format: lines, topic: b}}]\n"
     );
-    let engine = Setup::default().with_http().config(&(folder.storage("fsync: every") + &inputs)).start();
+    let engine = Setup::default().with_http().config(&(dir.storage("fsync: every") + &inputs)).start();
     drop(Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "#", "group": "billing"})));
     engine
 }
 
 /// Returns the metrics of both nodes of a cluster with TLS.
 fn cluster_metrics() -> String {
-    let authority = Authority::new();
+    let authority = TestCa::new();
     let tls = authority.sign("127.0.0.1").section(&format!("ca_file: {}", authority.file().display()));
     let nodes = [1, 2].map(|id| format!("{{id: {id}, address: '127.0.0.1:{}'}}", ports::reserved())).join(", ");
-    let folders = [DataFolder::new(), DataFolder::new()];
+    let dirs = [DataFolder::new(), DataFolder::new()];
     let engines = [1, 2].map(|node| {
         let cluster = format!("cluster: {{topics: [a], node: {node}, nodes: [{nodes}], {}}}\n", tls.trim_end());
-        Setup::default().with_http().config(&(folders[node - 1].storage("fsync: every") + &cluster)).start()
+        Setup::default().with_http().config(&(dirs[node - 1].storage("fsync: every") + &cluster)).start()
     });
     let served = std::cell::RefCell::new(String::new());
     engines[0].wait_until("a leader", |_| {
@@ -99,8 +99,8 @@ fn each_alert_fires_when_it_should() {
 
 #[test]
 fn the_engine_has_every_metric_that_an_alert_names() {
-    let folder = DataFolder::new();
-    let engine = start(&folder);
+    let dir = DataFolder::new();
+    let engine = start(&dir);
     let served = metrics(&engine) + &cluster_metrics();
     let rules = fs::read_to_string(workspace_root().join(ALERTS)).unwrap();
     let words = rules.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
@@ -119,8 +119,8 @@ fn new_metrics_keep_to_the_rules_for_names() {
         Ok(programs) => programs,
         Err(reason) => return skipped("new_metrics_keep_to_the_rules_for_names", reason),
     };
-    let folder = DataFolder::new();
-    let engine = start(&folder);
+    let dir = DataFolder::new();
+    let engine = start(&dir);
     publish(engine.tcp_port(), Priority::Medium, 100);
     let mut promtool = Command::new(programs.join("promtool"));
     let mut promtool = promtool
@@ -132,10 +132,10 @@ fn new_metrics_keep_to_the_rules_for_names() {
         .unwrap();
     promtool.stdin.take().expect("piped").write_all(metrics(&engine).as_bytes()).unwrap();
     let output = promtool.wait_with_output().unwrap();
-    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    let reported = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     // Each line starts with a metric name.
     let irregular: Vec<&str> =
-        said.lines().filter(|line| !IRREGULAR.contains(&line.split(' ').next().unwrap_or_default())).collect();
+        reported.lines().filter(|line| !IRREGULAR.contains(&line.split(' ').next().unwrap_or_default())).collect();
     assert!(irregular.is_empty(), "{irregular:#?}");
     engine.drain().assert_balanced();
 }
@@ -147,7 +147,7 @@ struct Prometheus {
 }
 
 impl Prometheus {
-    fn start(programs: &Path, folder: &Path, engine: &Engine) -> Self {
+    fn start(programs: &Path, dir: &Path, engine: &Engine) -> Self {
         let port = ports::reserved();
         let config = format!(
             "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\nrule_files: ['{}']\n\
@@ -155,11 +155,11 @@ impl Prometheus {
             workspace_root().join(ALERTS).display(),
             engine.http_port()
         );
-        fs::create_dir_all(folder).unwrap();
-        fs::write(folder.join("prometheus.yml"), config).unwrap();
+        fs::create_dir_all(dir).unwrap();
+        fs::write(dir.join("prometheus.yml"), config).unwrap();
         let mut command = bound_to_us(programs.join("prometheus"));
-        command.arg(format!("--config.file={}", folder.join("prometheus.yml").display()));
-        command.arg(format!("--storage.tsdb.path={}", folder.join("tsdb").display()));
+        command.arg(format!("--config.file={}", dir.join("prometheus.yml").display()));
+        command.arg(format!("--storage.tsdb.path={}", dir.join("tsdb").display()));
         command.arg(format!("--web.listen-address=127.0.0.1:{port}")).arg("--log.level=warn");
         Self { child: command.spawn().unwrap(), port }
     }
@@ -203,9 +203,9 @@ fn prometheus_scrapes_an_engine_under_load() {
         Ok(programs) => programs,
         Err(reason) => return skipped("prometheus_scrapes_an_engine_under_load", reason),
     };
-    let folder = DataFolder::new();
-    let engine = start(&folder);
-    let mut prometheus = Prometheus::start(programs, &folder.path().with_file_name("prometheus"), &engine);
+    let dir = DataFolder::new();
+    let engine = start(&dir);
+    let mut prometheus = Prometheus::start(programs, &dir.path().with_file_name("prometheus"), &engine);
     let deadline = Instant::now() + PATIENCE;
     let (mut sent, mut seen) = (0, BTreeSet::new());
     while seen.len() < 3 {

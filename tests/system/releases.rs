@@ -14,8 +14,8 @@ use serde_json::Value;
 
 /// Checks one version's `send` and `tail` against another version's engine. Both commands use the Rust client.
 fn commands_work(client: &Path, engine: &Path) {
-    let folder = DataFolder::new();
-    let engine = Setup::default().binary(engine).config(&folder.storage("fsync: every")).start();
+    let dir = DataFolder::new();
+    let engine = Setup::default().binary(engine).config(&dir.storage("fsync: every")).start();
     let address = format!("127.0.0.1:{}", engine.tcp_port());
     let command = |arguments: &[&str]| {
         let mut command = Command::new(client);
@@ -42,14 +42,14 @@ fn commands_work(client: &Path, engine: &Path) {
 }
 
 /// Checks that a client without token support fails immediately with `auth_required`.
-fn refusal_is_told(client: &Path, engine: &Path) {
+fn refusal_is_reported(client: &Path, engine: &Path) {
     let users = Users::new();
     let engine = Setup::default().binary(engine).config(&users.section("")).start();
     let address = format!("127.0.0.1:{}", engine.tcp_port());
     for arguments in [&["send", "jobs/new", "1"][..], &["tail", "jobs/#"]] {
         let output = Command::new(client).args(arguments).args(["--address", &address]).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(2) && said.contains("auth_required"), "{arguments:?}: {said}");
+        let reported = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && reported.contains("auth_required"), "{arguments:?}: {reported}");
     }
     engine.drain().assert_balanced();
 }
@@ -70,7 +70,7 @@ fn clients_and_engines_of_both_versions_work_together() {
         Err(reason) => return skipped("clients_and_engines_of_both_versions_work_together", reason),
     };
     commands_work(released, binaries::engine());
-    refusal_is_told(released, binaries::engine());
+    refusal_is_reported(released, binaries::engine());
     commands_work(binaries::engine(), released);
     python_client_works(sources, binaries::engine());
     python_client_works(&workspace_root(), released);

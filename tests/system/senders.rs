@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use eventstream_support::debian::Suite;
 use eventstream_support::process::{capture, find_program, terminate};
-use eventstream_tests::certificates::Authority;
+use eventstream_tests::certificates::TestCa;
 use eventstream_tests::client::PATIENCE;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::Setup;
@@ -23,7 +23,7 @@ use eventstream_tests::veth::Veth;
 const MESSAGES: usize = 200;
 const FLOWS: usize = 40;
 /// Maximum number of flows in a NetFlow v5 datagram.
-const FLOWS_A_DATAGRAM: usize = 30;
+const FLOWS_PER_DATAGRAM: usize = 30;
 
 /// The directory with the unpacked packages.
 struct Programs(PathBuf);
@@ -59,21 +59,21 @@ fn forward(link: &Veth, port: u16, options: &str) -> String {
 }
 
 /// Starts rsyslog with these actions, and gives it the numbered messages. The caller stops it once they have arrived.
-fn relay(programs: &Programs, link: &Veth, folder: &Path, actions: &str) -> Child {
+fn relay(programs: &Programs, link: &Veth, dir: &Path, actions: &str) -> Child {
     let modules = programs.libraries().join("rsyslog");
-    let socket = folder.join("log");
-    fs::create_dir_all(folder).unwrap();
+    let socket = dir.join("log");
+    fs::create_dir_all(dir).unwrap();
     let messages: String = (0..MESSAGES).map(|number| format!("message {number}\n")).collect();
-    fs::write(folder.join("messages"), messages).unwrap();
+    fs::write(dir.join("messages"), messages).unwrap();
     let config = format!(
         "global(workDirectory=\"{}\")\nmodule(load=\"imuxsock\" SysSock.Use=\"off\")\n\
          input(type=\"imuxsock\" Socket=\"{}\")\n{actions}",
-        folder.display(),
+        dir.display(),
         socket.display(),
     );
-    fs::write(folder.join("rsyslog.conf"), config).unwrap();
+    fs::write(dir.join("rsyslog.conf"), config).unwrap();
     let mut command = programs.command(link, programs.find("rsyslogd"));
-    command.arg("-n").arg("-f").arg(folder.join("rsyslog.conf")).arg("-i").arg(folder.join("pid"));
+    command.arg("-n").arg("-f").arg(dir.join("rsyslog.conf")).arg("-i").arg(dir.join("pid"));
     command.arg("-M").arg(modules);
     let mut relay = command.spawn().unwrap();
     let deadline = Instant::now() + PATIENCE;
@@ -82,7 +82,7 @@ fn relay(programs: &Programs, link: &Veth, folder: &Path, actions: &str) -> Chil
         assert!(relay.try_wait().unwrap().is_none(), "rsyslogd has exited");
         std::thread::sleep(Duration::from_millis(20));
     }
-    capture(Command::new("logger").arg("--socket").arg(&socket).arg("--file").arg(folder.join("messages"))).unwrap();
+    capture(Command::new("logger").arg("--socket").arg(&socket).arg("--file").arg(dir.join("messages"))).unwrap();
     relay
 }
 
@@ -137,21 +137,21 @@ fn ordinary_senders_arrive_whole_under_their_topics() {
     let mut subscriber = Subscriber::connect(engine.tcp_port());
     subscriber.subscribe(r##"{"sub":1,"filter":"#"}"##);
     let files = DataFolder::new();
-    let folder = files.path();
+    let dir = files.path();
     let actions = forward(&link, relayed, r#"protocol="udp""#)
         + &forward(&link, stream, r#"protocol="tcp" TCP_Framing="octet-counted""#);
-    let mut relay = relay(&programs, &link, &folder, &actions);
+    let mut relay = relay(&programs, &link, &dir, &actions);
 
     let to = |port: u16| [link.engine_ip.to_string(), port.to_string()];
     let [host, port] = to(syslog);
     let mut logger = link.command(find_program("logger").unwrap());
-    logger.args(["--udp", "--server", &host, "--port", &port, "--file"]).arg(folder.join("messages"));
+    logger.args(["--udp", "--server", &host, "--port", &port, "--file"]).arg(dir.join("messages"));
     capture(&mut logger).unwrap();
-    write_flows(&folder.join("flows"));
+    write_flows(&dir.join("flows"));
     let mut exporter = programs.command(&link, programs.find("softflowd"));
-    exporter.args(["-v", "5", "-n", &to(netflow).join(":"), "-r"]).arg(folder.join("flows"));
+    exporter.args(["-v", "5", "-n", &to(netflow).join(":"), "-r"]).arg(dir.join("flows"));
     // Disable the control socket. Otherwise softflowd may wait for a command while reading a file.
-    exporter.args(["-c", "none", "-p"]).arg(folder.join("exporter.pid"));
+    exporter.args(["-c", "none", "-p"]).arg(dir.join("exporter.pid"));
     capture(&mut exporter).unwrap();
     let mut client = programs.command(&link, find_program("python3").unwrap());
     let program = "import statsd, sys\nwith statsd.StatsClient(sys.argv[1], int(sys.argv[2])).pipeline() as pipe:\n \
@@ -160,7 +160,7 @@ fn ordinary_senders_arrive_whole_under_their_topics() {
     capture(&mut client).unwrap();
 
     let mut topics: BTreeMap<String, Vec<Delivered>> = BTreeMap::new();
-    let datagrams = FLOWS.div_ceil(FLOWS_A_DATAGRAM);
+    let datagrams = FLOWS.div_ceil(FLOWS_PER_DATAGRAM);
     for event in subscriber.events(4 * MESSAGES + datagrams) {
         topics.entry(event.topic.clone()).or_default().push(event);
     }
@@ -195,7 +195,7 @@ fn syslog_over_tls_through_a_proxy_and_from_python_has_the_right_sender() {
     };
     let Some(link) = Veth::create(TEST) else { return };
     let [tls, proxied, proxy, python_tcp, python_udp] = free_ports();
-    let (ca, address) = (Authority::new(), link.engine_ip);
+    let (ca, address) = (TestCa::new(), link.engine_ip);
     let (server, client) = (ca.sign("logs.test"), ca.sign("sender.test"));
     let config = format!(
         "inputs:\n- {{tcp_port: {tls}, address: {address}, format: lines, topic: 'tls/{{source}}', {}}}\n\
@@ -212,9 +212,9 @@ fn syslog_over_tls_through_a_proxy_and_from_python_has_the_right_sender() {
         "global\n maxconn 16\nlisten syslog\n mode tcp\n bind {address}:{proxy}\n timeout connect 60s\n timeout client 60s\n \
          timeout server 60s\n server engine 127.0.0.1:{proxied} send-proxy-v2 check inter 100ms\n"
     );
-    fs::write(ca.folder().join("haproxy.cfg"), haproxy_config).unwrap();
+    fs::write(ca.dir().join("haproxy.cfg"), haproxy_config).unwrap();
     let mut haproxy = Command::new(programs.find("haproxy"));
-    haproxy.env("LD_LIBRARY_PATH", programs.libraries()).arg("-f").arg(ca.folder().join("haproxy.cfg"));
+    haproxy.env("LD_LIBRARY_PATH", programs.libraries()).arg("-f").arg(ca.dir().join("haproxy.cfg"));
     let mut haproxy = haproxy.spawn().unwrap();
     let deadline = Instant::now() + PATIENCE;
     while std::net::TcpStream::connect((address, proxy)).is_err() {
@@ -231,7 +231,7 @@ fn syslog_over_tls_through_a_proxy_and_from_python_has_the_right_sender() {
     let with_tls = r#"protocol="tcp" TCP_Framing="octet-counted" StreamDriver="gtls" StreamDriverMode="1"
         StreamDriverAuthMode="x509/name" StreamDriverPermittedPeers="logs.test""#;
     let actions = files + &forward(&link, tls, with_tls) + &forward(&link, proxy, r#"protocol="tcp""#);
-    let mut relay = relay(&programs, &link, ca.folder(), &actions);
+    let mut relay = relay(&programs, &link, ca.dir(), &actions);
     let mut python = link.command(find_program("python3").unwrap());
     let arguments = [address.to_string(), python_tcp.to_string(), python_udp.to_string(), MESSAGES.to_string()];
     capture(python.args(["-c", PYTHON_SENDER]).args(arguments)).unwrap();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use eventstream_tests::certificates::{Authority, Signed};
+use eventstream_tests::certificates::{Signed, TestCa};
 use eventstream_tests::client::PATIENCE;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::http::{self, Answer, get_as, get_over};
@@ -18,7 +18,7 @@ const PATHS: [(&str, &str); 4] =
     [("/metrics", "metrics"), ("/report", "report"), ("/health", "health"), ("/readyz", "health")];
 
 #[test]
-fn each_path_is_for_users_who_have_its_action() {
+fn each_path_requires_its_permission() {
     let users = Users::new();
     let tokens = ["metrics", "report", "health"].map(|action| (action, users.add(action, &["--admin", action])));
     let none = users.add("none", &["--publish", "#", "--subscribe", "#"]);
@@ -54,7 +54,7 @@ fn each_path_is_for_users_who_have_its_action() {
 }
 
 /// Opens a TLS connection, optionally with a client certificate.
-fn secured(port: u16, authority: &Authority, own: Option<&Signed>) -> StreamOwned<ClientConnection, TcpStream> {
+fn connect_tls(port: u16, authority: &TestCa, own: Option<&Signed>) -> StreamOwned<ClientConnection, TcpStream> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(authority.file()).unwrap()).unwrap();
     #[allow(deprecated)] // the alternative takes far longer to build
@@ -76,7 +76,7 @@ fn secured(port: u16, authority: &Authority, own: Option<&Signed>) -> StreamOwne
 
 #[test]
 fn the_admin_port_has_the_same_tls_as_the_tcp_port() {
-    let (authority, users) = (Authority::new(), Users::new());
+    let (authority, users) = (TestCa::new(), Users::new());
     users.add("prometheus", &["--certificate", "prometheus.example", "--admin", "metrics"]);
     let token = users.add("operator", &["--admin", "report"]);
     let tls = authority.sign("127.0.0.1").section("").replace("}\n", "}");
@@ -85,26 +85,26 @@ fn the_admin_port_has_the_same_tls_as_the_tcp_port() {
 
     let engine = Setup::default().admin(&tls).config(&users.section("")).with_http().start();
     let port = engine.http_port();
-    assert_eq!(get_over(secured(port, &authority, None), "/report", Some(&token)).unwrap().status, 200);
-    assert_eq!(get_over(secured(port, &authority, None), "/report", None).unwrap().status, 401);
+    assert_eq!(get_over(connect_tls(port, &authority, None), "/report", Some(&token)).unwrap().status, 200);
+    assert_eq!(get_over(connect_tls(port, &authority, None), "/report", None).unwrap().status, 401);
     let plain = http::get(port, "/livez").unwrap();
     assert!(plain.status == 400 && plain.body.contains("use https"), "{plain:?}");
     engine.drain().assert_balanced();
 
     let engine = Setup::default().admin(&with_clients).config(&users.section("")).with_http().start();
     let port = engine.http_port();
-    let as_prometheus = |path| get_over(secured(port, &authority, Some(&prometheus)), path, None).unwrap();
+    let as_prometheus = |path| get_over(connect_tls(port, &authority, Some(&prometheus)), path, None).unwrap();
     assert!(as_prometheus("/metrics").body.contains("eventstream_"));
     assert_eq!((as_prometheus("/metrics").status, as_prometheus("/report").status), (200, 403));
     let other = authority.sign("other.example");
-    assert_eq!(get_over(secured(port, &authority, Some(&other)), "/metrics", None).unwrap().status, 401);
-    assert!(get_over(secured(port, &authority, None), "/livez", None).is_err(), "without a certificate");
+    assert_eq!(get_over(connect_tls(port, &authority, Some(&other)), "/metrics", None).unwrap().status, 401);
+    assert!(get_over(connect_tls(port, &authority, None), "/livez", None).is_err(), "without a certificate");
     engine.drain().assert_balanced();
 
     // Certificates alone protect the port as well.
     let engine = Setup::default().admin(&with_clients).with_http().start();
     let port = engine.http_port();
-    assert_eq!(get_over(secured(port, &authority, Some(&other)), "/report", None).unwrap().status, 200);
-    assert!(get_over(secured(port, &authority, None), "/report", None).is_err());
+    assert_eq!(get_over(connect_tls(port, &authority, Some(&other)), "/report", None).unwrap().status, 200);
+    assert!(get_over(connect_tls(port, &authority, None), "/report", None).is_err());
     engine.drain().assert_balanced();
 }

@@ -1,7 +1,7 @@
 //! Authentication with client certificates.
 
 use eventstream_client::{Endpoint, Subscription};
-use eventstream_tests::certificates::Authority;
+use eventstream_tests::certificates::TestCa;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::users::Users;
 
@@ -9,7 +9,7 @@ use super::{code, is_allowed, publish, publisher, subscriber};
 
 #[test]
 fn a_name_in_a_verified_certificate_is_an_identity() {
-    let (authority, users) = (Authority::new(), Users::new());
+    let (authority, users) = (TestCa::new(), Users::new());
     users.add("press", &["--certificate", "press.example", "--publish", "press/#", "--subscribe", "press/#"]);
     let token = users.add("archive", &["--publish", "archive"]);
     let more = format!("client_ca_file: {}", authority.file().display());

@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 
 use eventstream::frame::Priority;
 use eventstream_client::{Endpoint, Publisher, Subscription};
-use eventstream_tests::certificates::Authority;
+use eventstream_tests::certificates::TestCa;
 use eventstream_tests::client::event;
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::users::Users;
@@ -23,7 +23,7 @@ fn checked(config: &str) -> Output {
 }
 
 #[test]
-fn without_identities_everybody_may_do_everything() {
+fn access_is_unrestricted_without_users() {
     let engine = Setup::default().with_http().start();
     let address = format!("127.0.0.1:{}", engine.tcp_port());
     // The engine ignores the token.
@@ -38,7 +38,7 @@ fn without_identities_everybody_may_do_everything() {
 }
 
 #[test]
-fn udp_and_inputs_take_what_comes_with_users_as_without() {
+fn udp_and_inputs_need_no_authentication() {
     let users = Users::new();
     let port = ports::reserved();
     let inputs = format!("inputs: [{{tcp_port: {port}, format: lines, topic: lines}}]\n");
@@ -51,8 +51,8 @@ fn udp_and_inputs_take_what_comes_with_users_as_without() {
 }
 
 #[test]
-fn a_port_that_is_open_to_everybody_is_warned_of_allowed_or_refused() {
-    let (authority, users) = (Authority::new(), Users::new());
+fn allow_anonymous_decides_whether_an_open_port_warns_or_fails() {
+    let (authority, users) = (TestCa::new(), Users::new());
     let open = "listen: {tcp_address: 0.0.0.0}\nadmin: {address: '::'}\n";
     let certificates = authority.sign("127.0.0.1").section(&format!("client_ca_file: {}", authority.file().display()));
     let tcp = "listen: {tcp_address: 0.0.0.0}\n";
@@ -67,24 +67,24 @@ fn a_port_that_is_open_to_everybody_is_warned_of_allowed_or_refused() {
             false => format!("{config}access: {{allow_anonymous: {allow}}}\n"),
         };
         let output = checked(&of("null"));
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{config}{said}");
-        assert_eq!(said.matches("access.allow_anonymous: true").count(), warnings.len(), "{config}{said}");
-        assert!(warnings.iter().all(|key| said.contains(key)), "{config}{said}");
+        let reported = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{config}{reported}");
+        assert_eq!(reported.matches("access.allow_anonymous: true").count(), warnings.len(), "{config}{reported}");
+        assert!(warnings.iter().all(|key| reported.contains(key)), "{config}{reported}");
 
         let output = checked(&of("true"));
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success() && !said.contains("allow_anonymous"), "{config}{said}");
+        let reported = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() && !reported.contains("allow_anonymous"), "{config}{reported}");
 
         let output = checked(&of("false"));
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.success(), warnings.is_empty(), "{config}{said}");
-        assert!(warnings.iter().all(|key| said.contains(key)), "{config}{said}");
+        let reported = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.success(), warnings.is_empty(), "{config}{reported}");
+        assert!(warnings.iter().all(|key| reported.contains(key)), "{config}{reported}");
     }
 }
 
 #[test]
-fn anonymous_clients_are_served_beside_users_where_that_is_allowed() {
+fn allow_anonymous_serves_anonymous_clients_alongside_users() {
     let users = Users::new();
     let token = users.add("press", &["--publish", "press"]);
     let engine = Setup::default().config(&users.section("allow_anonymous: true")).with_http().start();

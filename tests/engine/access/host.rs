@@ -53,12 +53,12 @@ fn the_control_socket_is_for_the_engines_own_user_and_root() {
     let engine = Setup::default().start();
     assert_eq!(engine.ask(&["state", "get"]).trim(), "running");
     let Some(refused) = as_nobody(TEST, &engine.command(&["state", "get"])) else { return };
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && said.contains("Permission denied"), "{said}");
+    let reported = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(!refused.status.success() && reported.contains("Permission denied"), "{reported}");
     engine.drain().assert_balanced();
 
-    let folder = "chown -R nobody \"${4%/*}\"; exec setpriv --reuid nobody --regid nogroup --clear-groups \"$@\"";
-    let engine = Setup::default().wrapped_by(&["sh", "-c", folder, "start"]).start();
+    let script = "chown -R nobody \"${4%/*}\"; exec setpriv --reuid nobody --regid nogroup --clear-groups \"$@\"";
+    let engine = Setup::default().wrapped_by(&["sh", "-c", script, "start"]).start();
     assert_eq!(engine.ask(&["state", "get"]).trim(), "running", "root");
     let own = as_nobody(TEST, &engine.command(&["state", "get"])).unwrap();
     assert_eq!(String::from_utf8_lossy(&own.stdout).trim(), "running");
@@ -68,16 +68,16 @@ fn the_control_socket_is_for_the_engines_own_user_and_root() {
 #[test]
 fn only_users_that_may_enter_the_data_directory_read_the_event_log() {
     const TEST: &str = "only_users_that_may_enter_the_data_directory_read_the_event_log";
-    let folder = DataFolder::new();
-    let engine = Setup::default().config(&folder.storage("")).start();
+    let dir = DataFolder::new();
+    let engine = Setup::default().config(&dir.storage("")).start();
     assert!(is_allowed(&publisher(&Endpoint::new(format!("127.0.0.1:{}", engine.tcp_port()))), "a"));
     let mut export = Command::new(engine.command(&[]).get_program());
-    export.args(["log", "export", "--directory"]).arg(folder.path());
+    export.args(["log", "export", "--directory"]).arg(dir.path());
     engine.drain().assert_balanced();
-    fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let Some(open) = as_nobody(TEST, &export) else { return };
     assert!(String::from_utf8_lossy(&open.stdout).contains("\"a\""), "{open:?}");
-    fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o700)).unwrap();
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o700)).unwrap();
     let closed = as_nobody(TEST, &export).unwrap();
     assert!(!closed.status.success() && closed.stdout.is_empty(), "{closed:?}");
     assert!(export.output().unwrap().status.success(), "the owner");

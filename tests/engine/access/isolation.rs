@@ -24,8 +24,8 @@ fn with_topic_scope_an_id_counts_only_in_its_topic_also_after_a_restart() {
         receipt.wait_for(PATIENCE).unwrap().unwrap().is_duplicate
     };
     for (scope, is_shared) in [("null", true), ("global", true), ("topic", false)] {
-        let folder = DataFolder::new();
-        let config = users.section("") + &folder.storage("") + &format!("dedup: {{scope: {scope}}}\n");
+        let dir = DataFolder::new();
+        let config = users.section("") + &dir.storage("") + &format!("dedup: {{scope: {scope}}}\n");
         let setup = Setup::default().config(&config);
         let engine = setup.start();
         assert!(!is_duplicate(&engine, &viewer, "mine", 1) && !is_duplicate(&engine, &viewer, "mine", 2));
@@ -46,9 +46,9 @@ fn with_topic_scope_an_id_counts_only_in_its_topic_also_after_a_restart() {
 
 #[test]
 fn with_topic_scope_the_senders_of_an_input_still_share_its_ids() {
-    let (folder, port) = (DataFolder::new(), ports::reserved());
+    let (dir, port) = (DataFolder::new(), ports::reserved());
     let input = format!("inputs: [{{udp_port: {port}, format: datagram, topic: 'feed/{{source}}', id: payload}}]\n");
-    let setup = Setup::default().config(&(folder.storage("") + "dedup: {scope: topic}\n" + &input));
+    let setup = Setup::default().config(&(dir.storage("") + "dedup: {scope: topic}\n" + &input));
     for sources in [&["127.0.0.1:0", "127.0.0.2:0"][..], &["127.0.0.3:0"]] {
         let engine = setup.start();
         for source in sources {
@@ -63,10 +63,10 @@ fn with_topic_scope_the_senders_of_an_input_still_share_its_ids() {
 
 #[test]
 fn a_user_has_a_quota_of_durable_names_that_outlasts_a_restart() {
-    let (users, folder) = (Users::new(), DataFolder::new());
+    let (users, dir) = (Users::new(), DataFolder::new());
     let greedy = users.add("greedy", &["--subscribe", "a"]);
     let limited = users.add("limited", &["--subscribe", "a", "--max-durable-names", "1"]);
-    let setup = Setup::default().config(&(users.section("") + &folder.storage("") + "subscriptions: {names: 6}\n"));
+    let setup = Setup::default().config(&(users.section("") + &dir.storage("") + "subscriptions: {names: 6}\n"));
     let join = |engine: &Engine, token: &str, name: &str| {
         subscriber(&endpoint(engine, token), Subscription::new("a").group(name)).map(drop)
     };
@@ -86,10 +86,10 @@ fn a_user_has_a_quota_of_durable_names_that_outlasts_a_restart() {
 
 #[test]
 fn a_listed_name_is_for_the_users_who_list_it() {
-    let (users, folder) = (Users::new(), DataFolder::new());
+    let (users, dir) = (Users::new(), DataFolder::new());
     let viewer = users.add("viewer", &["--subscribe", "a"]);
     let billing = users.add("billing", &["--subscribe", "a", "--durable-name", "billing-*"]);
-    let engine = Setup::default().config(&(users.section("") + &folder.storage(""))).start();
+    let engine = Setup::default().config(&(users.section("") + &dir.storage(""))).start();
     let subscribe = |token: &str, subscription| subscriber(&endpoint(&engine, token), subscription);
     let named = |name: &str| Subscription::new("a").durable(name);
     let _held = subscribe(&billing, named("billing-1")).unwrap();

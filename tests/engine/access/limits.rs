@@ -14,7 +14,7 @@ use eventstream_tests::users::Users;
 use super::{code, endpoint, is_allowed, publish, publisher};
 
 /// Returns the error code that the engine sends before it closes the connection.
-fn last_words(mut client: TcpStream) -> String {
+fn closing_error_code(mut client: TcpStream) -> String {
     let answers = read_answers(&mut client);
     let (topic, error) = answers.last().expect("a reason");
     assert_eq!(topic, "$esc/error");
@@ -22,7 +22,7 @@ fn last_words(mut client: TcpStream) -> String {
 }
 
 #[test]
-fn a_client_has_a_time_to_say_who_it_is() {
+fn authentication_times_out() {
     let users = Users::new();
     let token = users.add("press", &["--publish", "a"]);
     // The limit also holds for the first client's token, which a busy machine delays by up to half a second.
@@ -34,9 +34,9 @@ fn a_client_has_a_time_to_say_who_it_is() {
     talks.write_all(&event(Priority::Critical, "$esc/hello", br#"{"version":1}"#)).unwrap();
     let mut stalls = connect(engine.tcp_port());
     stalls.write_all(&event(Priority::Critical, "$esc/auth", b"{}")[..9]).unwrap();
-    assert_eq!(last_words(silent), "auth_required", "the client sends nothing");
-    assert_eq!(last_words(talks), "auth_required", "the client sends only hello");
-    assert_eq!(last_words(stalls), "auth_required", "the client stalls mid-frame");
+    assert_eq!(closing_error_code(silent), "auth_required", "the client sends nothing");
+    assert_eq!(closing_error_code(talks), "auth_required", "the client sends only hello");
+    assert_eq!(closing_error_code(stalls), "auth_required", "the client stalls mid-frame");
     // The timeout does not apply to the authenticated client.
     assert!(is_allowed(&known, "a"));
     drop(known);
@@ -44,7 +44,7 @@ fn a_client_has_a_time_to_say_who_it_is() {
 }
 
 #[test]
-fn a_client_sends_little_before_the_engine_knows_it() {
+fn unauthenticated_clients_cannot_send_large_frames() {
     let users = Users::new();
     let engine = Setup::default().config(&users.section("")).start();
     for size in [0, 1000, 100_000, 900_000] {
@@ -52,18 +52,18 @@ fn a_client_sends_little_before_the_engine_knows_it() {
         let frame = event(Priority::Low, "a", &vec![0; size]);
         // The engine closes the connection as soon as it reads the header of an oversized frame.
         client.write_all(if size > 1000 { &frame[..18] } else { &frame }).unwrap();
-        assert_eq!(last_words(client), "auth_required", "{size} bytes");
+        assert_eq!(closing_error_code(client), "auth_required", "{size} bytes");
     }
     let mut client = connect(engine.tcp_port());
     client.write_all(&event(Priority::Critical, "$esc/auth", br#"{"token":7}"#)).unwrap();
-    assert_eq!(last_words(client), "bad_request");
+    assert_eq!(closing_error_code(client), "bad_request");
     let ended = engine.drain();
     ended.assert_balanced();
     assert_eq!(ended.count("/tcp_frames/refused"), 4);
 }
 
 #[test]
-fn clients_that_stall_keep_nobody_out() {
+fn stalled_clients_do_not_block_the_tcp_port() {
     let users = Users::new();
     let token = users.add("press", &["--publish", "a"]);
     let config = users.section("auth_timeout_ms: 600000") + "tcp: {max_connections: 8}\n";
@@ -83,7 +83,7 @@ fn clients_that_stall_keep_nobody_out() {
 }
 
 #[test]
-fn nor_do_they_at_the_admin_port() {
+fn stalled_clients_do_not_block_the_admin_port() {
     let users = Users::new();
     let token = users.add("prometheus", &["--admin", "health"]);
     let engine = Setup::default().config(&users.section("")).with_http().start();
@@ -99,7 +99,7 @@ fn nor_do_they_at_the_admin_port() {
     engine.drain().assert_balanced();
 }
 
-fn is_told_too_many(engine: &Engine, token: &str) {
+fn assert_too_many_attempts(engine: &Engine, token: &str) {
     // The error is temporary, so the client retries until `give_up_after`.
     let options = Options { give_up_after: Some(Duration::from_millis(300)), ..Options::default() };
     let late = Publisher::connect(&endpoint(engine, token), options).unwrap();
@@ -110,7 +110,7 @@ fn is_told_too_many(engine: &Engine, token: &str) {
 }
 
 #[test]
-fn an_address_has_a_number_of_failed_attempts_over_both_ports() {
+fn failed_attempts_are_limited_per_address_across_both_ports() {
     let users = Users::new();
     let token = users.add("press", &["--publish", "a", "--admin", "health"]);
     let engine = Setup::default().config(&users.section("max_auth_failures: 4")).with_http().start();
@@ -120,7 +120,7 @@ fn an_address_has_a_number_of_failed_attempts_over_both_ports() {
         assert_eq!(code(publish(&publisher(&endpoint(&engine, "esc_0")), "a")), "auth_failed");
         assert_eq!(get_as(engine.http_port(), "/health", "esc_0").unwrap().status, 401);
     }
-    is_told_too_many(&engine, &token);
+    assert_too_many_attempts(&engine, &token);
     assert_eq!(get_as(engine.http_port(), "/health", &token).unwrap().status, 429);
     assert_eq!(get(engine.http_port(), "/livez").unwrap().status, 200);
     assert!(is_allowed(&known, "a"), "this client is already authenticated");
@@ -134,7 +134,7 @@ fn an_address_has_a_number_of_failed_attempts_over_both_ports() {
 }
 
 #[test]
-fn secrets_are_in_no_message() {
+fn messages_never_contain_secrets() {
     let users = Users::new();
     let token = users.add("press", &["--publish", "a", "--admin", "report"]);
     let hash = users.run(&["list", "--json"]);
@@ -160,7 +160,7 @@ fn secrets_are_in_no_message() {
     ended.assert_balanced();
     let log = ended.log.join("\n");
     let secret = &token["esc_".len()..][..40];
-    for said in [refused, report, answer, status, checked, malformed, log, ended.report.to_string()] {
-        assert!(!said.contains(secret) && !said.contains(&hash), "{said}");
+    for reported in [refused, report, answer, status, checked, malformed, log, ended.report.to_string()] {
+        assert!(!reported.contains(secret) && !reported.contains(&hash), "{reported}");
     }
 }

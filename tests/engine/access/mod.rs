@@ -7,7 +7,7 @@ mod host;
 mod isolation;
 mod limits;
 mod reload;
-mod strangers;
+mod unauthenticated;
 mod users;
 
 use std::time::{Duration, Instant};
@@ -31,7 +31,7 @@ fn publisher(engine: &Endpoint) -> Publisher {
 }
 
 fn publish(publisher: &Publisher, topic: &str) -> Result<Acknowledgement, Error> {
-    publisher.publish(Message::new(topic, "1")).unwrap().wait_for(PATIENCE).expect("an answer in time")
+    publisher.publish(Message::new(topic, "1")).unwrap().wait_for(PATIENCE).expect("an ack before the timeout")
 }
 
 fn is_allowed(publisher: &Publisher, topic: &str) -> bool {
@@ -63,11 +63,11 @@ fn topic_of_next(subscriber: &mut Subscriber) -> String {
 }
 
 #[test]
-fn each_event_is_answered_for_itself_and_the_books_close() {
+fn each_event_is_authorized_separately_and_the_ledger_balances() {
     const EVENTS: usize = 3000;
-    let (users, folder) = (Users::new(), DataFolder::new());
+    let (users, dir) = (Users::new(), DataFolder::new());
     let token = users.add("press", &["--publish", "press/+/temp", "--publish", "alarm"]);
-    let engine = Setup::default().config(&(users.section("") + &folder.storage("fsync: every"))).start();
+    let engine = Setup::default().config(&(users.section("") + &dir.storage("fsync: every"))).start();
     let publisher = publisher(&endpoint(&engine, &token));
     // Mix runs of the same topic, isolated events, and payloads larger than a slot.
     let topics = ["press/7/temp", "press/7/temp", "press/7/state", "alarm", "alarm/x", "press/8/temp"];
@@ -78,7 +78,7 @@ fn each_event_is_answered_for_itself_and_the_books_close() {
         .collect();
     let mut allowed = 0;
     for (n, receipt) in receipts.iter().enumerate() {
-        let answer = receipt.wait_for(PATIENCE).expect("an answer in time").unwrap();
+        let answer = receipt.wait_for(PATIENCE).expect("an ack before the timeout").unwrap();
         let may = !["press/7/state", "alarm/x"].contains(&topics[n / 3 % topics.len()]);
         let wanted = if may { (Status::Durable, None) } else { (Status::Lost, Some("not_allowed")) };
         assert_eq!((answer.status, answer.reason.as_deref()), wanted, "event {n}");
@@ -89,15 +89,15 @@ fn each_event_is_answered_for_itself_and_the_books_close() {
     ended.assert_balanced();
     assert_eq!(ended.count("/events/accepted"), allowed);
     assert_eq!(ended.count("/tcp_frames/refused"), EVENTS as u64 - allowed);
-    let told = ended.log.iter().filter(|line| line.contains("refused an event")).count();
-    assert_eq!(told, 1, "logged at most once a minute: {:#?}", ended.log);
+    let logged = ended.log.iter().filter(|line| line.contains("refused an event")).count();
+    assert_eq!(logged, 1, "logged at most once a minute: {:#?}", ended.log);
 }
 
 #[test]
-fn a_subscription_is_taken_if_the_user_may_read_all_of_it() {
-    let (users, folder) = (Users::new(), DataFolder::new());
+fn a_subscription_requires_permission_for_its_whole_filter() {
+    let (users, dir) = (Users::new(), DataFolder::new());
     let token = users.add("press", &["--publish", "#", "--subscribe", "press/#", "--subscribe", "alarm"]);
-    let engine = Setup::default().config(&(users.section("") + &folder.storage("fsync: every"))).start();
+    let engine = Setup::default().config(&(users.section("") + &dir.storage("fsync: every"))).start();
     let engine_address = endpoint(&engine, &token);
     let publisher = publisher(&engine_address);
     for topic in ["secret", "press/7/temp", "alarm"] {
@@ -114,8 +114,8 @@ fn a_subscription_is_taken_if_the_user_may_read_all_of_it() {
     for filter in ["#", "+", "secret", "+/7/temp", "alarm/#"] {
         for wanted in [earliest(filter), Subscription::new(filter), earliest(filter).group("workers")] {
             let refused = subscriber(&engine_address, wanted).map(|_| ());
-            let said = refused.as_ref().unwrap_err().to_string();
-            assert!(said.contains("user `press` may subscribe to `press/#`, `alarm`"), "{said}");
+            let reported = refused.as_ref().unwrap_err().to_string();
+            assert!(reported.contains("user `press` may subscribe to `press/#`, `alarm`"), "{reported}");
             assert_eq!(code(refused), "not_allowed", "{filter}");
         }
     }
@@ -157,7 +157,7 @@ fn a_higher_priority_than_allowed_is_lowered() {
     ] {
         let publisher = publisher(&endpoint(&engine, token));
         let receipt = publisher.publish(Message::new("a", "1").priority(sent)).unwrap();
-        assert_eq!(receipt.wait_for(PATIENCE).expect("an answer in time").unwrap().status, Status::Processed);
+        assert_eq!(receipt.wait_for(PATIENCE).expect("an ack before the timeout").unwrap().status, Status::Processed);
         let Some(Delivery::Event(event)) = seen.next_within(PATIENCE).unwrap() else { panic!("no event") };
         assert_eq!(event.priority, wanted);
     }
@@ -180,7 +180,10 @@ fn a_user_publishes_at_its_rate_and_loses_nothing() {
         let receipts: Vec<_> =
             (0..events).map(|n: usize| publishers[n % 2].publish(Message::new("a", &payload)).unwrap()).collect();
         for receipt in receipts {
-            assert_eq!(receipt.wait_for(PATIENCE).expect("an answer in time").unwrap().status, Status::Processed);
+            assert_eq!(
+                receipt.wait_for(PATIENCE).expect("an ack before the timeout").unwrap().status,
+                Status::Processed
+            );
         }
         assert!(started.elapsed() > Duration::from_secs(2), "{:?}", started.elapsed());
     }
@@ -190,7 +193,7 @@ fn a_user_publishes_at_its_rate_and_loses_nothing() {
 }
 
 #[test]
-fn a_program_publishes_to_its_own_engine_without_a_user() {
+fn an_embedded_publisher_needs_no_user() {
     let users = Users::new();
     let engine = eventstream::engine::Engine::builder().config(local::config(&users.section(""))).start().unwrap();
     let publisher = engine.control().publisher().unwrap();

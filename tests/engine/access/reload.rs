@@ -55,28 +55,28 @@ fn a_reload_applies_to_open_connections() {
 }
 
 #[test]
-fn a_file_with_a_mistake_is_refused_by_its_line_and_changes_nothing() {
+fn an_invalid_users_file_is_rejected_with_its_line_number() {
     let users = Users::new();
     let token = users.add("press", &["--publish", "a"]);
     let engine = Setup::default().config(&users.section("")).start();
     let connected = publisher(&endpoint(&engine, &token));
     assert!(is_allowed(&connected, "a"));
     replace(&users, "publish: [\"a\"]", "publish: [\"a#\"]");
-    let said = capture(&mut engine.command(&["reload"])).unwrap_err().to_string();
+    let reported = capture(&mut engine.command(&["reload"])).unwrap_err().to_string();
     let place = format!("{}:4:", users.file().display());
-    assert!(said.contains(&place) && said.contains("`#` is a level of its own"), "{said}");
+    assert!(reported.contains(&place) && reported.contains("`#` is a level of its own"), "{reported}");
     assert!(is_allowed(&connected, "a"));
     std::fs::remove_file(users.file()).unwrap();
-    let said = capture(&mut engine.command(&["reload"])).unwrap_err().to_string();
-    assert!(said.contains("access.users_file") && said.contains("cannot be read"), "{said}");
+    let reported = capture(&mut engine.command(&["reload"])).unwrap_err().to_string();
+    assert!(reported.contains("access.users_file") && reported.contains("cannot be read"), "{reported}");
     assert!(is_allowed(&connected, "a"));
 
     // Removing the setting must not turn authentication off.
     engine.rewrite_config("");
     let reloaded = engine.command(&["reload", "--strict"]).output().unwrap();
     assert_eq!(reloaded.status.code(), Some(1));
-    let said = String::from_utf8(reloaded.stdout).unwrap();
-    assert!(said.contains("need a restart: access.users_file"), "{said}");
+    let reported = String::from_utf8(reloaded.stdout).unwrap();
+    assert!(reported.contains("need a restart: access.users_file"), "{reported}");
     assert!(!is_allowed(&connected, "b"));
     drop(connected);
     engine.drain().assert_balanced();

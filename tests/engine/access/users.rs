@@ -35,13 +35,13 @@ fn the_file_keeps_its_owner_and_mode_and_never_has_a_token() {
     symlink(users.file(), &link).unwrap();
     let mut command = Command::new(binaries::engine());
     command.args(["user", "add", "b", "--file"]).arg(&link);
-    let (code, other, said) = outcome(command);
-    assert_eq!((code, mode()), (Some(0), 0o640), "{said}");
+    let (code, other, reported) = outcome(command);
+    assert_eq!((code, mode()), (Some(0), 0o640), "{reported}");
     let metadata = fs::metadata(users.file()).unwrap();
     assert!(!is_root || (metadata.uid(), metadata.gid()) == (12, 34));
     assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
     let text = fs::read_to_string(users.file()).unwrap();
-    assert!(!text.contains(&token[4..]) && !text.contains(&other[4..68]) && !said.contains(&other[4..68]));
+    assert!(!text.contains(&token[4..]) && !text.contains(&other[4..68]) && !reported.contains(&other[4..68]));
     assert_eq!(fs::read_dir(users.file().parent().unwrap()).unwrap().count(), 2, "no temporary file remains");
 }
 
@@ -58,10 +58,10 @@ fn a_user_is_listed_checked_and_removed() {
     }
     let run = |arguments: &[&str]| outcome(users.command(arguments));
     assert_eq!(run(&["check"]).0, Some(0));
-    let (code, said, _) = run(&["check", "press", "--publish", "press/7"]);
-    assert_eq!((code, &*said), (Some(0), "may     publish to press/7\n"));
-    let (code, said, _) = run(&["check", "press", "--publish", "press/7", "--subscribe", "press/7"]);
-    assert_eq!((code, &*said), (Some(1), "may     publish to press/7\nmay not subscribe to press/7\n"));
+    let (code, reported, _) = run(&["check", "press", "--publish", "press/7"]);
+    assert_eq!((code, &*reported), (Some(0), "may     publish to press/7\n"));
+    let (code, reported, _) = run(&["check", "press", "--publish", "press/7", "--subscribe", "press/7"]);
+    assert_eq!((code, &*reported), (Some(1), "may     publish to press/7\nmay not subscribe to press/7\n"));
     for (wrong, why) in [
         (&["check", "nobody"][..], "there is no user `nobody`"),
         (&["remove", "nobody"], "there is no user `nobody`"),
@@ -69,8 +69,8 @@ fn a_user_is_listed_checked_and_removed() {
         (&["add", "a b"], "`a b` is no name"),
         (&["add", "c", "--publish", "a#"], "`#` is a level of its own"),
     ] {
-        let (code, _, said) = run(wrong);
-        assert!(code == Some(2) && said.contains(why), "{wrong:?}: {code:?} {said}");
+        let (code, _, reported) = run(wrong);
+        assert!(code == Some(2) && reported.contains(why), "{wrong:?}: {code:?} {reported}");
     }
     users.run(&["remove", "press"]);
     assert!(!users.run(&["list"]).contains("press (") && users.run(&["list"]).contains("scraper"));
@@ -99,7 +99,7 @@ fn a_file_reads_the_same_however_it_was_saved() {
 }
 
 #[test]
-fn a_mistake_is_named_by_file_line_and_rule() {
+fn errors_name_the_file_line_and_rule() {
     let users = Users::new();
     for (text, why) in [
         ("users:\r\n- name: a\r\n", ":2:3: users[0].token_sha256: is missing"),
@@ -108,16 +108,19 @@ fn a_mistake_is_named_by_file_line_and_rule() {
     ] {
         fs::write(users.file(), text).unwrap();
         let place = users.file().display().to_string() + why;
-        let (code, _, said) = outcome(users.command(&["check"]));
-        assert!(code == Some(2) && said.contains(&place), "{text:?}: {said}");
-        let (status, said) = Setup::default().config(&users.section("")).launch().refused();
-        assert!(!status.success() && said.contains(&place) && said.contains("access.users_file"), "{text:?}: {said}");
+        let (code, _, reported) = outcome(users.command(&["check"]));
+        assert!(code == Some(2) && reported.contains(&place), "{text:?}: {reported}");
+        let (status, reported) = Setup::default().config(&users.section("")).launch().refused();
+        assert!(
+            !status.success() && reported.contains(&place) && reported.contains("access.users_file"),
+            "{text:?}: {reported}"
+        );
         assert_eq!(fs::read_to_string(users.file()).unwrap(), text);
     }
 }
 
 #[test]
-fn commands_show_a_token_from_a_file_or_the_environment() {
+fn commands_read_the_token_from_a_file_or_the_environment() {
     let users = Users::new();
     let token = users.add("press", &["--publish", "press", "--subscribe", "press"]);
     let file = users.file().with_file_name("token");
@@ -134,11 +137,11 @@ fn commands_show_a_token_from_a_file_or_the_environment() {
     for (options, environment) in
         [(&["--token-file", &file][..], None), (&["--token", &token], Some("esc_0")), (&[], Some(&*token))]
     {
-        let (code, _, said) = run(&[&["send", "press", "1"], options].concat(), environment);
-        assert_eq!((code, &*said), (Some(0), ""), "{options:?}");
+        let (code, _, reported) = run(&[&["send", "press", "1"], options].concat(), environment);
+        assert_eq!((code, &*reported), (Some(0), ""), "{options:?}");
     }
-    let (code, _, said) = run(&["send", "other", "1"], Some(&token));
-    assert!(code == Some(1) && said.contains("not_allowed"), "{code:?} {said}");
+    let (code, _, reported) = run(&["send", "other", "1"], Some(&token));
+    assert!(code == Some(1) && reported.contains("not_allowed"), "{code:?} {reported}");
     for (command, environment, why) in [
         (&["send", "press", "1"][..], None, "auth_required"),
         (&["tail", "press"], None, "auth_required"),
@@ -146,8 +149,8 @@ fn commands_show_a_token_from_a_file_or_the_environment() {
         (&["tail", "#"], Some(&*token), "not_allowed"),
         (&["tail", "press", "--token-file", "/no/such/file"], None, "/no/such/file"),
     ] {
-        let (code, _, said) = run(command, environment);
-        assert!(code == Some(2) && said.contains(why), "{command:?}: {code:?} {said}");
+        let (code, _, reported) = run(command, environment);
+        assert!(code == Some(2) && reported.contains(why), "{command:?}: {code:?} {reported}");
     }
     engine.drain().assert_balanced();
 }

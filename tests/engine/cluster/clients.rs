@@ -65,7 +65,11 @@ fn clients_leave_a_frozen_leader_and_resume_where_they_were() {
         scope.spawn(|| expect(&mut orders, "after"));
         scope.spawn(|| expect(&mut idle, "after"));
         scope.spawn(|| {
-            assert_eq!(next(&mut everything), Delivery::Reconnected { is_truncated: false }, "the subscriber lost access to a local stream");
+            assert_eq!(
+                next(&mut everything),
+                Delivery::Reconnected { is_truncated: false },
+                "the subscriber lost access to a local stream"
+            );
             expect(&mut everything, "after")
         });
         publish(&publisher, "orders/new", "after");
@@ -81,7 +85,7 @@ fn clients_leave_a_frozen_leader_and_resume_where_they_were() {
 }
 
 #[test]
-fn a_node_without_a_leader_says_so_in_heartbeats_and_moves_no_reader_back() {
+fn a_leaderless_node_reports_unavailability_and_never_rewinds_readers() {
     let mut cluster = Cluster::of(3);
     (1..3).for_each(|node| cluster.kill(node));
     let engine = cluster.engine(0);
@@ -98,7 +102,7 @@ fn a_node_without_a_leader_says_so_in_heartbeats_and_moves_no_reader_back() {
     let unavailable = Heard::Said("$esc/heartbeat".into(), json!({"unavailable": true}));
     while client.hear().expect("an open connection") != unavailable {}
     engine.set_state("paused");
-    client.heard_within(Duration::from_millis(10));
+    client.read_until_idle(Duration::from_millis(10));
     assert_eq!(client.hear(), Some(unavailable), "a paused engine is alive");
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }
@@ -120,7 +124,7 @@ fn a_dead_letter_returns_only_to_its_group_after_a_leader_change() {
     // Deleting a group also saves the positions of the others.
     cluster.at_leader(|leader| leader.ask(&["subscriptions", "delete", "deleted"]));
     let holders: Vec<usize> = (0..3).filter(|node| held(*node) > 0).collect();
-    cluster.let_lead((holders[0] + 1) % 3);
+    cluster.transfer_leadership_to((holders[0] + 1) % 3);
 
     holders.iter().for_each(|node| drop(cluster.engine(*node).ask(&["dlq", "replay"])));
     assert_eq!(expect(&mut join("billing"), "order").offset, Some(0));

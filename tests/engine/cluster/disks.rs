@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use eventstream::frame::Priority;
-use eventstream_tests::acks::{Reader, asking, wire_id};
+use eventstream_tests::acks::{Reader, frame_with_ack, wire_id};
 use eventstream_tests::client::connect;
 use eventstream_tests::mounted::Mounted;
 use eventstream_tests::publisher::DURABLE;
@@ -76,7 +76,7 @@ fn corruption_is_found_and_repaired_while_nodes_run_and_when_they_start() {
 }
 
 #[test]
-fn a_node_that_lost_its_tail_elects_no_node_that_lacks_it() {
+fn a_node_with_a_truncated_log_does_not_vote_until_repaired() {
     let mut cluster = Cluster::with(3, MANY_IDS);
     publish(cluster.engine(0), FIRST..FIRST + 10);
     cluster.drain_one(2).assert_balanced();
@@ -116,7 +116,7 @@ fn a_full_disk_heals_when_a_reload_lowers_the_retention() {
     cluster.start(0);
     let engine = cluster.engine(0);
     let sender = connect(engine.tcp_port());
-    let frames = asking(Priority::Medium, None, "orders/a", &[7; 1000]).repeat(EVENTS);
+    let frames = frame_with_ack(Priority::Medium, None, "orders/a", &[7; 1000]).repeat(EVENTS);
     let (mut writer, mut reader) = (sender.try_clone().unwrap(), Reader::new(&sender));
     let writing = std::thread::spawn(move || writer.write_all(&frames).unwrap());
     let reading = std::thread::spawn(move || reader.read(EVENTS).acks);

@@ -9,7 +9,7 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use eventstream::frame::Priority;
-use eventstream_tests::acks::{Reader, asking};
+use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::chosen;
 use eventstream_tests::client::connect;
 use eventstream_tests::publisher::payload_of;
@@ -23,7 +23,9 @@ fn fail_over(cluster: &mut Cluster, probe: u64) -> Duration {
     let mut sender = connect(cluster.engine((leader + 1) % 3).tcp_port());
     let mut reader = Reader::new(&sender);
     let mut ask = |id| {
-        sender.write_all(&asking(Priority::Medium, Some(id), "orders/a", &payload_of(id))).expect("the engine runs");
+        sender
+            .write_all(&frame_with_ack(Priority::Medium, Some(id), "orders/a", &payload_of(id)))
+            .expect("the engine runs");
         reader.read(1);
     };
     ask(probe);
@@ -37,7 +39,7 @@ fn fail_over(cluster: &mut Cluster, probe: u64) -> Duration {
 
 /// All senders send the same events, and resend unacknowledged ones through any available node.
 #[test]
-fn what_was_acknowledged_survives_dead_leaders() {
+fn acknowledged_events_survive_leader_failures() {
     let (events, kills) = (chosen("CLUSTER_EVENTS", 60_000), chosen("CLUSTER_KILLS", 5));
     let mut cluster = Cluster::with(3, MANY_IDS);
     let began = Instant::now();

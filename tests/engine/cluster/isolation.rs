@@ -23,7 +23,7 @@ fn a_new_leader_knows_the_ids_of_each_topic_and_the_owner_of_each_name() {
     is_duplicate("orders/a");
     join("first").unwrap();
 
-    cluster.let_lead((cluster.leader() + 1) % 3);
+    cluster.transfer_leadership_to((cluster.leader() + 1) % 3);
     assert_eq!(["orders/a", "orders/b", "orders/b"].map(is_duplicate), [true, false, true]);
     let refused = join("second");
     assert!(

@@ -15,7 +15,7 @@ fn a_cluster_grows_restarts_and_shrinks_under_load() {
     let mut cluster = Cluster::of(1);
     let senders = Senders::start(vec![cluster.engine(0).tcp_port()], u64::MAX);
     for _ in 1..5 {
-        senders.wait_until_heard(cluster.engine(0));
+        senders.wait_for_more_acks(cluster.engine(0));
         cluster.add();
     }
     cluster.wait_until_caught_up();
@@ -24,14 +24,14 @@ fn a_cluster_grows_restarts_and_shrinks_under_load() {
 
     // Restart one node at a time, as in a rolling upgrade.
     for node in 0..5 {
-        senders.wait_until_heard(cluster.engine(1));
+        senders.wait_for_more_acks(cluster.engine(1));
         cluster.drain_one(node).assert_balanced();
         cluster.start(node);
         cluster.wait_for_member(node);
     }
-    cluster.let_lead(4);
+    cluster.transfer_leadership_to(4);
     for node in (1..5).rev() {
-        senders.wait_until_heard(cluster.engine(0));
+        senders.wait_for_more_acks(cluster.engine(0));
         cluster.remove(node).assert_balanced();
     }
     let sent = senders.finish();
@@ -46,8 +46,8 @@ fn a_leader_drains_while_other_nodes_keep_bringing_events() {
     let senders = Senders::start(vec![cluster.engine(0).tcp_port(); 3], u64::MAX);
     for _ in 0..4 {
         cluster.wait_until_caught_up();
-        cluster.let_lead(2);
-        senders.wait_until_heard(cluster.engine(0));
+        cluster.transfer_leadership_to(2);
+        senders.wait_for_more_acks(cluster.engine(0));
         cluster.drain_one(2).assert_balanced();
         cluster.start(2);
         cluster.wait_for_member(2);
@@ -60,13 +60,13 @@ fn a_leader_drains_while_other_nodes_keep_bringing_events() {
 
 /// Raft aborts a leadership transfer if the target has not caught up within an election timeout.
 #[test]
-fn a_node_that_hangs_for_a_moment_still_gets_the_lead() {
+fn leadership_transfers_to_a_briefly_frozen_node() {
     let cluster = Cluster::of(3);
-    cluster.let_lead(0);
+    cluster.transfer_leadership_to(0);
     let senders = Senders::start(vec![cluster.engine(0).tcp_port()], u64::MAX);
     let hanging = cluster.engine(2).pid();
     kill_process(hanging, Signal::STOP).unwrap();
-    senders.wait_until_heard(cluster.engine(0));
+    senders.wait_for_more_acks(cluster.engine(0));
     let sent = senders.finish();
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -84,7 +84,7 @@ fn a_node_that_hangs_for_a_moment_still_gets_the_lead() {
 fn a_lost_node_is_named_refused_and_replaced() {
     let mut cluster = Cluster::of(3);
     let senders = Senders::start((0..2).map(|node| cluster.engine(node).tcp_port()).collect(), u64::MAX);
-    senders.wait_until_heard(cluster.engine(0));
+    senders.wait_for_more_acks(cluster.engine(0));
     let (code, text) = run(cluster.engine(1), &["cluster", "verify"]);
     assert!(code == Some(0) && text.contains("on node 1, 2, 3\n"), "{text}");
 

@@ -21,7 +21,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use eventstream::frame::{FrameHeader, Priority, encode};
-use eventstream_tests::acks::{Reader, asking, wire_id};
+use eventstream_tests::acks::{Reader, frame_with_ack, wire_id};
 use eventstream_tests::client::connect;
 use eventstream_tests::publisher::{DUPLICATE, DURABLE, PROCESSED, Publisher, payload_of};
 
@@ -95,11 +95,11 @@ fn a_node_without_a_majority_keeps_replicated_events_and_serves_all_others() {
         }
     }
     let mut waiting = connect(engine.tcp_port());
-    waiting.write_all(&asking(Priority::Medium, Some(count), "orders/a", &payload_of(count))).unwrap();
+    waiting.write_all(&frame_with_ack(Priority::Medium, Some(count), "orders/a", &payload_of(count))).unwrap();
     let mut others = connect(engine.tcp_port());
     let mut reader = Reader::new(&others);
     for priority in [Priority::High, Priority::Medium, Priority::Batch] {
-        others.write_all(&asking(priority, None, "local", b".")).unwrap();
+        others.write_all(&frame_with_ack(priority, None, "local", b".")).unwrap();
         let status = reader.read(1).acks[0].status;
         assert_eq!(status, if priority == Priority::High { PROCESSED } else { DURABLE });
     }

@@ -80,7 +80,7 @@ fn wait_for_zero(cluster: &Cluster, field: &str) {
     }
 }
 
-fn transfer_lead(cluster: &Cluster) {
+fn transfer_leadership(cluster: &Cluster) {
     cluster.engine(cluster.leader()).ask(&["cluster", "transfer-leader"]);
 }
 
@@ -91,7 +91,7 @@ fn ports_and_addresses(cluster: &Cluster) -> (Vec<u16>, String) {
 }
 
 #[test]
-fn a_group_goes_on_with_each_new_leader() {
+fn a_group_resumes_with_each_new_leader() {
     let mut cluster = Cluster::of(3);
     let (ports, addresses) = ports_and_addresses(&cluster);
     let senders = Senders::start(ports, 20_000);
@@ -115,7 +115,7 @@ fn a_group_goes_on_with_each_new_leader() {
     };
     assert!((0..5).any(|_| logged()), "the leadership is not stable");
     assert_eq!(group.leave(), sent);
-    transfer_lead(&cluster);
+    transfer_leadership(&cluster);
     assert_eq!(listed(&cluster)[0]["lag"], 0);
     let group = Group::join(&addresses, 1);
     sleep(Duration::from_millis(500));
@@ -124,12 +124,12 @@ fn a_group_goes_on_with_each_new_leader() {
 }
 
 #[test]
-fn a_new_leader_lists_and_deletes_names_at_once_and_other_nodes_name_it() {
+fn only_the_current_leader_lists_and_deletes_subscriptions() {
     let cluster = Cluster::of(3);
     Group::join(&ports_and_addresses(&cluster).1, 1).leave();
     wait_for_zero(&cluster, "members");
     for _ in 0..5 {
-        transfer_lead(&cluster);
+        transfer_leadership(&cluster);
         assert_eq!(listed(&cluster).len(), 1);
     }
 
@@ -144,9 +144,9 @@ fn a_new_leader_lists_and_deletes_names_at_once_and_other_nodes_name_it() {
     let (code, text) = at_follower(&["subscriptions", "delete", "unknown"]);
     assert!(code == Some(2) && text.contains("does not lead the cluster"), "{text}");
 
-    transfer_lead(&cluster);
+    transfer_leadership(&cluster);
     let (_, text) = cluster.at_leader(|leader| outcome(leader.command(&["subscriptions", "delete", "billing"])));
-    transfer_lead(&cluster);
+    transfer_leadership(&cluster);
     assert_eq!(listed(&cluster), [] as [Value; 0], "the deletion survives leader changes: {text}");
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }

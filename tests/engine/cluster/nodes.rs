@@ -22,7 +22,7 @@ pub const MANY_IDS: &str = "dedup: {window_ms: 3600000, capacity: 16777216}\n";
 
 /// A test cluster. Dropping it kills the engines and deletes their files.
 pub struct Cluster {
-    folders: Vec<DataFolder>,
+    dirs: Vec<DataFolder>,
     setups: Vec<Setup>,
     engines: Vec<Option<Engine>>,
     addresses: Vec<SocketAddr>,
@@ -83,9 +83,9 @@ impl Cluster {
 
     /// Replaces text in a node's configuration for its next start. The node also gets a new TCP port.
     pub fn reconfigure(&mut self, node: usize, from: &str, to: &str) {
-        let file = self.folders[node].path().with_extension("yaml");
+        let file = self.dirs[node].path().with_extension("yaml");
         let config = fs::read_to_string(&file).expect("the configuration exists").replace(from, to);
-        fs::write(file, &config).expect("the folder is ours");
+        fs::write(file, &config).expect("the directory is writable");
         self.setups[node] = Setup::default().same_tcp_port().config(&config);
     }
 
@@ -98,7 +98,7 @@ impl Cluster {
 
     fn at(addresses: Vec<SocketAddr>, more: &'static str, setup: impl Fn(usize) -> Setup) -> Self {
         let count = addresses.len();
-        let mut this = Self { folders: Vec::new(), setups: Vec::new(), engines: Vec::new(), addresses, more };
+        let mut this = Self { dirs: Vec::new(), setups: Vec::new(), engines: Vec::new(), addresses, more };
         (0..count).for_each(|node| this.set_up(node, setup(node)));
         (0..count).for_each(|node| this.start(node));
         this.leader();
@@ -109,16 +109,16 @@ impl Cluster {
     fn set_up(&mut self, node: usize, setup: Setup) {
         let entry = |(at, address)| format!("{{id: {}, address: '{address}'}}", at + 1);
         let nodes = self.addresses.iter().enumerate().map(entry).collect::<Vec<_>>().join(", ");
-        let folder = DataFolder::new();
+        let dir = DataFolder::new();
         let cluster = format!(
             "cluster: {{topics: ['orders/#'], node: {}, election_timeout_ms: {}, buffer_bytes: 2097152, nodes: [{nodes}]}}\n",
             node + 1,
             ELECTION_TIMEOUT.as_millis()
         );
-        let config = folder.storage("segment_bytes: 2097152") + &cluster + self.more;
-        fs::write(folder.path().with_extension("yaml"), &config).expect("the folder is ours");
+        let config = dir.storage("segment_bytes: 2097152") + &cluster + self.more;
+        fs::write(dir.path().with_extension("yaml"), &config).expect("the directory is writable");
         let setup = setup.same_tcp_port().config(&config);
-        self.folders.push(folder);
+        self.dirs.push(dir);
         self.setups.push(setup);
         self.engines.push(None);
     }
@@ -150,20 +150,20 @@ impl Cluster {
     /// Returns a command that uses a node's configuration. The node need not be running.
     pub fn offline(&self, node: usize, arguments: &[&str]) -> Command {
         let mut command = Command::new(binaries::engine());
-        command.args(arguments).arg("--config").arg(self.folders[node].path().with_extension("yaml"));
+        command.args(arguments).arg("--config").arg(self.dirs[node].path().with_extension("yaml"));
         command
     }
 
     /// Returns a `log` command for the data directory of a stopped node.
     pub fn log_command(&self, node: usize, arguments: &[&str]) -> Command {
         let mut command = Command::new(binaries::engine());
-        command.arg("log").args(arguments).arg("--directory").arg(self.folders[node].path());
+        command.arg("log").args(arguments).arg("--directory").arg(self.dirs[node].path());
         command
     }
 
     /// The data directory of a node. Its configuration has the same path, with the extension `yaml`.
     pub fn directory(&self, node: usize) -> std::path::PathBuf {
-        self.folders[node].path()
+        self.dirs[node].path()
     }
 
     /// Returns the node's peer address.
@@ -173,7 +173,7 @@ impl Cluster {
 
     /// Deletes a stopped node's cluster data, to simulate a lost disk.
     pub fn lose(&mut self, node: usize) {
-        fs::remove_dir_all(self.folders[node].path().join("cluster")).expect("the node has files");
+        fs::remove_dir_all(self.dirs[node].path().join("cluster")).expect("the node has files");
     }
 
     /// Waits until a restarted node reports a leader.
@@ -210,12 +210,12 @@ impl Cluster {
         let named = |status: &Value| status["cluster"]["leader"].as_u64().map(|id| id as usize - 1);
         // The queried node may still report a former leader that has since been killed and restarted.
         let status =
-            engine.wait_until("a leader", |status| named(status).and_then(|node| self.lead_of(node)).is_some());
+            engine.wait_until("a leader", |status| named(status).and_then(|node| self.leader_term(node)).is_some());
         named(&status).expect("the status names a leader")
     }
 
     /// Returns the node's term if it is the leader.
-    fn lead_of(&self, node: usize) -> Option<u64> {
+    fn leader_term(&self, node: usize) -> Option<u64> {
         let status = self.engines[node].as_ref()?.status();
         status["cluster"]["term"].as_u64().filter(|_| status["cluster"]["role"] == "leader")
     }
@@ -225,16 +225,16 @@ impl Cluster {
     pub fn at_leader<T>(&self, action: impl Fn(&Engine) -> T) -> T {
         loop {
             let node = self.leader();
-            let Some(term) = self.lead_of(node) else { continue };
+            let Some(term) = self.leader_term(node) else { continue };
             let result = action(self.engine(node));
-            if self.lead_of(node) == Some(term) {
+            if self.leader_term(node) == Some(term) {
                 return result;
             }
         }
     }
 
     /// Transfers the leadership to `node`, through the first node.
-    pub fn let_lead(&self, node: usize) {
+    pub fn transfer_leadership_to(&self, node: usize) {
         let id = (node + 1).to_string();
         let (_, text) = outcome(self.engine(0).command(&["cluster", "transfer-leader", &id]));
         assert!(text.contains(&format!("node {id} leads")), "{text}");

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use eventstream_tests::certificates::Authority;
+use eventstream_tests::certificates::TestCa;
 use eventstream_tests::{http, ports};
 
 use super::nodes::{Cluster, outcome};
@@ -19,7 +19,7 @@ fn a_removal_that_loses_the_majority_needs_force_and_the_node_then_reports_the_c
     assert!(code == Some(2) && text.contains("node 3 does not respond") && text.contains("--force"), "{text}");
     assert_eq!(engine.status()["cluster"]["members"].as_array().unwrap().len(), 3);
 
-    cluster.let_lead(0);
+    cluster.transfer_leadership_to(0);
     // Its exit code depends on whether the remaining nodes could confirm the change.
     let mut forced = engine.command(&["cluster", "remove", "2", "--force"]).spawn().unwrap();
     engine.wait_until("the removal", |status| status["cluster"]["members"].as_array().unwrap().len() == 2);
@@ -49,11 +49,11 @@ fn a_removal_that_loses_the_majority_needs_force_and_the_node_then_reports_the_c
 #[test]
 fn nodes_use_new_addresses_after_a_restart_and_new_certificates_after_a_reload() {
     let mut cluster = Cluster::of(3);
-    let folder = tempfile::tempdir().unwrap();
-    let [certificate, key, ca] = ["node.pem", "node.key", "ca.pem"].map(|name| folder.path().join(name));
+    let dir = tempfile::tempdir().unwrap();
+    let [certificate, key, ca] = ["node.pem", "node.key", "ca.pem"].map(|name| dir.path().join(name));
     // Each call creates a new CA, so nodes that still have the earlier files reject the certificate.
     let issue = |year| {
-        let authority = Authority::new();
+        let authority = TestCa::new();
         let signed = authority.sign_until("127.0.0.1", year);
         for (from, to) in [(signed.certificate, &certificate), (signed.key, &key), (authority.file(), &ca)] {
             fs::copy(from, to).unwrap();

@@ -16,7 +16,7 @@ use eventstream::frame::Priority;
 use eventstream_support::Error;
 use eventstream_support::testbed::in_namespace;
 use eventstream_support::testbed::network::Network;
-use eventstream_tests::acks::{Reader, asking};
+use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::connect;
 use eventstream_tests::engine_process::Engine;
 use eventstream_tests::publisher::{DEAD_LETTERED, DUPLICATE, DURABLE, PROCESSED, payload_of};
@@ -39,7 +39,7 @@ const DATAGRAM_PAUSE: Duration = Duration::from_millis(5);
 fn publish_locally(port: u16, (topic, priority, status): (&str, Priority, u8), time: Duration) -> String {
     let (mut publisher, mut subscriber) = (connect(port), Subscriber::connect(port));
     subscriber.subscribe(&format!(r#"{{"sub": 1, "filter": "{topic}"}}"#));
-    let (mut acks, burst) = (Reader::new(&publisher), asking(priority, None, topic, &[0; 64]).repeat(BURST));
+    let (mut acks, burst) = (Reader::new(&publisher), frame_with_ack(priority, None, topic, &[0; 64]).repeat(BURST));
     let (began, mut times) = (Instant::now(), Vec::new());
     while began.elapsed() < time {
         let sent = Instant::now();
@@ -103,7 +103,7 @@ fn a_duplicate_beside_an_event_without_an_id_is_acknowledged() {
     let cluster = Cluster::with(1, MANY_IDS);
     publish(cluster.engine(0), 0..1);
     let mut sender = connect(cluster.engine(0).tcp_port());
-    let frames = [Some(0), None].map(|id| asking(Priority::Medium, id, "orders/a", &payload_of(0)));
+    let frames = [Some(0), None].map(|id| frame_with_ack(Priority::Medium, id, "orders/a", &payload_of(0)));
     sender.write_all(&frames.concat()).unwrap();
     let mut acks = Reader::new(&sender).read(2).acks;
     acks.sort_unstable();
@@ -126,7 +126,7 @@ fn a_backlog_that_is_too_old_to_check_becomes_dead_letters_unless_it_has_no_ids(
     network.connect(away, false).unwrap();
     cluster.engine(away).wait_until("no leader", |status| status["cluster"]["leader"].is_null());
     let mut sender = in_namespace(network.namespace(away), || connect(cluster.engine(away).tcp_port())).unwrap();
-    let frames = [Some(0), None, Some(1)].map(|id| asking(Priority::Medium, id, "orders/a", &payload_of(0)));
+    let frames = [Some(0), None, Some(1)].map(|id| frame_with_ack(Priority::Medium, id, "orders/a", &payload_of(0)));
     sender.write_all(&frames.concat()).unwrap();
     publish_at_leader(0..2);
     // The leader expires IDs after two windows, the next time that it logs an event.

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use eventstream::frame::Priority;
 use eventstream_client::{Delivery, Error, Position, Start, Subscriber, Subscription};
-use eventstream_tests::acks::{Reader, asking};
+use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::connect;
 use eventstream_tests::engine_process::Engine;
 use eventstream_tests::publisher::{DUPLICATE, DURABLE, payload_of};
@@ -16,7 +16,8 @@ const RECOVER: [&str; 3] = ["cluster", "recover", "--accept-loss"];
 
 /// Publishes events in order. Returns the number of duplicates among them.
 pub fn publish(engine: &Engine, ids: Range<u64>) -> usize {
-    let frames: Vec<_> = ids.map(|id| asking(Priority::Medium, Some(id), "orders/a", &payload_of(id))).collect();
+    let frames: Vec<_> =
+        ids.map(|id| frame_with_ack(Priority::Medium, Some(id), "orders/a", &payload_of(id))).collect();
     let mut sender = connect(engine.tcp_port());
     sender.write_all(&frames.concat()).unwrap();
     let acks = Reader::new(&sender).read(frames.len()).acks;
@@ -38,7 +39,7 @@ fn from(epoch: u32, offset: u64) -> Subscription {
 }
 
 #[test]
-fn the_last_node_goes_on_with_its_events_ids_and_names_and_refuses_the_old_nodes() {
+fn a_recovered_node_keeps_its_state_and_rejects_the_old_nodes() {
     let mut cluster = Cluster::with(3, MANY_IDS);
     publish(cluster.engine(0), 0..300);
     assert_eq!(
@@ -68,7 +69,7 @@ fn the_last_node_goes_on_with_its_events_ids_and_names_and_refuses_the_old_nodes
 
     // Nodes that join later serve both epochs, even as the leader.
     (0..2).for_each(|_| cluster.add());
-    cluster.let_lead(3);
+    cluster.transfer_leadership_to(3);
     assert_eq!(publish(cluster.engine(4), 200..600), 300);
     cluster.drain_one(4).assert_balanced();
     cluster.start(4);

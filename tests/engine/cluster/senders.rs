@@ -41,7 +41,7 @@ impl Senders {
     }
 
     /// Waits until each publisher has received several hundred more acks.
-    pub fn wait_until_heard(&self, engine: &Engine) {
+    pub fn wait_for_more_acks(&self, engine: &Engine) {
         let counts: Vec<usize> = self.running.iter().map(|(acknowledged, _)| acknowledged.count()).collect();
         let has_moved = |(sender, before): (usize, &usize)| self.running[sender].0.count() > before + 500;
         engine.wait_until("acknowledged events", |_| counts.iter().enumerate().all(has_moved));

@@ -9,21 +9,21 @@ use eventstream_tests::engine_process::Engine as Process;
 
 use super::*;
 
-fn engine_of(folder: &TempDir) -> Process {
-    Setup::default().config(&format!("storage: {{directory: {}}}\n", folder.path().display())).start()
+fn engine_of(dir: &TempDir) -> Process {
+    Setup::default().config(&format!("storage: {{directory: {}}}\n", dir.path().display())).start()
 }
 
 fn output(command: &mut Command) -> (bool, String) {
     let output = command.output().unwrap();
-    let said = if output.status.success() { output.stdout } else { output.stderr };
-    (output.status.success(), String::from_utf8(said).unwrap())
+    let reported = if output.status.success() { output.stdout } else { output.stderr };
+    (output.status.success(), String::from_utf8(reported).unwrap())
 }
 
 #[test]
 fn a_running_engine_lists_and_shows_the_same_as_its_files() {
-    let folder = TempDir::new().unwrap();
-    kills::fill_both(folder.path(), 5000);
-    let engine = engine_of(&folder);
+    let dir = TempDir::new().unwrap();
+    kills::fill_both(dir.path(), 5000);
+    let engine = engine_of(&dir);
     let questions: [&[&str]; 9] = [
         &["list"],
         &["list", "--json"],
@@ -40,21 +40,21 @@ fn a_running_engine_lists_and_shows_the_same_as_its_files() {
     let shed = (0..5000).filter(|number| kills::is_shed(*number)).count();
     let of_topic = (0..5000).filter(|number| !kills::is_shed(*number) && number % 3 == 1).count();
     assert_eq!(lines, [5000, 5000, shed, of_topic, 0, 0, 7, 1, 1]);
-    let (known, said) = output(&mut engine.command(&["dlq", "show", "failed", "99999999"]));
-    assert!(!known && said.contains("no letter with offset 99999999"), "{said}");
+    let (known, reported) = output(&mut engine.command(&["dlq", "show", "failed", "99999999"]));
+    assert!(!known && reported.contains("no letter with offset 99999999"), "{reported}");
     engine.drain().assert_balanced();
     for (question, asked) in questions.iter().zip(&asked) {
         let mut command = Command::new(binaries::engine());
-        command.arg("dlq").args(*question).arg("--directory").arg(folder.path());
+        command.arg("dlq").args(*question).arg("--directory").arg(dir.path());
         assert_eq!(output(&mut command), (true, asked.clone()), "{question:?}");
     }
 }
 
 #[test]
 fn an_unread_list_delays_nothing_else() {
-    let folder = TempDir::new().unwrap();
-    kills::fill_both(folder.path(), 20_000);
-    let engine = engine_of(&folder);
+    let dir = TempDir::new().unwrap();
+    kills::fill_both(dir.path(), 20_000);
+    let engine = engine_of(&dir);
     let asker = || {
         let mut stream = UnixStream::connect(engine.socket()).unwrap();
         stream.write_all(b"{\"command\": \"dlq_list\", \"whole\": true}\n").unwrap();
@@ -80,8 +80,8 @@ fn an_unread_list_delays_nothing_else() {
 
 #[test]
 fn commands_go_to_the_running_engine() {
-    let folder = TempDir::new().unwrap();
-    let engine = engine_of(&folder);
+    let dir = TempDir::new().unwrap();
+    let engine = engine_of(&dir);
     engine.set_state("dropping");
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     for number in 0..50_u64 {
@@ -89,7 +89,7 @@ fn commands_go_to_the_running_engine() {
         encode(&mut datagram, &FrameHeader::new(Priority::Low), format!("t/{}", number % 2).as_bytes(), b"payload");
         socket.send_to(&datagram, ("127.0.0.1", engine.udp_port())).unwrap();
     }
-    engine.wait_until("letters", |status| count(status, "/dlq/held") == 50);
+    engine.wait_until("dead letters", |status| count(status, "/dlq/held") == 50);
     engine.set_state("running");
     let stats = engine.ask(&["dlq", "stats"]);
     let words: Vec<&str> = stats.split_whitespace().take(4).collect();

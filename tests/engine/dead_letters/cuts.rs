@@ -4,7 +4,7 @@ use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::publisher::{DEAD_LETTERED, DUPLICATE, Publisher};
 use fastrand::Rng;
 
-use super::kills::{FOLDER, OtherHalf};
+use super::kills::{ChildEngine, DIRECTORY};
 use super::*;
 use crate::power_cut::power_cut;
 
@@ -12,8 +12,8 @@ const ROUNDS: u64 = 5;
 const PUBLISHERS: u64 = 2;
 
 /// Runs an engine that rejects every event, until the process is killed.
-fn reject_until_killed(folder: &Path) {
-    let engine = start(folder, all);
+fn reject_until_killed(dir: &Path) {
+    let engine = start(dir, all);
     println!("port {}", engine.control().ports().tcp.unwrap());
     loop {
         std::thread::park();
@@ -22,18 +22,18 @@ fn reject_until_killed(folder: &Path) {
 
 /// A client does not resend an event that was acked as dead-lettered, so the dead letter must be durable by then.
 #[test]
-fn letters_acknowledged_as_dead_lettered_survive_every_power_cut() {
-    if let Some(folder) = std::env::var_os(FOLDER) {
-        return reject_until_killed(Path::new(&folder));
+fn acknowledged_dead_letters_survive_every_power_cut() {
+    if let Some(dir) = std::env::var_os(DIRECTORY) {
+        return reject_until_killed(Path::new(&dir));
     }
     let seed = u64::from(std::process::id());
     println!("seed {seed}");
-    let (mut folder, mut random) = (DataFolder::new(), Rng::with_seed(seed));
+    let (mut dir, mut random) = (DataFolder::new(), Rng::with_seed(seed));
     let mut publishers: Vec<_> = (1..=PUBLISHERS).map(|number| Publisher::new(number, 1, &["t/0", "t/1"])).collect();
     let mut changed_files = 0;
     for _ in 0..ROUNDS {
-        let disk = folder.next_run();
-        let mut rejecting = OtherHalf::start(&folder.path(), Some(&disk));
+        let disk = dir.next_run();
+        let mut rejecting = ChildEngine::start(&dir.path(), Some(&disk));
         let (port, stop) = (rejecting.hear("port ", 1) as u16, AtomicBool::new(false));
         std::thread::scope(|scope| {
             publishers.iter_mut().for_each(|publisher| {
@@ -42,19 +42,19 @@ fn letters_acknowledged_as_dead_lettered_survive_every_power_cut() {
             std::thread::sleep(Duration::from_micros(10_000 + random.u64(..30_000)));
             rejecting.kill();
         });
-        changed_files += power_cut(&folder, random.u64(..));
-        let on_disk = OnDisk::of(&folder.path());
+        changed_files += power_cut(&dir, random.u64(..));
+        let on_disk = OnDisk::of(&dir.path());
         for id in publishers.iter().flat_map(|publisher| publisher.acknowledged().ids()) {
             assert_eq!(on_disk.found.get(&id), Some(&(0, 1)), "{id} was acknowledged as dead-lettered");
         }
     }
-    let engine = start(&folder.path(), all);
+    let engine = start(&dir.path(), all);
     let (port, stop) = (engine.control().ports().tcp.unwrap(), AtomicBool::new(true));
     publishers.iter_mut().for_each(|publisher| assert!(publisher.publish(port, &stop)));
     end(engine);
-    let told = |status| publishers.iter().filter_map(|publisher| publisher.statuses().get(&status)).sum::<u64>();
+    let acked = |status| publishers.iter().filter_map(|publisher| publisher.statuses().get(&status)).sum::<u64>();
     let all: u64 = publishers.iter().flat_map(|publisher| publisher.statuses().values()).sum();
-    assert_eq!(told(DEAD_LETTERED) + told(DUPLICATE | DEAD_LETTERED), all);
-    assert!(told(DEAD_LETTERED) > ROUNDS * 100 && told(DUPLICATE | DEAD_LETTERED) > 0, "{all}");
+    assert_eq!(acked(DEAD_LETTERED) + acked(DUPLICATE | DEAD_LETTERED), all);
+    assert!(acked(DEAD_LETTERED) > ROUNDS * 100 && acked(DUPLICATE | DEAD_LETTERED) > 0, "{all}");
     assert!(changed_files > 0, "the power cuts changed no files");
 }

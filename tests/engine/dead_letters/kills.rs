@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader, Lines};
 use std::net::TcpStream;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use eventstream_tests::acks::{Ack, Told};
+use eventstream_tests::acks::{Ack, Responses};
 use eventstream_tests::child;
 use eventstream_tests::publisher::{DUPLICATE, DURABLE};
 
@@ -17,7 +17,7 @@ const KILLS: u64 = 5;
 const REJECTED: (u8, u8) = (4, 1);
 const FIRST_DEAD_LETTERED: (u8, u8) = (DUPLICATE | 4, 0);
 const FIRST_DURABLE: (u8, u8) = (DUPLICATE | DURABLE, 0);
-const PROCESSED_ANEW: (u8, u8) = (DURABLE, 0);
+const PROCESSED_AS_NEW: (u8, u8) = (DURABLE, 0);
 
 /// Returns whether the event is shed rather than rejected. Shed events never claim their IDs.
 pub(super) const fn is_shed(number: u64) -> bool {
@@ -59,14 +59,14 @@ impl Sender {
     fn send(&mut self, numbers: impl IntoIterator<Item = u64>) {
         let mut bytes = Vec::new();
         for number in numbers {
-            bytes.extend(asking(Priority::Medium, Some(number), &topic(number), &number.to_be_bytes()));
+            bytes.extend(frame_with_ack(Priority::Medium, Some(number), &topic(number), &number.to_be_bytes()));
             self.sent += 1;
         }
         self.stream.write_all(&bytes).unwrap();
     }
 
     /// Sends events in chunks, and waits for the acks of each chunk.
-    fn have_told(&mut self, numbers: impl IntoIterator<Item = u64>) -> Vec<Ack> {
+    fn send_and_wait(&mut self, numbers: impl IntoIterator<Item = u64>) -> Vec<Ack> {
         let (numbers, mut acks) = (numbers.into_iter().collect::<Vec<_>>(), Vec::new());
         for part in numbers.chunks(256) {
             self.send(part.iter().copied());
@@ -76,10 +76,10 @@ impl Sender {
     }
 
     /// Returns the acks that arrived before the engine was killed.
-    fn told_until_killed(mut self) -> Vec<Ack> {
-        let mut told = Told::default();
-        while matches!(self.reader.try_next(&mut told), Ok(true)) {}
-        told.acks
+    fn acks_until_killed(mut self) -> Vec<Ack> {
+        let mut acked = Responses::default();
+        while matches!(self.reader.try_next(&mut acked), Ok(true)) {}
+        acked.acks
     }
 
     fn end(mut self) -> u64 {
@@ -116,12 +116,12 @@ pub(super) fn shed(engine: &Engine, numbers: &[u64]) {
 }
 
 /// Dead-letters `count` events, some as shed and the rest as rejected, and checks the acks.
-pub(super) fn fill_both(folder: &Path, count: u64) {
-    let engine = start(folder, all);
+pub(super) fn fill_both(dir: &Path, count: u64) {
+    let engine = start(dir, all);
     let (to_shed, to_fail): (Vec<u64>, Vec<u64>) = (0..count).partition(|number| is_shed(*number));
     shed(&engine, &to_shed);
     let mut sender = Sender::connect(engine.control().ports().tcp.unwrap());
-    let acks = sender.have_told(to_fail.iter().copied());
+    let acks = sender.send_and_wait(to_fail.iter().copied());
     assert!(acks.iter().all(|ack| (ack.status, ack.reason) == REJECTED), "{:?}", acks.first());
     sender.end();
     let report = end(engine);
@@ -132,18 +132,21 @@ pub(super) fn fill_both(folder: &Path, count: u64) {
 
 /// Resends events before the replay. A resent failed event is a duplicate. A resent shed event is new, which makes its
 /// dead letter the duplicate.
-fn resend_before(folder: &Path, count: u64) {
-    let engine = start(folder, fails_again);
+fn resend_before(dir: &Path, count: u64) {
+    let engine = start(dir, fails_again);
     let resent: Vec<u64> = (0..count).filter(|number| is_resent_before(*number)).collect();
     let mut sender = Sender::connect(engine.control().ports().tcp.unwrap());
-    for ack in sender.have_told(resent.iter().copied()) {
-        let expected = if is_shed(number_of(&ack)) { PROCESSED_ANEW } else { FIRST_DEAD_LETTERED };
+    for ack in sender.send_and_wait(resent.iter().copied()) {
+        let expected = if is_shed(number_of(&ack)) { PROCESSED_AS_NEW } else { FIRST_DEAD_LETTERED };
         assert_eq!((ack.status, ack.reason), expected, "{}", number_of(&ack));
     }
     let (sent, report) = (sender.end(), end(engine));
     let events = &report.ledger.events;
-    let anew = resent.iter().filter(|number| is_shed(**number)).count() as u64;
-    assert_eq!((events.accepted, events.processed.transactional, events.duplicate), (sent, anew, sent - anew));
+    let new_count = resent.iter().filter(|number| is_shed(**number)).count() as u64;
+    assert_eq!(
+        (events.accepted, events.processed.transactional, events.duplicate),
+        (sent, new_count, sent - new_count)
+    );
     assert_eq!((report.ledger.dlq.received, report.ledger.dlq.held), (0, count));
 }
 
@@ -151,15 +154,18 @@ fn resend_before(folder: &Path, count: u64) {
 /// that gets processed.
 fn check_during(acks: &[Ack], before: &OnDisk, after: &OnDisk) {
     for ack in acks {
-        let (number, told) = (number_of(ack), (ack.status, ack.reason));
+        let (number, acked) = (number_of(ack), (ack.status, ack.reason));
         let allowed: &[(u8, u8)] = match number {
             _ if before.is_logged(number) => &[FIRST_DURABLE],
             _ if fails_again(number) => &[FIRST_DEAD_LETTERED],
-            _ if is_shed(number) => &[PROCESSED_ANEW, FIRST_DURABLE],
+            _ if is_shed(number) => &[PROCESSED_AS_NEW, FIRST_DURABLE],
             _ => &[FIRST_DEAD_LETTERED, FIRST_DURABLE],
         };
-        assert!(allowed.contains(&told), "{number} was acked with {told:?}");
-        assert!(told == FIRST_DEAD_LETTERED || after.is_logged(number), "{number} was acked with {told:?}, but is not in the log");
+        assert!(allowed.contains(&acked), "{number} was acked with {acked:?}");
+        assert!(
+            acked == FIRST_DEAD_LETTERED || after.is_logged(number),
+            "{number} was acked with {acked:?}, but is not in the log"
+        );
     }
 }
 
@@ -175,17 +181,17 @@ fn check_places(on_disk: &OnDisk, count: u64) {
 }
 
 /// Environment variable that passes the data directory to the test's child process.
-pub(super) const FOLDER: &str = "DEAD_LETTERS_OF";
+pub(super) const DIRECTORY: &str = "DEAD_LETTERS_OF";
 
 /// Replays dead letters and prints the progress, until the process is killed.
-fn replay_until_killed(folder: &Path) {
-    let engine = start(folder, fails_again);
+fn replay_until_killed(dir: &Path) {
+    let engine = start(dir, fails_again);
     let control = engine.control();
     let dead_letters = control.dead_letters().unwrap();
     let held = control.ledger().dlq.held;
     println!("port {}\nheld {held}", control.ports().tcp.unwrap());
     // Make the replay take at least half a second, so that every kill interrupts it.
-    let per_s = Some(2 * letters(LETTERS));
+    let per_s = Some(2 * letters(DEAD_LETTER_COUNT));
     dead_letters.replay(ReplayOrder { per_s, ..order(LetterFilter::default()) }).unwrap();
     loop {
         let status = dead_letters.replay_status().unwrap();
@@ -194,21 +200,21 @@ fn replay_until_killed(folder: &Path) {
     }
 }
 
-const LETTERS: u64 = 800;
+const DEAD_LETTER_COUNT: u64 = 800;
 
 /// A handle to the test's child process.
-pub(super) struct OtherHalf {
+pub(super) struct ChildEngine {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
-impl OtherHalf {
+impl ChildEngine {
     /// Runs the calling test again in a child. `disk` configures its fault injection.
-    pub(super) fn start(folder: &Path, disk: Option<&str>) -> Self {
+    pub(super) fn start(dir: &Path, disk: Option<&str>) -> Self {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(child::this_test())
-            .env(FOLDER, folder)
-            .envs(disk.map(|told| ("EVENTSTREAM_DISK_FAULT", told)))
+            .env(DIRECTORY, dir)
+            .envs(disk.map(|spec| ("EVENTSTREAM_DISK_FAULT", spec)))
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
@@ -229,7 +235,7 @@ impl OtherHalf {
     }
 }
 
-impl Drop for OtherHalf {
+impl Drop for ChildEngine {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -237,17 +243,17 @@ impl Drop for OtherHalf {
 }
 
 /// Runs one replay and kills it. Resends the events in `waiting`, and removes those that are acked.
-fn one_killed(folder: &Path, count: u64, before: &OnDisk, waiting: &mut BTreeSet<u64>) -> OnDisk {
-    let mut replaying = OtherHalf::start(folder, None);
+fn one_killed(dir: &Path, count: u64, before: &OnDisk, waiting: &mut BTreeSet<u64>) -> OnDisk {
+    let mut replaying = ChildEngine::start(dir, None);
     let port = replaying.hear("port ", 1) as u16;
     assert_eq!(replaying.hear("held ", 0), before.held(), "dead letters in the queue after recovery");
     replaying.hear("ended ", count / 32);
     let mut sender = Sender::connect(port);
     sender.send(waiting.iter().copied());
-    let telling = std::thread::spawn(move || sender.told_until_killed());
+    let telling = std::thread::spawn(move || sender.acks_until_killed());
     replaying.hear("ended ", count / 8);
     replaying.kill();
-    let (acks, after) = (telling.join().unwrap(), OnDisk::of(folder));
+    let (acks, after) = (telling.join().unwrap(), OnDisk::of(dir));
     check_during(&acks, before, &after);
     check_places(&after, count);
     for ack in &acks {
@@ -257,13 +263,13 @@ fn one_killed(folder: &Path, count: u64, before: &OnDisk, waiting: &mut BTreeSet
 }
 
 /// Runs the final replay to completion.
-fn last_run(folder: &Path, count: u64, before: &OnDisk, waiting: &BTreeSet<u64>) {
-    let engine = start(folder, fails_again);
+fn last_run(dir: &Path, count: u64, before: &OnDisk, waiting: &BTreeSet<u64>) {
+    let engine = start(dir, fails_again);
     let control = engine.control();
     assert_eq!(control.ledger().dlq.held, before.held());
     let mut sender = Sender::connect(control.ports().tcp.unwrap());
     let acks = std::thread::scope(|scope| {
-        let resending = scope.spawn(|| sender.have_told(waiting.iter().copied()));
+        let resending = scope.spawn(|| sender.send_and_wait(waiting.iter().copied()));
         let status = replay(&control, LetterFilter::default());
         let failing = (0..count).filter(|number| fails_again(*number)).count() as u64;
         assert_eq!((status.replayed, status.dead_lettered, status.kept), (before.held(), failing, 0));
@@ -271,37 +277,37 @@ fn last_run(folder: &Path, count: u64, before: &OnDisk, waiting: &BTreeSet<u64>)
         resending.join().unwrap()
     });
     let resent = (0..count).filter(|number| number % 10 == 3);
-    for ack in sender.have_told(resent) {
+    for ack in sender.send_and_wait(resent) {
         let expected = if fails_again(number_of(&ack)) { FIRST_DEAD_LETTERED } else { FIRST_DURABLE };
         assert_eq!((ack.status, ack.reason), expected, "{}", number_of(&ack));
     }
     let (sent, report) = (sender.end(), end(engine));
-    let after = OnDisk::of(folder);
+    let after = OnDisk::of(dir);
     check_during(&acks, before, &after);
     let (events, dlq) = (&report.ledger.events, &report.ledger.dlq);
     assert_eq!((events.accepted, events.replayed), (sent, before.held()));
     assert_eq!(events.processed.transactional, after.logged() - before.logged());
     assert_eq!((dlq.held_at_start, dlq.replayed), (before.held() + before.ended, before.held() + before.ended));
     assert_eq!((dlq.purged, dlq.evicted, dlq.held), (0, 0, after.held()));
-    assert_each_once(folder, count, fails_again);
+    assert_each_once(dir, count, fails_again);
 }
 
 #[test]
-fn each_letter_is_somewhere_once_however_often_a_replay_is_killed() {
-    if let Some(folder) = std::env::var_os(FOLDER) {
-        return replay_until_killed(Path::new(&folder));
+fn killed_replays_neither_lose_nor_duplicate_dead_letters() {
+    if let Some(dir) = std::env::var_os(DIRECTORY) {
+        return replay_until_killed(Path::new(&dir));
     }
-    let (folder, count) = (TempDir::new().unwrap(), letters(LETTERS));
-    fill_both(folder.path(), count);
-    resend_before(folder.path(), count);
-    let mut on_disk = OnDisk::of(folder.path());
+    let (dir, count) = (TempDir::new().unwrap(), letters(DEAD_LETTER_COUNT));
+    fill_both(dir.path(), count);
+    resend_before(dir.path(), count);
+    let mut on_disk = OnDisk::of(dir.path());
     let (mut waiting, mut ended) = (BTreeSet::new(), 0);
     for run in 0..KILLS {
         waiting.extend((0..count).filter(|number| is_resent_during(*number, run)));
-        on_disk = one_killed(folder.path(), count, &on_disk, &mut waiting);
+        on_disk = one_killed(dir.path(), count, &on_disk, &mut waiting);
         ended += on_disk.ended;
     }
     assert!(ended > 0, "no kill came between the log's record of an event and the removal of its letter");
     waiting.extend((0..count).filter(|number| is_resent_during(*number, KILLS)));
-    last_run(folder.path(), count, &on_disk, &waiting);
+    last_run(dir.path(), count, &on_disk, &waiting);
 }

@@ -24,7 +24,7 @@ use eventstream::storage::log::{Fsync, Item, Start, Survey, Trust};
 use eventstream::storage::topics::TopicFilter;
 use eventstream::storage::{ReplayOrder, ReplayStatus};
 use eventstream::worker::Outcome;
-use eventstream_tests::acks::{Reader, asking};
+use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::{PATIENCE, connect};
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::handler::FnHandler;
@@ -37,18 +37,18 @@ fn letters(usually: u64) -> u64 {
 }
 
 /// Starts an in-process engine that rejects the IDs for which `fails` returns true.
-fn start(folder: &Path, fails: fn(u64) -> bool) -> Engine {
-    start_with(folder, fails, "fsync: every")
+fn start(dir: &Path, fails: fn(u64) -> bool) -> Engine {
+    start_with(dir, fails, "fsync: every")
 }
 
-fn start_with(folder: &Path, fails: fn(u64) -> bool, policy: &str) -> Engine {
+fn start_with(dir: &Path, fails: fn(u64) -> bool, policy: &str) -> Engine {
     // Use a long window, so that no ID expires even on a slow machine.
     let dedup = "dedup: {window_ms: 3600000}\n";
-    let config = local::config(&format!("{dedup}storage: {{directory: {}, {policy}}}\n", folder.display()));
+    let config = local::config(&format!("{dedup}storage: {{directory: {}, {policy}}}\n", dir.display()));
     let handlers = move |_: Class, _: usize| {
         FnHandler::new(move |event, _| {
             let number = u64::from_be_bytes(*event.payload().first_chunk().expect("a number"));
-            if fails(number) { Outcome::Reject("as asked") } else { Outcome::Done }
+            if fails(number) { Outcome::Reject("requested by the test") } else { Outcome::Done }
         })
     };
     Engine::builder().config(config).handlers(handlers).start().unwrap()
@@ -95,8 +95,8 @@ fn end(engine: Engine) -> Report {
 }
 
 /// Rejects `count` events and leaves them in the dead letter queue.
-fn fill(folder: &Path, count: u64) {
-    let engine = start(folder, all);
+fn fill(dir: &Path, count: u64) {
+    let engine = start(dir, all);
     publish(&engine, 0..count);
     let report = end(engine);
     assert_eq!((report.ledger.dlq.received, report.ledger.dlq.held), (count, count));
@@ -132,10 +132,10 @@ struct OnDisk {
 }
 
 impl OnDisk {
-    fn of(folder: &Path) -> Self {
+    fn of(dir: &Path) -> Self {
         let mut this = Self::default();
         let mut ended: BTreeSet<Reference> = BTreeSet::new();
-        let directory = folder.join("log/default");
+        let directory = dir.join("log/default");
         let survey = Survey::of(&RealDisk, &directory, "default", Trust::Indexes).unwrap();
         let (view, _) = survey.into_view(Arc::new(RealDisk), directory, "default");
         let mut reader = Arc::new(view).reader(Start::Earliest, None).unwrap();
@@ -146,7 +146,7 @@ impl OnDisk {
         }
         let mut letters = Vec::new();
         for queue in LetterQueue::ALL {
-            let directory = folder.join("dlq").join(queue.as_str());
+            let directory = dir.join("dlq").join(queue.as_str());
             let held = HeldLetters::of(Arc::new(RealDisk), &directory, queue).unwrap().0;
             let mut reader = held.reader().unwrap();
             while let Some(letter) = reader.read().unwrap() {
@@ -178,8 +178,8 @@ impl OnDisk {
     }
 }
 
-fn assert_each_once(folder: &Path, count: u64, in_queue: impl Fn(u64) -> bool) {
-    let on_disk = OnDisk::of(folder);
+fn assert_each_once(dir: &Path, count: u64, in_queue: impl Fn(u64) -> bool) {
+    let on_disk = OnDisk::of(dir);
     assert_eq!((on_disk.found.len() as u64, on_disk.ended), (count, 0));
     for (number, places) in on_disk.found {
         assert_eq!(places, if in_queue(number) { (0, 1) } else { (1, 0) }, "{number}");
@@ -187,10 +187,10 @@ fn assert_each_once(folder: &Path, count: u64, in_queue: impl Fn(u64) -> bool) {
 }
 
 #[test]
-fn letters_survive_a_restart_and_go_by_filters() {
-    let folder = TempDir::new().unwrap();
-    fill(folder.path(), 300);
-    let engine = start(folder.path(), none);
+fn dead_letters_survive_a_restart_and_are_purged_by_filter() {
+    let dir = TempDir::new().unwrap();
+    fill(dir.path(), 300);
+    let engine = start(dir.path(), none);
     let control = engine.control();
     let dead_letters = control.dead_letters().unwrap();
     let held = |filter: &LetterFilter| -> u64 {
@@ -208,15 +208,15 @@ fn letters_survive_a_restart_and_go_by_filters() {
     let dlq = &report.ledger.dlq;
     assert_eq!((dlq.held_at_start, dlq.purged, dlq.held, dlq.received), (300, 100, 200, 0));
     assert_eq!(report.ledger.events.duplicate, 500);
-    assert_each_once(folder.path(), 300, |number| number % 3 != 1);
+    assert_each_once(dir.path(), 300, |number| number % 3 != 1);
 }
 
 #[test]
-fn a_replayed_letter_is_processed_once_or_queued_again() {
-    let folder = TempDir::new().unwrap();
+fn a_replayed_dead_letter_is_processed_once_or_queued_again() {
+    let dir = TempDir::new().unwrap();
     let count = letters(3_000);
-    fill(folder.path(), count);
-    let engine = start(folder.path(), every_fifth);
+    fill(dir.path(), count);
+    let engine = start(dir.path(), every_fifth);
     let control = engine.control();
     let of_one = replay(&control, of_topic("t/0"));
     let (all, failing) = (count.div_ceil(3), count.div_ceil(15));
@@ -233,14 +233,14 @@ fn a_replayed_letter_is_processed_once_or_queued_again() {
     assert_eq!(events.replayed, of_one.replayed + of_all.replayed);
     assert_eq!((dlq.held_at_start, dlq.held, dlq.evicted), (count, failing_all, 0));
     assert_eq!(dlq.replayed, events.replayed);
-    assert_each_once(folder.path(), count, every_fifth);
+    assert_each_once(dir.path(), count, every_fifth);
 }
 
 #[test]
-fn a_rate_is_kept_and_a_drain_ends_a_replay() {
-    let folder = TempDir::new().unwrap();
-    fill(folder.path(), 1000);
-    let engine = start(folder.path(), none);
+fn a_replay_obeys_its_rate_limit_and_stops_on_drain() {
+    let dir = TempDir::new().unwrap();
+    fill(dir.path(), 1000);
+    let engine = start(dir.path(), none);
     let control = engine.control();
     let dead_letters = control.dead_letters().unwrap();
     let started = Instant::now();
@@ -255,7 +255,7 @@ fn a_rate_is_kept_and_a_drain_ends_a_replay() {
     let dlq = &report.ledger.dlq;
     assert!(dlq.replayed >= 50 && dlq.held == 1000 - dlq.replayed, "{dlq:?}");
     assert_eq!(report.ledger.events.processed.transactional, dlq.replayed);
-    let found = OnDisk::of(folder.path()).found;
+    let found = OnDisk::of(dir.path()).found;
     assert!(found.values().all(|(log, queue)| log + queue == 1) && found.len() == 1000);
 }
 
@@ -266,24 +266,24 @@ fn while_failing(_: u64) -> bool {
     FAILING.load(Ordering::SeqCst)
 }
 
-fn told(engine: &Engine, number: u64) -> (u8, u8) {
+fn acked(engine: &Engine, number: u64) -> (u8, u8) {
     let mut stream = connect(engine.control().ports().tcp.unwrap());
     let payload = number.to_be_bytes();
-    stream.write_all(&asking(Priority::Low, Some(number), "t", &payload)).unwrap();
+    stream.write_all(&frame_with_ack(Priority::Low, Some(number), "t", &payload)).unwrap();
     let acks = Reader::new(&stream).read(1).acks;
     (acks[0].status, acks[0].reason)
 }
 
 /// This is a single test because `FAILING` is global.
 #[test]
-fn a_letter_that_was_shed_holds_no_claim() {
-    let folder = TempDir::new().unwrap();
-    let engine = start(folder.path(), while_failing);
+fn a_shed_dead_letter_does_not_claim_its_id() {
+    let dir = TempDir::new().unwrap();
+    let engine = start(dir.path(), while_failing);
     let control = engine.control();
     let dead_letters = control.dead_letters().unwrap();
     // Wait for the dead letters to be durable, since only then can they be read and replayed.
     let wait_for_held = |expected: &[(&str, u64)]| {
-        wait_for(&control, "letters", |_| {
+        wait_for(&control, "dead letters", |_| {
             let held = dead_letters.stats(None, &LetterFilter::default()).unwrap();
             held.iter().map(|held| (held.queue, held.letters)).eq(expected.iter().copied())
         });
@@ -296,7 +296,7 @@ fn a_letter_that_was_shed_holds_no_claim() {
     };
     FAILING.store(true, Ordering::SeqCst);
     kills::shed(&engine, &[1]);
-    assert_eq!(told(&engine, 1), (4, 1), "a shed event can be resent and then fail");
+    assert_eq!(acked(&engine, 1), (4, 1), "a shed event can be resent and then fail");
     wait_for_held(&[("failed", 1), ("shed", 1)]);
     FAILING.store(false, Ordering::SeqCst);
     assert_eq!(replay_of(Some(LetterQueue::Shed)), (0, 0, 0, 1), "the other dead letter holds the claim");
@@ -304,7 +304,7 @@ fn a_letter_that_was_shed_holds_no_claim() {
     wait_for_held(&[]);
     // An event that fails twice and is then shed releases its claim.
     FAILING.store(true, Ordering::SeqCst);
-    assert_eq!((told(&engine, 2), told(&engine, 3)), ((4, 1), (4, 1)));
+    assert_eq!((acked(&engine, 2), acked(&engine, 3)), ((4, 1), (4, 1)));
     wait_for_held(&[("failed", 2)]);
     assert_eq!(replay_of(None), (0, 0, 2, 0));
     wait_for_held(&[("failed", 2)]);
@@ -313,21 +313,21 @@ fn a_letter_that_was_shed_holds_no_claim() {
     wait_for_held(&[("shed", 2)]);
     control.set_state(State::Running).unwrap();
     FAILING.store(false, Ordering::SeqCst);
-    assert_eq!(told(&engine, 2), (1, 0), "a resend counts as a new event");
+    assert_eq!(acked(&engine, 2), (1, 0), "a resend counts as a new event");
     assert_eq!(replay_of(None), (1, 1, 0, 0));
     let report = end(engine);
     let dlq = &report.ledger.dlq;
     assert_eq!((dlq.received, dlq.replayed, dlq.held), (8, 8, 0));
-    let found = OnDisk::of(folder.path()).found;
+    let found = OnDisk::of(dir.path()).found;
     assert!(found.len() == 3 && found.values().all(|places| *places == (1, 0)), "{found:?}");
 }
 
 /// Simulates a power cut after an event failed, was replayed and shed, and was then replayed and processed. Only the
 /// second removal is on disk, because each queue is synced separately.
 #[test]
-fn a_letter_is_found_to_have_ended_through_another_that_has() {
-    let folder = TempDir::new().unwrap();
-    fill(folder.path(), 2);
+fn recovery_follows_references_between_dead_letter_queues() {
+    let dir = TempDir::new().unwrap();
+    fill(dir.path(), 2);
     let queue = |queue: LetterQueue| {
         let options = LetterOptions {
             fsync: Fsync::Always,
@@ -336,7 +336,7 @@ fn a_letter_is_found_to_have_ended_through_another_that_has() {
             frame_bytes: 1 << 20,
             after_crash: false,
         };
-        Letters::open(Arc::new(RealDisk), &folder.path().join("dlq").join(queue.as_str()), queue, &options).unwrap().0
+        Letters::open(Arc::new(RealDisk), &dir.path().join("dlq").join(queue.as_str()), queue, &options).unwrap().0
     };
     let failed = queue(LetterQueue::Failed);
     let mut reader = failed.letters().reader().unwrap();
@@ -353,10 +353,10 @@ fn a_letter_is_found_to_have_ended_through_another_that_has() {
     assert_eq!(shed.remove(place, true, first.time_ns), Ok(true));
     shed.close(1).unwrap();
     drop((shed, failed));
-    let run = folder.path().join("run");
+    let run = dir.path().join("run");
     let text = std::fs::read_to_string(&run).unwrap();
     std::fs::write(&run, text.replace("\"ended_in_order\":true", "\"ended_in_order\":false")).unwrap();
-    let engine = start(folder.path(), none);
+    let engine = start(dir.path(), none);
     assert_eq!(engine.control().ledger().dlq.held, 1);
     end(engine);
 }
@@ -365,10 +365,10 @@ fn a_letter_is_found_to_have_ended_through_another_that_has() {
 const RARELY: &str = "fsync: every, fsync_every_ms: 60000";
 
 #[test]
-fn a_letter_that_was_shed_last_has_left_the_queue_it_was_in() {
-    let folder = TempDir::new().unwrap();
-    fill(folder.path(), 50);
-    let engine = start_with(folder.path(), none, RARELY);
+fn a_dead_letter_shed_on_replay_leaves_its_original_queue() {
+    let dir = TempDir::new().unwrap();
+    fill(dir.path(), 50);
+    let engine = start_with(dir.path(), none, RARELY);
     let control = engine.control();
     control.set_state(State::Emergency).unwrap();
     let status = replay(&control, LetterFilter::default());
@@ -377,40 +377,40 @@ fn a_letter_that_was_shed_last_has_left_the_queue_it_was_in() {
     let dlq = &report.ledger.dlq;
     assert_eq!((dlq.received, dlq.held), (50, 50));
     // After a graceful shutdown, the next start has nothing to clean up.
-    let on_disk = OnDisk::of(folder.path());
+    let on_disk = OnDisk::of(dir.path());
     assert_eq!((on_disk.ended, on_disk.held(), on_disk.logged()), (0, 50, 0));
 }
 
 #[test]
-fn a_run_that_is_left_amid_a_replay_is_put_in_order_by_the_next() {
-    let folder = TempDir::new().unwrap();
-    fill(folder.path(), 3000);
-    let engine = start_with(folder.path(), none, RARELY);
+fn an_interrupted_replay_is_cleaned_up_at_the_next_start() {
+    let dir = TempDir::new().unwrap();
+    fill(dir.path(), 3000);
+    let engine = start_with(dir.path(), none, RARELY);
     let control = engine.control();
     control.dead_letters().unwrap().replay(order(LetterFilter::default())).unwrap();
     wait_for(&control, "records", |control| {
         control.report().counters.get("log_records_appended").is_some_and(|count| *count > 100)
     });
     drop(engine);
-    let on_disk = OnDisk::of(folder.path());
+    let on_disk = OnDisk::of(dir.path());
     assert!(on_disk.ended > 100, "{}", on_disk.ended);
-    let engine = start(folder.path(), none);
+    let engine = start(dir.path(), none);
     assert_eq!(engine.control().ledger().dlq.held, on_disk.held());
     let status = replay(&engine.control(), LetterFilter::default());
     assert_eq!((status.processed, status.duplicate), (on_disk.held(), 0));
     end(engine);
-    assert_each_once(folder.path(), 3000, none);
+    assert_each_once(dir.path(), 3000, none);
 }
 
 /// A drain syncs immediately and sends the outstanding acks, without waiting for the sync interval.
 #[test]
-fn a_drain_waits_for_no_interval() {
+fn a_drain_does_not_wait_for_the_sync_interval() {
     const COUNT: u64 = 100;
-    let folder = TempDir::new().unwrap();
-    let engine = start_with(folder.path(), every_fifth, "fsync: every, fsync_every_ms: 60000");
+    let dir = TempDir::new().unwrap();
+    let engine = start_with(dir.path(), every_fifth, "fsync: every, fsync_every_ms: 60000");
     let mut stream = connect(engine.control().ports().tcp.unwrap());
-    let asking = |number: u64| asking(Priority::Medium, Some(number), "t/0", &number.to_be_bytes());
-    stream.write_all(&(0..COUNT).flat_map(asking).collect::<Vec<_>>()).unwrap();
+    let frame_with_ack = |number: u64| frame_with_ack(Priority::Medium, Some(number), "t/0", &number.to_be_bytes());
+    stream.write_all(&(0..COUNT).flat_map(frame_with_ack).collect::<Vec<_>>()).unwrap();
     wait_for(&engine.control(), "all events", |control| control.ledger().events.accepted == COUNT);
     let reading = std::thread::spawn(move || Reader::new(&stream).read_to_end());
     let report = end(engine);

@@ -32,8 +32,8 @@ fn group(more: &Value) -> Value {
 
 #[test]
 fn events_that_a_member_does_not_finish_go_to_others() {
-    let folder = DataFolder::new();
-    let engine = start(&folder, "");
+    let dir = DataFolder::new();
+    let engine = start(&dir, "");
     let port = engine.tcp_port();
     let member = || Consumer::subscribed(port, group(&json!({"max_in_flight": 10})));
     let (mut one, mut other) = (member(), member());
@@ -59,9 +59,9 @@ fn events_that_a_member_does_not_finish_go_to_others() {
 }
 
 #[test]
-fn events_that_no_member_does_are_redelivered_and_dead_lettered() {
-    let folder = DataFolder::new();
-    let engine = start(&folder, "");
+fn unacknowledged_events_are_redelivered_and_dead_lettered() {
+    let dir = DataFolder::new();
+    let engine = start(&dir, "");
     let port = engine.tcp_port();
     // The valid event must be acked within three ack timeouts, even on a machine that stalls.
     let wait = json!({"ack_wait_ms": 500, "max_deliveries": 3});
@@ -92,7 +92,7 @@ fn events_that_no_member_does_are_redelivered_and_dead_lettered() {
     ended.assert_balanced();
     assert_eq!(ended.count("/dlq/received"), 1);
     // After a restart, the dead letter is still stored and the event is not redelivered.
-    let engine = start(&folder, "");
+    let engine = start(&dir, "");
     let mut late = Consumer::subscribed(engine.tcp_port(), group(&wait));
     assert!(late.is_silent(Duration::from_millis(200)));
     drop(late);
@@ -105,8 +105,8 @@ fn events_that_no_member_does_are_redelivered_and_dead_lettered() {
 /// dead-lettered it.
 #[test]
 fn a_dead_letter_of_a_group_is_replayed_to_that_group() {
-    let folder = DataFolder::new();
-    let engine = start(&folder, "");
+    let dir = DataFolder::new();
+    let engine = start(&dir, "");
     let member = || Consumer::subscribed(engine.tcp_port(), group(&json!({"ack_wait_ms": 100, "max_deliveries": 1})));
     let mut idle = member();
     publish_as(&engine, Some(7), "work/a", &[b"known"]);
@@ -122,25 +122,25 @@ fn a_dead_letter_of_a_group_is_replayed_to_that_group() {
     drop(idle);
     let mut others = Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "work/#", "group": "others"}));
     let replayed = engine.ask(&["dlq", "replay", "--reason", "consumer:workers"]);
-    let said = "2 letters replayed: 0 processed, 0 duplicates, 0 failed again; 0 kept; 2 returned to their groups";
-    assert_eq!(replayed.trim(), said);
+    let reported = "2 letters replayed: 0 processed, 0 duplicates, 0 failed again; 0 kept; 2 returned to their groups";
+    assert_eq!(replayed.trim(), reported);
     // The group has no members, so the events wait, even across a restart.
     let (port, ended) = (engine.tcp_port(), engine.drain());
     ended.assert_balanced();
     assert_eq!((ended.count("/dlq/received"), ended.count("/dlq/replayed"), ended.count("/dlq/held")), (2, 2, 0));
     assert!(port > 0 && others.received().is_err());
-    let engine = start(&folder, "");
-    let mut mended = Consumer::subscribed(engine.tcp_port(), group(&json!({"ack_wait_ms": 10_000})));
-    let again: Vec<Vec<u8>> = mended.take(1, 2).into_iter().map(|event| event.payload).collect();
+    let engine = start(&dir, "");
+    let mut new_member = Consumer::subscribed(engine.tcp_port(), group(&json!({"ack_wait_ms": 10_000})));
+    let again: Vec<Vec<u8>> = new_member.take(1, 2).into_iter().map(|event| event.payload).collect();
     assert_eq!(again, [b"known".to_vec(), b"unknown".to_vec()]);
-    drop(mended);
+    drop(new_member);
     engine.drain().assert_balanced();
 }
 
 #[test]
-fn a_letter_whose_group_is_gone_is_kept_if_it_would_be_a_duplicate() {
-    let folder = DataFolder::new();
-    let engine = start(&folder, "");
+fn a_deleted_groups_dead_letter_is_kept_if_it_would_be_a_duplicate() {
+    let dir = DataFolder::new();
+    let engine = start(&dir, "");
     let asked = group(&json!({"ack_wait_ms": 100, "max_deliveries": 1}));
     let idle = Consumer::subscribed(engine.tcp_port(), &asked);
     publish_as(&engine, Some(7), "work/a", &[b"known"]);
@@ -159,8 +159,8 @@ fn a_letter_whose_group_is_gone_is_kept_if_it_would_be_a_duplicate() {
 fn events_of_a_topic_are_done_in_order_by_one_member() {
     const TOPICS: u32 = 12;
     const EACH: u32 = 25;
-    let folder = DataFolder::new();
-    let engine = start(&folder, "");
+    let dir = DataFolder::new();
+    let engine = start(&dir, "");
     let port = engine.tcp_port();
     let by_topic = json!({"key": "topic", "start": "earliest"});
     let members: Vec<Consumer> = (0..3).map(|_| Consumer::subscribed(port, group(&by_topic))).collect();

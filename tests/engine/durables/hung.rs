@@ -27,8 +27,8 @@ fn group(more: &Value) -> Value {
 fn events_that_wait_behind_a_hung_member_reach_the_others_uncounted() {
     const EVENTS: u32 = 200;
     for key in [json!({}), json!({"key": "topic"})] {
-        let folder = DataFolder::new();
-        let engine = start(&folder, "");
+        let dir = DataFolder::new();
+        let engine = start(&dir, "");
         // Use a long ack timeout, so that the healthy member does not time out if the machine stalls.
         let mut asked = group(&json!({"ack_wait_ms": 2000, "max_deliveries": 1}));
         key.as_object().unwrap().iter().for_each(|(key, value)| asked[key] = value.clone());
@@ -62,8 +62,8 @@ fn events_that_wait_behind_a_hung_member_reach_the_others_uncounted() {
 
 #[test]
 fn a_member_rejects_one_event_and_has_more_time_for_another() {
-    let folder = DataFolder::new();
-    let engine = start(&folder, "");
+    let dir = DataFolder::new();
+    let engine = start(&dir, "");
     let mut member = Consumer::subscribed(engine.tcp_port(), group(&json!({"ack_wait_ms": 1000})));
     publish(&engine, "jobs/a", &[b"bad", b"long", b"good"]);
     let [bad, long, good] = [(); 3].map(|()| member.event().unwrap());
@@ -125,7 +125,7 @@ impl Seen {
             let sent = Duration::from_nanos(u64::from_be_bytes(event.payload[8..16].try_into().unwrap()));
             let number = u64::from_be_bytes(event.payload[..8].try_into().unwrap());
             self.late().entry(number).or_insert_with(|| self.began.elapsed().saturating_sub(sent));
-            consumer.done(1, &[event.offset]).expect("the engine reads");
+            consumer.done(1, &[event.offset]).expect("the write succeeds");
         }
     }
 }
@@ -157,7 +157,7 @@ fn run(engine: &Engine, length: Duration, stop: Option<(Duration, Duration)>) ->
             }
             let sent = seen.began.elapsed().as_nanos() as u64;
             let payload = [number.to_be_bytes(), sent.to_be_bytes()].concat();
-            stream.write_all(&event(Priority::Medium, "jobs/a", &payload)).expect("the engine reads");
+            stream.write_all(&event(Priority::Medium, "jobs/a", &payload)).expect("the write succeeds");
         }
         let deadline = Instant::now() + 5 * ACK_WAIT;
         while (seen.late().len() as u64) < total && Instant::now() < deadline {
@@ -175,8 +175,8 @@ fn run(engine: &Engine, length: Duration, stop: Option<(Duration, Duration)>) ->
 #[test]
 fn members_that_stop_in_turn_delay_few_events_and_lose_none() {
     let [length, every, pause] = stops();
-    let folder = DataFolder::new();
-    let engine = start(&folder, "");
+    let dir = DataFolder::new();
+    let engine = start(&dir, "");
     let quiet = run(&engine, length.min(Duration::from_secs(60)) / 2, None);
     let stopped = run(&engine, length, Some((every, pause)));
     let shown = |of: &Histogram<u64>| [0.5, 0.99, 0.999].map(|quantile| of.value_at_quantile(quantile));
@@ -202,8 +202,8 @@ fn members_that_stop_in_turn_delay_few_events_and_lose_none() {
 
 #[test]
 fn the_only_member_stays_late_while_its_events_become_dead_letters() {
-    let folder = DataFolder::new();
-    let engine = start(&folder, "");
+    let dir = DataFolder::new();
+    let engine = start(&dir, "");
     let _hung = Consumer::subscribed(engine.tcp_port(), group(&json!({"ack_wait_ms": 100, "max_deliveries": 1})));
     connect(engine.tcp_port()).write_all(&event(Priority::Medium, "jobs/1", b"")).unwrap();
     engine.wait_until("a late member without lag", |_| {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use eventstream::frame::Priority;
-use eventstream_tests::acks::asking;
+use eventstream_tests::acks::frame_with_ack;
 use eventstream_tests::client::{PATIENCE, connect};
 use eventstream_tests::consumer::{Consumer, Delivered};
 use eventstream_tests::data_folder::DataFolder;
@@ -105,8 +105,8 @@ fn subscriber(port: u16, memory: &mut Memory, random: &mut Rng, gone: &AtomicBoo
 }
 
 /// Reads the subscription's position from disk. Returns the next offset and the unacknowledged offsets before it.
-fn kept(folder: &DataFolder, file: &str) -> Option<(u64, HashSet<u64>)> {
-    let text = std::fs::read_to_string(folder.path().join("subscriptions").join(file)).ok()?;
+fn kept(dir: &DataFolder, file: &str) -> Option<(u64, HashSet<u64>)> {
+    let text = std::fs::read_to_string(dir.path().join("subscriptions").join(file)).ok()?;
     let line = text.lines().nth(1)?;
     let saved: Value = serde_json::from_str(&line[9..]).expect("JSON after the checksum");
     let undone = saved["undone"].as_array().expect("a list");
@@ -114,7 +114,7 @@ fn kept(folder: &DataFolder, file: &str) -> Option<(u64, HashSet<u64>)> {
 }
 
 struct Kills {
-    folder: DataFolder,
+    dir: DataFolder,
     publishers: Vec<Publisher>,
     random: Rng,
     memory: Memory,
@@ -135,8 +135,8 @@ topics:
   - {name: kept/orders, class: transactional}
   - {name: kept/plant, class: batch, dedup: true, window: {max_events: 50, max_ms: 5}}
 ";
-        let config = self.folder.storage("segment_bytes: 1048576, fsync: always") + LIMITS + REST;
-        Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &self.folder.next_run())
+        let config = self.dir.storage("segment_bytes: 1048576, fsync: always") + LIMITS + REST;
+        Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &self.dir.next_run())
     }
 
     /// Runs load until a new position is saved, continues for a random time, and kills the engine.
@@ -144,7 +144,7 @@ topics:
         let engine = self.setup().start();
         let (port, stop) = (engine.tcp_port(), AtomicBool::new(false));
         let more = Duration::from_micros(self.random.u64(..400_000));
-        let (memory, random, folder) = (&mut self.memory, &mut self.random, &self.folder);
+        let (memory, random, dir) = (&mut self.memory, &mut self.random, &self.dir);
         let (before, waited) = (self.kept.0, Instant::now());
         let mut killed = waited;
         std::thread::scope(|scope| {
@@ -153,7 +153,7 @@ topics:
                 scope.spawn(move || publisher.publish(port, stop));
             }
             scope.spawn(move || subscriber(port, memory, random, stop));
-            while kept(folder, "positions").is_none_or(|(next, _)| next <= before) {
+            while kept(dir, "positions").is_none_or(|(next, _)| next <= before) {
                 assert!(waited.elapsed() < PATIENCE, "no position is written");
                 std::thread::sleep(Duration::from_millis(5));
             }
@@ -163,7 +163,7 @@ topics:
             engine.kill();
         });
         if self.rounds.is_multiple_of(2) {
-            self.changed_files += power_cut(&self.folder, self.random.u64(..));
+            self.changed_files += power_cut(&self.dir, self.random.u64(..));
         }
         self.rounds += 1;
         self.check();
@@ -172,7 +172,7 @@ topics:
         self.seen_last = self.memory.times.iter().rev().take_while(is_late).count();
         // A power cut before the directory is synced can undo the first write of `positions`. The subscription is then
         // in the `added` file.
-        self.kept = kept(&self.folder, "positions").or_else(|| kept(&self.folder, "added")).expect("the position was saved");
+        self.kept = kept(&self.dir, "positions").or_else(|| kept(&self.dir, "added")).expect("the position was saved");
         assert!(self.kept.1.len() <= MAX_IN_FLIGHT, "{:?}", self.kept.1);
     }
 
@@ -182,7 +182,10 @@ topics:
         let (next, undone) = &self.kept;
         let again = std::mem::take(&mut self.memory.again);
         let wrong: Vec<&u64> = again.iter().filter(|offset| *offset < next && !undone.contains(offset)).collect();
-        assert!(wrong.is_empty(), "{wrong:?} were redelivered, but all offsets before {next} were acked except {undone:?}");
+        assert!(
+            wrong.is_empty(),
+            "{wrong:?} were redelivered, but all offsets before {next} were acked except {undone:?}"
+        );
         let before: HashSet<u64> = again.iter().copied().filter(|offset| self.seen.contains(offset)).collect();
         let most = MAX_IN_FLIGHT + self.seen_last;
         assert!(before.len() <= most, "{} redeliveries, expected at most {most}", before.len());
@@ -200,7 +203,7 @@ topics:
             let gone = AtomicBool::new(false);
             let subscribing = scope.spawn(move || subscriber(port, memory, random, &gone));
             publishing.into_iter().for_each(|thread| assert!(thread.join().unwrap()));
-            let last = asking(Priority::Medium, Some(LAST), TOPICS[0], &payload_of(LAST));
+            let last = frame_with_ack(Priority::Medium, Some(LAST), TOPICS[0], &payload_of(LAST));
             connect(port).write_all(&last).unwrap();
             subscribing.join().unwrap();
         });
@@ -213,7 +216,7 @@ topics:
 fn every_acknowledged_event_is_delivered_and_done_ones_are_not_redelivered() {
     let (rounds, seed) = (number("KEPT_ROUNDS").unwrap_or(3), seed());
     let mut kills = Kills {
-        folder: DataFolder::new(),
+        dir: DataFolder::new(),
         publishers: (1..=PUBLISHERS).map(|number| Publisher::new(number, seed, &TOPICS)).collect(),
         random: Rng::with_seed(seed),
         memory: Memory::default(),
@@ -226,12 +229,12 @@ fn every_acknowledged_event_is_delivered_and_done_ones_are_not_redelivered() {
     };
     (0..rounds).for_each(|_| kills.kill());
     kills.end();
-    let Kills { folder, publishers, memory, again_after_kills, changed_files, .. } = kills;
+    let Kills { dir, publishers, memory, again_after_kills, changed_files, .. } = kills;
     assert!(memory.is_over, "the last event was not seen");
     let acknowledged: Vec<u64> = publishers.iter().flat_map(Publisher::ids).collect();
     let missing: Vec<&u64> = acknowledged.iter().filter(|id| !memory.ids.contains(id)).collect();
     assert!(missing.is_empty(), "{} of {} were not seen: {missing:?}", missing.len(), acknowledged.len());
-    let (records, _) = folder.read();
+    let (records, _) = dir.read();
     let positions: HashSet<u64> = memory.seen.keys().map(|(_, offset)| *offset).collect();
     assert!(records.iter().all(|record| positions.contains(&record.offset)), "some records were never delivered");
     assert!(changed_files > 0, "the power cuts changed no files");

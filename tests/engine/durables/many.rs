@@ -16,14 +16,14 @@ const EVENTS: u64 = 8000;
 /// Subscriptions at the same offset share a reader. Those with a low in-flight limit leave and rejoin it, across
 /// several segments.
 #[test]
-fn each_of_many_names_gets_its_own_events_once_and_in_order() {
-    let folder = DataFolder::new();
-    let engine = Setup::default().config(&folder.storage("segment_bytes: 2097152")).start();
+fn each_of_many_subscriptions_gets_its_events_once_and_in_order() {
+    let dir = DataFolder::new();
+    let engine = Setup::default().config(&dir.storage("segment_bytes: 2097152")).start();
     let (mut publisher, mut subscriber) = (connect(engine.tcp_port()), Subscriber::connect(engine.tcp_port()));
     // Subscriptions 1 to 8 match one topic each, and the next two match all topics.
     let wants = |sub: u32, number: u64| u64::from(sub) > TOPICS || u64::from(sub) == number % TOPICS + 1;
-    let rooms = [3, 1000, 7, 1000, 50, 1000, 1000, 1000, 1000, 64];
-    for (sub, room) in (1..).zip(rooms) {
+    let in_flight_limits = [3, 1000, 7, 1000, 50, 1000, 1000, 1000, 1000, 64];
+    for (sub, room) in (1..).zip(in_flight_limits) {
         let filter = if sub > TOPICS { "a/+".to_owned() } else { format!("a/{sub}") };
         let request = json!({"sub": sub, "filter": filter, "durable": format!("name-{sub}"), "max_in_flight": room});
         subscriber.subscribe(&request.to_string());
@@ -51,11 +51,11 @@ fn each_of_many_names_gets_its_own_events_once_and_in_order() {
 /// New subscriptions keep the delivery thread busy with disk writes, while far more requests arrive than its queue
 /// holds.
 #[test]
-fn requests_that_find_no_room_wait_and_are_not_refused() {
+fn requests_wait_when_the_queue_is_full() {
     const NAMES: u32 = 300;
     const REQUESTS: usize = 50_000;
-    let folder = DataFolder::new();
-    let engine = Setup::default().config(&folder.storage("")).start();
+    let dir = DataFolder::new();
+    let engine = Setup::default().config(&dir.storage("")).start();
     let request = |topic, payload: Value| event(Priority::Medium, topic, payload.to_string().as_bytes());
     let names = |client: u32| {
         let subscribe = |sub| json!({"sub": sub, "filter": "a", "group": format!("group-{client}-{sub}")});
@@ -67,7 +67,8 @@ fn requests_that_find_no_room_wait_and_are_not_refused() {
         subscriber.send(&[names(client), working, request("$esc/unsubscribe", json!({"sub": 1}))].concat());
         for sub in (1..=NAMES / 2).chain([1]) {
             let answer = subscriber.hear();
-            let is_ok = matches!(&answer, Some(Heard::Said(topic, said)) if topic == "$esc/ok" && said["sub"] == sub);
+            let is_ok =
+                matches!(&answer, Some(Heard::Said(topic, reported)) if topic == "$esc/ok" && reported["sub"] == sub);
             assert!(is_ok, "{sub}: {answer:?}");
         }
     };

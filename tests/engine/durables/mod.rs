@@ -12,7 +12,7 @@ mod taking_over;
 use std::io::Write as _;
 
 use eventstream::frame::Priority;
-use eventstream_tests::acks::{Reader, asking};
+use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::connect;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::{Engine, Setup};
@@ -20,8 +20,8 @@ use eventstream_tests::engine_process::{Engine, Setup};
 /// A frame limit that allows the smallest segments, which must hold two maximum-size frames.
 const LIMITS: &str = "limits: {frame_bytes: 262144}\n";
 
-fn start(folder: &DataFolder, more: &str) -> Engine {
-    let storage = folder.storage("segment_bytes: 1048576, retention_bytes: 1073741824");
+fn start(dir: &DataFolder, more: &str) -> Engine {
+    let storage = dir.storage("segment_bytes: 1048576, retention_bytes: 1073741824");
     Setup::default().config(&(storage + LIMITS + more)).start()
 }
 
@@ -35,7 +35,7 @@ fn publish_as(engine: &Engine, id: Option<u64>, topic: &str, payloads: &[&[u8]])
     let mut stream = connect(engine.tcp_port());
     let mut reader = Reader::new(&stream);
     for payload in payloads {
-        stream.write_all(&asking(Priority::Medium, id, topic, payload)).expect("the engine reads");
+        stream.write_all(&frame_with_ack(Priority::Medium, id, topic, payload)).expect("the write succeeds");
     }
     reader.read(payloads.len());
 }

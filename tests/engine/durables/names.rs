@@ -16,9 +16,9 @@ fn listed(engine: &Engine) -> Vec<Value> {
 }
 
 #[test]
-fn a_name_has_one_subscriber_and_one_meaning() {
-    let folder = DataFolder::new();
-    let engine = start(&folder, "subscriptions: {names: 2}\n");
+fn a_durable_subscription_has_one_owner_and_one_definition() {
+    let dir = DataFolder::new();
+    let engine = start(&dir, "subscriptions: {names: 2}\n");
     let port = engine.tcp_port();
     let mut owner = Consumer::subscribed(port, durable(1));
     let mut other = Consumer::connect(port);
@@ -53,9 +53,9 @@ fn a_name_has_one_subscriber_and_one_meaning() {
 }
 
 #[test]
-fn names_are_listed_outlive_the_engine_and_are_deleted() {
-    let folder = DataFolder::new();
-    let engine = start(&folder, "");
+fn subscriptions_are_listed_persisted_and_deleted() {
+    let dir = DataFolder::new();
+    let engine = start(&dir, "");
     publish(&engine, "a/b", &[b"1", b"2", b"3"]);
     let mut owner = Consumer::subscribed(engine.tcp_port(), durable(1));
     let events: Vec<_> = (0..3).map(|_| owner.event().unwrap()).collect();
@@ -68,7 +68,7 @@ fn names_are_listed_outlive_the_engine_and_are_deleted() {
     drop(owner);
     engine.drain().assert_balanced();
 
-    let engine = start(&folder, "");
+    let engine = start(&dir, "");
     assert_eq!(listed(&engine)[0]["position"]["offset"], json!(events[1].offset));
     // `start` applies only to a new subscription.
     let mut owner = Consumer::subscribed(engine.tcp_port(), {
@@ -91,8 +91,8 @@ fn names_are_listed_outlive_the_engine_and_are_deleted() {
 
 #[test]
 fn deleted_records_are_reported_as_a_gap() {
-    let folder = DataFolder::new();
-    let storage = folder.storage("segment_bytes: 1048576, retention_bytes: 2097152") + LIMITS;
+    let dir = DataFolder::new();
+    let storage = dir.storage("segment_bytes: 1048576, retention_bytes: 2097152") + LIMITS;
     let engine = Setup::default().config(&storage).start();
     publish(&engine, "a/b", &[b"first"]);
     let mut owner = Consumer::subscribed(engine.tcp_port(), durable(1));

@@ -10,8 +10,8 @@ use super::{LIMITS, publish};
 
 const STREAMS: &str = "segment_bytes: 1048576, streams: [{name: orders, topics: ['orders/#']}, {name: pay, topics: ['pay/#', 'orders/paid']}]";
 
-fn start(folder: &DataFolder) -> Engine {
-    Setup::default().config(&(folder.storage(STREAMS) + LIMITS)).start()
+fn start(dir: &DataFolder) -> Engine {
+    Setup::default().config(&(dir.storage(STREAMS) + LIMITS)).start()
 }
 
 fn asked(filter: &str, name: &str) -> Value {
@@ -19,9 +19,9 @@ fn asked(filter: &str, name: &str) -> Value {
 }
 
 #[test]
-fn a_new_name_reads_the_stream_to_which_its_topics_go() {
-    let folder = DataFolder::new();
-    let engine = start(&folder);
+fn a_new_subscription_reads_the_stream_that_stores_its_topics() {
+    let dir = DataFolder::new();
+    let engine = start(&dir);
     publish(&engine, "orders/new", &[b"order"]);
     publish(&engine, "other/new", &[b"other"]);
     for (filter, stream, left_out, first) in [
@@ -46,8 +46,8 @@ fn a_new_name_reads_the_stream_to_which_its_topics_go() {
 
 #[test]
 fn tail_reads_a_durable_name_from_its_own_stream_and_names_those_left_out() {
-    let folder = DataFolder::new();
-    let engine = start(&folder);
+    let dir = DataFolder::new();
+    let engine = start(&dir);
     publish(&engine, "orders/new", &[b"order"]);
     publish(&engine, "pay/new", &[b"payment"]);
     publish(&engine, "other/new", &[b"other"]);
@@ -62,8 +62,8 @@ fn tail_reads_a_durable_name_from_its_own_stream_and_names_those_left_out() {
     assert_eq!(capture(&mut tail(&["--durable", "d", "orders/#"])).unwrap().trim(), "order");
     assert_eq!(capture(&mut tail(&["--group", "g", "--stream", "pay", "+/new"])).unwrap().trim(), "payment");
     let output = tail(&["--durable", "all", "+/new"]).output().unwrap();
-    let said = String::from_utf8(output.stderr).unwrap();
+    let reported = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.stdout, b"other\n");
-    assert!(said.contains("stream default only") && said.contains("orders, pay"), "{said}");
+    assert!(reported.contains("stream default only") && reported.contains("orders, pay"), "{reported}");
     engine.drain().assert_balanced();
 }

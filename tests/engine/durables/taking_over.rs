@@ -19,8 +19,8 @@ fn durable(more: &Value) -> Value {
 
 #[test]
 fn a_client_can_take_over_a_name_and_the_other_gets_a_notice() {
-    let folder = DataFolder::new();
-    let engine = start(&folder, "");
+    let dir = DataFolder::new();
+    let engine = start(&dir, "");
     let port = engine.tcp_port();
     publish(&engine, "a/b", &[b"1", b"2"]);
     let mut first = Consumer::subscribed(port, durable(&json!({})));
@@ -88,9 +88,9 @@ impl Drop for Deaf {
 }
 
 #[test]
-fn the_name_of_a_client_that_has_lost_power_is_free_after_45_seconds() {
-    let folder = DataFolder::new();
-    let engine = start(&folder, "");
+fn a_dead_clients_subscription_is_released_after_45_seconds() {
+    let dir = DataFolder::new();
+    let engine = start(&dir, "");
     let deaf = Deaf::subscribed(engine.tcp_port(), &durable(&json!({})));
     // An idle client keeps its subscription indefinitely.
     let mut idle = Consumer::subscribed(engine.tcp_port(), durable(&json!({"durable": "idle", "filter": "b"})));

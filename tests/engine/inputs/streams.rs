@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
 use std::time::Duration;
 
-use eventstream_tests::certificates::{Authority, Signed};
+use eventstream_tests::certificates::{Signed, TestCa};
 use eventstream_tests::client::PATIENCE;
 use eventstream_tests::engine_process::{Engine, Setup, count};
 use eventstream_tests::ports::free_ports;
@@ -92,7 +92,7 @@ fn only_configured_proxies_name_the_sender_and_allow_applies_to_that_sender() {
 
 #[test]
 fn tls_senders_need_a_certificate_and_close_notify_completes_the_last_line() {
-    let ca = Authority::new();
+    let ca = TestCa::new();
     let tls = tls_keys(&ca.sign("127.0.0.1"), &format!("client_ca_file: {}", ca.file().display()));
     let (engine, mut subscriber, port) = start(&format!("proxies: [127.0.0.2], {tls}"));
     let identity = ca.sign("sender");
@@ -140,7 +140,7 @@ fn a_reload_turns_tls_on_renews_certificates_and_closes_connections_that_are_no_
     let (engine, mut subscriber, port) = start("");
     let plain = send(3, port, b"plain\n");
     assert_event(&mut subscriber, "127.0.0.3", "plain");
-    let (old_ca, new_ca) = (Authority::new(), Authority::new());
+    let (old_ca, new_ca) = (TestCa::new(), TestCa::new());
     let (server, renewed) = (old_ca.sign("127.0.0.1"), new_ca.sign("127.0.0.1"));
     assert_closed(send(3, port, b"\x16\x03\x01\x00\x05hello\n"));
     assert_logged(&engine, "add `tls` to the input");
@@ -148,7 +148,7 @@ fn a_reload_turns_tls_on_renews_certificates_and_closes_connections_that_are_no_
     engine.rewrite_config(&config(port, &tls_keys(&server, "")));
     engine.ask(&["reload"]);
     assert_closed(plain);
-    let mut connect = |host: u8, ca: &Authority| {
+    let mut connect = |host: u8, ca: &TestCa| {
         let mut sender = secure(send(host, port, b""), ca, None);
         sender.write_all(b"secure\n").and_then(|()| sender.flush()).unwrap();
         assert_event(&mut subscriber, &format!("127.0.0.{host}"), "secure");

@@ -19,8 +19,8 @@ const EACH: u64 = 100;
 struct WallClock(PathBuf);
 
 impl WallClock {
-    fn new(folder: &DataFolder) -> Self {
-        let this = Self(folder.path().with_file_name("clock"));
+    fn new(dir: &DataFolder) -> Self {
+        let this = Self(dir.path().with_file_name("clock"));
         this.set(0);
         this
     }
@@ -38,7 +38,7 @@ struct Published(u64);
 
 impl Published {
     /// Publishes another batch. Checks that new events are accepted and earlier ones are duplicates.
-    fn go_on(&mut self, engine: &Engine, when: &str) {
+    fn publish_more(&mut self, engine: &Engine, when: &str) {
         self.repeat(engine, when);
         let ids = self.0..self.0 + EACH;
         assert_eq!(statuses(engine, Priority::Medium, TOPIC, ids.clone()), [DURABLE], "{when}");
@@ -62,10 +62,10 @@ fn retention_passes(engine: &Engine) {
 }
 
 #[test]
-fn steps_of_the_wall_clock_cost_no_event_and_forget_no_id() {
-    let folder = DataFolder::new();
-    let clock = WallClock::new(&folder);
-    let config = config(&folder, "fsync: always, retention_age_ms: 86400000") + "dedup: {window_ms: 600000}\n";
+fn wall_clock_jumps_lose_no_events_or_ids() {
+    let dir = DataFolder::new();
+    let clock = WallClock::new(&dir);
+    let config = config(&dir, "fsync: always, retention_age_ms: 86400000") + "dedup: {window_ms: 600000}\n";
     let setup = Setup::default().config(&config).environment("EVENTSTREAM_CLOCK_FAULT", clock.0.to_str().unwrap());
     let mut published = Published(0);
     // Clock offsets at startup and after a jump at run time.
@@ -73,9 +73,9 @@ fn steps_of_the_wall_clock_cost_no_event_and_forget_no_id() {
     for (at_start, later) in steps {
         clock.set(at_start);
         let engine = setup.start();
-        published.go_on(&engine, &format!("started at {at_start} s"));
+        published.publish_more(&engine, &format!("started at {at_start} s"));
         clock.set(later);
-        published.go_on(&engine, &format!("set from {at_start} s to {later} s"));
+        published.publish_more(&engine, &format!("set from {at_start} s to {later} s"));
         if later != 0 {
             retention_passes(&engine);
         }
@@ -83,8 +83,8 @@ fn steps_of_the_wall_clock_cost_no_event_and_forget_no_id() {
         ended.assert_balanced();
         assert_eq!(ended.report["counters"].get("log_segments_removed"), None, "{at_start} {later}");
     }
-    let (records, findings) = folder.read();
+    let (records, findings) = dir.read();
     assert!(records.len() as u64 == published.0 && !findings.is_damage(), "{} {findings:?}", records.len());
     assert!(records.is_sorted_by(|a, b| a.offset < b.offset));
-    assert_eq!(folder.read_by_indexes(), records);
+    assert_eq!(dir.read_by_indexes(), records);
 }

@@ -16,7 +16,7 @@ use crate::power_cut::power_cut;
 const PUBLISHERS: u64 = 4;
 
 struct Crashes {
-    folder: DataFolder,
+    dir: DataFolder,
     publishers: Vec<Publisher>,
     random: Rng,
     policy: &'static str,
@@ -38,7 +38,7 @@ fn seed() -> u64 {
 impl Crashes {
     fn new(seed: u64, policy: &'static str) -> Self {
         Self {
-            folder: DataFolder::new(),
+            dir: DataFolder::new(),
             publishers: (1..=PUBLISHERS).map(|number| Publisher::new(number, seed, &TOPICS)).collect(),
             random: Rng::with_seed(seed),
             policy,
@@ -48,13 +48,13 @@ impl Crashes {
     }
 
     fn setup(&mut self) -> Setup {
-        let told = self.folder.next_run();
-        let config = config(&self.folder, self.policy);
-        Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &told)
+        let fault_spec = self.dir.next_run();
+        let config = config(&self.dir, self.policy);
+        Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &fault_spec)
     }
 
     fn cut(&mut self) {
-        self.changed_files += power_cut(&self.folder, self.random.u64(..));
+        self.changed_files += power_cut(&self.dir, self.random.u64(..));
     }
 
     /// Runs load, sometimes with a temporary disk fault, and crashes the engine. Sometimes crashes it again during
@@ -72,9 +72,9 @@ impl Crashes {
             }
             std::thread::sleep(before);
             if let Some(fault) = fault {
-                self.folder.fault(fault);
+                self.dir.fault(fault);
                 std::thread::sleep(after);
-                self.folder.fault("");
+                self.dir.fault("");
                 std::thread::sleep(after);
             }
             engine.kill();
@@ -102,7 +102,7 @@ impl Crashes {
         ended.assert_balanced();
     }
 
-    fn told(&self, status: u8) -> u64 {
+    fn acked(&self, status: u8) -> u64 {
         self.publishers.iter().filter_map(|publisher| publisher.statuses().get(&status)).sum()
     }
 }
@@ -112,38 +112,38 @@ fn acknowledged_events_survive(policy: &'static str, usually: u64) {
     let mut crashes = Crashes::new(seed(), policy);
     (0..rounds).for_each(|_| crashes.crash());
     crashes.end();
-    let records = assert_each_once(&crashes.folder, &crashes.publishers);
-    let (durable, duplicates) = (crashes.told(DURABLE), crashes.told(DUPLICATE | DURABLE));
+    let records = assert_each_once(&crashes.dir, &crashes.publishers);
+    let (durable, duplicates) = (crashes.acked(DURABLE), crashes.acked(DUPLICATE | DURABLE));
     println!(
         "{rounds} rounds, {} more killed while starting, {} files changed by power cuts: {} events, {durable} acknowledged as durable, {duplicates} as duplicates; none missing, none twice",
         crashes.killed_while_starting,
         crashes.changed_files,
         records.len(),
     );
-    assert_eq!(crashes.told(WRITTEN) + crashes.told(DUPLICATE | WRITTEN), 0);
+    assert_eq!(crashes.acked(WRITTEN) + crashes.acked(DUPLICATE | WRITTEN), 0);
     assert!(durable > rounds * 100 && duplicates > rounds, "{durable} {duplicates}");
     assert!(crashes.changed_files as u64 > rounds / 2, "the power cuts changed only {} files", crashes.changed_files);
 }
 
 #[test]
-fn what_is_acknowledged_survives_every_power_cut() {
+fn acknowledged_events_survive_every_power_cut() {
     acknowledged_events_survive("fsync: always", 12);
 }
 
 /// With this policy, a separate thread syncs while writes to the same file continue.
 #[test]
-fn and_so_it_does_where_syncs_come_at_intervals() {
+fn acknowledged_events_survive_power_cuts_with_periodic_sync() {
     acknowledged_events_survive("fsync: every, fsync_every_ms: 2", 6);
 }
 
 /// Control test: without syncing, the same power cuts do lose events that were acknowledged as written.
 #[test]
-fn what_is_only_written_does_not() {
+fn unsynced_events_do_not_survive_power_cuts() {
     let mut crashes = Crashes::new(seed(), "fsync: never");
     (0..4).for_each(|_| crashes.crash());
     crashes.end();
-    assert_eq!(crashes.told(DURABLE) + crashes.told(DUPLICATE | DURABLE), 0);
-    let times = times_logged(&crashes.folder.read().0);
+    assert_eq!(crashes.acked(DURABLE) + crashes.acked(DUPLICATE | DURABLE), 0);
+    let times = times_logged(&crashes.dir.read().0);
     assert!(times.values().all(|times| *times == 1));
     let acknowledged: Vec<u64> =
         crashes.publishers.iter().flat_map(|publisher| publisher.acknowledged().ids()).collect();

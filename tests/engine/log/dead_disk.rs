@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};
 
 use eventstream::frame::Priority;
-use eventstream_tests::acks::{Ack, Reader, asking};
+use eventstream_tests::acks::{Ack, Reader, frame_with_ack};
 use eventstream_tests::client::connect;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::{Engine, Setup, sum};
@@ -20,7 +20,7 @@ const LOG_DISK: u8 = 6;
 const EVENTS: u64 = 600;
 
 fn frames(ids: std::ops::Range<u64>) -> Vec<u8> {
-    let frame = |id: u64| asking(Priority::Medium, Some(id), TOPICS[id as usize % 3], &payload_of(id));
+    let frame = |id: u64| frame_with_ack(Priority::Medium, Some(id), TOPICS[id as usize % 3], &payload_of(id));
     ids.flat_map(frame).collect()
 }
 
@@ -29,14 +29,14 @@ fn ids_of(acks: &[Ack], status: u8) -> HashSet<u64> {
     with.map(|ack| u128::from_be_bytes(ack.id) as u64).collect()
 }
 
-fn set_up(folder: &mut DataFolder, more: &str) -> Setup {
-    let told = folder.next_run();
-    let config = config(folder, "fsync: always") + more;
-    Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &told)
+fn set_up(dir: &mut DataFolder, more: &str) -> Setup {
+    let fault_spec = dir.next_run();
+    let config = config(dir, "fsync: always") + more;
+    Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &fault_spec)
 }
 
 /// Counts the log lines that contain all of `words`.
-fn said(log: &[String], words: &[&str]) -> usize {
+fn reported(log: &[String], words: &[&str]) -> usize {
     log.iter().filter(|line| words.iter().all(|word| line.contains(word))).count()
 }
 
@@ -45,18 +45,18 @@ fn counter(engine: &Engine, name: &str) -> u64 {
 }
 
 #[test]
-fn a_drain_whose_disk_stays_dead_says_what_is_lost_and_a_resend_is_taken() {
-    let mut folder = DataFolder::new();
-    let engine = set_up(&mut folder, "").start();
+fn a_drain_with_a_failed_disk_reports_losses_and_resends_are_accepted() {
+    let mut dir = DataFolder::new();
+    let engine = set_up(&mut dir, "").start();
     let mut client = connect(engine.tcp_port());
     let mut reader = Reader::new(&client);
     client.write_all(&frames(0..EVENTS)).unwrap();
     let before = reader.read(EVENTS as usize).acks;
     assert_eq!(ids_of(&before, DURABLE).len() as u64, EVENTS);
 
-    folder.fault("write=EIO");
+    dir.fault("write=EIO");
     client.write_all(&frames(EVENTS..2 * EVENTS)).unwrap();
-    engine.wait_until("all are in", |report| report["ledger"]["acks"]["asked"] == 2 * EVENTS);
+    engine.wait_until("all events to arrive", |report| report["ledger"]["acks"]["asked"] == 2 * EVENTS);
     engine.wait_until("a dead disk", |report| report["counters"]["log_failures"].as_u64() >= Some(2));
     let reading = std::thread::spawn(move || reader.read_to_end().acks);
     let ended = engine.drain();
@@ -68,64 +68,64 @@ fn a_drain_whose_disk_stays_dead_says_what_is_lost_and_a_resend_is_taken() {
     assert_eq!((ended.count("/events/lost/log_disk"), sum(&ended.report, "/events/lost")), (EVENTS, EVENTS));
     assert_eq!(ended.report["ledger"]["imbalances"], serde_json::json!([]), "{:#}", ended.report);
     assert_eq!((ended.status.code(), ended.count("/acks/undeliverable")), (Some(3), 0), "{:#?}", ended.log);
-    assert_eq!(said(&ended.log, &["events were lost", &format!("events={EVENTS}")]), 1, "{:#?}", ended.log);
-    assert_eq!(said(&ended.log, &["event log writes still fail at the end of the drain"]), 1, "{:#?}", ended.log);
-    let logged = times_logged(&folder.read().0);
+    assert_eq!(reported(&ended.log, &["events were lost", &format!("events={EVENTS}")]), 1, "{:#?}", ended.log);
+    assert_eq!(reported(&ended.log, &["event log writes still fail at the end of the drain"]), 1, "{:#?}", ended.log);
+    let logged = times_logged(&dir.read().0);
     assert!((0..EVENTS).all(|id| logged.contains_key(&id)) && logged.len() as u64 == EVENTS, "{}", logged.len());
 
     // With a working disk, lost events count as new and stored events count as duplicates.
-    let engine = set_up(&mut folder, "").start();
+    let engine = set_up(&mut dir, "").start();
     let mut client = connect(engine.tcp_port());
     client.write_all(&frames(0..2 * EVENTS)).unwrap();
-    let told = Reader::new(&client).read(2 * EVENTS as usize).acks;
-    assert_eq!(ids_of(&told, DUPLICATE | DURABLE), (0..EVENTS).collect());
-    assert_eq!(ids_of(&told, DURABLE), lost);
+    let acked = Reader::new(&client).read(2 * EVENTS as usize).acks;
+    assert_eq!(ids_of(&acked, DUPLICATE | DURABLE), (0..EVENTS).collect());
+    assert_eq!(ids_of(&acked, DURABLE), lost);
     engine.drain().assert_balanced();
-    let (records, findings) = folder.read();
+    let (records, findings) = dir.read();
     assert!(records.len() as u64 == 2 * EVENTS && !findings.is_damage(), "{findings:?}");
 }
 
 #[test]
 fn a_drain_waits_for_a_disk_that_comes_back() {
-    let mut folder = DataFolder::new();
-    let engine = set_up(&mut folder, "drain: {timeout_ms: 600000}\n").start();
+    let mut dir = DataFolder::new();
+    let engine = set_up(&mut dir, "drain: {timeout_ms: 600000}\n").start();
     let mut client = connect(engine.tcp_port());
-    folder.fault("write=EIO");
+    dir.fault("write=EIO");
     client.write_all(&frames(0..EVENTS)).unwrap();
     engine.wait_until("a dead disk", |report| report["counters"]["log_failures"].as_u64() >= Some(2));
-    engine.wait_until("all are in", |report| report["ledger"]["acks"]["asked"] == EVENTS);
+    engine.wait_until("all events to arrive", |report| report["ledger"]["acks"]["asked"] == EVENTS);
     let reading = std::thread::spawn(move || Reader::new(&client).read_to_end().acks);
     let draining = std::thread::spawn(move || engine.drain());
     std::thread::sleep(std::time::Duration::from_millis(300));
-    folder.fault("");
+    dir.fault("");
     let ended = draining.join().unwrap();
     ended.assert_balanced();
     assert_eq!(ids_of(&reading.join().unwrap(), DURABLE).len() as u64, EVENTS);
 }
 
 #[test]
-fn who_sends_from_the_command_line_is_told_why_it_takes_long() {
-    let mut folder = DataFolder::new();
-    let engine = set_up(&mut folder, "").start();
-    folder.fault("write=ENOSPC");
+fn send_reports_why_it_is_waiting() {
+    let mut dir = DataFolder::new();
+    let engine = set_up(&mut dir, "").start();
+    dir.fault("write=ENOSPC");
     let mut command = Command::new(engine.command(&[]).get_program());
     command.args(["send", "log/transactional", "payload", "--address", &format!("127.0.0.1:{}", engine.tcp_port())]);
     let mut sending = command.stderr(Stdio::piped()).spawn().unwrap();
-    let mut said = String::new();
-    BufReader::new(sending.stderr.take().unwrap()).read_line(&mut said).unwrap();
-    assert!(said.contains("waiting: 127.0.0.1:") && said.contains("full disk"), "{said:?}");
-    folder.fault("");
+    let mut reported = String::new();
+    BufReader::new(sending.stderr.take().unwrap()).read_line(&mut reported).unwrap();
+    assert!(reported.contains("waiting: 127.0.0.1:") && reported.contains("full disk"), "{reported:?}");
+    dir.fault("");
     assert!(sending.wait().unwrap().success());
     engine.drain().assert_balanced();
 }
 
 /// Only the failed stream loses events, and each stream logs its own state.
 #[test]
-fn each_stream_fails_and_is_given_up_by_itself() {
-    let mut folder = DataFolder::new();
+fn streams_fail_independently() {
+    let mut dir = DataFolder::new();
     let streams = "fsync: always, streams: [{name: left, topics: [log/windows]}, {name: right, topics: [log/batch]}]";
-    let told = folder.next_run();
-    let setup = Setup::default().config(&config(&folder, streams)).environment("EVENTSTREAM_DISK_FAULT", &told);
+    let fault_spec = dir.next_run();
+    let setup = Setup::default().config(&config(&dir, streams)).environment("EVENTSTREAM_DISK_FAULT", &fault_spec);
     let engine = setup.start();
     let mut client = connect(engine.tcp_port());
     let mut reader = Reader::new(&client);
@@ -138,8 +138,8 @@ fn each_stream_fails_and_is_given_up_by_itself() {
     let works = |stream: &str| vec!["event log writes work again".to_owned(), format!("stream={stream}")];
     // A log message may appear slightly after its effects.
     let says = |engine: &Engine, words: Vec<String>, times: usize| {
-        let count = || said(&engine.log(), &words.iter().map(String::as_str).collect::<Vec<_>>());
-        engine.wait_until("words", |_| count() >= times);
+        let count = || reported(&engine.log(), &words.iter().map(String::as_str).collect::<Vec<_>>());
+        engine.wait_until("the log message", |_| count() >= times);
         assert_eq!(count(), times, "{words:?}: {:#?}", engine.log());
     };
     // Inject the faults in sequence, so that streams fail while another has already failed.
@@ -147,29 +147,29 @@ fn each_stream_fails_and_is_given_up_by_itself() {
         [("write=EIO,only=log/left", ["left"].as_slice()), ("write=EIO", &["left", "right", "default"])]
     {
         let before = counter(&engine, "log_failures");
-        folder.fault(fault);
+        dir.fault(fault);
         send(60);
-        engine.wait_until("tries", |report| report["counters"]["log_failures"].as_u64() > Some(before + 4));
+        engine.wait_until("write retries", |report| report["counters"]["log_failures"].as_u64() > Some(before + 4));
         for stream in ["left", "right", "default"] {
             says(&engine, fails(stream), usize::from(failing.contains(&stream)));
         }
     }
-    folder.fault("");
+    dir.fault("");
     assert_eq!(ids_of(&reader.read(120).acks, DURABLE).len(), 120);
     for stream in ["left", "right", "default"] {
         says(&engine, fails(stream), 1);
         says(&engine, works(stream), 1);
     }
-    folder.fault("write=EIO,only=log/right");
+    dir.fault("write=EIO,only=log/right");
     send(EVENTS);
     engine.wait_until("a dead stream", |report| report["ledger"]["acks"]["asked"] == EVENTS + 120);
     let reading = std::thread::spawn(move || reader.read_to_end().acks);
     let ended = engine.drain();
-    let told = reading.join().unwrap();
+    let acked = reading.join().unwrap();
     let expected =
         |on_right: bool| (120..120 + EVENTS).filter(move |id| (TOPICS[*id as usize % 3] == "log/batch") == on_right);
-    assert_eq!(ids_of(&told, LOST), expected(true).collect());
-    assert_eq!(ids_of(&told, DURABLE), expected(false).collect());
+    assert_eq!(ids_of(&acked, LOST), expected(true).collect());
+    assert_eq!(ids_of(&acked, DURABLE), expected(false).collect());
     assert_eq!((ended.status.code(), ended.count("/events/lost/log_disk")), (Some(3), EVENTS / 3));
     assert_eq!(ended.report["ledger"]["balanced"], true, "{:#}", ended.report);
 }

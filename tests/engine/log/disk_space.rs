@@ -18,18 +18,17 @@ const EVENTS_PER_MIB: u64 = 32;
 /// A data directory that is a small file system of its own.
 struct SmallDisk {
     _mounted: Mounted,
-    folder: DataFolder,
+    dir: DataFolder,
     config: Value,
 }
 
 impl SmallDisk {
     fn new(test: &str, mut storage: Value) -> Option<Self> {
-        let folder = DataFolder::new();
-        let mounted =
-            Mounted::at(folder.path(), (DISK_MIB << 20) as usize).inspect_err(|why| skipped(test, why)).ok()?;
-        storage["directory"] = json!(folder.path());
+        let dir = DataFolder::new();
+        let mounted = Mounted::at(dir.path(), (DISK_MIB << 20) as usize).inspect_err(|why| skipped(test, why)).ok()?;
+        storage["directory"] = json!(dir.path());
         let config = json!({"storage": storage, "limits": {"frame_bytes": 65536}, "drain": {"timeout_ms": 3000}});
-        Some(Self { _mounted: mounted, folder, config })
+        Some(Self { _mounted: mounted, dir, config })
     }
 
     fn yaml(&self) -> String {
@@ -49,18 +48,18 @@ impl SmallDisk {
     }
 
     fn take_free_blocks(&self) {
-        let mut other = File::options().create(true).append(true).open(self.folder.path().join("other")).unwrap();
+        let mut other = File::options().create(true).append(true).open(self.dir.path().join("other")).unwrap();
         while other.write_all(&[1; 4096]).is_ok() {}
     }
 
     fn free_bytes(&self) -> u64 {
-        let disk = rustix::fs::statvfs(self.folder.path()).unwrap();
+        let disk = rustix::fs::statvfs(self.dir.path()).unwrap();
         disk.f_bavail * disk.f_frsize
     }
 
     /// Returns `doctor`'s finding of a check.
     fn doctor(&self, check: &str) -> Value {
-        let file = self.folder.path().with_file_name("doctor.yaml");
+        let file = self.dir.path().with_file_name("doctor.yaml");
         fs::write(&file, self.yaml()).unwrap();
         let output =
             Command::new(binaries::engine()).args(["doctor", "--json", "--config"]).arg(file).output().unwrap();
@@ -83,7 +82,7 @@ impl SmallDisk {
 fn is_full(report: &Value) -> bool {
     report["disk_troubles"]
         .as_array()
-        .is_some_and(|troubles| troubles.iter().any(|trouble| trouble["disk_full"] == true))
+        .is_some_and(|disk_errors| disk_errors.iter().any(|disk_error| disk_error["disk_full"] == true))
 }
 
 fn send(engine: &Engine, mebibytes: u64) {
@@ -159,6 +158,6 @@ fn retention_follows_free_space_across_streams() {
     let min_free_bytes = disk.config["storage"]["min_free_bytes"].as_u64().unwrap();
     let free_bytes = disk.free_bytes();
     assert!(free_bytes.abs_diff(min_free_bytes) < 3 << 20, "{free_bytes} free for {min_free_bytes}");
-    let files = fs::read_dir(disk.folder.path().join("log/old")).unwrap().count();
+    let files = fs::read_dir(disk.dir.path().join("log/old")).unwrap().count();
     assert_eq!(files, 2, "the idle stream has the oldest events, so it keeps only its last segment and index");
 }

@@ -24,15 +24,15 @@ pub(super) fn grows(engine: &Engine, name: &str, by: u64, once: impl FnOnce()) {
 }
 
 /// Waits until the log makes progress.
-fn goes_on(engine: &Engine) {
+fn wait_for_progress(engine: &Engine) {
     grows(engine, "log_records_appended", 1000, || {});
 }
 
 /// Runs `faults` under load. Then checks that every event is acknowledged and that the ledger balances.
 fn under_load(policy: &str, faults: impl FnOnce(&Engine, &mut DataFolder, &mut Realtime)) -> Value {
-    let mut folder = DataFolder::new();
-    let config = config(&folder, policy);
-    let setup = Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &folder.next_run());
+    let mut dir = DataFolder::new();
+    let config = config(&dir, policy);
+    let setup = Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &dir.next_run());
     let engine = setup.start();
     let port = engine.tcp_port();
     let mut publishers: Vec<_> = (1..3).map(|number| Publisher::new(number, 0, &TOPICS)).collect();
@@ -42,13 +42,13 @@ fn under_load(policy: &str, faults: impl FnOnce(&Engine, &mut DataFolder, &mut R
         let publishing: Vec<_> = publishers.iter_mut().map(publish).collect();
         // Stop the publishers even if `faults` panics.
         let stops = Stops(&stop);
-        faults(&engine, &mut folder, &mut Realtime::connect(port));
+        faults(&engine, &mut dir, &mut Realtime::connect(port));
         drop(stops);
         publishing.into_iter().for_each(|thread| assert!(thread.join().unwrap()));
     });
     let ended = engine.drain();
     ended.assert_balanced();
-    assert_each_once(&folder, &publishers);
+    assert_each_once(&dir, &publishers);
     ended.report
 }
 
@@ -61,33 +61,37 @@ impl Drop for Stops<'_> {
 }
 
 fn failing_for_a_while(policy: &str) {
-    let report = under_load(policy, |engine, folder, realtime| {
-        goes_on(engine);
+    let report = under_load(policy, |engine, dir, realtime| {
+        wait_for_progress(engine);
         for syncs in [1, 3] {
             let abandoned = || counter(&engine.status(), "log_segments_abandoned");
             let before = abandoned();
             // Retry until the fault hits the active segment. A failure on a new segment or an index abandons nothing.
             for _ in 0..100 {
-                folder.fault(&format!("sync={syncs}"));
-                goes_on(engine);
+                dir.fault(&format!("sync={syncs}"));
+                wait_for_progress(engine);
                 if abandoned() > before {
                     break;
                 }
             }
         }
         for errno in ["EIO", "ENOSPC"] {
-            grows(engine, "log_failures", 4, || folder.fault(&format!("write={errno}")));
+            grows(engine, "log_failures", 4, || dir.fault(&format!("write={errno}")));
             let before = engine.status();
             realtime.is_served(100);
             let after = engine.status();
-            assert_eq!(counter(&after, "log_bytes_written"), counter(&before, "log_bytes_written"), "the log must be stalled");
-            let trouble = &after["disk_troubles"][0];
             assert_eq!(
-                (&trouble["what"], &trouble["disk_full"]),
+                counter(&after, "log_bytes_written"),
+                counter(&before, "log_bytes_written"),
+                "the log must be stalled"
+            );
+            let disk_error = &after["disk_troubles"][0];
+            assert_eq!(
+                (&disk_error["what"], &disk_error["disk_full"]),
                 (&"event log default".into(), &(errno == "ENOSPC").into())
             );
-            folder.fault("");
-            goes_on(engine);
+            dir.fault("");
+            wait_for_progress(engine);
             engine.wait_until("the disk error to clear", |report| report["disk_troubles"].is_null());
         }
         assert!(engine.log().iter().any(|line| line.contains("event log write failed")));
@@ -99,19 +103,19 @@ fn failing_for_a_while(policy: &str) {
 }
 
 #[test]
-fn a_disk_that_fails_for_a_while_costs_nothing() {
+fn a_temporary_disk_failure_loses_nothing() {
     failing_for_a_while("fsync: always");
 }
 
 #[test]
-fn nor_does_it_where_syncs_come_at_intervals() {
+fn a_temporary_disk_failure_loses_nothing_with_periodic_sync() {
     failing_for_a_while("fsync: every, fsync_every_ms: 2");
 }
 
 #[test]
-fn a_slow_disk_holds_up_nobody_else() {
-    under_load("fsync: always", |engine, folder, realtime| {
-        grows(engine, "log_syncs", 4, || folder.fault("slow_ms=50"));
+fn a_slow_disk_does_not_delay_realtime_events() {
+    under_load("fsync: always", |engine, dir, realtime| {
+        grows(engine, "log_syncs", 4, || dir.fault("slow_ms=50"));
         realtime.is_served(100);
         grows(engine, "log_syncs", 4, || {});
     });
@@ -119,11 +123,11 @@ fn a_slow_disk_holds_up_nobody_else() {
 
 /// The log syncs early when unsynced events would block new ones. Otherwise nothing would be durable for a minute.
 #[test]
-fn a_long_interval_holds_up_nobody() {
-    let folder = DataFolder::new();
+fn a_long_sync_interval_does_not_block_publishers() {
+    let dir = DataFolder::new();
     // Send more events than a worker may have outstanding, while staying within one segment and half of the buffer.
     let policy = "fsync: every, fsync_every_ms: 60000, buffer_bytes: 134217728";
-    let engine = Setup::default().config(&folder.storage(policy)).start();
+    let engine = Setup::default().config(&dir.storage(policy)).start();
     const COUNT: u64 = 300_000;
     publish(engine.tcp_port(), Priority::Medium, COUNT);
     engine.wait_until("half of the outstanding events", |status| {

@@ -17,8 +17,8 @@ use super::restart::statuses;
 
 const NOBODY: u32 = 65534;
 
-fn files_below(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+fn files_below(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     entries
         .flat_map(|path| if path.is_dir() { [files_below(&path), vec![path]].concat() } else { vec![path] })
         .collect()
@@ -26,16 +26,16 @@ fn files_below(folder: &Path) -> Vec<PathBuf> {
 
 /// The engine normally runs as the directory's owner, and could not open files that belong to root.
 #[test]
-fn what_root_makes_belongs_to_the_owner_of_the_directory() {
-    let folder = DataFolder::new();
-    fs::create_dir(folder.path()).unwrap();
-    if let Err(error) = chown(folder.path(), Some(NOBODY), Some(NOBODY)) {
-        return skipped("what_root_makes_belongs_to_the_owner_of_the_directory", &error.to_string());
+fn files_created_by_root_belong_to_the_directory_owner() {
+    let dir = DataFolder::new();
+    fs::create_dir(dir.path()).unwrap();
+    if let Err(error) = chown(dir.path(), Some(NOBODY), Some(NOBODY)) {
+        return skipped("files_created_by_root_belong_to_the_directory_owner", &error.to_string());
     }
-    let engine = Setup::default().config(&config(&folder, "fsync: always")).start();
+    let engine = Setup::default().config(&config(&dir, "fsync: always")).start();
     assert_eq!(statuses(&engine, Priority::Medium, "log/transactional", 0..10), [DURABLE]);
     engine.drain().assert_balanced();
-    let files = files_below(&folder.path());
+    let files = files_below(&dir.path());
     let of_others: Vec<_> = files.iter().filter(|path| fs::metadata(path).unwrap().uid() != NOBODY).collect();
     assert!(files.len() > 4 && of_others.is_empty(), "{of_others:#?} of {files:#?}");
 }
@@ -43,9 +43,9 @@ fn what_root_makes_belongs_to_the_owner_of_the_directory() {
 #[test]
 fn a_backup_that_is_mounted_read_only_can_be_read() {
     const MOUNTED: &str = r#"mount --bind "$0" "$0" && mount -o remount,bind,ro "$0""#;
-    let folder = DataFolder::new();
-    let data = folder.path();
-    let engine = Setup::default().config(&config(&folder, "fsync: always")).start();
+    let dir = DataFolder::new();
+    let data = dir.path();
+    let engine = Setup::default().config(&config(&dir, "fsync: always")).start();
     assert_eq!(statuses(&engine, Priority::Medium, "log/transactional", 0..10), [DURABLE]);
     let program = engine.command(&[]).get_program().to_owned();
     engine.drain().assert_balanced();

@@ -19,14 +19,14 @@ const FREE_BYTES: u64 = 6 << 20;
 const EVENTS_EACH: u64 = 15_000;
 
 #[test]
-fn on_a_full_disk_publishers_wait_and_go_on_when_there_is_room() {
-    let folder = DataFolder::new();
-    let mounted = match Mounted::at(folder.path(), DISK_BYTES) {
+fn publishers_wait_on_a_full_disk_and_resume_when_space_is_freed() {
+    let dir = DataFolder::new();
+    let mounted = match Mounted::at(dir.path(), DISK_BYTES) {
         Ok(mounted) => mounted,
-        Err(why) => return skipped("on_a_full_disk_publishers_wait_and_go_on_when_there_is_room", &why),
+        Err(why) => return skipped("publishers_wait_on_a_full_disk_and_resume_when_space_is_freed", &why),
     };
     let ballast = mounted.fill(FREE_BYTES);
-    let config = config(&folder, "fsync: always");
+    let config = config(&dir, "fsync: always");
     let engine = Setup::default().config(&config).start();
     let (port, never) = (engine.tcp_port(), AtomicBool::new(false));
     let mut publishers: Vec<_> = (1..5).map(|number| Publisher::new(number, 0, &TOPICS).limited(EVENTS_EACH)).collect();
@@ -46,12 +46,15 @@ fn on_a_full_disk_publishers_wait_and_go_on_when_there_is_room() {
         let (failed, resumed) = (lines("event log write failed"), lines("event log writes work again"));
         assert!((1..=resumed + 1).contains(&failed), "retries must not repeat the log line: {log:#?}");
         // Every event acknowledged so far is already on disk.
-        let told: Vec<u64> = acknowledged.iter().flat_map(Acknowledged::ids).collect();
-        let times = times_logged(&folder.read().0);
-        assert!(told.len() > 1000 && told.iter().all(|id| times.contains_key(id)), "{}", told.len());
-        assert!((told.len() as u64) < 4 * EVENTS_EACH, "the publishers were never blocked");
+        let acked: Vec<u64> = acknowledged.iter().flat_map(Acknowledged::ids).collect();
+        let times = times_logged(&dir.read().0);
+        assert!(acked.len() > 1000 && acked.iter().all(|id| times.contains_key(id)), "{}", acked.len());
+        assert!((acked.len() as u64) < 4 * EVENTS_EACH, "the publishers were never blocked");
         let after = engine.status();
-        assert_eq!(after["counters"]["log_bytes_written"], full["counters"]["log_bytes_written"], "the log must be stalled");
+        assert_eq!(
+            after["counters"]["log_bytes_written"], full["counters"]["log_bytes_written"],
+            "the log must be stalled"
+        );
         drop(ballast);
         publishing.into_iter().for_each(|thread| assert!(thread.join().unwrap()));
         engine
@@ -61,7 +64,7 @@ fn on_a_full_disk_publishers_wait_and_go_on_when_there_is_room() {
     assert_eq!(sum(&ended.report, "/events/lost") + sum(&ended.report, "/events/dead_lettered"), 0);
     assert_eq!(ended.processed(), ended.count("/events/accepted") - ended.count("/events/duplicate"));
     assert!(ended.log.iter().any(|line| line.contains("event log writes work again")), "{:#?}", ended.log);
-    assert_each_once(&folder, &publishers);
+    assert_each_once(&dir, &publishers);
     drop(mounted);
 }
 

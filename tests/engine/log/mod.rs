@@ -16,7 +16,7 @@ use std::io::Write as _;
 use std::net::TcpStream;
 
 use eventstream::frame::Priority;
-use eventstream_tests::acks::{Reader, asking};
+use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::connect;
 use eventstream_tests::data_folder::{DataFolder, Logged};
 use eventstream_tests::publisher::{PROCESSED, Publisher};
@@ -25,7 +25,7 @@ use eventstream_tests::publisher::{PROCESSED, Publisher};
 const TOPICS: [&str; 3] = ["log/transactional", "log/windows", "log/batch"];
 
 /// Returns a configuration with small segments and deduplication on all three topics.
-fn config(folder: &DataFolder, policy: &str) -> String {
+fn config(dir: &DataFolder, policy: &str) -> String {
     const REST: &str = "
 limits: {frame_bytes: 65536}
 topics:
@@ -33,7 +33,7 @@ topics:
   - {name: log/windows, class: batch, dedup: true, window: {max_events: 50, max_ms: 5}}
   - {name: log/batch, class: batch, dedup: true}
 ";
-    folder.storage(&format!("segment_bytes: 1048576, {policy}")) + REST
+    dir.storage(&format!("segment_bytes: 1048576, {policy}")) + REST
 }
 
 /// Counts the copies of each ID in the log.
@@ -44,17 +44,23 @@ fn times_logged(records: &[Logged]) -> HashMap<u64, u64> {
 }
 
 /// Asserts that the log contains exactly the published events, once each, at increasing offsets.
-fn assert_each_once(folder: &DataFolder, publishers: &[Publisher]) -> Vec<Logged> {
-    let (records, findings) = folder.read();
+fn assert_each_once(dir: &DataFolder, publishers: &[Publisher]) -> Vec<Logged> {
+    let (records, findings) = dir.read();
     let times = times_logged(&records);
     let twice: Vec<_> = times.iter().filter(|(_, times)| **times > 1).collect();
-    assert!(twice.is_empty(), "{} of {} events are duplicated: {:?}", twice.len(), times.len(), &twice[..twice.len().min(9)]);
+    assert!(
+        twice.is_empty(),
+        "{} of {} events are duplicated: {:?}",
+        twice.len(),
+        times.len(),
+        &twice[..twice.len().min(9)]
+    );
     let ids: Vec<u64> = publishers.iter().flat_map(Publisher::ids).collect();
     let missing: Vec<_> = ids.iter().filter(|id| !times.contains_key(id)).collect();
     assert!(missing.is_empty(), "{} of {} events are missing: {findings:#?}", missing.len(), ids.len());
     assert_eq!(times.len(), ids.len(), "the log has events that were never sent");
     assert!(records.is_sorted_by(|a, b| a.offset < b.offset));
-    assert_eq!(folder.read_by_indexes(), records);
+    assert_eq!(dir.read_by_indexes(), records);
     records
 }
 
@@ -73,7 +79,7 @@ impl Realtime {
     /// Sends `times` events one at a time, and asserts that each is processed.
     fn is_served(&mut self, times: usize) {
         for _ in 0..times {
-            self.stream.write_all(&asking(Priority::High, None, "realtime", b".")).unwrap();
+            self.stream.write_all(&frame_with_ack(Priority::High, None, "realtime", b".")).unwrap();
             assert_eq!(self.reader.read(1).acks[0].status, PROCESSED);
         }
     }

@@ -18,9 +18,9 @@ const LETTERS: u64 = 2000;
 /// A replay rate low enough that the replay outlasts the faults.
 const PER_SECOND: &str = "150";
 
-fn start(folder: &mut DataFolder, policy: &str) -> Engine {
-    let told = folder.next_run();
-    Setup::default().config(&config(folder, policy)).environment("EVENTSTREAM_DISK_FAULT", &told).start()
+fn start(dir: &mut DataFolder, policy: &str) -> Engine {
+    let fault_spec = dir.next_run();
+    Setup::default().config(&config(dir, policy)).environment("EVENTSTREAM_DISK_FAULT", &fault_spec).start()
 }
 
 /// Makes the engine shed events, in chunks that fit the socket buffer.
@@ -33,16 +33,16 @@ fn fill(engine: &Engine) {
         encode(&mut datagram, &header, TOPICS[0].as_bytes(), &payload_of(id));
         socket.send_to(&datagram, ("127.0.0.1", engine.udp_port())).unwrap();
         if (id + 1).is_multiple_of(100) {
-            engine.wait_until("letters", |status| count(status, "/dlq/held") == id + 1);
+            engine.wait_until("dead letters", |status| count(status, "/dlq/held") == id + 1);
         }
     }
     engine.set_state("running");
 }
 
 /// Injects faults that the replay survives, then a final one that stalls it.
-fn fail(engine: &Engine, folder: &mut DataFolder) {
+fn fail(engine: &Engine, dir: &mut DataFolder) {
     let processed = |status: &Value| count(status, "/events/processed/transactional");
-    let goes_on = || {
+    let wait_for_progress = || {
         let before = processed(&engine.status());
         engine.wait_until("replay progress", |status| processed(status) > before + 10);
     };
@@ -51,41 +51,41 @@ fn fail(engine: &Engine, folder: &mut DataFolder) {
         let before = failures();
         // Retry, because some of the faults hit syncs of the dead letter queue.
         for _ in 0..20 {
-            folder.fault(fault);
-            goes_on();
+            dir.fault(fault);
+            wait_for_progress();
             if failures() > before {
                 break;
             }
         }
     }
     for fault in ["write=EIO", "write=ENOSPC"] {
-        grows(engine, "log_failures", 3, || folder.fault(fault));
+        grows(engine, "log_failures", 3, || dir.fault(fault));
         let before = engine.status();
         grows(engine, "log_failures", 2, || {});
         assert_eq!(processed(&engine.status()), processed(&before), "nothing is durable meanwhile");
-        folder.fault("");
-        goes_on();
+        dir.fault("");
+        wait_for_progress();
     }
     let status = engine.status();
     assert_eq!((sum(&status, "/events/lost"), sum(&status, "/events/duplicate")), (0, 0));
     assert_eq!(count(&status, "/dlq/received"), 0);
     assert!(counter(&status, "log_segments_abandoned") > 0);
-    grows(engine, "log_failures", 2, || folder.fault("write=EIO"));
+    grows(engine, "log_failures", 2, || dir.fault("write=EIO"));
 }
 
 fn replayed_while_the_disk_fails(policy: &str, seed: u64) {
-    let mut folder = DataFolder::new();
-    let engine = start(&mut folder, policy);
+    let mut dir = DataFolder::new();
+    let engine = start(&mut dir, policy);
     fill(&engine);
     engine.drain().assert_balanced();
-    let engine = start(&mut folder, policy);
+    let engine = start(&mut dir, policy);
     let mut replaying = engine.command(&["dlq", "replay", "--rate", PER_SECOND]);
     let mut replaying = replaying.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    fail(&engine, &mut folder);
+    fail(&engine, &mut dir);
     engine.kill();
     assert!(!replaying.wait().unwrap().success(), "the replay must still have been running");
-    let changed_files = power_cut(&folder, seed);
-    let engine = start(&mut folder, policy);
+    let changed_files = power_cut(&dir, seed);
+    let engine = start(&mut dir, policy);
     let held = count(&engine.status(), "/dlq/held");
     assert!((1..LETTERS - 40).contains(&held), "{held}");
     let replayed = engine.ask(&["dlq", "replay"]);
@@ -95,17 +95,17 @@ fn replayed_while_the_disk_fails(policy: &str, seed: u64) {
     let ended = engine.drain();
     ended.assert_balanced();
     assert_eq!(ended.count("/dlq/held"), 0);
-    let times = times_logged(&folder.read().0);
+    let times = times_logged(&dir.read().0);
     assert_eq!(times.len() as u64, LETTERS);
     assert!(times.values().all(|times| *times == 1), "{times:?}");
 }
 
 #[test]
-fn letters_replayed_to_a_disk_that_fails_are_logged_once() {
+fn dead_letters_replayed_to_a_failing_disk_are_logged_once() {
     replayed_while_the_disk_fails("fsync: always", 1);
 }
 
 #[test]
-fn and_so_they_are_where_syncs_come_at_intervals() {
+fn dead_letters_replayed_to_a_failing_disk_are_logged_once_with_periodic_sync() {
     replayed_while_the_disk_fails("fsync: every, fsync_every_ms: 2", 2);
 }

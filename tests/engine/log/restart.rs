@@ -3,7 +3,7 @@
 use std::io::Write as _;
 
 use eventstream::frame::Priority;
-use eventstream_tests::acks::{Reader, asking};
+use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::connect;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::{Engine, Setup};
@@ -18,7 +18,7 @@ pub(super) fn statuses(engine: &Engine, priority: Priority, topic: &str, ids: st
     let mut stream = connect(engine.tcp_port());
     let mut reader = Reader::new(&stream);
     let count = ids.clone().count();
-    let frames: Vec<u8> = ids.flat_map(|id| asking(priority, Some(id), topic, &payload_of(id))).collect();
+    let frames: Vec<u8> = ids.flat_map(|id| frame_with_ack(priority, Some(id), topic, &payload_of(id))).collect();
     stream.write_all(&frames).unwrap();
     let mut statuses: Vec<u8> = reader.read(count).acks.iter().map(|ack| ack.status).collect();
     statuses.sort_unstable();
@@ -28,8 +28,8 @@ pub(super) fn statuses(engine: &Engine, priority: Priority, topic: &str, ids: st
 
 #[test]
 fn ids_in_the_log_are_duplicates_after_a_restart_and_others_are_not() {
-    let folder = DataFolder::new();
-    let config = config(&folder, "fsync: always") + "dedup: {classes: [realtime, transactional]}\n";
+    let dir = DataFolder::new();
+    let config = config(&dir, "fsync: always") + "dedup: {classes: [realtime, transactional]}\n";
     let setup = Setup::default().config(&config);
     let logged = [(Priority::Medium, "log/transactional"), (Priority::Batch, "log/windows"), (Priority::Low, "else")];
     let ids_of = |index: usize| index as u64 * EVENTS..(index as u64 + 1) * EVENTS;
@@ -55,16 +55,16 @@ fn ids_in_the_log_are_duplicates_after_a_restart_and_others_are_not() {
         assert_eq!(realtime(&engine), [PROCESSED], "realtime ids are not remembered");
         engine.kill();
     }
-    let (records, findings) = folder.read();
+    let (records, findings) = dir.read();
     assert_eq!((records.len() as u64, findings.is_damage()), (3 * EVENTS, false));
 }
 
 /// A stream with `fsync: never` does not weaken the acks of other streams.
 #[test]
 fn a_duplicate_is_answered_by_the_policy_of_its_own_stream() {
-    let folder = DataFolder::new();
+    let dir = DataFolder::new();
     let streams = "fsync: always, streams: [{name: loose, topics: [log/batch], fsync: never}]";
-    let engine = Setup::default().config(&config(&folder, streams)).start();
+    let engine = Setup::default().config(&config(&dir, streams)).start();
     for (priority, topic, answer) in
         [(Priority::Medium, "log/transactional", DURABLE), (Priority::Batch, "log/batch", WRITTEN)]
     {
@@ -77,9 +77,9 @@ fn a_duplicate_is_answered_by_the_policy_of_its_own_stream() {
 
 /// A restart restores only the IDs of deduplicated topics and classes. Other IDs in the log remain free to use.
 #[test]
-fn ids_in_the_log_that_nobody_claimed_are_free_after_a_restart() {
-    let folder = DataFolder::new();
-    let config = config(&folder, "fsync: always")
+fn unclaimed_ids_in_the_log_are_free_after_a_restart() {
+    let dir = DataFolder::new();
+    let config = config(&dir, "fsync: always")
         .replace("topics:\n", "topics:\n  - {name: log/plain, class: transactional, dedup: false}\n")
         + "dedup: {classes: [transactional]}\n";
     let setup = Setup::default().config(&config);

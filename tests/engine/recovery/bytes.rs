@@ -21,8 +21,8 @@ fn options() -> LogOptions {
     LogOptions { fsync: Fsync::Always, segment_bytes: 8192, buffer_bytes: 8192, ..LogOptions::new("s") }
 }
 
-fn open(folder: &Path) -> (EventLog, Recovery) {
-    EventLog::open(Arc::new(RealDisk), folder, options()).expect("opens")
+fn open(dir: &Path) -> (EventLog, Recovery) {
+    EventLog::open(Arc::new(RealDisk), dir, options()).expect("opens")
 }
 
 fn payload(offset: u64) -> Vec<u8> {
@@ -45,7 +45,7 @@ impl Written {
         let mut end = HEADER;
         for offset in 0..RECORDS {
             let frame = frame("t", &payload(offset));
-            log.append(&Record::event(offset + 1, Class::Batch, &frame)).expect("room");
+            log.append(&Record::event(offset + 1, Class::Batch, &frame)).expect("free buffer space");
             log.write(0).expect("writes");
             log.sync(0).expect("syncs");
             let start = end;
@@ -74,7 +74,7 @@ impl Written {
 
 /// Reads the log and verifies the payloads. Returns the record offsets, and the gaps as `(from, until)`.
 fn read(log: &EventLog) -> (Vec<u64>, Vec<(u64, u64)>) {
-    let mut reader = log.view().reader(Start::Earliest, None).expect("a beginning");
+    let mut reader = log.view().reader(Start::Earliest, None).expect("a valid start position");
     let (mut offsets, mut gaps) = (Vec::new(), Vec::new());
     while let Some(item) = reader.read().expect("reads") {
         match item {
@@ -105,9 +105,9 @@ fn a_tail_torn_at_any_byte_costs_only_the_record_it_is_torn_in() {
             assert_eq!(recovery.next_offset, whole.len() as u64, "byte {at}");
             assert!(!recovery.findings.is_damage(), "byte {at}: {recovery:?}");
             // A torn record is not reported if only the leading zeros of its length remain.
-            let told = torn.filter(|record| bytes[record.start..at.min(record.end)].iter().any(|byte| *byte != 0));
+            let detected = torn.filter(|record| bytes[record.start..at.min(record.end)].iter().any(|byte| *byte != 0));
             let cut: Vec<_> = recovery.findings.cut.iter().map(|cut| (cut.position as usize, cut.offset)).collect();
-            let expected: Vec<_> = told.iter().map(|record| (record.start, whole.len() as u64)).collect();
+            let expected: Vec<_> = detected.iter().map(|record| (record.start, whole.len() as u64)).collect();
             assert_eq!(cut, expected, "byte {at}");
             assert_eq!(read(&log), (whole.clone(), vec![]), "byte {at}");
             // The log accepts appends after recovery.
@@ -135,10 +135,10 @@ fn a_bit_flipped_at_any_byte_costs_only_the_record_it_is_in() {
             assert_eq!(cut, [(place.start, hit)], "byte {at}");
             assert_eq!(read(&log), (whole, vec![]), "byte {at}");
         } else {
-            let [damaged] = recovery.findings.quarantined.as_slice() else { panic!("byte {at}: {recovery:?}") };
-            let range = damaged.range;
+            let [corrupt] = recovery.findings.quarantined.as_slice() else { panic!("byte {at}: {recovery:?}") };
+            let range = corrupt.range;
             assert_eq!(range.position as usize..(range.position + range.bytes) as usize, place, "byte {at}");
-            assert_eq!((range.from..range.until, &damaged.segment), (hit..hit + 1, &written.name), "byte {at}");
+            assert_eq!((range.from..range.until, &corrupt.segment), (hit..hit + 1, &written.name), "byte {at}");
             assert_eq!(read(&log), (whole, vec![(hit, hit + 1)]), "byte {at}");
         }
         // The next start remembers the corrupt range without rescanning.
@@ -162,14 +162,14 @@ fn a_bit_flipped_in_the_header_costs_nothing() {
 }
 
 #[test]
-fn two_records_damaged_apart_are_two_gaps_and_together_one() {
+fn adjacent_corrupt_records_form_one_gap() {
     let written = Written::new();
-    let damaged = |which: &[usize]| {
+    let corrupt = |which: &[usize]| {
         let mut bytes = written.bytes.clone();
         which.iter().for_each(|record| bytes[written.records[*record].start + 3] ^= 0x10);
         read(&written.recovered(&bytes).1)
     };
-    assert_eq!(damaged(&[1, 3]), (vec![0, 2, 4, 5], vec![(1, 2), (3, 4)]));
-    assert_eq!(damaged(&[2, 3]), (vec![0, 1, 4, 5], vec![(2, 4)]));
-    assert_eq!(damaged(&[0]), (vec![1, 2, 3, 4, 5], vec![(0, 1)]));
+    assert_eq!(corrupt(&[1, 3]), (vec![0, 2, 4, 5], vec![(1, 2), (3, 4)]));
+    assert_eq!(corrupt(&[2, 3]), (vec![0, 1, 4, 5], vec![(2, 4)]));
+    assert_eq!(corrupt(&[0]), (vec![1, 2, 3, 4, 5], vec![(0, 1)]));
 }

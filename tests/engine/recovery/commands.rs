@@ -78,7 +78,7 @@ fn frames_go_in_and_out_as_they_are() {
 }
 
 #[test]
-fn damage_is_found_named_and_told_by_the_exit_code() {
+fn corruption_is_reported_and_sets_the_exit_code() {
     let scratch = TempDir::new().unwrap();
     assert_eq!(feed("log import", scratch.path(), lines(20).as_bytes()).code, 0);
     let verified = run("log verify", scratch.path());
@@ -107,7 +107,7 @@ fn damage_is_found_named_and_told_by_the_exit_code() {
 }
 
 #[test]
-fn a_directory_that_is_somebody_s_or_none_is_refused() {
+fn a_locked_or_missing_directory_is_rejected() {
     let scratch = TempDir::new().unwrap();
     let nothing = run("log info", &scratch.path().join("nothing"));
     assert!(nothing.code == 2 && nothing.err.contains("no data directory"), "{}", nothing.err);
@@ -115,9 +115,9 @@ fn a_directory_that_is_somebody_s_or_none_is_refused() {
     let mut holder = holder.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut input = holder.stdin.take().unwrap();
     input.write_all((line(0, "t") + "\n").as_bytes()).unwrap();
-    let mut told = [0; 9];
-    std::io::Read::read_exact(holder.stdout.as_mut().unwrap(), &mut told).unwrap();
-    assert_eq!(&told, b"durable 0");
+    let mut response = [0; 9];
+    std::io::Read::read_exact(holder.stdout.as_mut().unwrap(), &mut response).unwrap();
+    assert_eq!(&response, b"durable 0");
     for words in ["log info", "log verify", "log export", "log import", "dlq list", "dlq purge --all", "dlq stats"] {
         let refused = run(words, scratch.path());
         let expected = format!("in use by eventstream log import, pid {}", holder.id());

@@ -3,7 +3,7 @@
 
 mod bytes;
 mod commands;
-mod letters;
+mod dead_letters;
 mod power;
 
 use std::path::{Path, PathBuf};
@@ -18,15 +18,15 @@ fn frame(topic: &str, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Returns the only file in `folder` whose name has the suffix `ending`.
-fn file(folder: &Path, ending: &str) -> PathBuf {
-    let mut found = files(folder, ending);
+/// Returns the only file in `dir` whose name has the suffix `ending`.
+fn file(dir: &Path, ending: &str) -> PathBuf {
+    let mut found = files(dir, ending);
     assert_eq!(found.len(), 1, "{found:?}");
     found.remove(0)
 }
 
-fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry").path());
+fn files(dir: &Path, ending: &str) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
     let mut files: Vec<PathBuf> = entries.filter(|path| path.to_string_lossy().ends_with(ending)).collect();
     files.sort();
     files
@@ -59,7 +59,7 @@ fn run(words: &str, directory: &Path) -> Ended {
 fn feed(words: &str, directory: &Path, input: &[u8]) -> Ended {
     let mut child = command(words, directory).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("runs");
     let written = std::io::Write::write_all(&mut child.stdin.take().expect("a pipe"), input);
-    let ended = ended(child.wait_with_output().expect("ends"));
+    let ended = ended(child.wait_with_output().expect("the process exits"));
     assert!(written.is_ok() || ended.code == 2, "{written:?}");
     ended
 }

@@ -55,7 +55,7 @@ fn after_cut(seed: u64, faults: &str) -> (u64, u64) {
 }
 
 #[test]
-fn what_was_called_durable_survives_a_kill_and_a_power_cut() {
+fn durable_records_survive_a_kill_and_a_power_cut() {
     for seed in 0..12 {
         let (durable, found) = after_cut(seed, "");
         assert!(found >= durable, "seed {seed}: {found} of {durable}");

@@ -109,22 +109,22 @@ fn events_accepted_before_the_end_are_sent() {
 #[test]
 fn the_documented_example_prints_what_is_published() {
     let page = include_str!("../../../docs/subscriptions.md");
-    let example = page.split_once("```python\n").expect("an example").1.split_once("```").expect("its end").0;
+    let example = page.split_once("```python\n").expect("an example").1.split_once("```").expect("a closing fence").0;
     let engine = Setup::default().start();
     let script = example.replace("8081", &engine.tcp_port().to_string());
     assert_ne!(script, example, "the default port");
     let mut python = Command::new("python3");
-    let mut python = python.args(["-u", "-c", &script]).stdout(Stdio::piped()).spawn().expect("python3 is there");
+    let mut python = python.args(["-u", "-c", &script]).stdout(Stdio::piped()).spawn().expect("python3 is installed");
     engine.wait_until("the subscription", |status| status["counters"]["subscriptions_opened"].as_u64() == Some(1));
     let mut publisher = connect(engine.tcp_port());
-    publisher.write_all(&event(Priority::High, "sensor/temp", b"23.5")).expect("the engine reads");
-    publisher.write_all(&event(Priority::High, "elsewhere", b"0")).expect("the engine reads");
+    publisher.write_all(&event(Priority::High, "sensor/temp", b"23.5")).expect("the write succeeds");
+    publisher.write_all(&event(Priority::High, "elsewhere", b"0")).expect("the write succeeds");
     engine.wait_until("both are handled", |status| {
         status["ledger"]["events"]["processed"]["realtime"].as_u64() == Some(2)
     });
     engine.drain().assert_balanced();
     let mut printed = String::new();
     python.stdout.take().expect("piped").read_to_string(&mut printed).expect("text");
-    assert!(python.wait().expect("it ends").success());
+    assert!(python.wait().expect("the process exits").success());
     assert_eq!(printed, "$esc/ok b'{\"sub\":1}'\nsensor/temp b'23.5'\n");
 }

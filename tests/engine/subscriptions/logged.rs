@@ -10,8 +10,8 @@ use eventstream_tests::subscriber::{Heard, NO_OFFSET, Subscriber};
 
 use super::publish;
 
-fn start(folder: &DataFolder, storage: &str) -> Engine {
-    Setup::default().config(&format!("limits: {{frame_bytes: 65536}}\n{}", folder.storage(storage))).start()
+fn start(dir: &DataFolder, storage: &str) -> Engine {
+    Setup::default().config(&format!("limits: {{frame_bytes: 65536}}\n{}", dir.storage(storage))).start()
 }
 
 /// Returns the number of events for the switch from the log to live delivery. Set `LIVE_EVENTS` for a longer run.
@@ -21,8 +21,8 @@ fn events() -> u64 {
 
 #[test]
 fn from_the_beginning_to_live_nothing_is_missing_and_nothing_comes_twice() {
-    let folder = DataFolder::new();
-    let engine = start(&folder, "fsync: every");
+    let dir = DataFolder::new();
+    let engine = start(&dir, "fsync: every");
     let (port, events) = (engine.tcp_port(), events());
     let mut stream = connect(port);
     publish(&mut stream, Priority::Medium, "log/a", 0..events / 2);
@@ -69,9 +69,9 @@ fn from_the_beginning_to_live_nothing_is_missing_and_nothing_comes_twice() {
 }
 
 #[test]
-fn a_live_subscription_gets_what_becomes_durable_and_the_latest_one_the_last_before_it() {
-    let folder = DataFolder::new();
-    let engine = start(&folder, "fsync: always");
+fn live_starts_with_new_events_and_latest_with_the_last_stored_one() {
+    let dir = DataFolder::new();
+    let engine = start(&dir, "fsync: always");
     let mut publisher = connect(engine.tcp_port());
     publish(&mut publisher, Priority::Medium, "seen/before", 0..10);
     publish(&mut publisher, Priority::Medium, "other", 10..20);
@@ -95,16 +95,16 @@ fn a_live_subscription_gets_what_becomes_durable_and_the_latest_one_the_last_bef
 }
 
 #[test]
-fn a_position_goes_on_after_a_crash_and_one_that_is_not_kept_is_told_as_a_gap() {
-    let folder = DataFolder::new();
+fn a_position_survives_a_crash_and_a_deleted_one_is_reported_as_a_gap() {
+    let dir = DataFolder::new();
     let storage = "fsync: always, segment_bytes: 1048576, retention_bytes: 2097152";
-    let engine = start(&folder, storage);
+    let engine = start(&dir, storage);
     publish(&mut connect(engine.tcp_port()), Priority::Medium, "kept", 0..1000);
     let mut subscriber = Subscriber::connect(engine.tcp_port());
     subscriber.subscribe(r#"{"sub":1,"filter":"kept","start":"earliest"}"#);
     assert!(subscriber.events(1000).iter().map(|event| event.offset).eq(0..1000));
     engine.kill();
-    let engine = start(&folder, storage);
+    let engine = start(&dir, storage);
     let mut subscriber = Subscriber::connect(engine.tcp_port());
     subscriber.subscribe(r#"{"sub":1,"filter":"kept","start":{"epoch":1,"offset":700}}"#);
     assert!(subscriber.events(300).iter().map(|event| event.number()).eq(700..1000));

@@ -19,11 +19,11 @@ fn publish(stream: &mut TcpStream, priority: Priority, topic: &str, numbers: std
     for number in numbers {
         bytes.extend(event(priority, topic, &number.to_be_bytes()));
         if bytes.len() > 1 << 16 {
-            stream.write_all(&bytes).expect("the engine reads");
+            stream.write_all(&bytes).expect("the write succeeds");
             bytes.clear();
         }
     }
-    stream.write_all(&bytes).expect("the engine reads");
+    stream.write_all(&bytes).expect("the write succeeds");
 }
 
 /// Two different threads send the responses. The trailing events keep the first thread busy while the second has its

@@ -54,9 +54,9 @@ fn a_client_that_reads_no_answers_is_disconnected() {
 }
 
 #[test]
-fn positions_that_have_never_been_are_refused_with_the_first_valid_one() {
-    let folder = DataFolder::new();
-    let engine = Setup::default().config(&folder.storage("fsync: always")).start();
+fn nonexistent_positions_are_rejected() {
+    let dir = DataFolder::new();
+    let engine = Setup::default().config(&dir.storage("fsync: always")).start();
     let mut subscriber = Subscriber::connect(engine.tcp_port());
     for (start, code) in [
         (r#"{"epoch":1,"offset":1}"#, "truncated"),

@@ -21,8 +21,8 @@ fn live_events_are_dropped_only_for_the_slow_subscriber_with_a_notice() {
     let port = engine.tcp_port();
     let mut stopped = Subscriber::connect(port);
     stopped.subscribe(r##"{"sub":1,"filter":"#"}"##);
-    let mut impatient = Subscriber::connect(port);
-    impatient.subscribe(r##"{"sub":1,"filter":"#","slow":"disconnect"}"##);
+    let mut disconnecting = Subscriber::connect(port);
+    disconnecting.subscribe(r##"{"sub":1,"filter":"#","slow":"disconnect"}"##);
     let mut good = Subscriber::connect(port);
     good.subscribe(r##"{"sub":1,"filter":"#"}"##);
     // The good subscriber sets the pace: a batch fits its backlog, so it loses nothing however long a thread stalls.
@@ -46,18 +46,18 @@ fn live_events_are_dropped_only_for_the_slow_subscriber_with_a_notice() {
                 last = Some(event.number());
                 got += 1;
             }
-            Heard::Said(topic, said) => {
-                assert_eq!((topic.as_str(), said["sub"].as_u64()), ("$esc/dropped", Some(1)));
-                missed += said["count"].as_u64().unwrap();
+            Heard::Said(topic, reported) => {
+                assert_eq!((topic.as_str(), reported["sub"].as_u64()), ("$esc/dropped", Some(1)));
+                missed += reported["count"].as_u64().unwrap();
             }
         }
     }
     assert!(got > 0 && missed > 0, "{got} {missed}");
     assert_eq!(got + missed, EVENTS);
-    let more = stopped.heard_within(Duration::from_millis(500));
+    let more = stopped.read_until_idle(Duration::from_millis(500));
     assert!(more.is_empty(), "{more:?}");
     let mut until_the_end = 0;
-    while impatient.hear().is_some() {
+    while disconnecting.hear().is_some() {
         until_the_end += 1;
     }
     assert!(until_the_end < EVENTS);
@@ -112,9 +112,9 @@ fn each_subscriber_gets_a_notice_of_all_events_left_out() {
 }
 
 #[test]
-fn events_in_the_log_wait_for_it_there() {
-    let folder = DataFolder::new();
-    let engine = Setup::default().config(&format!("{SMALL}{}", folder.storage("fsync: every"))).start();
+fn a_slow_subscriber_catches_up_from_the_log() {
+    let dir = DataFolder::new();
+    let engine = Setup::default().config(&format!("{SMALL}{}", dir.storage("fsync: every"))).start();
     let port = engine.tcp_port();
     let mut stopped = Subscriber::connect(port);
     stopped.subscribe(r##"{"sub":1,"filter":"#"}"##);
@@ -139,9 +139,9 @@ fn events_in_the_log_wait_for_it_there() {
 }
 
 #[test]
-fn a_live_one_begins_at_the_end_though_all_others_are_behind() {
-    let folder = DataFolder::new();
-    let engine = Setup::default().config(&format!("{SMALL}{}", folder.storage("fsync: every"))).start();
+fn a_live_subscription_starts_at_the_end_while_others_lag() {
+    let dir = DataFolder::new();
+    let engine = Setup::default().config(&format!("{SMALL}{}", dir.storage("fsync: every"))).start();
     let port = engine.tcp_port();
     let mut stopped = Subscriber::connect(port);
     stopped.subscribe(r##"{"sub":1,"filter":"#"}"##);

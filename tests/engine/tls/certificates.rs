@@ -4,7 +4,7 @@ use std::fs;
 
 use eventstream_client::{Error, Message, Options, Publisher, Status, Tls};
 use eventstream_support::process::capture;
-use eventstream_tests::certificates::{Authority, Signed};
+use eventstream_tests::certificates::{Signed, TestCa};
 use eventstream_tests::client::PATIENCE;
 use eventstream_tests::engine_process::{Engine, Setup};
 
@@ -13,7 +13,7 @@ use super::publisher;
 /// Publishes one event and returns its outcome.
 fn publish(publisher: &Publisher) -> Result<Status, Error> {
     let receipt = publisher.publish(Message::new("tls/one", "1")).unwrap();
-    receipt.wait_for(PATIENCE).expect("an answer in time").map(|answer| answer.status)
+    receipt.wait_for(PATIENCE).expect("an ack before the timeout").map(|answer| answer.status)
 }
 
 fn copy(from: &Signed, to: &Signed) {
@@ -27,7 +27,7 @@ fn reload_error(engine: &Engine) -> String {
 
 #[test]
 fn a_reload_takes_renewed_certificates_and_keeps_connections() {
-    let (old, new) = (Authority::new(), Authority::new());
+    let (old, new) = (TestCa::new(), TestCa::new());
     let (files, renewed) = (old.sign("127.0.0.1"), new.sign("127.0.0.1"));
     let engine = Setup::default().config(&files.section("")).start();
     let connected = publisher(&engine, old.trusted());
@@ -61,14 +61,14 @@ fn a_reload_takes_renewed_certificates_and_keeps_connections() {
     engine.rewrite_config("");
     let reloaded = engine.command(&["reload", "--strict"]).output().unwrap();
     assert_eq!(reloaded.status.code(), Some(1));
-    let said = String::from_utf8(reloaded.stdout).unwrap();
-    assert!(said.contains("need a restart: tls.cert_file, tls.key_file"), "{said}");
+    let reported = String::from_utf8(reloaded.stdout).unwrap();
+    assert!(reported.contains("need a restart: tls.cert_file, tls.key_file"), "{reported}");
     engine.drain().assert_balanced();
 }
 
 #[test]
 fn clients_need_a_certificate_where_the_engine_asks_for_one() {
-    let (authority, stranger) = (Authority::new(), Authority::new());
+    let (authority, untrusted_ca) = (TestCa::new(), TestCa::new());
     for versions in ["min_version: TLSv1.3", "min_version: TLSv1.2"] {
         let more = format!("{versions}, client_ca_file: {}", authority.file().display());
         let engine = Setup::default().config(&authority.sign("127.0.0.1").section(&more)).start();
@@ -83,7 +83,7 @@ fn clients_need_a_certificate_where_the_engine_asks_for_one() {
         assert!(engine.heard("it has no certificate, and tls.client_ca_file asks for one", PATIENCE).is_some());
         let why = refused(with(authority.sign_until("client", 2021)));
         assert!(why.contains("this client's certificate has expired"), "{why}");
-        let why = refused(with(stranger.sign("client")));
+        let why = refused(with(untrusted_ca.sign("client")));
         assert!(why.contains("an authority that the engine does not trust"), "{why}");
         let ended = engine.drain();
         ended.assert_balanced();
@@ -94,7 +94,7 @@ fn clients_need_a_certificate_where_the_engine_asks_for_one() {
 
 #[test]
 fn a_client_refuses_an_engine_of_another_name() {
-    let authority = Authority::new();
+    let authority = TestCa::new();
     let engine = Setup::default().config(&authority.sign("engine.example").section("")).start();
     let refused = publish(&publisher(&engine, authority.trusted())).unwrap_err().to_string();
     assert!(refused.contains("for another name") && refused.contains("engine.example"), "{refused}");
@@ -103,8 +103,8 @@ fn a_client_refuses_an_engine_of_another_name() {
 }
 
 #[test]
-fn a_client_says_that_an_engine_uses_an_authoritys_certificate() {
-    let authority = Authority::new();
+fn a_client_reports_a_ca_certificate_used_by_the_engine() {
+    let authority = TestCa::new();
     let engine = Setup::default().config(&authority.itself().section("")).start();
     let refused = publish(&publisher(&engine, authority.trusted())).unwrap_err().to_string();
     assert!(refused.contains("basicConstraints=CA:FALSE"), "{refused}");
@@ -113,7 +113,7 @@ fn a_client_says_that_an_engine_uses_an_authoritys_certificate() {
 
 #[test]
 fn wrong_files_are_named_before_anything_is_sent() {
-    let authority = Authority::new();
+    let authority = TestCa::new();
     let (own, other) = (authority.sign("client"), authority.sign("other"));
     let refused = |tls: Tls| match Publisher::with_tls("127.0.0.1:1", Options::default(), tls) {
         Err(Error::Usage(why)) => why,
@@ -129,7 +129,7 @@ fn wrong_files_are_named_before_anything_is_sent() {
 
 #[test]
 fn an_engine_with_half_a_certificate_does_not_start() {
-    let authority = Authority::new();
+    let authority = TestCa::new();
     let signed = authority.sign("127.0.0.1");
     let expired = authority.sign_until("127.0.0.1", 2021);
     for (config, why) in [
@@ -140,7 +140,7 @@ fn an_engine_with_half_a_certificate_does_not_start() {
             "tls.client_ca_file needs tls.cert_file",
         ),
     ] {
-        let (status, said) = Setup::default().config(&config).launch().refused();
-        assert!(!status.success() && said.contains(why), "{said}");
+        let (status, reported) = Setup::default().config(&config).launch().refused();
+        assert!(!status.success() && reported.contains(why), "{reported}");
     }
 }

@@ -12,7 +12,7 @@ use eventstream::frame::{FrameHeader, Priority, encode};
 use eventstream_client::{
     Delivery, Message, Options, Publisher, Receipt, Start, Status, Subscriber, Subscription, Tls,
 };
-use eventstream_tests::certificates::{Authority, Signed};
+use eventstream_tests::certificates::{Signed, TestCa};
 use eventstream_tests::client::PATIENCE;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::{Engine, Setup, count};
@@ -30,7 +30,10 @@ fn publisher(engine: &Engine, tls: Tls) -> Publisher {
 }
 
 fn statuses(receipts: &[Receipt]) -> Vec<Status> {
-    receipts.iter().map(|receipt| receipt.wait_for(PATIENCE).expect("an answer in time").unwrap().status).collect()
+    receipts
+        .iter()
+        .map(|receipt| receipt.wait_for(PATIENCE).expect("an ack before the timeout").unwrap().status)
+        .collect()
 }
 
 fn next(subscriber: &mut Subscriber) -> Vec<u8> {
@@ -42,8 +45,8 @@ fn next(subscriber: &mut Subscriber) -> Vec<u8> {
 
 #[test]
 fn events_of_all_sizes_are_published_and_come_back_in_order() {
-    let (authority, folder) = (Authority::new(), DataFolder::new());
-    let config = authority.sign("127.0.0.1").section("") + &folder.storage("fsync: every");
+    let (authority, dir) = (TestCa::new(), DataFolder::new());
+    let config = authority.sign("127.0.0.1").section("") + &dir.storage("fsync: every");
     let engine = Setup::default().config(&config).start();
     let publisher = publisher(&engine, authority.trusted());
     // Include sizes that exceed a TLS record, a slot, and a single socket write.
@@ -65,9 +68,9 @@ fn events_of_all_sizes_are_published_and_come_back_in_order() {
 }
 
 #[test]
-fn a_durable_name_keeps_what_a_client_has_done_last() {
-    let (authority, folder) = (Authority::new(), DataFolder::new());
-    let config = authority.sign("127.0.0.1").section("") + &folder.storage("fsync: every");
+fn a_durable_subscription_keeps_a_clients_final_acks() {
+    let (authority, dir) = (TestCa::new(), DataFolder::new());
+    let config = authority.sign("127.0.0.1").section("") + &dir.storage("fsync: every");
     let engine = Setup::default().config(&config).start();
     let publisher = publisher(&engine, authority.trusted());
     let receipts: Vec<_> = (0..20u8).map(|n| publisher.publish(Message::new("tls/durable", &[n])).unwrap()).collect();
@@ -97,14 +100,14 @@ fn a_durable_name_keeps_what_a_client_has_done_last() {
 }
 
 /// Opens a TLS connection for writing raw frames.
-fn raw(engine: &Engine, authority: &Authority) -> StreamOwned<ClientConnection, TcpStream> {
+fn raw(engine: &Engine, authority: &TestCa) -> StreamOwned<ClientConnection, TcpStream> {
     secure(TcpStream::connect(address(engine)).unwrap(), authority, None)
 }
 
 /// Starts TLS on a connection to 127.0.0.1, optionally with a client certificate.
 pub fn secure(
     socket: TcpStream,
-    authority: &Authority,
+    authority: &TestCa,
     identity: Option<&Signed>,
 ) -> StreamOwned<ClientConnection, TcpStream> {
     let mut roots = RootCertStore::empty();
@@ -146,10 +149,10 @@ fn wait_for_arrival(client: &TcpStream) {
 }
 
 #[test]
-fn a_drain_takes_in_what_clients_had_sent() {
+fn a_drain_accepts_data_that_clients_already_sent() {
     // More than one socket buffer holds, so that some of it is still encrypted.
     const EVENTS: u64 = 2000;
-    let authority = Authority::new();
+    let authority = TestCa::new();
     let engine = Setup::default().config(&authority.sign("127.0.0.1").section("")).start();
     let mut client = raw(&engine, &authority);
     let send = |client: &mut StreamOwned<ClientConnection, TcpStream>, count| {
@@ -176,9 +179,11 @@ fn a_drain_takes_in_what_clients_had_sent() {
 
 #[test]
 fn a_program_publishes_to_its_own_engine_without_a_certificate() {
-    let authority = Authority::new();
+    let authority = TestCa::new();
     let config = eventstream_tests::local::config(&authority.sign("127.0.0.1").section("client_ca_file: /dev/null"));
-    let Err(error) = eventstream::engine::Engine::builder().config(config).start() else { panic!("the engine started without a CA") };
+    let Err(error) = eventstream::engine::Engine::builder().config(config).start() else {
+        panic!("the engine started without a CA")
+    };
     assert!(error.0.contains("tls.client_ca_file") && error.0.contains("has no certificate"), "{error}");
 
     let more = format!("client_ca_file: {}", authority.file().display());

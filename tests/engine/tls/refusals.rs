@@ -6,49 +6,49 @@ use std::process::Command;
 
 use eventstream_client::{Error, Message, Publisher, Status};
 use eventstream_tests::binaries;
-use eventstream_tests::certificates::Authority;
+use eventstream_tests::certificates::TestCa;
 use eventstream_tests::client::PATIENCE;
 use eventstream_tests::engine_process::{Engine, Setup};
 
 use super::{address, publisher, statuses};
 
-fn is_served(engine: &Engine, authority: &Authority) {
+fn is_served(engine: &Engine, authority: &TestCa) {
     let publisher = publisher(engine, authority.trusted());
     assert_eq!(statuses(&[publisher.publish(Message::new("tls/one", "1")).unwrap()]), [Status::Processed]);
 }
 
 #[test]
-fn a_client_without_tls_is_told_so() {
-    let authority = Authority::new();
+fn a_client_without_tls_gets_an_error() {
+    let authority = TestCa::new();
     let engine = Setup::default().config(&authority.sign("127.0.0.1").section("")).start();
     for _ in 0..3 {
         let plain = Publisher::new(&address(&engine)).unwrap();
-        let refused = plain.publish(Message::new("tls/one", "1")).unwrap().wait_for(PATIENCE).expect("an answer");
+        let refused = plain.publish(Message::new("tls/one", "1")).unwrap().wait_for(PATIENCE).expect("a response");
         let refused = refused.unwrap_err().to_string();
         assert!(refused.contains("tls_required") && refused.contains("clients with TLS only"), "{refused}");
     }
     is_served(&engine, &authority);
     let ended = engine.drain();
     ended.assert_balanced();
-    let told = ended.log.iter().filter(|line| line.contains("refused a TCP client without TLS")).count();
-    assert_eq!(told, 1, "logged at most once a minute: {:#?}", ended.log);
+    let logged = ended.log.iter().filter(|line| line.contains("refused a TCP client without TLS")).count();
+    assert_eq!(logged, 1, "logged at most once a minute: {:#?}", ended.log);
     assert_eq!(ended.report["counters"]["tls_handshakes_failed"], 3);
 }
 
 #[test]
 fn a_client_with_tls_learns_that_the_port_has_none() {
-    let authority = Authority::new();
+    let authority = TestCa::new();
     let engine = Setup::default().start();
     let publisher = publisher(&engine, authority.trusted());
-    let refused = publisher.publish(Message::new("tls/one", "1")).unwrap().wait_for(PATIENCE).expect("an answer");
+    let refused = publisher.publish(Message::new("tls/one", "1")).unwrap().wait_for(PATIENCE).expect("a response");
     let Err(Error::Socket(why)) = refused else { panic!("{refused:?}") };
     assert!(why.contains("the server does not speak TLS"), "{why}");
     engine.drain().assert_balanced();
 }
 
 #[test]
-fn clients_that_stall_in_the_handshake_keep_nobody_out() {
-    let authority = Authority::new();
+fn stalled_handshakes_do_not_block_other_clients() {
+    let authority = TestCa::new();
     let more = "max_handshakes: 4, handshake_timeout_ms: 600000";
     let engine = Setup::default().config(&authority.sign("127.0.0.1").section(more)).start();
     let stall = || {
@@ -73,8 +73,8 @@ fn clients_that_stall_in_the_handshake_keep_nobody_out() {
 }
 
 #[test]
-fn commands_take_tls_options_and_say_what_is_refused() {
-    let authority = Authority::new();
+fn commands_accept_tls_options_and_report_tls_errors() {
+    let authority = TestCa::new();
     let client = authority.sign("client");
     let more = format!("client_ca_file: {}", authority.file().display());
     let engine = Setup::default().config(&authority.sign("127.0.0.1").section(&more)).start();
@@ -98,8 +98,8 @@ fn commands_take_tls_options_and_say_what_is_refused() {
             (&["--tls-ca", &ca][..], "asks for a client certificate"),
             (&["--tls-ca", &certificate, "--tls-server-name", "x"][..], "the engine's certificate"),
         ] {
-            let (code, said) = run(command[0], &[options, &command[1..]].concat());
-            assert!(code == Some(2) && said.contains(why), "{command:?} {options:?}: {code:?} {said}");
+            let (code, reported) = run(command[0], &[options, &command[1..]].concat());
+            assert!(code == Some(2) && reported.contains(why), "{command:?} {options:?}: {code:?} {reported}");
         }
     }
     let publisher = publisher(&engine, authority.trusted().client_certificate(&client.certificate, &client.key));

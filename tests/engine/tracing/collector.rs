@@ -13,7 +13,7 @@ use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message as _;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Manner {
+pub enum Behavior {
     Answers,
     /// Responds with 503.
     Refuses,
@@ -30,7 +30,7 @@ pub enum Manner {
 #[derive(Clone)]
 pub struct Collector {
     port: u16,
-    manner: Manner,
+    behavior: Behavior,
     spans: Arc<(Mutex<Vec<Span>>, Condvar)>,
 }
 
@@ -39,10 +39,10 @@ pub fn unix_now() -> u64 {
 }
 
 impl Collector {
-    pub fn start(manner: Manner) -> Self {
+    pub fn start(behavior: Behavior) -> Self {
         // Reserve the port, so that another test's server cannot take it while the collector is down.
-        let collector = Self { port: eventstream_tests::ports::reserved(), manner, spans: Arc::default() };
-        if manner != Manner::IsDown {
+        let collector = Self { port: eventstream_tests::ports::reserved(), behavior, spans: Arc::default() };
+        if behavior != Behavior::IsDown {
             let listener = TcpListener::bind(("127.0.0.1", collector.port)).unwrap();
             let serving = collector.clone();
             std::thread::spawn(move || {
@@ -76,11 +76,11 @@ impl Collector {
             let length = head.iter().find_map(|line| line.strip_prefix("content-length:")).expect("a length");
             let mut body = vec![0; length.trim().parse().unwrap()];
             reader.read_exact(&mut body).unwrap();
-            let status = match self.manner {
-                Manner::Answers | Manner::RejectsSpans => "200 OK",
-                Manner::Refuses => "503 Service Unavailable",
-                Manner::Throttles => "429 Too Many Requests\r\nretry-after: 3600",
-                Manner::Hangs | Manner::IsDown => continue,
+            let status = match self.behavior {
+                Behavior::Answers | Behavior::RejectsSpans => "200 OK",
+                Behavior::Refuses => "503 Service Unavailable",
+                Behavior::Throttles => "429 Too Many Requests\r\nretry-after: 3600",
+                Behavior::Hangs | Behavior::IsDown => continue,
             };
             let request = ExportTraceServiceRequest::decode(&*body).expect("a request");
             let scopes = request.resource_spans.into_iter().flat_map(|resource| resource.scope_spans);
@@ -88,7 +88,7 @@ impl Collector {
             // https://opentelemetry.io/docs/specs/otlp/#partial-success-1
             let partial =
                 ExportTracePartialSuccess { rejected_spans: spans.len() as i64, error_message: "quota".into() };
-            let partial_success = (self.manner == Manner::RejectsSpans).then_some(partial);
+            let partial_success = (self.behavior == Behavior::RejectsSpans).then_some(partial);
             let body = ExportTraceServiceResponse { partial_success }.encode_to_vec();
             self.spans.0.lock().unwrap().extend(spans);
             self.spans.1.notify_all();

@@ -13,7 +13,7 @@ use eventstream_tests::engine_process::{Engine, Setup};
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span;
 
-use collector::{Collector, Manner};
+use collector::{Behavior, Collector};
 
 fn setup(collector: &Collector) -> Setup {
     Setup::default().config(&format!("tracing: {{endpoint: '{}', events_per_s: 1000}}\n", collector.address()))
@@ -40,8 +40,8 @@ fn publish_with_id(engine: &Engine, priority: Priority, topic: &str, id: [u8; 16
 
 #[test]
 fn an_events_trace_has_its_id_and_a_span_for_each_stage() {
-    let (collector, folder) = (Collector::start(Manner::Answers), DataFolder::new());
-    let engine = setup(&collector).config(&folder.storage("fsync: always")).start();
+    let (collector, dir) = (Collector::start(Behavior::Answers), DataFolder::new());
+    let engine = setup(&collector).config(&dir.storage("fsync: always")).start();
     let begun = collector::unix_now();
     let id = *b"0123456789abcdef";
     publish_with_id(&engine, Priority::Medium, "orders/new", id);
@@ -70,7 +70,7 @@ fn an_events_trace_has_its_id_and_a_span_for_each_stage() {
 
 #[test]
 fn events_of_a_flood_are_sampled_and_the_last_traces_arrive_at_the_end() {
-    let collector = Collector::start(Manner::Answers);
+    let collector = Collector::start(Behavior::Answers);
     let engine = setup(&collector).start();
     publish(engine.tcp_port(), Priority::Low, 200_000);
     let ended = engine.drain();
@@ -84,11 +84,11 @@ fn events_of_a_flood_are_sampled_and_the_last_traces_arrive_at_the_end() {
 
 #[test]
 fn a_collector_that_is_down_or_hangs_costs_only_the_traces() {
-    for manner in [Manner::Refuses, Manner::Hangs, Manner::IsDown] {
-        let collector = Collector::start(manner);
+    for behavior in [Behavior::Refuses, Behavior::Hangs, Behavior::IsDown] {
+        let collector = Collector::start(behavior);
         let engine = setup(&collector).start();
         publish(engine.tcp_port(), Priority::Medium, 1000);
-        if manner != Manner::Hangs {
+        if behavior != Behavior::Hangs {
             engine.wait_until("lost traces", |_| counter(&engine, "traces_lost") > 0);
             assert!(engine.heard("the collector does not take traces", PATIENCE).is_some());
         }
@@ -97,13 +97,13 @@ fn a_collector_that_is_down_or_hangs_costs_only_the_traces() {
         let ended = engine.drain();
         ended.assert_balanced();
         assert_eq!(ended.processed(), 101_000);
-        assert!(began.elapsed() < Duration::from_secs(5), "{manner:?}: {:?}", began.elapsed());
+        assert!(began.elapsed() < Duration::from_secs(5), "{behavior:?}: {:?}", began.elapsed());
     }
 }
 
 #[test]
 fn spans_rejected_in_a_partial_success_count_as_lost() {
-    let collector = Collector::start(Manner::RejectsSpans);
+    let collector = Collector::start(Behavior::RejectsSpans);
     let engine = setup(&collector).start();
     publish_with_id(&engine, Priority::Medium, "orders/new", [1; 16]);
     engine.wait_until("the lost trace", |_| counter(&engine, "traces_lost") == 1);
@@ -114,7 +114,7 @@ fn spans_rejected_in_a_partial_success_count_as_lost() {
 
 #[test]
 fn nothing_is_sent_before_retry_after_has_passed() {
-    let collector = Collector::start(Manner::Throttles);
+    let collector = Collector::start(Behavior::Throttles);
     let engine = setup(&collector).start();
     publish_with_id(&engine, Priority::Medium, "orders/new", [1; 16]);
     engine.wait_until("the lost trace", |_| counter(&engine, "traces_lost") == 1);

@@ -1,7 +1,7 @@
 //! `--check-config`.
 
 use eventstream_tests::bridge::check_with;
-use eventstream_tests::certificates::Authority;
+use eventstream_tests::certificates::TestCa;
 
 /// Returns the exit code and the output for one bridge.
 fn checked(target: &str, flags: &[&str]) -> (Option<i32>, String) {
@@ -13,8 +13,8 @@ fn checked(target: &str, flags: &[&str]) -> (Option<i32>, String) {
 
 #[test]
 fn a_missing_file_is_a_warning_and_with_strict_an_error() {
-    let authority = Authority::new();
-    let missing = authority.folder().join("missing").display().to_string();
+    let authority = TestCa::new();
+    let missing = authority.dir().join("missing").display().to_string();
     for target in [
         format!("postgres: {{url: 'postgresql://u@127.0.0.1:1/d', table: t, password_file: {missing}}}"),
         format!("nats: {{url: 'nats://127.0.0.1:1', credentials_file: {missing}}}"),
@@ -54,7 +54,7 @@ fn a_shared_group_and_a_star_in_a_filter_are_warnings_and_with_strict_errors() {
 
 #[test]
 fn errors_that_need_no_server_are_found_and_show_no_password() {
-    let authority = Authority::new();
+    let authority = TestCa::new();
     let key = authority.sign("a.test").key.display().to_string();
     for (target, expected) in [
         (&*format!("http: {{url: 'https://127.0.0.1:1', ca_file: {key}}}"), "no certificate"),

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use eventstream_tests::bridge::{Gateway, engine, group, publish, wait_until};
-use eventstream_tests::certificates::Authority;
+use eventstream_tests::certificates::TestCa;
 use eventstream_tests::data_folder::DataFolder;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -41,8 +41,8 @@ fn respond(stream: impl Read + Write, status: impl FnOnce(&str, u64) -> &'static
 #[test]
 fn a_413_before_the_body_splits_the_batch() {
     let port = listen(|stream| respond(stream, |_, length| if length > 1 << 20 { "413 Too Large" } else { "200 OK" }));
-    let folder = DataFolder::new();
-    let engine = engine(&folder);
+    let dir = DataFolder::new();
+    let engine = engine(&dir);
     publish(&engine, (0..80).map(|_| "x".repeat(100_000)));
     let options = "lanes: 1\n  batch: {events: 80, bytes: 8000000, wait_ms: 60000}";
     let gateway = Gateway::start(&engine, options, &format!("http: {{url: 'http://127.0.0.1:{port}'}}"));
@@ -52,7 +52,7 @@ fn a_413_before_the_body_splits_the_batch() {
 
 #[test]
 fn server_name_configured_headers_and_retry_after_are_honored() {
-    let authority = Authority::new();
+    let authority = TestCa::new();
     let signed = authority.sign("logs.test");
     let (certificate, key) =
         (CertificateDer::from_pem_file(signed.certificate), PrivateKeyDer::from_pem_file(signed.key));
@@ -69,8 +69,8 @@ fn server_name_configured_headers_and_retry_after_are_honored() {
             if seen.len() == 1 { "429 Too Many Requests\r\nretry-after: 1" } else { "200 OK" }
         })
     });
-    let folder = DataFolder::new();
-    let engine = engine(&folder);
+    let dir = DataFolder::new();
+    let engine = engine(&dir);
     publish(&engine, std::iter::once("1".to_owned()));
     let start = |name: &str| {
         let tls = format!("ca_file: {}, server_name: {name}", authority.file().display());
@@ -95,8 +95,8 @@ fn server_name_configured_headers_and_retry_after_are_honored() {
 
 #[test]
 fn any_number_of_redeliveries_makes_no_dead_letter() {
-    let folder = DataFolder::new();
-    let engine = engine(&folder);
+    let dir = DataFolder::new();
+    let engine = engine(&dir);
     publish(&engine, std::iter::once("1".to_owned()));
     let address = format!("127.0.0.1:{}", engine.tcp_port());
     // The subscription of a bridge. Each member leaves without an ack, which counts as a failed delivery.

@@ -16,7 +16,7 @@ const LANES: u64 = 2;
 
 /// The records that the reader has received.
 #[derive(Default)]
-struct Found {
+struct Received {
     /// The payload of each record, by key.
     payloads: HashMap<String, u64>,
     /// The payload of the latest new record, by topic.
@@ -24,7 +24,7 @@ struct Found {
     repeated: u64,
 }
 
-impl Found {
+impl Received {
     /// Records an event and checks its order. Events cycle through the topics, so each topic's next payload is known.
     fn add(&mut self, topic: String, key: String, payload: u64) {
         if let Some(first) = self.payloads.insert(key, payload) {
@@ -38,7 +38,7 @@ impl Found {
 
 /// Reads all topics continuously, because the mock cluster retains little data.
 struct Reader {
-    found: Arc<Mutex<Found>>,
+    found: Arc<Mutex<Received>>,
     is_done: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -46,7 +46,7 @@ struct Reader {
 impl Reader {
     fn start(brokers: &Brokers) -> Self {
         let consumer = brokers.consumer(TOPICS);
-        let (found, is_done) = (Arc::<Mutex<Found>>::default(), Arc::<AtomicBool>::default());
+        let (found, is_done) = (Arc::<Mutex<Received>>::default(), Arc::<AtomicBool>::default());
         let (read, is_over) = (found.clone(), is_done.clone());
         let thread = std::thread::spawn(move || {
             while !is_over.load(Ordering::Relaxed) {
@@ -71,7 +71,7 @@ impl Reader {
         self.found.lock().unwrap().payloads.len() as u64
     }
 
-    fn end(mut self) -> Found {
+    fn end(mut self) -> Received {
         self.is_done.store(true, Ordering::Relaxed);
         self.thread.take().unwrap().join().unwrap();
         std::mem::take(&mut *self.found.lock().unwrap())
@@ -83,8 +83,8 @@ fn kafka_has_every_event_in_order_whatever_fails() {
     let Load { events, kills } = Load::chosen();
     let mut brokers = Brokers::start(TOPICS);
     let reader = Reader::start(&brokers);
-    let folder = DataFolder::new();
-    let engine = engine(&folder);
+    let dir = DataFolder::new();
+    let engine = engine(&dir);
     let target = format!("kafka: {{brokers: '{}'}}", brokers.addresses);
     // The mock cluster delays small responses by up to 40 ms, so limit a run to 1250 full batches.
     let batch = (events / 1250).max(200);
@@ -107,7 +107,7 @@ fn kafka_has_every_event_in_order_whatever_fails() {
         } else {
             brokers.set_up(false);
             publish(&engine, part(kill));
-            wait_until("an explanation", || gateway.readiness().contains("the target fails"));
+            wait_until("a readiness error", || gateway.readiness().contains("the target fails"));
             brokers.set_up(true);
         }
     }
@@ -117,13 +117,10 @@ fn kafka_has_every_event_in_order_whatever_fails() {
     assert!(gateway.stop().status.success());
     engine.drain().assert_balanced();
 
-    let Found { payloads, repeated, .. } = reader.end();
+    let Received { payloads, repeated, .. } = reader.end();
     let mut there: Vec<u64> = payloads.into_values().collect();
     there.sort_unstable();
     assert_eq!(there, (0..events).collect::<Vec<_>>());
     println!("Kafka: {events} events, {repeated} duplicates after {kills} faults");
-    assert!(
-        repeated <= Load::chosen().repeated_max(LANES * batch),
-        "{repeated} duplicates, more than were in flight"
-    );
+    assert!(repeated <= Load::chosen().repeated_max(LANES * batch), "{repeated} duplicates, more than were in flight");
 }

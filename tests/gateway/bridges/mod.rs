@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use eventstream_tests::bridge::web::{Answered, Server};
+use eventstream_tests::bridge::web::{Reply, Server};
 use eventstream_tests::bridge::{Gateway, Load, check, dead_letters, engine, publish, wait_until};
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::forms;
@@ -26,21 +26,21 @@ fn an_http_target_has_every_event_when_it_is_down_or_the_gateway_is_killed() {
         payload: &'a str,
     }
     let Load { events, kills } = Load::chosen();
-    let (folder, server) = (DataFolder::new(), Server::new());
-    let (engine, target) = (engine(&folder), format!("http: {{url: '{}'}}", server.url()));
+    let (dir, server) = (DataFolder::new(), Server::new());
+    let (engine, target) = (engine(&dir), format!("http: {{url: '{}'}}", server.url()));
     // The server fails once it has `limit` events, so that the run cannot finish before a fault is injected.
     let (seen, counts) = (Mutex::new(vec![false; events as usize]), Arc::<[AtomicU64; 3]>::default());
     let ([different, repeated, limit], shared) = (&*counts, counts.clone());
     server.listen(move |request| {
         let ([different, repeated, limit], mut seen) = (&*shared, seen.lock().unwrap());
         if different.load(Relaxed) >= limit.load(Relaxed) {
-            return Answered { status: 503, body: String::new() };
+            return Reply { status: 503, body: String::new() };
         }
         for line in request.body.lines() {
             let number: usize = serde_json::from_str::<Line<'_>>(line).unwrap().payload.parse().unwrap();
             (if std::mem::replace(&mut seen[number], true) { repeated } else { different }).fetch_add(1, Relaxed);
         }
-        Answered { status: 200, body: String::new() }
+        Reply { status: 200, body: String::new() }
     });
     publish(&engine, (0..events).map(|number| number.to_string()));
     let start = || Gateway::start(&engine, "batch: {events: 200}\n  lanes: 2", &target);
@@ -50,7 +50,7 @@ fn an_http_target_has_every_event_when_it_is_down_or_the_gateway_is_killed() {
         wait_until("progress", || different.load(Relaxed) >= kill * events / (kills + 2));
         gateway.kill();
         gateway = start();
-        wait_until("an explanation", || gateway.readiness().contains("status 503"));
+        wait_until("a readiness error", || gateway.readiness().contains("status 503"));
     }
     limit.store(u64::MAX, Relaxed);
     wait_until("the last event", || different.load(Relaxed) == events);
@@ -62,9 +62,9 @@ fn an_http_target_has_every_event_when_it_is_down_or_the_gateway_is_killed() {
 }
 
 #[test]
-fn each_document_has_its_own_fate_in_elasticsearch() {
-    let (folder, server) = (DataFolder::new(), Server::new());
-    let engine = engine(&folder);
+fn each_elasticsearch_document_has_its_own_outcome() {
+    let (dir, server) = (DataFolder::new(), Server::new());
+    let engine = engine(&dir);
     publish(
         &engine,
         (0..300).map(|number| match number {
@@ -92,7 +92,7 @@ fn each_document_has_its_own_fate_in_elasticsearch() {
             };
             serde_json::json!({"create": {"status": status, "error": {"type": "mapper_parsing_exception", "reason": "no number"}}})
         }).collect();
-        Answered { status: 200, body: serde_json::json!({"errors": true, "items": items}).to_string() }
+        Reply { status: 200, body: serde_json::json!({"errors": true, "items": items}).to_string() }
     });
     wait_until("the other documents", || gateway.metric("events_delivered_total") == 299);
     wait_until("the rejection", || gateway.metric("events_rejected_total") == 1);
@@ -120,8 +120,8 @@ fn each_document_has_its_own_fate_in_elasticsearch() {
 
 #[test]
 fn sighup_is_logged_and_does_not_end_the_gateway() {
-    let folder = DataFolder::new();
-    let engine = engine(&folder);
+    let dir = DataFolder::new();
+    let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "", "http: {url: 'http://127.0.0.1:1'}");
     gateway.hang_up();
     wait_until("the warning", || gateway.log().contains("SIGHUP is ignored"));
@@ -133,11 +133,11 @@ fn sighup_is_logged_and_does_not_end_the_gateway() {
 fn a_configuration_is_read_as_people_save_it() {
     let text = "engine: {address: '127.0.0.1:1'}\nbridges:\n- name: straße\n  filter: 'orders/#'\n  target: {http: {url: 'http://127.0.0.1:1'}}\n";
     for form in forms::same(text) {
-        let (status, said) = check(&form.bytes);
-        assert!(status.success() && said.contains("valid, 1 bridges"), "{}: {said}", form.name);
+        let (status, reported) = check(&form.bytes);
+        assert!(status.success() && reported.contains("valid, 1 bridges"), "{}: {reported}", form.name);
     }
-    let (status, said) = check(&forms::windows_1252(text));
-    assert!(status.code() == Some(2) && said.contains("windows-1252"), "{said}");
-    let (status, said) = check(text.replace("filter", "filtre").as_bytes());
-    assert!(status.code() == Some(2) && said.contains("filtre") && said.contains("gateway.yaml"), "{said}");
+    let (status, reported) = check(&forms::windows_1252(text));
+    assert!(status.code() == Some(2) && reported.contains("windows-1252"), "{reported}");
+    let (status, reported) = check(text.replace("filter", "filtre").as_bytes());
+    assert!(status.code() == Some(2) && reported.contains("filtre") && reported.contains("gateway.yaml"), "{reported}");
 }

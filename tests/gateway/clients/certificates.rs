@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use eventstream_tests::binaries;
-use eventstream_tests::certificates::{Authority, Signed};
+use eventstream_tests::certificates::{Signed, TestCa};
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
 
@@ -14,7 +14,7 @@ fn listen_keys(files: &Signed) -> String {
 
 #[test]
 fn files_are_accepted_as_windows_saves_them() {
-    let authority = Authority::new();
+    let authority = TestCa::new();
     let signed = authority.sign("127.0.0.1");
     let marked = |path| format!("\u{feff}{}", fs::read_to_string(path).unwrap().trim_end().replace('\n', "\r\n"));
     let utf16 = |text: String| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
@@ -31,15 +31,15 @@ fn files_are_accepted_as_windows_saves_them() {
 
 #[test]
 fn check_config_explains_what_is_wrong_with_the_files() {
-    let authority = Authority::new();
+    let authority = TestCa::new();
     let good = authority.sign("127.0.0.1");
     let with_key = |name: &str, bytes: &[u8]| {
-        let key = authority.folder().join(name);
+        let key = authority.dir().join(name);
         fs::write(&key, bytes).unwrap();
         Signed { key, ..good.clone() }
     };
     let pem = |label: &str, head: &str| format!("-----BEGIN {label}-----\n{head}MAA=\n-----END {label}-----\n");
-    let missing = Signed { key: authority.folder().join("none.key"), ..good.clone() };
+    let missing = Signed { key: authority.dir().join("none.key"), ..good.clone() };
     for (files, options, exit_code, words) in [
         (good.clone(), &["--strict"][..], 0, "valid"),
         (missing.clone(), &[], 0, "none.key: cannot be read"),
@@ -51,7 +51,7 @@ fn check_config_explains_what_is_wrong_with_the_files() {
         (with_key("c", pem("RSA PRIVATE KEY", "Proc-Type: 4,ENCRYPTED\n").as_bytes()), &[], 2, "has a password"),
         (with_key("d", b"\x30\x82\x04\xbd\x02"), &[], 2, "is binary"),
     ] {
-        let config = authority.folder().join("serve.yaml");
+        let config = authority.dir().join("serve.yaml");
         fs::write(&config, format!("engine: {{address: '127.0.0.1:1'}}\nlisten: {{{}}}\n", listen_keys(&files)))
             .unwrap();
         let mut command = Command::new(binaries::gateway());

@@ -115,17 +115,18 @@ impl Client {
 }
 
 #[test]
-fn events_that_are_not_done_come_again_over_grpc() {
-    let folder = DataFolder::new();
-    let engine = engine(&folder);
+fn unacknowledged_events_are_redelivered_over_grpc() {
+    let dir = DataFolder::new();
+    let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "");
     assert_eq!(gateway.post("/v1/events/lines", &lines((0..10).map(|number| number.to_string()))).status, 200);
     Runtime::new().unwrap().block_on(async {
         let wanted = Subscription { filter: "orders/#".into(), start: "earliest".into(), durable: "billing".into() };
         for first in [0, 6] {
-            let (say, said) = tokio::sync::mpsc::unbounded_channel();
+            let (say, reported) = tokio::sync::mpsc::unbounded_channel();
             say.send(SubscribeRequest { subscription: Some(wanted.clone()), done: None }).unwrap();
-            let requests = stream::unfold(said, |mut said| async move { Some((said.recv().await?, said)) });
+            let requests =
+                stream::unfold(reported, |mut reported| async move { Some((reported.recv().await?, reported)) });
             let mut client = Client::connect(&gateway).await;
             let mut answers: Streaming<SubscribeResponse> =
                 client.call("eventstream.v1.EventStream/Subscribe", requests).await.unwrap();
@@ -155,7 +156,7 @@ fn events_that_are_not_done_come_again_over_grpc() {
 }
 
 #[test]
-fn a_wrong_event_ends_the_call_behind_the_answers_of_others() {
+fn an_invalid_event_fails_the_call_after_earlier_responses() {
     let engine = Setup::default().start();
     let gateway = Gateway::start(&engine, "");
     Runtime::new().unwrap().block_on(async {

@@ -35,7 +35,11 @@ fn many_wait_while_others_are_busy() {
             for one in &mut busy {
                 scope.spawn(move || {
                     for number in first..first + ROUND {
-                        assert_eq!(one.next().unwrap().data["payload"], number.to_string(), "every subscriber gets all events in order");
+                        assert_eq!(
+                            one.next().unwrap().data["payload"],
+                            number.to_string(),
+                            "every subscriber gets all events in order"
+                        );
                     }
                 });
             }

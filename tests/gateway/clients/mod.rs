@@ -5,8 +5,8 @@ mod grpc;
 mod idle;
 mod limits;
 mod origins;
+mod permissions;
 mod rates;
-mod rights;
 mod socket;
 
 use std::time::Duration;
@@ -38,8 +38,8 @@ fn lines(payloads: impl Iterator<Item = String>) -> String {
 
 #[test]
 fn each_event_is_answered_with_its_status() {
-    let folder = DataFolder::new();
-    let engine = engine(&folder);
+    let dir = DataFolder::new();
+    let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "");
     let path = "/v1/events?topic=orders/new&id=000102030405060708090a0b0c0d0e0f";
     for is_duplicate in [false, true] {
@@ -56,7 +56,7 @@ fn each_event_is_answered_with_its_status() {
 }
 
 #[test]
-fn what_is_wrong_is_named_and_nothing_of_it_is_published() {
+fn invalid_requests_are_explained_and_publish_nothing() {
     let engine = Setup::default().start();
     let gateway = Gateway::start(&engine, "limits: {payload_bytes: 8, body_bytes: 300, events: 2}");
     for (path, body, status, named) in [
@@ -86,9 +86,9 @@ fn what_is_wrong_is_named_and_nothing_of_it_is_published() {
 }
 
 #[test]
-fn a_subscriber_of_the_log_goes_on_behind_its_last_event() {
-    let folder = DataFolder::new();
-    let engine = engine(&folder);
+fn a_log_subscriber_resumes_after_its_last_event() {
+    let dir = DataFolder::new();
+    let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "");
     assert_eq!(gateway.post("/v1/events/lines", &lines((0..50).map(|number| number.to_string()))).status, 200);
     let path = "/v1/events?filter=orders/%23&start=earliest";
@@ -109,7 +109,7 @@ fn a_subscriber_of_the_log_goes_on_behind_its_last_event() {
 }
 
 #[test]
-fn a_subscriber_that_does_not_read_is_told_what_it_misses_and_disturbs_nobody() {
+fn a_slow_subscriber_gets_drop_notices_and_does_not_affect_others() {
     const EVENTS: usize = 400;
     let engine = Setup::default().start();
     let gateway = Gateway::start(&engine, "");

@@ -59,9 +59,9 @@ impl Socket {
 }
 
 #[test]
-fn events_that_are_not_done_come_again() {
-    let folder = DataFolder::new();
-    let engine = engine(&folder);
+fn unacknowledged_events_are_redelivered() {
+    let dir = DataFolder::new();
+    let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "");
     assert_eq!(gateway.post("/v1/events/lines", &lines((0..10).map(|number| number.to_string()))).status, 200);
     let query = "filter=orders/%23&durable=billing&start=earliest";
@@ -91,8 +91,8 @@ fn events_that_are_not_done_come_again() {
 
 #[test]
 fn live_events_come_without_a_name() {
-    let folder = DataFolder::new();
-    let engine = engine(&folder);
+    let dir = DataFolder::new();
+    let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "");
     let mut socket = Socket::open(&gateway, "filter=orders/%23");
     assert_eq!(socket.next(), json!({"subscribed": {}}));
@@ -102,7 +102,7 @@ fn live_events_come_without_a_name() {
 }
 
 #[test]
-fn a_browser_shows_its_token_as_a_subprotocol() {
+fn a_browser_sends_its_token_as_a_subprotocol() {
     let users = Users::new();
     let token = users.add("shop", &["--publish", "orders/#", "--subscribe", "orders/#"]);
     let engine = Setup::default().config(&users.section("")).start();
@@ -119,7 +119,7 @@ fn a_browser_shows_its_token_as_a_subprotocol() {
 }
 
 #[test]
-fn a_caller_too_many_is_told() {
+fn connections_over_the_limit_get_503() {
     let engine = Setup::default().start();
     let gateway = Gateway::start(&engine, "limits: {connections: 1}");
     let mut socket = Socket::open(&gateway, "filter=a");
@@ -132,8 +132,8 @@ fn a_caller_too_many_is_told() {
 
 #[test]
 fn acks_before_a_close_count_and_the_close_is_answered() {
-    let folder = DataFolder::new();
-    let engine = engine(&folder);
+    let dir = DataFolder::new();
+    let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "");
     assert_eq!(gateway.post("/v1/events/lines", &lines((0..500).map(|number| number.to_string()))).status, 200);
     for number in 0..10 {
@@ -151,11 +151,11 @@ fn acks_before_a_close_count_and_the_close_is_answered() {
 }
 
 #[test]
-fn a_subscriber_is_told_that_it_has_lost_its_user_or_its_permission() {
-    let (users, folder) = (Users::new(), DataFolder::new());
+fn a_subscriber_is_notified_when_its_access_is_revoked() {
+    let (users, dir) = (Users::new(), DataFolder::new());
     let [removed, narrowed] =
         [("removed", "a"), ("narrowed", "b")].map(|(name, topic)| users.add(name, &["--subscribe", topic]));
-    let engine = Setup::default().config(&(users.section("") + &folder.storage(""))).start();
+    let engine = Setup::default().config(&(users.section("") + &dir.storage(""))).start();
     let gateway = Gateway::start(&engine, "");
     let cases = [
         (&removed, "filter=a", "auth_"),

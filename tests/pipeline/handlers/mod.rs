@@ -114,7 +114,7 @@ fn an_id_that_was_lost_is_new_again() {
 }
 
 #[test]
-fn a_topics_own_word_on_deduplication_wins_over_its_class() {
+fn a_topics_dedup_setting_overrides_its_class() {
     let log = Log::default();
     let topics = vec![
         TopicEntry { dedup: false, ..topic("never", Class::Transactional) },

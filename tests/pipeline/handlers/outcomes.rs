@@ -15,27 +15,27 @@ use super::{dead, ends, id, send, with_id};
 const MS: Nanos = 1_000_000;
 
 /// Returns a handler whose outcome is selected by the payload, and which records each attempt number.
-fn obedient(attempts: &Arc<Mutex<Vec<u32>>>) -> FnHandler {
+fn scripted_handler(attempts: &Arc<Mutex<Vec<u32>>>) -> FnHandler {
     let attempts = attempts.clone();
     FnHandler::new(move |event, _| {
         attempts.lock().unwrap().push(event.attempt());
         match event.payload() {
             b"done" => Outcome::Done,
-            b"reject" => Outcome::Reject("as asked"),
+            b"reject" => Outcome::Reject("requested by the test"),
             b"done at last" if event.attempt() == 3 => Outcome::Done,
             b"retry" | b"done at last" => Outcome::Retry,
-            b"reject later" if event.attempt() > 1 => Outcome::Reject("as asked"),
-            b"panic later" if event.attempt() > 1 => resume_unwind(Box::new("as asked")),
+            b"reject later" if event.attempt() > 1 => Outcome::Reject("requested by the test"),
+            b"panic later" if event.attempt() > 1 => resume_unwind(Box::new("requested by the test")),
             b"reject later" | b"panic later" => Outcome::Retry,
             // Avoid `panic!`, whose message would look like a failure in the test output.
-            _ => resume_unwind(Box::new("as asked")),
+            _ => resume_unwind(Box::new("requested by the test")),
         }
     })
 }
 
 fn pipeline(spec: &PipelineSpec) -> (Pipeline, Arc<Mutex<Vec<u32>>>) {
     let attempts = Arc::default();
-    (Pipeline::new(spec, |_, _| obedient(&attempts)), attempts)
+    (Pipeline::new(spec, |_, _| scripted_handler(&attempts)), attempts)
 }
 
 fn retries(spec: PipelineSpec, max_attempts: u32) -> PipelineSpec {
@@ -43,7 +43,7 @@ fn retries(spec: PipelineSpec, max_attempts: u32) -> PipelineSpec {
 }
 
 #[test]
-fn each_class_ends_an_event_as_its_handler_says() {
+fn each_class_completes_events_with_the_handlers_outcome() {
     let (mut pipeline, _) = pipeline(&PipelineSpec::default());
     for priority in [Priority::Critical, Priority::Medium, Priority::Batch] {
         for payload in [&b"done"[..], b"done", b"reject", b"panic", b"done"] {
@@ -89,7 +89,7 @@ fn retries_wait_twice_as_long_each_time_and_are_bounded() {
 }
 
 #[test]
-fn a_retried_event_can_still_end_well_be_rejected_or_panic() {
+fn a_retried_event_can_succeed_be_rejected_or_panic() {
     let (mut pipeline, attempts) = pipeline(&PipelineSpec::default());
     for payload in [&b"done at last"[..], b"reject later", b"panic later", b"done"] {
         send(&mut pipeline, &FrameHeader::new(Priority::Medium), "t", payload);

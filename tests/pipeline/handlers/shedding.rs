@@ -43,7 +43,7 @@ fn the_wire_priority_decides_shedding_whatever_the_topics_class() {
 }
 
 #[test]
-fn nothing_is_taken_in_while_paused_and_nothing_is_missing_afterwards() {
+fn pausing_stops_ingest_and_loses_nothing() {
     let log = Log::default();
     let mut pipeline = Pipeline::new(&PipelineSpec::default(), |_, _| recorder(&log));
     send(&mut pipeline, &FrameHeader::new(Priority::High), "t", b"before");
@@ -64,7 +64,7 @@ fn rejecting(spec: &PipelineSpec) -> Pipeline {
 }
 
 #[test]
-fn the_oldest_dead_letters_make_room_and_a_flood_of_shed_events_evicts_no_failed_one() {
+fn oldest_dead_letters_are_evicted_but_shed_events_never_evict_failed_ones() {
     // A record is 14 bytes and the frame: 3 bytes, topic, payload.
     let record = 14 + 3 + 1 + 46;
     let spec = PipelineSpec { failed_bytes: 4 * record, shed_bytes: 2 * record, ..PipelineSpec::default() };

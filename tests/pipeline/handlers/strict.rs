@@ -18,15 +18,15 @@ type Calls = Arc<Mutex<Vec<String>>>;
 
 /// Returns a handler controlled by the first payload byte. `r` always retries and `o` retries once. `p` panics and `x`
 /// is rejected on the second attempt. Other events succeed immediately.
-fn obedient(calls: &Calls) -> FnHandler {
+fn scripted_handler(calls: &Calls) -> FnHandler {
     let calls = calls.clone();
     FnHandler::new(move |event, _| {
         let payload = String::from_utf8_lossy(event.payload()).into_owned();
         calls.lock().unwrap().push(format!("{payload}{}", event.attempt()));
         match (payload.as_bytes()[0], event.attempt()) {
             (b'r', _) | (b'o' | b'p' | b'x', 1) => Outcome::Retry,
-            (b'p', _) => resume_unwind(Box::new("as asked")),
-            (b'x', _) => Outcome::Reject("as asked"),
+            (b'p', _) => resume_unwind(Box::new("requested by the test")),
+            (b'x', _) => Outcome::Reject("requested by the test"),
             _ => Outcome::Done,
         }
     })
@@ -36,7 +36,7 @@ fn obedient(calls: &Calls) -> FnHandler {
 fn pipeline(class: Class, spec: PipelineSpec) -> (Pipeline, Calls) {
     let calls = Calls::default();
     let topics = vec![TopicEntry { strict: true, ..topic("strict", class) }, topic("loose", class)];
-    (Pipeline::new(&PipelineSpec { topics, ..spec }, |_, _| obedient(&calls)), calls)
+    (Pipeline::new(&PipelineSpec { topics, ..spec }, |_, _| scripted_handler(&calls)), calls)
 }
 
 fn send_all(pipeline: &mut Pipeline, events: &[(&str, &str)]) {
@@ -102,7 +102,7 @@ fn held_back_events_follow_whatever_the_first_ones_outcome() {
 }
 
 #[test]
-fn events_without_room_behind_a_retry_are_dead_lettered() {
+fn events_that_overflow_the_retry_queue_are_dead_lettered() {
     let (mut pipeline, calls) =
         pipeline(Class::Transactional, PipelineSpec { retry_depth: 16, ..PipelineSpec::default() });
     send_all(&mut pipeline, &[("strict", "o")]);
@@ -118,7 +118,7 @@ fn events_without_room_behind_a_retry_are_dead_lettered() {
 /// If an event has no retries left or the retry queue is full, it completes within its burst and does not hold back the
 /// events after it.
 #[test]
-fn nothing_waits_behind_what_does_not_wait_itself() {
+fn an_event_that_is_not_retried_holds_nothing_back() {
     let once = RetryPolicy { max_attempts: 1, ..PipelineSpec::default().retry };
     let (mut pipeline, calls) = pipeline(Class::Transactional, PipelineSpec { retry: once, ..PipelineSpec::default() });
     send_all(&mut pipeline, &[("strict", "o"), ("strict", "b"), ("strict", "o"), ("strict", "c")]);
@@ -151,7 +151,7 @@ fn ids_are_claimed_while_their_events_are_held_back() {
     let spec = PipelineSpec::default();
     let topics = vec![TopicEntry { strict: true, dedup: true, ..topic("strict", Class::Transactional) }];
     let calls = Calls::default();
-    let mut pipeline = Pipeline::new(&PipelineSpec { topics, ..spec }, |_, _| obedient(&calls));
+    let mut pipeline = Pipeline::new(&PipelineSpec { topics, ..spec }, |_, _| scripted_handler(&calls));
     for (sequence, payload) in [(1, "o"), (2, "b"), (2, "b"), (1, "o")] {
         send(&mut pipeline, &with_id(Priority::Medium, id(1, sequence)), "strict", payload.as_bytes());
         pipeline.settle();

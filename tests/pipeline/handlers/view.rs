@@ -135,7 +135,7 @@ fn marks(log: &Log) -> Vec<usize> {
 }
 
 #[test]
-fn the_last_event_at_hand_is_marked() {
+fn the_last_event_of_a_batch_is_marked() {
     let log = Log::default();
     let spec = PipelineSpec { spsc_depth: 1024, mpsc_depth: 2048, source_slots: 2048, ..PipelineSpec::default() };
     let mut pipeline = Pipeline::new(&spec, |_, _| recorder(&log));

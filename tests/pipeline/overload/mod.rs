@@ -88,7 +88,7 @@ fn in_flight(pipeline: &Pipeline, pool: &str) -> u64 {
 }
 
 #[test]
-fn a_class_that_stands_still_pins_its_share_then_is_copied_out_then_dead_lettered() {
+fn a_stalled_class_pins_its_share_then_is_copied_out_then_dead_lettered() {
     let (mut pipeline, seen) = watched(&spec());
     let batch = PIN_LIMIT + COPIES + 30;
     for _ in 0..batch {
@@ -110,7 +110,7 @@ fn a_class_that_stands_still_pins_its_share_then_is_copied_out_then_dead_lettere
 }
 
 #[test]
-fn two_classes_that_stand_still_leave_the_third_half_the_frames() {
+fn two_stalled_classes_leave_the_third_half_the_frames() {
     let (mut pipeline, _) = watched(&spec());
     for _ in 0..200 {
         send(&mut pipeline, Priority::Batch, 1);
@@ -125,7 +125,7 @@ fn two_classes_that_stand_still_leave_the_third_half_the_frames() {
 }
 
 #[test]
-fn a_copy_that_has_ended_makes_room_for_the_next() {
+fn a_completed_copy_frees_its_spill_slot() {
     let (mut pipeline, _) = watched(&spec());
     for round in 1..=20 {
         send(&mut pipeline, Priority::Batch, PIN_LIMIT + COPIES);
@@ -154,7 +154,7 @@ fn events_beyond_a_full_link_are_dead_lettered_and_free_their_frames() {
 }
 
 #[test]
-fn a_slow_class_leaves_frames_of_a_sender_that_can_wait_to_the_others() {
+fn a_slow_class_leaves_a_reliable_sources_frames_to_other_classes() {
     let spec = PipelineSpec { reliable: true, spill_slots: 16, ..spec() };
     let (mut pipeline, seen) = watched(&spec);
     let copies = 16 / 4 * COPIES;
@@ -182,7 +182,7 @@ fn a_slow_class_leaves_frames_of_a_sender_that_can_wait_to_the_others() {
 }
 
 #[test]
-fn a_copy_takes_no_place_on_a_ring_that_credits_were_given_for() {
+fn copies_do_not_use_ring_entries_reserved_for_credits() {
     let spec = PipelineSpec { reliable: true, spsc_depth: 64, reserved: 32, spill_slots: 16, ..spec() };
     let (mut pipeline, _) = watched(&spec);
     send(&mut pipeline, Priority::Batch, 32 + 28);
@@ -254,7 +254,7 @@ fn feedback_names_the_classes_that_hold_their_share() {
 }
 
 #[test]
-fn a_worker_that_stands_still_leaves_its_class_the_other_workers_shares() {
+fn a_stalled_worker_does_not_use_other_workers_shares() {
     for reliable in [false, true] {
         let spec = PipelineSpec { reliable, workers: [1, 1, 2], ..spec() };
         let mut pipeline = Pipeline::new(&spec, |_, _| FnHandler::new(|_, _| Outcome::Done));

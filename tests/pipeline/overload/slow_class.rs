@@ -85,9 +85,9 @@ fn start(config: &str, slow: &'static [Class], open: &Arc<AtomicBool>) -> Engine
 }
 
 /// Unblocks the handlers on drop, so that the senders of a failed test do not block forever.
-struct OpenedAtLast(Arc<AtomicBool>);
+struct UnblockOnDrop(Arc<AtomicBool>);
 
-impl Drop for OpenedAtLast {
+impl Drop for UnblockOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -116,7 +116,7 @@ fn run(case: &Case) -> (Report, Report) {
     let senders = SENDERS * case.slow.len() as u64;
     let (mut sent, mut midway) = (0, None);
     std::thread::scope(|scope| {
-        let opened = OpenedAtLast(open.clone());
+        let opened = UnblockOnDrop(open.clone());
         for sender in 0..senders {
             let (mut connection, finished) = (connect(), &finished);
             let class = case.slow[sender as usize % case.slow.len()];
@@ -133,7 +133,9 @@ fn run(case: &Case) -> (Report, Report) {
                 other.write_all(&frame(Class::Realtime, senders, sent, case.other_bytes)).unwrap();
                 sent += 1;
             }
-            wait_for(&control, "realtime events to complete", |control| control.ledger().events.processed.realtime == round * 20);
+            wait_for(&control, "realtime events to complete", |control| {
+                control.ledger().events.processed.realtime == round * 20
+            });
         }
         if case.config == SOON_STALLED {
             // The count of accepted events can lag about a millisecond behind their handling.
@@ -197,7 +199,7 @@ fn slow_classes_leave_a_large_slot_to_the_third() {
 }
 
 #[test]
-fn a_class_that_stands_still_holds_no_more_than_a_slow_one_and_its_senders_do_not_wait() {
+fn a_stalled_class_holds_bounded_memory_and_does_not_block_its_senders() {
     for slow_bytes in [8000, 16] {
         let case = Case { config: SOON_STALLED, slow: &[Class::Batch], slow_bytes, other_bytes: 100, count: 2000 };
         let (midway, end) = run(&case);

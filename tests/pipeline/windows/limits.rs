@@ -40,7 +40,7 @@ fn a_window_closes_when_its_first_event_is_old_enough() {
 }
 
 #[test]
-fn a_window_never_has_more_bytes_than_it_may_but_for_a_single_event() {
+fn only_a_single_event_may_exceed_the_window_byte_limit() {
     // A frame is 3 bytes, the topic and the payload.
     let (mut pipeline, calls) = watched(&spec(vec![windowed("a", 100)]), done);
     let payload = |bytes: usize| "p".repeat(bytes - 4);
@@ -71,7 +71,7 @@ fn an_event_larger_than_a_slot_is_a_window_of_its_own_in_order() {
 }
 
 #[test]
-fn the_window_that_is_due_next_makes_room() {
+fn the_next_due_window_closes_when_memory_runs_out() {
     // Limit the capacity to four events. The slots could hold more.
     let spec = PipelineSpec { window_events: 4, ..spec(vec![windowed("a", 100), windowed("b", 100)]) };
     let (mut pipeline, calls) = watched(&spec, done);
@@ -107,7 +107,7 @@ fn the_window_that_is_due_next_makes_room() {
 }
 
 #[test]
-fn an_event_without_room_behind_waiting_windows_is_handled_alone() {
+fn an_event_is_handled_alone_when_retrying_windows_fill_the_memory() {
     let spec = PipelineSpec { window_events: 2, ..spec(vec![windowed("a", 2), windowed("b", 100)]) };
     let (mut pipeline, calls) = watched(&spec, |window| {
         if window.topic() == Some("a") && window.attempt() == 1 { Outcome::Retry } else { Outcome::Done }
@@ -136,7 +136,7 @@ fn topics_without_windows_are_handled_one_by_one_beside_them() {
 }
 
 #[test]
-fn topics_without_entry_have_the_windows_of_the_class() {
+fn unconfigured_topics_use_the_class_window_limits() {
     let spec = PipelineSpec { unnamed_window: Some(limits(2)), ..spec(vec![topic("loose", Class::Batch)]) };
     let (mut pipeline, calls) = watched(&spec, done);
     send(&mut pipeline, "loose", &["x"]);

@@ -13,14 +13,14 @@ use super::{called, dead, done, send, spec, strict, wait, watched, windowed};
 
 #[test]
 fn a_window_that_is_refused_is_dead_lettered_event_by_event() {
-    let (mut pipeline, _) = watched(&spec(vec![windowed("a", 3)]), |_| Outcome::Reject("as asked"));
+    let (mut pipeline, _) = watched(&spec(vec![windowed("a", 3)]), |_| Outcome::Reject("requested by the test"));
     send(&mut pipeline, "a", &["1", "2", "3", "4"]);
     let ledger = pipeline.finish();
     assert_eq!((dead(&ledger, "rejected"), ledger.dlq.held), (4, 4));
 }
 
 #[test]
-fn a_window_is_tried_again_as_a_whole_with_growing_pauses() {
+fn a_window_is_retried_as_a_whole_with_backoff() {
     let (mut pipeline, calls) = watched(&spec(vec![windowed("a", 2)]), |_| Outcome::Retry);
     send(&mut pipeline, "a", &["1", "2"]);
     // The retry does not block later events.
@@ -37,11 +37,11 @@ fn a_window_is_tried_again_as_a_whole_with_growing_pauses() {
 }
 
 #[test]
-fn single_events_of_a_window_can_end_otherwise_than_the_rest() {
+fn events_in_a_window_can_have_different_outcomes() {
     let (mut pipeline, calls) = watched(&spec(vec![windowed("a", 5)]), |window| {
         for event in window.events() {
             match (event.payload(), event.attempt()) {
-                (b"x", _) => event.settle(Outcome::Reject("as asked")),
+                (b"x", _) => event.settle(Outcome::Reject("requested by the test")),
                 (b"o", 1) | (b"r", _) => event.settle(Outcome::Retry),
                 _ => {}
             }
@@ -60,10 +60,10 @@ fn single_events_of_a_window_can_end_otherwise_than_the_rest() {
 }
 
 #[test]
-fn a_panic_ends_the_window_it_was_about() {
+fn a_panic_dead_letters_only_its_window() {
     let (mut pipeline, calls) = watched(&spec(vec![windowed("a", 2)]), |window| {
         if window.events().any(|event| event.payload() == b"p") {
-            resume_unwind(Box::new("as asked"));
+            resume_unwind(Box::new("requested by the test"));
         }
         Outcome::Done
     });
@@ -95,12 +95,16 @@ fn windows_of_a_strict_topic_wait_for_the_one_before() {
 
 /// The window has more events than the link to the dead letter queue can hold.
 #[test]
-fn dead_letters_of_a_large_window_wait_for_room() {
+fn dead_letters_of_a_large_window_wait_for_capacity() {
     let large = TopicEntry { window: Some(super::limits(100)), ..strict("a", 100) };
     let spec = PipelineSpec { dead_letter_depth: 8, ..spec(vec![large]) };
     let (mut pipeline, _) = watched(&spec, |window| {
         let first = window.events().next();
-        if first.is_some_and(|event| event.payload() == b"0") { Outcome::Reject("as asked") } else { Outcome::Done }
+        if first.is_some_and(|event| event.payload() == b"0") {
+            Outcome::Reject("requested by the test")
+        } else {
+            Outcome::Done
+        }
     });
     let payloads: Vec<String> = (0..120).map(|number| number.to_string()).collect();
     send(&mut pipeline, "a", &payloads.iter().map(String::as_str).collect::<Vec<_>>());
@@ -109,7 +113,7 @@ fn dead_letters_of_a_large_window_wait_for_room() {
 }
 
 #[test]
-fn ids_are_settled_when_their_window_has_ended() {
+fn ids_are_settled_when_their_window_completes() {
     let topics = vec![TopicEntry { dedup: true, ..windowed("a", 2) }];
     let (mut pipeline, calls) =
         watched(&spec(topics), |window| if window.attempt() == 1 { Outcome::Retry } else { Outcome::Done });
@@ -132,7 +136,7 @@ fn ids_are_settled_when_their_window_has_ended() {
 }
 
 /// Returns a handler without window support. It records each event's payload, attempt number and end-of-batch mark.
-fn obedient(calls: &Arc<Mutex<Vec<String>>>) -> FnHandler {
+fn scripted_handler(calls: &Arc<Mutex<Vec<String>>>) -> FnHandler {
     let calls = calls.clone();
     FnHandler::new(move |event, end_of_batch| {
         let payload = String::from_utf8_lossy(event.payload()).into_owned();
@@ -140,8 +144,8 @@ fn obedient(calls: &Arc<Mutex<Vec<String>>>) -> FnHandler {
         calls.lock().unwrap().push(format!("{payload}{}{mark}", event.attempt()));
         match (payload.as_str(), event.attempt()) {
             ("r", _) | ("o", 1) => Outcome::Retry,
-            ("x", _) => Outcome::Reject("as asked"),
-            ("p", _) => resume_unwind(Box::new("as asked")),
+            ("x", _) => Outcome::Reject("requested by the test"),
+            ("p", _) => resume_unwind(Box::new("requested by the test")),
             _ => Outcome::Done,
         }
     })
@@ -149,11 +153,11 @@ fn obedient(calls: &Arc<Mutex<Vec<String>>>) -> FnHandler {
 
 fn one_by_one(topic: TopicEntry) -> (Pipeline, Arc<Mutex<Vec<String>>>) {
     let calls = Arc::default();
-    (Pipeline::new(&spec(vec![topic]), |_, _| obedient(&calls)), calls)
+    (Pipeline::new(&spec(vec![topic]), |_, _| scripted_handler(&calls)), calls)
 }
 
 #[test]
-fn a_handler_without_windows_ends_each_event_by_itself() {
+fn a_handler_without_windows_completes_events_individually() {
     let (mut pipeline, calls) = one_by_one(windowed("a", 7));
     send(&mut pipeline, "a", &["1", "o", "p", "x", "2", "r", "3"]);
     assert_eq!(called(&calls).join(" "), "11 o1 p1 x1 21 r1 31.");
@@ -187,7 +191,7 @@ fn a_handler_without_windows_keeps_a_strict_topics_order() {
 }
 
 #[test]
-fn an_idle_window_memory_is_home() {
+fn idle_windows_release_their_memory() {
     let (mut pipeline, _) = watched(&spec(vec![windowed("a", 2)]), done);
     for _ in 0..1000 {
         send(&mut pipeline, "a", &["1"]);

@@ -29,7 +29,7 @@ fn handler(log: &Log, seed: u64) -> FnHandler {
         }
         for event in window.events() {
             if random.usize(..20) == 0 {
-                event.settle(Outcome::Reject("by chance"));
+                event.settle(Outcome::Reject("random rejection"));
             } else {
                 let sequence = u32::from_be_bytes(*event.payload().first_chunk().expect("a sequence"));
                 log.lock().unwrap().push((event.topic().to_owned(), sequence));
@@ -121,7 +121,7 @@ fn lost(ledger: &eventstream::metrics::Ledger) -> u64 {
 }
 
 #[test]
-fn each_event_ends_once_and_in_order_whatever_closes_its_window() {
+fn each_event_completes_once_and_in_order_whatever_closes_its_window() {
     let closed = (0..SEEDS).map(check).fold([0; 5], |sum, of| std::array::from_fn(|cause| sum[cause] + of[cause]));
     assert!(closed.iter().all(|count| *count > 100), "every close reason must occur: {closed:?}");
 }

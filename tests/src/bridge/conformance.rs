@@ -56,8 +56,8 @@ struct Suite<'a> {
 
 /// Runs all scenarios, one after the other.
 pub fn run(target: &mut dyn Target) {
-    let folder = DataFolder::new();
-    let setup = Setup::default().same_tcp_port().config(&folder.storage("fsync: every"));
+    let dir = DataFolder::new();
+    let setup = Setup::default().same_tcp_port().config(&dir.storage("fsync: every"));
     let (engine, config) = (setup.start(), target.config());
     let start = |engine: &Engine| Gateway::start(engine, "lanes: 2", &config);
     let mut suite =

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::conformance::{Condition, PAYLOAD_BYTES_MAX, REQUEST_BYTES_MAX, Target};
 use super::relay::Relay;
-use super::web::{Answered, Server};
+use super::web::{Reply, Server};
 
 /// A function that stores the accepted parts of a request body and returns the response.
 type Handler = fn(&mut State, &str) -> (u16, String);
@@ -42,7 +42,7 @@ impl Mock {
             let mut state = shared.lock().unwrap();
             let is_throttled = state.condition == Some(Condition::Throttled);
             let (status, body) = if is_throttled { (429, String::new()) } else { handler(&mut state, &request.body) };
-            Answered { status, body }
+            Reply { status, body }
         });
         Self { options: options.to_owned(), relay, state }
     }

@@ -40,8 +40,8 @@ impl Load {
     }
 }
 
-pub fn engine(folder: &DataFolder) -> Engine {
-    Setup::default().config(&folder.storage("fsync: every")).start()
+pub fn engine(dir: &DataFolder) -> Engine {
+    Setup::default().config(&dir.storage("fsync: every")).start()
 }
 
 pub fn publish(engine: &Engine, payloads: impl Iterator<Item = String>) {

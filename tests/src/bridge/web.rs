@@ -20,7 +20,7 @@ pub struct Request {
     pub body: String,
 }
 
-pub struct Answered {
+pub struct Reply {
     pub status: u16,
     pub body: String,
 }
@@ -45,7 +45,7 @@ impl Server {
     }
 
     /// Starts serving with `answer`, and records each request.
-    pub fn answer(self, answer: impl FnMut(&str) -> Answered + Send + 'static) -> Serving {
+    pub fn answer(self, answer: impl FnMut(&str) -> Reply + Send + 'static) -> Serving {
         let requests = Arc::<Mutex<Vec<Request>>>::default();
         let (seen, answer) = (requests.clone(), Mutex::new(answer));
         self.listen(move |request| {
@@ -62,13 +62,13 @@ impl Server {
         let counted = lines.clone();
         self.listen(move |request| {
             counted.fetch_add(request.body.lines().count() as u64, Ordering::Relaxed);
-            Answered { status: 200, body: String::new() }
+            Reply { status: 200, body: String::new() }
         });
         lines
     }
 
     /// Starts serving with `answer`, without recording requests.
-    pub fn listen(self, answer: impl Fn(Request) -> Answered + Send + Sync + 'static) {
+    pub fn listen(self, answer: impl Fn(Request) -> Reply + Send + Sync + 'static) {
         let (listener, answer) = (TcpListener::bind(self.address).unwrap(), Arc::new(answer));
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
@@ -86,7 +86,7 @@ impl Serving {
 }
 
 /// Serves one connection. Returns `None` when the client closes it.
-fn serve(stream: TcpStream, answer: impl Fn(Request) -> Answered) -> Option<()> {
+fn serve(stream: TcpStream, answer: impl Fn(Request) -> Reply) -> Option<()> {
     let mut reader = BufReader::new(stream);
     loop {
         let mut head = Vec::new();
@@ -99,7 +99,7 @@ fn serve(stream: TcpStream, answer: impl Fn(Request) -> Answered) -> Option<()> 
         let mut body = vec![0; length];
         reader.read_exact(&mut body).ok()?;
         let (path, body) = (head[0].split(' ').nth(1)?.to_owned(), String::from_utf8(body).ok()?);
-        let Answered { status, body } = answer(Request { path, body });
+        let Reply { status, body } = answer(Request { path, body });
         // Send the response in one packet, to avoid the client's delayed TCP ack.
         let answer = format!("HTTP/1.1 {status} -\r\ncontent-length: {}\r\n\r\n{body}", body.len());
         reader.get_mut().write_all(answer.as_bytes()).ok()?;

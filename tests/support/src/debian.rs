@@ -181,7 +181,8 @@ fn mirror() -> Result<String> {
         capture(tool("apt-get").args(["indextargets", "--format", "$(REPO_URI) $(CODENAME)", "Created-By: Packages"]))?;
     let ordinary =
         listing.lines().filter_map(|line| line.split_once(' ')).find(|(_, codename)| !codename.contains('-'));
-    let (mirror, _) = ordinary.ok_or_else(|| Error::Prerequisites("apt has no mirror configured: run apt-get update".into()))?;
+    let (mirror, _) =
+        ordinary.ok_or_else(|| Error::Prerequisites("apt has no mirror configured: run apt-get update".into()))?;
     Ok(mirror.to_owned())
 }
 

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_rights_are_distinguished_from_failures() {
+    fn missing_privileges_are_distinguished_from_failures() {
         let refused = Error::of_tool("ip link add", "RTNETLINK answers: Operation not permitted\n");
         assert!(matches!(refused, Error::NotPermitted(_)), "{refused}");
         let failed = Error::of_tool("ip link add", "RTNETLINK answers: File exists\n");

@@ -79,7 +79,7 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path)
         .chain(["/usr/sbin", "/sbin", "/usr/bin", "/bin"].map(PathBuf::from))
-        .map(|folder| folder.join(name))
+        .map(|dir| dir.join(name))
         .find(|file| is_executable(file))
 }
 
@@ -146,8 +146,8 @@ pub fn capture(command: &mut Command) -> Result<String> {
     if output.status.success() {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     } else {
-        let said = String::from_utf8_lossy(if output.stderr.is_empty() { &output.stdout } else { &output.stderr });
-        Err(Error::of_tool(&shown(command), &format!("{said}\n({})", output.status)))
+        let reported = String::from_utf8_lossy(if output.stderr.is_empty() { &output.stdout } else { &output.stderr });
+        Err(Error::of_tool(&shown(command), &format!("{reported}\n({})", output.status)))
     }
 }
 
@@ -182,12 +182,12 @@ pub fn sleep(duration: Duration, stop: &Stop) -> bool {
     true
 }
 
-/// Sends SIGTERM, then SIGKILL if the child has not exited after `patience`.
-pub fn terminate(child: &mut Child, patience: Duration) -> Result<ExitStatus> {
+/// Sends SIGTERM, then SIGKILL if the child has not exited after `timeout`.
+pub fn terminate(child: &mut Child, timeout: Duration) -> Result<ExitStatus> {
     let process = rustix::process::Pid::from_child(child);
     // An error means that the child has already exited, which the wait below detects.
     let _ = rustix::process::kill_process(process, rustix::process::Signal::TERM);
-    if let Some(status) = wait(child, Instant::now() + patience, None)? {
+    if let Some(status) = wait(child, Instant::now() + timeout, None)? {
         return Ok(status);
     }
     let _ = child.kill();
@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_long_command_line_the_beginning_is_shown() {
+    fn long_command_lines_are_truncated() {
         assert_eq!(shown(Command::new("/usr/bin/ip").args(["link", "show"])), "ip link show");
         let long = shown(Command::new("ip").arg("é".repeat(500)));
         assert_eq!((long.chars().count(), long.ends_with("é…")), (SHOWN_CHARS + 1, true));
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_that_ignores_being_asked_is_killed() {
+    fn a_child_that_ignores_sigterm_is_killed() {
         let mut child = bound_to_us("sh").args(["-c", "trap '' TERM; while :; do sleep 0.05; done"]).spawn().unwrap();
         thread::sleep(Duration::from_millis(100));
         let status = terminate(&mut child, Duration::from_millis(200)).unwrap();

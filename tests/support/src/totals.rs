@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn books_stand_still_while_the_runners_go_round() {
+    fn run_time_is_ignored_when_comparing_counts() {
         let totals = Totals { parsed: 5, elapsed_ns: 100, busy_ns: 10, bits: 8.0, ..Totals::default() };
         assert!(totals.counts_as(&Totals { elapsed_ns: 200, busy_ns: 11, bits: 8.1, ..totals }));
         assert!(!totals.counts_as(&Totals { parsed: 6, ..totals }));

@@ -64,13 +64,13 @@ fn nats_has_each_event_once_when_server_or_gateway_is_killed() {
         Err(error) => return skipped("nats_has_each_event_once_when_server_or_gateway_is_killed", &error.to_string()),
     };
     let Load { events, kills } = Load::chosen();
-    let folder = DataFolder::new();
-    let engine = engine(&folder);
+    let dir = DataFolder::new();
+    let engine = engine(&dir);
     let target = format!("nats: {{url: '{}'}}", server.url());
     let start = || Gateway::start(&engine, "batch: {events: 200}\n  lanes: 2", &target);
     let mut gateway = start();
     publish(&engine, std::iter::once("0".to_owned()));
-    wait_until("an explanation", || gateway.readiness().contains("no stream of the server takes subject orders.0"));
+    wait_until("a readiness error", || gateway.readiness().contains("no stream of the server takes subject orders.0"));
     wait_until("the stream", || server.messages() > 0);
     publish(&engine, (1..events).map(|number| number.to_string()));
     for kill in 1..=kills {

@@ -15,11 +15,13 @@ fn postgres_has_each_event_once_when_server_or_gateway_is_killed() {
     };
     database.ask("CREATE TABLE events (log text, stream text, epoch bigint, \"offset\" bigint, topic text, payload bigint, PRIMARY KEY (log, stream, epoch, \"offset\"))");
     let refused = format!("postgres: {{url: '{}', table: events}}", database.url());
-    let folder = DataFolder::new();
-    let engine = engine(&folder);
+    let dir = DataFolder::new();
+    let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "batch: {events: 200}\n  lanes: 2", &refused);
     publish(&engine, std::iter::once("0".to_owned()));
-    wait_until("an explanation", || gateway.readiness().contains("column payload of table events is of type bigint"));
+    wait_until("a readiness error", || {
+        gateway.readiness().contains("column payload of table events is of type bigint")
+    });
     gateway.kill();
     database.ask("ALTER TABLE events ALTER payload TYPE text");
     publish(&engine, (1..events).map(|number| number.to_string()));
@@ -56,8 +58,8 @@ fn a_row_that_the_table_refuses_becomes_a_dead_letter_alone() {
         Err(reason) => return skipped("a_row_that_the_table_refuses_becomes_a_dead_letter_alone", &reason),
     };
     database.ask("CREATE TABLE events (log text, stream text, epoch bigint, \"offset\" bigint, payload jsonb, PRIMARY KEY (log, stream, epoch, \"offset\"))");
-    let folder = DataFolder::new();
-    let engine = engine(&folder);
+    let dir = DataFolder::new();
+    let engine = engine(&dir);
     let payload = |number: u32| if number == 77 { "{oops".to_owned() } else { format!("{{\"n\": {number}}}") };
     publish(&engine, (0..200).map(payload));
     let gateway =

@@ -18,7 +18,7 @@ const NOBODY: u32 = 65_534;
 
 pub struct Postgres {
     programs: PathBuf,
-    folder: TempDir,
+    dir: TempDir,
     port: u16,
     server: Child,
 }
@@ -26,11 +26,11 @@ pub struct Postgres {
 /// Returns the directory of the server binaries, which Debian does not add to `PATH`.
 fn programs() -> Result<PathBuf, String> {
     let by_version = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
-    let found = by_version.map(|version| version.path().join("bin")).find(|folder| folder.join("initdb").exists());
+    let found = by_version.map(|version| version.path().join("bin")).find(|dir| dir.join("initdb").exists());
     let on_path = || find_program("initdb").and_then(|path| path.parent().map(Path::to_path_buf));
-    let folder = found.or_else(on_path).ok_or("no PostgreSQL server is installed")?;
+    let dir = found.or_else(on_path).ok_or("no PostgreSQL server is installed")?;
     find_program("psql").ok_or("psql is not installed")?;
-    Ok(folder)
+    Ok(dir)
 }
 
 /// Returns a command that runs `program` as a non-root user.
@@ -48,16 +48,16 @@ impl Postgres {
     /// Starts a server. The error explains why that is not possible on this host.
     pub fn start() -> Result<Self, String> {
         let programs = programs()?;
-        let folder = TempDir::new().map_err(|error| error.to_string())?;
+        let dir = TempDir::new().map_err(|error| error.to_string())?;
         if rustix::process::geteuid().is_root() {
-            std::os::unix::fs::chown(&folder, Some(NOBODY), Some(NOBODY)).map_err(|error| error.to_string())?;
+            std::os::unix::fs::chown(&dir, Some(NOBODY), Some(NOBODY)).map_err(|error| error.to_string())?;
         }
         let mut made = command(&programs.join("initdb"));
         made.args(["--auth", "trust", "--username", "test", "--no-sync", "--no-locale", "--encoding", "UTF8", "-D"]);
-        capture(made.arg(folder.path().join("data")).current_dir(&folder)).map_err(|error| error.to_string())?;
+        capture(made.arg(dir.path().join("data")).current_dir(&dir)).map_err(|error| error.to_string())?;
         let port = eventstream_tests::ports::reserved();
-        let server = serve(&programs, folder.path(), port);
-        let mut database = Self { programs, folder, port, server };
+        let server = serve(&programs, dir.path(), port);
+        let mut database = Self { programs, dir, port, server };
         database.wait();
         Ok(database)
     }
@@ -72,7 +72,7 @@ impl Postgres {
 
     pub fn enable_tls(&self, signed: &Signed) {
         for (from, name) in [(&signed.certificate, "server.crt"), (&signed.key, "server.key")] {
-            let path = self.folder.path().join("data").join(name);
+            let path = self.dir.path().join("data").join(name);
             fs::copy(from, &path).unwrap();
             fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
             if rustix::process::geteuid().is_root() {
@@ -103,7 +103,7 @@ impl Postgres {
     pub fn kill(&mut self) {
         self.server.kill().expect("the server is running");
         let _ = self.server.wait();
-        self.server = serve(&self.programs, self.folder.path(), self.port);
+        self.server = serve(&self.programs, self.dir.path(), self.port);
         self.wait();
     }
 
@@ -114,17 +114,17 @@ impl Postgres {
         while let Err(error) = self.try_ask("SELECT 1") {
             assert!(Instant::now() < deadline, "{error}");
             std::thread::sleep(Duration::from_millis(50));
-            if self.server.try_wait().expect("a child of ours").is_some() {
-                self.server = serve(&self.programs, self.folder.path(), self.port);
+            if self.server.try_wait().expect("the child can be waited for").is_some() {
+                self.server = serve(&self.programs, self.dir.path(), self.port);
             }
         }
     }
 }
 
-fn serve(programs: &Path, folder: &Path, port: u16) -> Child {
+fn serve(programs: &Path, dir: &Path, port: u16) -> Child {
     let mut server = command(&programs.join("postgres"));
-    server.arg("-D").arg(folder.join("data")).args(["-p", &port.to_string(), "-c", "listen_addresses=127.0.0.1"]);
-    server.arg("-k").arg(folder).stdout(Stdio::null()).stderr(Stdio::null()).current_dir(folder);
+    server.arg("-D").arg(dir.join("data")).args(["-p", &port.to_string(), "-c", "listen_addresses=127.0.0.1"]);
+    server.arg("-k").arg(dir).stdout(Stdio::null()).stderr(Stdio::null()).current_dir(dir);
     server.spawn().expect("setpriv is part of every Linux")
 }
 
@@ -144,7 +144,7 @@ pub struct PgBouncer {
 impl PgBouncer {
     pub fn start(database: &Postgres) -> Result<Self, String> {
         let program = find_program("pgbouncer").ok_or("pgbouncer is not installed")?;
-        let (folder, port) = (database.folder.path(), eventstream_tests::ports::reserved());
+        let (dir, port) = (database.dir.path(), eventstream_tests::ports::reserved());
         // The reset after each transaction makes any reliance on session state fail, even with a single server connection.
         let config = format!(
             "[databases]\npostgres = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
@@ -152,10 +152,10 @@ impl PgBouncer {
             database.port
         );
         for (name, text) in [("users", "\"writer\" \"\"\n"), ("pgbouncer.ini", &config)] {
-            fs::write(folder.join(name), text).unwrap();
-            fs::set_permissions(folder.join(name), fs::Permissions::from_mode(0o644)).unwrap();
+            fs::write(dir.join(name), text).unwrap();
+            fs::set_permissions(dir.join(name), fs::Permissions::from_mode(0o644)).unwrap();
         }
-        let process = command(&program).args(["--quiet", "pgbouncer.ini"]).current_dir(folder).spawn();
+        let process = command(&program).args(["--quiet", "pgbouncer.ini"]).current_dir(dir).spawn();
         let pooler = Self { port, process: process.map_err(|error| error.to_string())? };
         wait_until("PgBouncer", || TcpStream::connect(("127.0.0.1", port)).is_ok());
         Ok(pooler)

@@ -27,7 +27,7 @@ use super::postgres_server::Postgres;
 /// Number of bridge lanes. The native client keeps the same number of events in flight: `LANES * BATCH`.
 const LANES: usize = 4;
 const BATCH: usize = 1000;
-const UNDER_WAY: usize = LANES * BATCH;
+const IN_FLIGHT: usize = LANES * BATCH;
 
 /// Returns a typical access log line.
 fn payload(number: u64) -> String {
@@ -73,8 +73,8 @@ fn compare(target: &str, events: u64, bridged: Duration, alone: impl Fn(Content)
 
 /// Measures how long a bridge takes to deliver events that are already in the log.
 fn bridged(target: &str, events: u64) -> Duration {
-    let folder = DataFolder::new();
-    let engine = engine(&folder);
+    let dir = DataFolder::new();
+    let engine = engine(&dir);
     publish(&engine, (0..events).map(payload));
     let _ = binaries::gateway(); // build it before timing
     let begin = Instant::now();
@@ -129,7 +129,7 @@ fn rates_of_nats() {
 async fn nats_alone(server: &nats::Server, events: u64, content: Content) {
     let client = async_nats::connect(server.url()).await.unwrap();
     let context = jetstream::context::ContextBuilder::new()
-        .max_ack_inflight(UNDER_WAY)
+        .max_ack_inflight(IN_FLIGHT)
         .backpressure_on_inflight(true)
         .build(client);
     let config = stream::Config { name: "alone".into(), subjects: vec!["alone.>".into()], ..Default::default() };
@@ -150,11 +150,11 @@ async fn nats_alone(server: &nats::Server, events: u64, content: Content) {
 }
 
 /// Counts the records in flight.
-struct UnderWay(Arc<AtomicU64>);
+struct InFlight(Arc<AtomicU64>);
 
-impl ClientContext for UnderWay {}
+impl ClientContext for InFlight {}
 
-impl ProducerContext for UnderWay {
+impl ProducerContext for InFlight {
     type DeliveryOpaque = ();
 
     fn delivery(&self, result: &DeliveryResult<'_>, (): ()) {
@@ -175,13 +175,13 @@ fn rates_of_kafka() {
 fn kafka_alone(brokers: &str, events: u64, content: Content) {
     let mut settings = ClientConfig::new();
     settings.set("bootstrap.servers", brokers).set("enable.idempotence", "true").set("compression.type", "lz4");
-    let under_way = Arc::new(AtomicU64::new(0));
-    let producer = ThreadedProducer::from_config_and_context(&settings, UnderWay(under_way.clone())).unwrap();
+    let in_flight = Arc::new(AtomicU64::new(0));
+    let producer = ThreadedProducer::from_config_and_context(&settings, InFlight(in_flight.clone())).unwrap();
     for number in 0..events {
-        while under_way.load(Ordering::Relaxed) >= UNDER_WAY as u64 {
+        while in_flight.load(Ordering::Relaxed) >= IN_FLIGHT as u64 {
             std::thread::sleep(Duration::from_micros(100));
         }
-        under_way.fetch_add(1, Ordering::Relaxed);
+        in_flight.fetch_add(1, Ordering::Relaxed);
         let (topic, payload) = (format!("alone.{}", topic(number)), payload(number));
         let mut record = BaseRecord::to(&topic).key(&topic).payload(&payload);
         if content == Content::Same {
@@ -191,7 +191,7 @@ fn kafka_alone(brokers: &str, events: u64, content: Content) {
         }
         producer.send(record).map_err(|(error, _)| error).unwrap();
     }
-    wait_until("all records", || under_way.load(Ordering::Relaxed) == 0);
+    wait_until("all records", || in_flight.load(Ordering::Relaxed) == 0);
 }
 
 #[test]

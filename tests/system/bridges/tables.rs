@@ -1,7 +1,7 @@
 //! Tables and connection settings with which PostgreSQL could lose, change or block events. All cases share one server.
 
 use eventstream_tests::bridge::{Gateway, engine, publish_to, wait_until};
-use eventstream_tests::certificates::Authority;
+use eventstream_tests::certificates::TestCa;
 use eventstream_tests::data_folder::DataFolder;
 use eventstream_tests::engine_process::Engine;
 use eventstream_tests::skipped;
@@ -45,8 +45,8 @@ fn postgres_stores_what_the_gateway_calls_delivered() {
         Ok(servers) => servers,
         Err(reason) => return skipped("postgres_stores_what_the_gateway_calls_delivered", &reason),
     };
-    let folder = DataFolder::new();
-    let rig = Rig { database, engine: engine(&folder) };
+    let dir = DataFolder::new();
+    let rig = Rig { database, engine: engine(&dir) };
     let events = [("orders/a", &b"1\0"[..]), ("orders/b", b"\"L\xfcfter\""), ("orders/b", b"1")];
     publish_to(&rig.engine, events.map(|(topic, payload)| (topic.to_owned(), payload.to_vec())));
 
@@ -137,18 +137,17 @@ fn a_table_without_a_payload_column_is_a_warning(rig: &Rig) {
 }
 
 fn sslmode_and_server_name_are_honored(rig: &Rig) {
-    let (authority, stranger) = (Authority::new(), Authority::new());
+    let (authority, untrusted_ca) = (TestCa::new(), TestCa::new());
     let bridge = |mode: &str, tls: &str| {
         rig.bridge(&format!("{}?sslmode={mode}", rig.database.url()), &format!("table: keyed{tls}"))
     };
-    let trusting =
-        |authority: &Authority, more: &str| format!(", tls: {{ca_file: {}{more}}}", authority.file().display());
+    let trusting = |authority: &TestCa, more: &str| format!(", tls: {{ca_file: {}{more}}}", authority.file().display());
     wait_for_reason(&bridge("require", ""), "server does not support TLS");
     rig.database.enable_tls(&authority.sign("database.test"));
     wait_for_counts(&bridge("require", ""), 3, 0);
     wait_for_counts(&bridge("verify-ca", &trusting(&authority, "")), 3, 0);
     wait_for_counts(&bridge("verify-full", &trusting(&authority, ", server_name: database.test")), 3, 0);
-    wait_for_reason(&bridge("verify-ca", &trusting(&stranger, "")), "invalid peer certificate");
+    wait_for_reason(&bridge("verify-ca", &trusting(&untrusted_ca, "")), "invalid peer certificate");
     wait_for_reason(&bridge("verify-full", &trusting(&authority, "")), "not valid for name");
     wait_for_reason(&bridge("verify-full", &trusting(&authority, ", server_name: other.test")), "not valid for name");
 }

@@ -35,24 +35,25 @@ impl Container {
         if !rustix::process::geteuid().is_root() {
             return Err(Error::NotPermitted("only root can mount file systems".into()));
         }
-        let directory = TempDir::new().map_err(|error| Error::of_io("a temporary folder", &error))?;
+        let directory = TempDir::new().map_err(|error| Error::of_io("a temporary directory", &error))?;
         let root = package::container::fill(binaries::engine(), directory.path().join("root"))?;
         let list = |value: &Value| {
             let items = value.as_array().expect("a list").iter();
             items.map(|item| item.as_str().expect("text").to_owned()).collect::<Vec<_>>()
         };
-        let rights = &manifest["securityContext"]["capabilities"];
-        assert_eq!(list(&rights["drop"]), ["ALL"]);
-        let rights: String = list(&rights["add"]).iter().map(|right| format!(",+{}", right.to_lowercase())).collect();
+        let capability_list = &manifest["securityContext"]["capabilities"];
+        assert_eq!(list(&capability_list["drop"]), ["ALL"]);
+        let capability_list: String =
+            list(&capability_list["add"]).iter().map(|right| format!(",+{}", right.to_lowercase())).collect();
         let mounts = manifest["volumeMounts"].as_array().expect("a list").iter();
         let (configuration, volumes): (Vec<_>, Vec<_>) = mounts.partition(|mount| mount["readOnly"] == true);
         let path = |mount: &Value| mount["mountPath"].as_str().expect("a path").to_owned();
         for (name, text) in files {
-            let folder = root.join(path(configuration[0]).trim_start_matches('/'));
-            fs::write(folder.join(name), text.as_str().expect("text")).expect("the folder is ours");
+            let dir = root.join(path(configuration[0]).trim_start_matches('/'));
+            fs::write(dir.join(name), text.as_str().expect("text")).expect("the directory is writable");
         }
         let mut command = bound_to_us("unshare");
-        command.args(["--mount", "--net", "sh", "-c", ENTER, "enter"]).arg(&root).arg(rights);
+        command.args(["--mount", "--net", "sh", "-c", ENTER, "enter"]).arg(&root).arg(capability_list);
         command.arg(entry_point()).args(list(&manifest["args"]));
         command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
         command.env("VOLUMES", volumes.into_iter().map(path).collect::<Vec<_>>().join(" "));
@@ -91,8 +92,8 @@ impl Container {
         }
     }
 
-    pub fn stop(mut self, patience: Duration) {
-        assert!(terminate(&mut self.process, patience).unwrap().success(), "the ledger balances");
+    pub fn stop(mut self, timeout: Duration) {
+        assert!(terminate(&mut self.process, timeout).unwrap().success(), "the ledger balances");
     }
 }
 
@@ -105,7 +106,8 @@ impl Drop for Container {
 
 /// Returns the image's entry point.
 fn entry_point() -> String {
-    let text = fs::read_to_string(workspace_root().join("configs/kubernetes/Containerfile")).expect("the Containerfile exists");
+    let text = fs::read_to_string(workspace_root().join("configs/kubernetes/Containerfile"))
+        .expect("the Containerfile exists");
     let line = text.lines().find_map(|line| line.strip_prefix("ENTRYPOINT ")).expect("an entry point");
     let program: Vec<String> = serde_json::from_str(line).expect("a list");
     assert!(text.contains("\nCOPY . /\n") && Path::new(&program[0]).is_absolute());

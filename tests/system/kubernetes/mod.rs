@@ -27,8 +27,8 @@ fn manifests() -> String {
 /// Validates the manifests. Returns whether all resources are valid, and the validator's output. Unknown fields are
 /// errors.
 fn validated(validator: &Package, release: &str, text: &str) -> (bool, String) {
-    let folder = DataFolder::new();
-    let file = folder.path().with_extension("yaml");
+    let dir = DataFolder::new();
+    let file = dir.path().with_extension("yaml");
     fs::write(&file, text).unwrap();
     let mut command = validator.python();
     command.args(["-m", "kubernetes_validate", "--strict", "--kubernetes-version", release]).arg(&file);
@@ -45,14 +45,14 @@ fn manifests_are_valid_for_each_supported_release() {
     };
     let text = manifests() + "---\n" + &fs::read_to_string(workspace_root().join(CLUSTER_MANIFESTS)).unwrap();
     for release in RELEASES {
-        let (is_valid, said) = validated(&validator, release, &text);
+        let (is_valid, reported) = validated(&validator, release, &text);
         // A kind without a schema would only be a warning.
-        let passed = said.lines().filter(|line| line.contains(" passed for ")).count();
-        assert!(is_valid && passed == text.split("\n---\n").count(), "{release}: {said}");
+        let passed = reported.lines().filter(|line| line.contains(" passed for ")).count();
+        assert!(is_valid && passed == text.split("\n---\n").count(), "{release}: {reported}");
         for (right, wrong) in [("hostNetwork: true", "hostNetwrk: true"), ("periodSeconds: 10", "periodSeconds: soon")]
         {
-            let (is_valid, said) = validated(&validator, release, &text.replace(right, wrong));
-            assert!(!is_valid && said.contains("daemonset/eventstream"), "{wrong}: {said}");
+            let (is_valid, reported) = validated(&validator, release, &text.replace(right, wrong));
+            assert!(!is_valid && reported.contains("daemonset/eventstream"), "{wrong}: {reported}");
         }
     }
 }
@@ -63,8 +63,8 @@ fn each_pod_of_the_stateful_set_is_a_node_of_its_configuration() {
     let manifests: Vec<Value> = serde_saphyr::from_multiple(&text).unwrap();
     let of_kind = |kind: &str| manifests.iter().find(|manifest| manifest["kind"] == kind).unwrap();
     let config = of_kind("ConfigMap")["data"]["eventstream.yaml"].as_str().unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("eventstream.yaml");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("eventstream.yaml");
     fs::write(&file, config).unwrap();
     let Value::Object(set) = of_kind("StatefulSet") else { panic!("not an object") };
     let [name, namespace] = ["name", "namespace"].map(|key| set["metadata"][key].as_str().unwrap());
@@ -80,7 +80,7 @@ fn each_pod_of_the_stateful_set_is_a_node_of_its_configuration() {
 }
 
 #[test]
-fn the_engine_runs_in_its_image_with_what_the_manifests_give_it() {
+fn the_engine_runs_in_its_image_with_the_manifest_settings() {
     let manifests: Vec<Value> = serde_saphyr::from_multiple(&manifests()).unwrap();
     let of_kind = |kind: &str| manifests.iter().find(|manifest| manifest["kind"] == kind).unwrap();
     let pod = &of_kind("DaemonSet")["spec"]["template"]["spec"];
@@ -88,7 +88,7 @@ fn the_engine_runs_in_its_image_with_what_the_manifests_give_it() {
     let mut engine = match Container::start(&pod["containers"][0], files) {
         Ok(engine) => engine,
         Err(reason) => {
-            return skipped("the_engine_runs_in_its_image_with_what_the_manifests_give_it", &reason.to_string());
+            return skipped("the_engine_runs_in_its_image_with_the_manifest_settings", &reason.to_string());
         }
     };
     for probe in ["startupProbe", "livenessProbe", "readinessProbe"] {
@@ -106,6 +106,6 @@ fn the_engine_runs_in_its_image_with_what_the_manifests_give_it() {
     assert!(queue["mode"].as_str().unwrap().starts_with("xdp-native"), "{queue}");
     engine.command(&["send", "jobs/new", "one"]);
     assert_eq!(engine.command(&["tail", "-p", "--start", "earliest", "--timeout", "20", "-n", "1", "jobs/#"]), "one\n");
-    let patience = pod["terminationGracePeriodSeconds"].as_u64().unwrap();
-    engine.stop(std::time::Duration::from_secs(patience));
+    let timeout = pod["terminationGracePeriodSeconds"].as_u64().unwrap();
+    engine.stop(std::time::Duration::from_secs(timeout));
 }

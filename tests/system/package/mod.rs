@@ -21,10 +21,10 @@ use service::{DROP_INS, Service, UNIT, Unit};
 const CONFIGURATION: &str = "etc/eventstream/eventstream.yaml";
 
 /// Builds a package from the current or an older engine binary.
-fn package(program: &Path, version: &str, folder: &DataFolder) -> PathBuf {
+fn package(program: &Path, version: &str, dir: &DataFolder) -> PathBuf {
     let (program, documented_by) = (program.to_path_buf(), binaries::engine().to_path_buf());
     let contents = Contents { product: &ENGINE, program, documented_by, version: version.into() };
-    eventstream_packaging::build(&contents, folder.path().parent().unwrap()).unwrap_or_else(|error| panic!("{error}"))
+    eventstream_packaging::build(&contents, dir.path().parent().unwrap()).unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Checks the installed unit with `systemd-analyze`.
@@ -60,28 +60,31 @@ fn assert_xdp_works(root: &Root) {
 }
 
 #[test]
-fn the_package_installs_upgrades_and_goes_and_keeps_events() {
-    const NAME: &str = "the_package_installs_upgrades_and_goes_and_keeps_events";
+fn install_upgrade_and_removal_keep_the_events() {
+    const NAME: &str = "install_upgrade_and_removal_keep_the_events";
     let root = match Root::unpack() {
         Ok(root) => root,
         Err(reason) => return skipped(NAME, &reason.to_string()),
     };
-    let folder = DataFolder::new();
+    let dir = DataFolder::new();
     let data = "/var/lib/eventstream/log/default";
     match binaries::released() {
-        Ok(released) => root.install(&package(&released.engine, "0.0.1", &folder)),
+        Ok(released) => root.install(&package(&released.engine, "0.0.1", &dir)),
         Err(reason) => {
             skipped(&format!("{NAME} (from the first release)"), &reason);
-            root.install(&package(binaries::engine(), "0.0.1", &folder));
+            root.install(&package(binaries::engine(), "0.0.1", &dir));
         }
     }
-    assert!(root.path("etc/systemd/system/multi-user.target.wants/eventstream.service").is_symlink(), "the unit is enabled");
+    assert!(
+        root.path("etc/systemd/system/multi-user.target.wants/eventstream.service").is_symlink(),
+        "the unit is enabled"
+    );
     let old = Service::start(&root).wait();
     old.command(&["send", "jobs/new", "one"]);
     old.stop();
 
     fs::write(root.path(CONFIGURATION), "storage: {directory: /var/lib/eventstream}\nlog: {level: warn}\n").unwrap();
-    let current = package(binaries::engine(), "0.1.0", &folder);
+    let current = package(binaries::engine(), "0.1.0", &dir);
     assert_follows_policy(&current, &ENGINE);
     root.install(&current);
     assert!(
@@ -104,8 +107,8 @@ fn the_package_installs_upgrades_and_goes_and_keeps_events() {
     root.run(&["dpkg", "--remove", "eventstream"]);
     assert!(!root.path("usr/bin/eventstream").exists() && !root.path(UNIT).exists());
     assert!(root.path(CONFIGURATION).exists() && root.path(data).exists());
-    let said = root.run(&["dpkg", "--purge", "eventstream"]);
-    assert!(said.contains("stays in /var/lib/eventstream"), "{said}");
+    let reported = root.run(&["dpkg", "--purge", "eventstream"]);
+    assert!(reported.contains("stays in /var/lib/eventstream"), "{reported}");
     assert!(!root.path("etc/eventstream").exists() && root.path(data).exists());
 }
 
@@ -117,9 +120,9 @@ fn the_gateways_package_waits_for_a_configuration_and_runs_with_it() {
             return skipped("the_gateways_package_waits_for_a_configuration_and_runs_with_it", &reason.to_string());
         }
     };
-    let (folder, program) = (DataFolder::new(), binaries::gateway().to_path_buf());
+    let (dir, program) = (DataFolder::new(), binaries::gateway().to_path_buf());
     let contents = Contents { product: &GATEWAY, documented_by: program.clone(), program, version: "0.1.0".into() };
-    let package = eventstream_packaging::build(&contents, folder.path().parent().unwrap()).unwrap();
+    let package = eventstream_packaging::build(&contents, dir.path().parent().unwrap()).unwrap();
     assert_follows_policy(&package, &GATEWAY);
     root.install(&package);
     assert_unit_is_sound(&root, &GATEWAY);

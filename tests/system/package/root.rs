@@ -35,7 +35,7 @@ impl Root {
             let _guard = ARCHIVE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
             archive()?
         };
-        let root = Self(TempDir::new().map_err(|error| Error::of_io("a temporary folder", &error))?);
+        let root = Self(TempDir::new().map_err(|error| Error::of_io("a temporary directory", &error))?);
         capture(tool("tar").arg("--extract").arg("--file").arg(archive).arg("--directory").arg(root.0.path()))?;
         Ok(root)
     }
@@ -54,9 +54,10 @@ impl Root {
 
     pub fn run(&self, arguments: &[&str]) -> String {
         let output = self.command(arguments).output().unwrap();
-        let [said, errors] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        assert!(output.status.success(), "{arguments:?}: {}\n{said}{errors}", output.status);
-        said
+        let [reported, errors] =
+            [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        assert!(output.status.success(), "{arguments:?}: {}\n{reported}{errors}", output.status);
+        reported
     }
 
     /// Installs a package, or upgrades to it, as an administrator does.

@@ -47,18 +47,18 @@ impl<'a> Service<'a> {
     pub fn start(root: &'a Root) -> Self {
         let unit = Unit::of(root, &ENGINE);
         let (user, start) = (&unit.value("User"), unit.value("ExecStart"));
-        for folder in
+        for dir in
             [format!("/var/lib/{}", unit.value("StateDirectory")), format!("/run/{}", unit.value("RuntimeDirectory"))]
         {
-            root.run(&["install", "--directory", "--owner", user, "--group", user, &folder]);
+            root.run(&["install", "--directory", "--owner", user, "--group", user, &dir]);
         }
         let supervisor = Supervisor::at(root.path("run/notify"));
-        let rights = |key: &str| {
+        let capability_list = |key: &str| {
             let named = unit.value(key).to_lowercase().replace("cap_", "+");
             format!("-all,{}", named.split_whitespace().collect::<Vec<_>>().join(","))
         };
-        let ambient = rights("AmbientCapabilities");
-        let bounding = rights("CapabilityBoundingSet");
+        let ambient = capability_list("AmbientCapabilities");
+        let bounding = capability_list("CapabilityBoundingSet");
         let mut arguments = vec!["setpriv", "--reuid", user, "--regid", user, "--init-groups", "--no-new-privs"];
         arguments.extend(["--inh-caps", &ambient, "--ambient-caps", &ambient, "--bounding-set", &bounding]);
         arguments.extend(start.split_whitespace());

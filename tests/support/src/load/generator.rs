@@ -105,8 +105,8 @@ pub fn attempt(blast: &FilePath, kind: Kind, target: &Target) -> Result<()> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let reason = said.lines().rfind(|line| !line.trim().is_empty()).map(|line| line.trim_start_matches("blast: "));
+    let reported = String::from_utf8_lossy(&output.stderr);
+    let reason = reported.lines().rfind(|line| !line.trim().is_empty()).map(|line| line.trim_start_matches("blast: "));
     let reason = reason.map_or_else(|| output.status.to_string(), str::to_owned);
     Err(Error::failed(format!("`{}` does not work here: {reason}", kind.name())))
 }
@@ -125,18 +125,18 @@ mod tests {
     }
 
     #[test]
-    fn the_next_one_takes_the_place_of_one_that_does_not_work_and_the_reason_is_said() {
+    fn a_failing_generator_is_skipped_and_reported() {
         let refuses_gso = r#"[ $1 != gso ] || { echo "blast: UDP_SEGMENT: no such option" >&2; exit 2; }"#;
         let found = fastest(refuses_gso).unwrap();
         assert_eq!(found.kind, Kind::Udp);
-        let said = found.to_string();
-        assert_eq!(said, "Fastest generator here: `udp`; `gso` does not work here: UDP_SEGMENT: no such option");
+        let reported = found.to_string();
+        assert_eq!(reported, "Fastest generator here: `udp`; `gso` does not work here: UDP_SEGMENT: no such option");
         assert_eq!(fastest("exit 0").unwrap().to_string(), "Fastest generator here: `gso`");
         assert!(fastest("exit 2").unwrap_err().to_string().contains("`udp` does not work here"));
     }
 
     #[test]
-    fn nothing_is_sent_to_find_out() {
+    fn probing_sends_nothing() {
         let counted = r#"case "$*" in *"--count 0") exit 0;; esac; exit 1"#;
         assert_eq!(fastest(counted).unwrap().kind, Kind::Gso);
     }

@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_load_is_ended_early_and_still_counted() {
+    fn a_stopped_load_is_still_counted() {
         let mut command = process::bound_to_us("sh");
         command.args(["-c", "trap 'echo \"{\\\"sent_events\\\":4}\"; exit 0' TERM; while :; do sleep 0.02; done"]);
         let load = Running::start_command(command, Kind::Udp, 30.0).unwrap();
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn the_callers_arguments_take_the_defaults_place() {
+    fn the_callers_arguments_override_the_defaults() {
         let result = merged(list("udp --json --rate max --queue 0 --ids"), &list("--rate 100 --queue=1"));
         assert_eq!(result, list("udp --json --ids --rate 100 --queue=1"));
         assert_eq!(merged(list("udp --json --ids"), &[]), list("udp --json --ids"));

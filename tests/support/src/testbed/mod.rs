@@ -94,7 +94,7 @@ pub struct Testbed {
 
 impl Testbed {
     pub fn create(options: &Options) -> Result<Self> {
-        let turn = Turn::wait_for(Path::new(record::FOLDER))?;
+        let turn = Turn::wait_for(Path::new(record::DIRECTORY))?;
         remove_leftovers(&turn)?;
         let present = json(tool("ip").args(["-json", "address", "show"]))?;
         let (number, mut record) = claim(&turn, options.purpose, &present)?;
@@ -185,7 +185,7 @@ impl Drop for Testbed {
         let Some(record) = self.record.take() else {
             return;
         };
-        if Turn::wait_for(Path::new(record::FOLDER)).is_ok_and(|_turn| remove(&self.link)) {
+        if Turn::wait_for(Path::new(record::DIRECTORY)).is_ok_and(|_turn| remove(&self.link)) {
             record.remove();
         }
     }
@@ -210,7 +210,7 @@ impl Link {
 
     /// Returns the links of all testbeds whose owners are running, including this process.
     pub fn living() -> Vec<Link> {
-        record::living(Path::new(record::FOLDER)).iter().filter_map(Link::from_json).collect()
+        record::living(Path::new(record::DIRECTORY)).iter().filter_map(Link::from_json).collect()
     }
 
     /// Returns a command that runs in the senders' namespace and is killed when this process exits.
@@ -350,8 +350,8 @@ pub(crate) fn end_processes_in(namespace: &str) {
 
 /// Configures IPv6 to minimize the kernel's own traffic on the link. Applies to the calling thread's namespace.
 fn configure_ipv6(device: &str, wanted: bool) -> Result<()> {
-    let folder = Path::new("/proc/sys/net/ipv6/conf").join(device);
-    if !folder.exists() {
+    let dir = Path::new("/proc/sys/net/ipv6/conf").join(device);
+    if !dir.exists() {
         // The kernel has no IPv6 support, so there is nothing to disable.
         return if wanted { Err(Error::failed("this kernel has no IPv6")) } else { Ok(()) };
     }
@@ -366,7 +366,7 @@ fn configure_ipv6(device: &str, wanted: bool) -> Result<()> {
         ("disable_ipv6", disable),
     ];
     for (key, value) in settings {
-        let file = folder.join(key);
+        let file = dir.join(key);
         fs::write(&file, value).map_err(|error| Error::of_io(&file.display().to_string(), &error))?;
     }
     Ok(())

@@ -10,7 +10,7 @@ use crate::process::{bound_to_us, capture, find_program, tool};
 use crate::testbed::end_processes_in;
 use crate::{Error, Result};
 
-const FOLDER: &str = "/run/netns";
+const DIRECTORY: &str = "/run/netns";
 const PREFIX: &str = "esc-cluster-";
 
 /// A cluster network. Dropping it removes the namespaces and kills the processes in them.
@@ -91,7 +91,7 @@ fn remove(namespace: &str) {
 /// Removes namespaces left behind by killed runs.
 fn remove_leftovers() {
     let names =
-        fs::read_dir(FOLDER).into_iter().flatten().flatten().filter_map(|file| file.file_name().into_string().ok());
+        fs::read_dir(DIRECTORY).into_iter().flatten().flatten().filter_map(|file| file.file_name().into_string().ok());
     for name in names {
         let process = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next());
         if process.is_some_and(|process| !Path::new("/proc").join(process).exists()) {

@@ -12,12 +12,12 @@ use serde_json::Value;
 
 use crate::{Error, Result};
 
-pub const FOLDER: &str = "/run/eventstream/testbeds";
+pub const DIRECTORY: &str = "/run/eventstream/testbeds";
 
 /// An exclusive lock for creating and removing testbeds, released on drop.
 #[derive(Debug)]
 pub struct Turn {
-    folder: PathBuf,
+    dir: PathBuf,
     _lock: File,
 }
 
@@ -29,17 +29,17 @@ pub struct Record {
 }
 
 impl Turn {
-    pub fn wait_for(folder: &Path) -> Result<Self> {
-        let text = |error| Error::of_io(&folder.display().to_string(), &error);
-        fs::create_dir_all(folder).map_err(text)?;
-        let lock = open(&folder.join("lock")).map_err(text)?;
+    pub fn wait_for(dir: &Path) -> Result<Self> {
+        let text = |error| Error::of_io(&dir.display().to_string(), &error);
+        fs::create_dir_all(dir).map_err(text)?;
+        let lock = open(&dir.join("lock")).map_err(text)?;
         lock.lock().map_err(text)?;
-        Ok(Turn { folder: folder.to_path_buf(), _lock: lock })
+        Ok(Turn { dir: dir.to_path_buf(), _lock: lock })
     }
 
     /// Claims a name. Returns `None` if it is in use or a dead owner left its record behind.
     pub fn claim(&self, name: &str) -> Result<Option<Record>> {
-        let path = self.folder.join(format!("{name}.json"));
+        let path = self.dir.join(format!("{name}.json"));
         if path.exists() {
             return Ok(None);
         }
@@ -52,7 +52,7 @@ impl Turn {
     /// Locks and returns the records whose owners have exited.
     pub fn leftovers(&self) -> Result<Vec<(Record, Value)>> {
         let mut found = Vec::new();
-        for path in files(&self.folder) {
+        for path in files(&self.dir) {
             let Ok(mut file) = open(&path) else { continue };
             match file.try_lock() {
                 Ok(()) => {
@@ -83,9 +83,9 @@ impl Record {
 }
 
 /// Returns the contents of the records whose owners are running.
-pub fn living(folder: &Path) -> Vec<Value> {
+pub fn living(dir: &Path) -> Vec<Value> {
     let mut found = Vec::new();
-    for path in files(folder) {
+    for path in files(dir) {
         // A shared lock fails only while an owner holds the exclusive lock, so concurrent readers do not interfere.
         if let Ok(mut file) = File::open(&path)
             && matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock))
@@ -96,8 +96,8 @@ pub fn living(folder: &Path) -> Vec<Value> {
     found
 }
 
-fn files(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> =
         entries.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|end| end == "json")).collect();
     paths.sort();
@@ -123,28 +123,28 @@ mod tests {
     #[test]
     fn a_name_is_claimed_once_and_its_owner_is_seen_alive() {
         let scratch = tempfile::tempdir().unwrap();
-        let folder = scratch.path().join("records");
-        let turn = Turn::wait_for(&folder).unwrap();
+        let dir = scratch.path().join("records");
+        let turn = Turn::wait_for(&dir).unwrap();
         let mut record = turn.claim("a").unwrap().unwrap();
         record.write(&json!({"iface": "x"})).unwrap();
         assert!(turn.claim("a").unwrap().is_none());
         assert!(turn.leftovers().unwrap().is_empty());
-        assert_eq!(living(&folder), vec![json!({"iface": "x"})]);
+        assert_eq!(living(&dir), vec![json!({"iface": "x"})]);
         record.remove();
-        assert!(living(&folder).is_empty());
+        assert!(living(&dir).is_empty());
         assert!(turn.claim("a").unwrap().is_some());
     }
 
     #[test]
     fn a_record_whose_owner_is_gone_is_left_over() {
         let scratch = tempfile::tempdir().unwrap();
-        let folder = scratch.path().join("records");
-        let turn = Turn::wait_for(&folder).unwrap();
+        let dir = scratch.path().join("records");
+        let turn = Turn::wait_for(&dir).unwrap();
         let mut record = turn.claim("a").unwrap().unwrap();
         record.write(&json!(1)).unwrap();
         drop(record);
         drop(turn.claim("b").unwrap());
-        assert!(living(&folder).is_empty());
+        assert!(living(&dir).is_empty());
         assert!(turn.claim("a").unwrap().is_none());
         let contents: Vec<Value> = turn.leftovers().unwrap().into_iter().map(|(_, content)| content).collect();
         assert_eq!(contents, vec![json!(1), Value::Null]);

@@ -21,23 +21,23 @@ fn answer(to: Ipv4Addr, port: u16, bytes: &[u8]) -> String {
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     stream.write_all(bytes).unwrap();
     let _ = stream.shutdown(Shutdown::Write);
-    let mut said = Vec::new();
-    match stream.read_to_end(&mut said) {
+    let mut reported = Vec::new();
+    match stream.read_to_end(&mut reported) {
         Err(error) if error.kind() != ErrorKind::ConnectionReset => panic!("{error}"),
-        _ => String::from_utf8_lossy(&said).into_owned(),
+        _ => String::from_utf8_lossy(&reported).into_owned(),
     }
 }
 
 #[test]
-fn a_stranger_can_neither_publish_nor_read_nor_learn_anything() {
-    let Some(link) = Veth::create("a_stranger_can_neither_publish_nor_read_nor_learn_anything") else { return };
+fn an_unauthenticated_client_cannot_publish_read_or_probe() {
+    let Some(link) = Veth::create("an_unauthenticated_client_cannot_publish_read_or_probe") else { return };
     let users = Users::new();
     let token = users.add("owner", &["--publish", "#", "--subscribe", "#", "--admin", "report"]);
     let (listen, admin) = (format!("tcp_address: {}", link.engine_ip), format!("address: {}", link.engine_ip));
     let engine = Setup::default().listen(&listen).admin(&admin).config(&users.section("")).with_http().start();
     let (to, tcp, http) = (link.engine_ip, engine.tcp_port(), engine.http_port());
     let owner = publisher(&Endpoint::new(format!("{to}:{tcp}")).token(&token));
-    let publish = || owner.publish(Message::new(SECRET, SECRET)).unwrap().wait_for(PATIENCE).expect("an answer");
+    let publish = || owner.publish(Message::new(SECRET, SECRET)).unwrap().wait_for(PATIENCE).expect("a response");
     assert!(publish().unwrap().is_ok());
     let run_id = engine.status()["run_id"].as_str().expect("a run ID").to_owned();
 
@@ -58,22 +58,22 @@ fn a_stranger_can_neither_publish_nor_read_nor_learn_anything() {
         b"GET /report HTTP/1.1\r\n\r\n".to_vec(),
     ];
     let paths = ["/metrics", "/report", "/health", "/readyz", "/livez", "/", "/version"];
-    let (told, answers) = link
+    let (response, answers) = link
         .in_namespace(|| {
-            let told: Vec<String> = attempts.iter().map(|bytes| answer(to, tcp, bytes)).collect();
+            let response: Vec<String> = attempts.iter().map(|bytes| answer(to, tcp, bytes)).collect();
             let get = |path| get_over(TcpStream::connect((to, http)).unwrap(), path, None).unwrap();
-            (told, paths.map(get))
+            (response, paths.map(get))
         })
         .unwrap();
     assert!(publish().unwrap().is_ok());
 
     let version = env!("CARGO_PKG_VERSION");
-    for said in told.iter().chain(answers.iter().map(|answer| &answer.body)) {
+    for reported in response.iter().chain(answers.iter().map(|answer| &answer.body)) {
         for fact in [SECRET, "owner", &run_id, version, "eventstream", "max_frame", "subscribe\"", "running"] {
-            assert!(!said.contains(fact), "{fact}: {said}");
+            assert!(!reported.contains(fact), "{fact}: {reported}");
         }
     }
-    assert!(told[1..].iter().all(|said| said.contains("$esc/error")), "{told:#?}");
+    assert!(response[1..].iter().all(|reported| reported.contains("$esc/error")), "{response:#?}");
     let refused = &answers[0];
     assert_eq!(refused.status, 401);
     for (path, answer) in paths.iter().zip(&answers) {

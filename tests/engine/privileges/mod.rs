@@ -13,7 +13,7 @@ use eventstream_tests::veth::Veth;
 
 const NOBODY: u32 = 65534;
 
-/// Returns a wrapper that starts the engine through the shell prefix `words`, in which `$folder` is the configuration
+/// Returns a wrapper that starts the engine through the shell prefix `words`, in which `$dir` is the configuration
 /// directory. Reports a skip and returns `None` without root.
 fn as_root(test: &str, words: &str) -> Option<[String; 4]> {
     if !rustix::process::geteuid().is_root() || eventstream_support::process::find_program("setpriv").is_none() {
@@ -21,7 +21,7 @@ fn as_root(test: &str, words: &str) -> Option<[String; 4]> {
         return None;
     }
     // The script's arguments are the engine binary, `run`, `--config` and the file.
-    let script = format!("folder=${{4%/*}}; {words} \"$@\"");
+    let script = format!("dir=${{4%/*}}; {words} \"$@\"");
     Some(["sh".to_owned(), "-c".to_owned(), script, "start".to_owned()])
 }
 
@@ -31,7 +31,7 @@ fn publish(engine: &Engine, events: usize, bytes: usize) {
     let payload = vec![7; bytes];
     let receipts: Vec<_> = (0..events).map(|_| publisher.publish(Message::new("a", &payload)).unwrap()).collect();
     for receipt in receipts {
-        receipt.wait_for(PATIENCE).expect("an answer in time").unwrap();
+        receipt.wait_for(PATIENCE).expect("an ack before the timeout").unwrap();
     }
 }
 

@@ -12,16 +12,16 @@ use super::{NOBODY, as_root, publish};
 const RUN_AS_NOBODY: &str = "process: {user: nobody}\n";
 
 /// Gives `nobody` the directory that holds the configuration, the control socket and the report.
-const OWN_FOLDER: &str = "chown -R nobody \"$folder\"; exec";
+const CHOWN_DIRECTORY: &str = "chown -R nobody \"$dir\"; exec";
 
 #[test]
 fn root_starts_an_engine_that_runs_as_another_user() {
     const TEST: &str = "root_starts_an_engine_that_runs_as_another_user";
-    let Some(start) = as_root(TEST, OWN_FOLDER) else { return };
-    let folder = DataFolder::new();
-    fs::create_dir(folder.path()).unwrap();
-    chown(folder.path(), Some(NOBODY), None).unwrap();
-    let config = folder.storage("") + RUN_AS_NOBODY;
+    let Some(start) = as_root(TEST, CHOWN_DIRECTORY) else { return };
+    let dir = DataFolder::new();
+    fs::create_dir(dir.path()).unwrap();
+    chown(dir.path(), Some(NOBODY), None).unwrap();
+    let config = dir.storage("") + RUN_AS_NOBODY;
     let engine = Setup::default().config(&config).wrapped_by(&start).start();
     let found = threads(&engine);
     assert!(found.values().all(|thread| thread.uid == NOBODY), "{found:#x?}");
@@ -32,34 +32,33 @@ fn root_starts_an_engine_that_runs_as_another_user() {
     let socket = engine.socket();
     engine.drain().assert_balanced();
     assert!(!socket.exists());
-    let lock = fs::metadata(folder.path().join("lock")).unwrap();
+    let lock = fs::metadata(dir.path().join("lock")).unwrap();
     assert_eq!(lock.uid(), NOBODY);
 }
 
 #[test]
 fn a_user_that_cannot_use_the_files_is_refused_at_the_start() {
     const TEST: &str = "a_user_that_cannot_use_the_files_is_refused_at_the_start";
-    let Some(start) = as_root(TEST, OWN_FOLDER) else { return };
-    let folder = DataFolder::new();
-    fs::create_dir(folder.path()).unwrap();
-    fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    let Some(start) = as_root(TEST, CHOWN_DIRECTORY) else { return };
+    let dir = DataFolder::new();
+    fs::create_dir(dir.path()).unwrap();
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let refused = |config: &str| Setup::default().config(config).wrapped_by(&start).launch().refused();
-    let (status, said) = refused(&(folder.storage("") + RUN_AS_NOBODY));
-    let expected =
-        format!("process.user: the user `nobody` cannot write {} (storage.directory)", folder.path().display());
-    assert!(status.code() == Some(2) && said.contains(&expected), "{said}");
-    let (status, said) = refused("process: {user: not-a-user}\n");
-    assert!(status.code() == Some(2) && said.contains("this host has no user `not-a-user`"), "{said}");
+    let (status, reported) = refused(&(dir.storage("") + RUN_AS_NOBODY));
+    let expected = format!("process.user: the user `nobody` cannot write {} (storage.directory)", dir.path().display());
+    assert!(status.code() == Some(2) && reported.contains(&expected), "{reported}");
+    let (status, reported) = refused("process: {user: not-a-user}\n");
+    assert!(status.code() == Some(2) && reported.contains("this host has no user `not-a-user`"), "{reported}");
 }
 
 #[test]
 fn only_root_changes_the_user() {
     const TEST: &str = "only_root_changes_the_user";
-    let Some(start) = as_root(TEST, "chown -R daemon \"$folder\"; exec setpriv --reuid daemon --clear-groups") else {
+    let Some(start) = as_root(TEST, "chown -R daemon \"$dir\"; exec setpriv --reuid daemon --clear-groups") else {
         return;
     };
-    let (status, said) = Setup::default().config(RUN_AS_NOBODY).wrapped_by(&start).launch().refused();
-    assert!(status.code() == Some(2) && said.contains("cannot change to the user `nobody`"), "{said}");
+    let (status, reported) = Setup::default().config(RUN_AS_NOBODY).wrapped_by(&start).launch().refused();
+    assert!(status.code() == Some(2) && reported.contains("cannot change to the user `nobody`"), "{reported}");
     // Naming the current user needs no privileges.
     let config = "process: {user: daemon}\n";
     Setup::default().config(config).wrapped_by(&start).start().drain().assert_balanced();

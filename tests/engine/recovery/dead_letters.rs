@@ -43,7 +43,7 @@ fn filled(path: &Path) {
 }
 
 #[test]
-fn letters_are_listed_shown_counted_and_purged_by_filters() {
+fn dead_letters_are_listed_shown_counted_and_purged_by_filter() {
     let scratch = TempDir::new().unwrap();
     filled(scratch.path());
     let count = |words: &str| {

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use eventstream_tests::certificates::Authority;
+use eventstream_tests::certificates::TestCa;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
 use eventstream_tests::skipped;
@@ -11,7 +11,7 @@ use eventstream_tests::users::Users;
 use serde_json::json;
 
 #[test]
-fn callers_have_the_rights_of_their_tokens() {
+fn callers_have_the_permissions_of_their_tokens() {
     let users = Users::new();
     let press = users.add("press-7", &["--publish", "press/7/#", "--subscribe", "orders/+"]);
     let shop = users.add("shop", &["--publish", "orders/#"]);
@@ -48,7 +48,7 @@ fn callers_have_the_rights_of_their_tokens() {
 }
 
 #[test]
-fn wrong_tokens_of_one_caller_lock_out_nobody() {
+fn one_callers_wrong_tokens_do_not_lock_out_others() {
     let users = Users::new();
     let press = users.add("press-7", &["--publish", "press/7/#"]);
     let engine = Setup::default().config(&users.section("max_auth_failures: 12")).start();
@@ -67,7 +67,7 @@ fn wrong_tokens_of_one_caller_lock_out_nobody() {
 }
 
 #[test]
-fn a_revoked_token_with_many_requests_in_flight_locks_out_nobody_at_its_address() {
+fn a_revoked_token_with_many_requests_does_not_lock_out_its_address() {
     let users = Users::new();
     let bearer = |name: &str| format!("Bearer {}", users.add(name, &["--publish", "a", "--subscribe", "a"]));
     let (revoked, other) = (bearer("revoked"), bearer("other"));
@@ -96,7 +96,7 @@ fn tokens_are_encrypted_on_both_sides() {
     if Command::new("curl").arg("--version").output().is_err() {
         return skipped("tokens_are_encrypted_on_both_sides", "there is no curl");
     }
-    let authority = Authority::new();
+    let authority = TestCa::new();
     let (signed, own) = (authority.sign("127.0.0.1"), authority.sign_until("127.0.0.1", 2998));
     let users = Users::new();
     let press = users.add("press-7", &["--publish", "press/7/#"]);
@@ -105,7 +105,7 @@ fn tokens_are_encrypted_on_both_sides() {
     let files = format!(", tls: {{certificate_file: {}, key_file: {}}}", own.certificate.display(), own.key.display());
     let gateway = Gateway::start_with(&engine, &trusted, &files, "");
     let url = gateway.url("/v1/events?topic=press/7/temp").replace("http://", "https://");
-    let publish = |version: &str, trusted: &Authority| {
+    let publish = |version: &str, trusted: &TestCa| {
         let mut curl = Command::new("curl");
         curl.args([version, "--silent", "--show-error", "--noproxy", "*", "--data", "23.5"]);
         curl.args(["--oauth2-bearer", &press]).arg("--cacert").arg(trusted.file());
@@ -113,12 +113,12 @@ fn tokens_are_encrypted_on_both_sides() {
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
     };
     for version in ["--http1.1", "--http2"] {
-        let said = publish(version, &authority);
-        assert!(said.contains("\"status\":\"processed\""), "{version}: {said}");
+        let reported = publish(version, &authority);
+        assert!(reported.contains("\"status\":\"processed\""), "{version}: {reported}");
     }
 
     // A renewed certificate is used without a restart.
-    let other = Authority::new();
+    let other = TestCa::new();
     let renewed = other.sign("127.0.0.1");
     std::fs::copy(renewed.certificate, own.certificate).unwrap();
     std::fs::copy(renewed.key, own.key).unwrap();

@@ -23,7 +23,7 @@ const IPC_LOCK: u64 = 1 << 14;
 const BPF: u64 = 1 << 39;
 
 /// The default capability set of a container.
-const OF_A_CONTAINER: &str = "-all,+chown,+dac_override,+fsetid,+fowner,+mknod,+net_raw,+setgid,+setuid,+setfcap,+setpcap,+net_bind_service,+sys_chroot,+kill,+audit_write";
+const CONTAINER_CAPABILITIES: &str = "-all,+chown,+dac_override,+fsetid,+fowner,+mknod,+net_raw,+setgid,+setuid,+setfcap,+setpcap,+net_bind_service,+sys_chroot,+kill,+audit_write";
 
 /// A thread's capabilities and user ID, and whether it has both `no_new_privs` and a seccomp filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub struct Thread {
 
 /// The engine's threads by name.
 pub fn threads(engine: &Engine) -> BTreeMap<String, Thread> {
-    let folder = format!("/proc/{}/task", engine.pid().as_raw_nonzero());
+    let dir = format!("/proc/{}/task", engine.pid().as_raw_nonzero());
     let read = |entry: fs::DirEntry| {
         let status = fs::read_to_string(entry.path().join("status")).ok()?;
         let value =
@@ -48,7 +48,7 @@ pub fn threads(engine: &Engine) -> BTreeMap<String, Thread> {
         };
         Some((value("Name:").to_owned(), thread))
     };
-    fs::read_dir(folder).unwrap().flatten().filter_map(read).collect()
+    fs::read_dir(dir).unwrap().flatten().filter_map(read).collect()
 }
 
 /// Asserts that the control thread has exactly `capabilities` and the others have none. Polls, because some threads may
@@ -71,8 +71,8 @@ fn assert_only_control_has(engine: &Engine, uid: u32, capabilities: u64) {
 }
 
 #[test]
-fn root_keeps_what_an_interface_takes_on_the_control_thread_alone() {
-    const TEST: &str = "root_keeps_what_an_interface_takes_on_the_control_thread_alone";
+fn only_the_control_thread_keeps_xdp_capabilities() {
+    const TEST: &str = "only_the_control_thread_keeps_xdp_capabilities";
     let Some(link) = Veth::create(TEST) else { return };
     let engine = Setup::default().interface(&link.iface).start();
     assert_only_control_has(&engine, 0, NET_BIND_SERVICE | NET_ADMIN | NET_RAW | IPC_LOCK | BPF);
@@ -84,16 +84,16 @@ fn root_keeps_what_an_interface_takes_on_the_control_thread_alone() {
 }
 
 #[test]
-fn a_service_keeps_the_rights_of_its_unit_on_the_control_thread_alone() {
-    const TEST: &str = "a_service_keeps_the_rights_of_its_unit_on_the_control_thread_alone";
+fn only_the_control_thread_keeps_the_units_capabilities() {
+    const TEST: &str = "only_the_control_thread_keeps_the_units_capabilities";
     let unit = include_str!("../../../packaging/eventstream.service");
     let ambient = unit.lines().find_map(|line| line.strip_prefix("AmbientCapabilities=")).unwrap();
-    let rights = format!("-all,{}", ambient.to_lowercase().replace("cap_", "+").replace(' ', ","));
+    let capability_list = format!("-all,{}", ambient.to_lowercase().replace("cap_", "+").replace(' ', ","));
     let Some(start) = as_root(
         TEST,
         &format!(
-            "chown -R nobody \"$folder\"; exec setpriv --reuid nobody --regid nogroup --clear-groups --no-new-privs \
-         --inh-caps={rights} --ambient-caps={rights} --bounding-set={rights}"
+            "chown -R nobody \"$dir\"; exec setpriv --reuid nobody --regid nogroup --clear-groups --no-new-privs \
+         --inh-caps={capability_list} --ambient-caps={capability_list} --bounding-set={capability_list}"
         ),
     ) else {
         return;
@@ -109,7 +109,7 @@ fn in_a_container_a_reload_still_adds_a_port_below_1024() {
     let Some(start) = as_root(
         TEST,
         &format!(
-            "exec unshare --net --mount --uts --ipc sh -c 'ip link set lo up; exec setpriv --inh-caps=-all --bounding-set={OF_A_CONTAINER} \"$@\"' sh"
+            "exec unshare --net --mount --uts --ipc sh -c 'ip link set lo up; exec setpriv --inh-caps=-all --bounding-set={CONTAINER_CAPABILITIES} \"$@\"' sh"
         ),
     ) else {
         return;
@@ -124,23 +124,23 @@ fn in_a_container_a_reload_still_adds_a_port_below_1024() {
 }
 
 #[test]
-fn root_keeps_the_right_to_files_of_another_user_where_they_are_opened() {
-    const TEST: &str = "root_keeps_the_right_to_files_of_another_user_where_they_are_opened";
+fn the_log_thread_keeps_access_to_another_users_files() {
+    const TEST: &str = "the_log_thread_keeps_access_to_another_users_files";
     if as_root(TEST, "").is_none() {
         return;
     }
-    let folder = DataFolder::new();
-    fs::create_dir(folder.path()).unwrap();
-    chown(folder.path(), Some(NOBODY), None).unwrap();
-    fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o700)).unwrap();
+    let dir = DataFolder::new();
+    fs::create_dir(dir.path()).unwrap();
+    chown(dir.path(), Some(NOBODY), None).unwrap();
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o700)).unwrap();
     // Each segment is a new file.
-    let engine = Setup::default().config(&folder.storage("segment_bytes: 4194304")).start();
+    let engine = Setup::default().config(&dir.storage("segment_bytes: 4194304")).start();
     let found = threads(&engine);
     assert_eq!(found["log"].capabilities, CHOWN | DAC_OVERRIDE, "{found:#x?}");
     assert!(found.iter().all(|(name, thread)| !name.starts_with("data") || thread.capabilities == 0), "{found:#x?}");
     publish(&engine, 200, 60_000);
     engine.drain().assert_balanced();
-    let segments: Vec<_> = fs::read_dir(folder.path().join("log/default")).unwrap().flatten().collect();
+    let segments: Vec<_> = fs::read_dir(dir.path().join("log/default")).unwrap().flatten().collect();
     assert!(segments.len() > 2, "{segments:?}");
     assert!(
         segments.iter().all(|file| file.metadata().unwrap().uid() == NOBODY),
@@ -149,7 +149,7 @@ fn root_keeps_the_right_to_files_of_another_user_where_they_are_opened() {
 }
 
 #[test]
-fn what_a_container_refuses_to_take_is_said_and_costs_nothing_else() {
+fn failing_to_drop_privileges_is_logged_and_not_fatal() {
     // The engine inherits the seccomp filter of the thread that spawns it.
     let run = || {
         let refused = [(libc::SYS_seccomp, Vec::new())].into_iter().collect();
@@ -158,8 +158,8 @@ fn what_a_container_refuses_to_take_is_said_and_costs_nothing_else() {
         let filter: BpfProgram = filter.try_into().unwrap();
         seccompiler::apply_filter(&filter).unwrap();
         let engine = Setup::default().start();
-        let said = engine.heard("the kernel refuses to take rights from the process", PATIENCE);
-        assert!(said.is_some(), "{:#?}", engine.log());
+        let reported = engine.heard("the kernel refuses to take rights from the process", PATIENCE);
+        assert!(reported.is_some(), "{:#?}", engine.log());
         let ended = engine.drain();
         ended.assert_balanced();
         assert_eq!(ended.log.iter().filter(|line| line.contains("refuses")).count(), 1, "{:#?}", ended.log);
