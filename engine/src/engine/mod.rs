@@ -1,11 +1,11 @@
-//! The engine as a whole: built from a configuration, observed, controlled, and drained.
+//! Starts, monitors, controls and shuts down an engine.
 //!
 //! ```text
 //!   Engine::builder().config(..).handlers(..).start()
 //!        │ nic::open ─► plan ─► pools, queues, agents ─► runners           (build)
 //!        ▼
-//!   running: data threads step agents; the control thread evaluates        (control)
-//!        │ drain: refuse ─► empty in path order ─► kernel counters ─► detach ─► stop
+//!   running: data threads step agents; the control thread evaluates load   (control)
+//!        │ drain: stop ingest ─► drain each stage ─► read kernel counters ─► detach ─► stop
 //!        ▼
 //!   Report with the ledger
 //! ```
@@ -39,7 +39,7 @@ pub use crate::storage::letters::LetterFilter;
 pub use crate::storage::{LetterControl, ReplayOrder, ReplayStatus};
 use control::{Shared, control_loop};
 
-/// Why the engine did not start.
+/// The error returned when the engine fails to start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineError(pub String);
 
@@ -51,48 +51,52 @@ impl fmt::Display for EngineError {
 
 impl std::error::Error for EngineError {}
 
-/// Collects what an engine needs.
+/// Configures and starts an [`Engine`].
 pub struct EngineBuilder<F> {
     config: Config,
     handlers: F,
     holds_clients: bool,
 }
 
-/// A running engine. Dropping it without [`drain`](Engine::drain) stops the threads and loses what is in flight.
+/// A running engine. Dropping it without calling [`drain`](Engine::drain) stops the threads and loses the events in
+/// flight.
 pub struct Engine {
     shared: Arc<Shared>,
     control: Option<JoinHandle<()>>,
 }
 
 impl Engine {
-    /// A builder with the default configuration and the default handler.
+    /// Returns a builder with the default configuration and the default handler.
     pub fn builder() -> EngineBuilder<fn(Class, usize) -> CountingHandler> {
         EngineBuilder { config: Config::default(), handlers: |_, _| CountingHandler::default(), holds_clients: false }
     }
 
-    /// For observing and steering the engine from other threads.
+    /// Returns a handle for monitoring and controlling the engine from other threads.
     pub fn control(&self) -> Control {
         Control::new(self.shared.clone())
     }
 
-    /// Takes in nothing more, lets everything in flight end, and returns the final report.
+    /// Shuts down gracefully: stops accepting events, waits for those in flight to complete, and returns the final
+    /// report.
     ///
-    /// What has not ended after the configured time, because a handler does not return, stays `in flight` in the
-    /// report, and `balanced` is false.
+    /// If a handler does not return within the drain timeout, the remaining events appear as `in flight` in the report,
+    /// and `balanced` is false.
     ///
     /// # Panics
-    /// In debug builds, when everything has ended and a frame slot did not come back: a defect. The log names the slot.
+    ///
+    /// In debug builds, panics if all events completed but a frame slot was not returned to its pool. This indicates a
+    /// bug. The log identifies the slot.
     pub fn drain(mut self) -> Report {
         let drained = self.shared.by_control(Shared::drain);
         self.stop_control();
-        debug_assert!(drained.lost_slots == 0, "{} frame slots are lost", drained.lost_slots);
+        debug_assert!(drained.lost_slots == 0, "{} frame slots leaked", drained.lost_slots);
         drained.report
     }
 
     fn stop_control(&mut self) {
         self.shared.stop_control();
         if let Some(control) = self.control.take() {
-            // The panic hook has logged a control thread that panicked.
+            // If the control thread panicked, the panic hook has already logged it.
             let _ = control.join();
         }
     }
@@ -112,17 +116,18 @@ impl<F: HandlerFactory> EngineBuilder<F> {
         self
     }
 
-    /// Called once for each worker, with its class and number.
+    /// Sets the handler factory. It is called once per worker, with the worker's class and index.
     pub fn handlers<G: HandlerFactory>(self, handlers: G) -> EngineBuilder<G> {
         EngineBuilder { config: self.config, handlers, holds_clients: self.holds_clients }
     }
 
-    /// Lets TCP clients wait until [`Control::admit_clients`], so that the program can finish its set-up before.
+    /// Delays accepting TCP clients until [`Control::admit_clients`] is called, so that the application can finish its
+    /// setup first.
     pub fn hold_clients(self) -> Self {
         Self { holds_clients: true, ..self }
     }
 
-    /// Opens the interface and the sockets, starts the threads.
+    /// Opens the interface and the sockets, and starts the threads.
     pub fn start(mut self) -> Result<Engine, EngineError> {
         let started = Instant::now();
         let mut config = self.config;
@@ -146,16 +151,17 @@ impl<F: HandlerFactory> EngineBuilder<F> {
         let machine = Machine::discover().with_disk_of(config.storage.directory.as_deref());
         if !machine.is_this_system {
             return Err(EngineError(
-                "hwloc describes another machine, not this host; only `eventstream topology` can use that description"
+                "the hwloc topology describes another machine, not this host; only `eventstream topology` can use \
+                 such a topology"
                     .into(),
             ));
         }
         let refused = |error: PlanError| EngineError(error.to_string());
-        // A layout that cannot work is refused before the interface is touched.
+        // Reject an invalid layout before changing anything on the interface.
         let (wanted, unknown) = Nic::wanted(&config).map_err(refused)?;
         let memory_node = match unknown {
             None => Plan::derive(&config, &machine, &wanted).map_err(refused)?.nic_node,
-            // Opening says more.
+            // Opening the interface below reports a more specific error.
             Some(_) => None,
         };
         let mut nic = sources::open_nic(&config, memory_node)?;
@@ -175,8 +181,8 @@ impl<F: HandlerFactory> EngineBuilder<F> {
         built.observers.blocks.extend(access.as_ref().map(|access| access.counters()));
         if are_huge_pages_forbidden() {
             tracing::warn!(
-                "the container's hugetlb limit forbids the host's huge pages; frame pools use small pages, which is slower. Raise the \
-                 limit to use huge pages"
+                "the container's hugetlb limit prevents the use of huge pages; frame pools use regular pages, \
+                 which is slower. Raise the limit to use huge pages"
             );
         }
         let parts = control::Parts { config, plan, clock, run_id, nic, napi, state, built, tls, admin_tls, access };
@@ -191,7 +197,8 @@ impl<F: HandlerFactory> EngineBuilder<F> {
     }
 }
 
-/// Reads the certificates and users that a start or a reload would read. The reason on failure names the key and the file.
+/// Checks that the certificate and user files in `config` can be loaded, as a start or reload would load them. The
+/// error names the configuration key and the file.
 pub fn check_files(config: &Config) -> Result<(), String> {
     for (tls, section) in [(&config.tls, "tls"), (&config.admin.tls, "admin.tls")] {
         if tls.is_on() {
@@ -211,7 +218,7 @@ pub fn check_certificates(config: &Config) -> Result<(), String> {
     check_files(config)
 }
 
-/// Polls `done` until it returns true or `timeout` is over. Returns whether it did.
+/// Polls `done` until it returns true or `timeout` expires. Returns `false` on timeout.
 fn wait_until(timeout: Duration, mut done: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + timeout;
     loop {
@@ -225,7 +232,7 @@ fn wait_until(timeout: Duration, mut done: impl FnMut() -> bool) -> bool {
     }
 }
 
-/// Whether an operator may set this state.
+/// Returns whether an operator may set this state.
 pub const fn is_operator_state(state: State) -> bool {
     !matches!(state, State::Draining)
 }

@@ -11,10 +11,10 @@ use crate::runtime::agent::Agent;
 use crate::runtime::clock::Nanos;
 use crate::topology::{AgentPlan, Role};
 
-/// The sources that have been built, until their dispatchers are.
+/// The datagram sources that have been built but are not yet attached to their dispatchers.
 pub(crate) struct DatagramSources {
     topics: Arc<TopicTableCell>,
-    /// Frame pool and signals of each source, by the name of its dispatcher.
+    /// The frame pool index and backpressure signals of each source, keyed by dispatcher name.
     by_dispatcher: HashMap<String, Vec<(u8, Arc<Backpressure>)>>,
 }
 
@@ -23,7 +23,7 @@ impl DatagramSources {
         Self { topics, by_dispatcher: HashMap::new() }
     }
 
-    /// Connects the source's side. TCP agents have credits instead.
+    /// Enables backpressure on a datagram source. TCP agents are left unchanged, because they use credits instead.
     pub fn connect(
         &mut self,
         context: &mut Context<'_>,
@@ -46,7 +46,7 @@ impl DatagramSources {
         intake.with_backpressure(signals, Box::new(lane_of), source.role != Role::Udp)
     }
 
-    /// Connects the dispatcher's side.
+    /// Attaches a dispatcher to the backpressure signals of its sources.
     pub fn attach(&mut self, context: &mut Context<'_>, dispatcher: Dispatcher) -> Dispatcher {
         let limits = BurstLimits {
             blocking_ns: context.config.control.burst.as_nanos() as Nanos,

@@ -1,4 +1,5 @@
-//! Building the way of replicated topics: links first, the agents behind them when all else is there, and this host's node last.
+//! Builds the pipeline for replicated topics. The links are created first, the agents once the rest of the engine has
+//! been built, and the local cluster node last.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -44,21 +45,21 @@ use crate::worker::{HandlerFactory, RetryPolicy, RetryQueue, Worker, WorkerSpec}
 
 const LOG_TARGET: &str = "eventstream::engine::cluster";
 
-/// The lane's worker, as reports name it.
+/// The name under which the worker for replicated topics appears in reports.
 const WORKER: &str = "replicated";
-/// Events between admission and the worker: more than the largest batch has.
+/// Capacity of the ring between admission and the worker, in events. Exceeds the size of the largest batch.
 const RING: usize = 1 << 15;
-/// Events at the worker and with raft.
+/// Maximum number of events in flight in the worker and in raft.
 const PLACES: u32 = 1 << 16;
-/// Ticks of an election timeout.
+/// Length of the election timeout, in ticks.
 const ELECTION_TICKS: u32 = 50;
 const HEARTBEAT_TICKS: usize = 10;
-/// Committed entries that stay in memory for followers that are a little behind.
+/// Size of the in-memory cache of committed entries, which serves followers that lag slightly.
 const TAIL_BYTES: usize = 32 << 20;
 const UNCOMMITTED_BYTES: usize = 64 << 20;
 const MESSAGES_IN_FLIGHT: usize = 64;
 
-/// The ends that wait for their owners.
+/// The parts of the replication pipeline, held until the agents that own them are built.
 pub(crate) struct Clustering {
     waker: Waker,
     topics: Topics,
@@ -66,9 +67,9 @@ pub(crate) struct Clustering {
     listener: TcpListener,
     tls: Option<PeerTls>,
     view: ReplicatedView,
-    /// Admission, dead letters, retries.
+    /// The frame pools for admission, dead letters and retries, in that order.
     pools: Option<[FramePool; 3]>,
-    /// One for each dispatcher.
+    /// The spill pools, one per dispatcher.
     spill: Vec<FramePool>,
     rings: Vec<spsc::Consumer<Event>>,
     waits: Arc<AtomicBool>,
@@ -76,7 +77,7 @@ pub(crate) struct Clustering {
     worker_acks: Option<AckLink>,
 }
 
-/// This host's node. It outlives the engine's other threads, so that nothing in flight is lost to it.
+/// The local cluster node. It outlives the engine's other threads, so that events in flight can still be replicated.
 pub(crate) struct ClusterNode {
     is_wanted: Arc<AtomicBool>,
     ends: Sender<()>,
@@ -84,13 +85,13 @@ pub(crate) struct ClusterNode {
 }
 
 impl Clustering {
-    /// `None` where no topic is replicated.
+    /// Binds the cluster's listener and loads its TLS settings. Returns `None` if no topic is replicated.
     pub fn open(context: &Context<'_>) -> Result<Option<Self>, EngineError> {
         let config = context.config;
         let (Some(directory), true) = (&config.storage.directory, config.cluster.is_on()) else { return Ok(None) };
         let address = listen_address(config)?;
         let listener = TcpListener::bind(address).map_err(|error| {
-            EngineError(format!("{}: cannot listen at {address}: {error}", config.places.of("cluster.listen")))
+            EngineError(format!("{}: cannot listen on {address}: {error}", config.places.of("cluster.listen")))
         })?;
         let disk = disk::for_process().map_err(EngineError)?;
         let node = NodeLink::default();
@@ -119,7 +120,7 @@ impl Clustering {
         self.node.clone()
     }
 
-    /// What subscribers read.
+    /// Returns the view of the replicated stream that subscribers read, and its topic filters.
     pub fn stream(&self, config: &Config) -> (Arc<View>, Vec<TopicFilter>) {
         (self.view.view(), config.cluster.topics.clone())
     }
@@ -137,7 +138,7 @@ impl Clustering {
         self.pools.iter().flatten().chain(&self.spill)
     }
 
-    /// Makes the ways back from those that end events at the leader.
+    /// Creates the rings that carry acks back to admission from the agents that complete events on the leader.
     pub fn connect_acks(&mut self, acks: &mut AckRings) {
         let mut link = || {
             let (ring, consumer) = spsc::ring(PLACES as usize);
@@ -148,14 +149,14 @@ impl Clustering {
         acks.forward(DEAD_LETTER, link());
     }
 
-    /// The way from the next dispatcher.
+    /// Creates the route for replicated events from the next dispatcher.
     pub fn route(
         &mut self,
         context: &mut Context<'_>,
         dispatcher: &str,
         frames: &Frames,
     ) -> Result<ReplicatedRoute, EngineError> {
-        // In the order in which they were mapped.
+        // Dispatchers take the pools in the order in which they were mapped.
         let pool = (!self.spill.is_empty()).then(|| self.spill.remove(0));
         let pool = pool.ok_or_else(|| EngineError(format!("{dispatcher} has no pool for replicated topics")))?;
         context.observers.pool(cluster_spill(dispatcher), &pool);
@@ -184,7 +185,7 @@ impl Clustering {
         Ok(ReplicatedRoute { topics, node, link, spill: SpillPool::new(pool) })
     }
 
-    /// Starts the lane's thread, and the node on threads of its own.
+    /// Starts the replication runner, then starts the cluster node on its own threads.
     pub fn spawn<F: HandlerFactory>(
         self,
         context: &mut Context<'_>,
@@ -193,7 +194,7 @@ impl Clustering {
         let ClusterParts { frames, letters, log, acks, readers, factory, shutdown } = parts;
         let Self { waker, node, listener, tls, view, pools, rings, waits, to_admission, worker_acks, .. } = self;
         let Some([admission_pool, letter_pool, retry_pool]) = pools else {
-            return Err(EngineError("the pools of replicated topics are not there".into()));
+            return Err(EngineError("the frame pools for replicated topics have not been allocated".into()));
         };
         let config = context.config;
         let (lane, (sender, forwarded)) = (Lane::default(), channel());
@@ -206,7 +207,7 @@ impl Clustering {
         context.observers.depths.push(DepthProbe {
             edge: Edge::Worker(Class::Transactional),
             name: format!("{ADMISSION} -> {WORKER}"),
-            // Its events are those of other queues, here or on other nodes.
+            // This ring does not count as load: its events already count in other queues, on this node or another.
             capacity: u64::MAX,
             read: Box::new(move || probe.len()),
             waits: None,
@@ -232,7 +233,7 @@ impl Clustering {
             backoff_max_ns: retry.backoff_max.as_nanos() as Nanos,
         };
         let wanted = AcksWanted::default();
-        // Each event that admission hands on asks for its outcome.
+        // Every event that admission passes to the worker requests an ack.
         wanted.begin();
         let worker = Worker::new(WorkerSpec {
             name: WORKER.into(),
@@ -309,7 +310,7 @@ impl Clustering {
     }
 }
 
-/// What the lane needs of the rest of the engine.
+/// The parts of the engine that the replication pipeline depends on.
 pub(crate) struct ClusterParts<'a, F> {
     pub frames: &'a Frames,
     pub letters: &'a mut DeadLetterLinks,
@@ -350,7 +351,7 @@ fn node_options(config: &Config, entry_bytes_max: usize) -> NodeOptions {
     }
 }
 
-/// What is set for the cluster and not for a node.
+/// Returns the settings that must be identical on all nodes of the cluster.
 fn settings(config: &Config) -> BTreeMap<String, String> {
     let topics = config.cluster.topics.iter().map(TopicFilter::to_string).collect::<Vec<_>>().join(", ");
     let limits = &config.limits;
@@ -361,7 +362,7 @@ fn settings(config: &Config) -> BTreeMap<String, String> {
         ("limits.topic_bytes", limits.topic_bytes.to_string()),
     ]
     .into_iter()
-    // Left out while global, so that nodes of versions without the key still agree.
+    // Omit the key if the scope is global, so that the settings still match those of older versions that lack it.
     .chain(
         config.dedup.scope.filter(|scope| *scope != DedupScope::Global).map(|scope| ("dedup.scope", scope.to_string())),
     )
@@ -370,7 +371,7 @@ fn settings(config: &Config) -> BTreeMap<String, String> {
 }
 
 impl ClusterNode {
-    /// The first members wait for each other, so all of it is on a thread of its own.
+    /// Starts the node on a separate thread, because bootstrap blocks until the other initial members are up.
     fn start(
         options: DriverOptions,
         (node, nodes): (u64, BTreeMap<u64, String>),
@@ -385,7 +386,7 @@ impl ClusterNode {
         let is_wanted = Arc::new(AtomicBool::new(true));
         let ((ends, ended), is_still_wanted) = (channel(), is_wanted.clone());
         let run = move || {
-            // All of the cluster's threads are started from here, and have no more rights.
+            // All cluster threads are spawned from this one and inherit its reduced privileges.
             threads::begin(ThreadWork::Files);
             run(options, founding, scope, &link, &forwarded, &ended, &is_still_wanted);
         };
@@ -393,11 +394,11 @@ impl ClusterNode {
         Ok(Self { is_wanted, ends, thread })
     }
 
-    /// Lets another node lead, and ends the node.
+    /// Transfers leadership to another node, then stops this node.
     pub fn stop(self) {
         self.is_wanted.store(false, Ordering::Relaxed);
         drop(self.ends);
-        // The panic hook has logged a panic.
+        // If the thread panicked, the panic hook has already logged it.
         let _ = self.thread.join();
     }
 }
@@ -412,7 +413,7 @@ fn run(
     is_wanted: &AtomicBool,
 ) {
     let mut say = |why: &str| {
-        tracing::info!(target: LOG_TARGET, "the cluster is not founded yet; replicated topics wait. {why}");
+        tracing::info!(target: LOG_TARGET, "the cluster has not been bootstrapped yet; replicated topics are waiting. {why}");
         link.note_startup(Ok(why.to_owned()));
     };
     let addresses = founding.nodes.clone();
@@ -436,7 +437,7 @@ fn run(
             driver.handle().operator().set_addresses(addresses);
             link.connect(driver.handle().clone());
             let _ = forwarded.send(events);
-            // Nothing comes. Its other end goes when the engine ends.
+            // No message is ever sent. This blocks until the sender is dropped at shutdown.
             let _ = ended.recv();
             driver.stop();
         }
@@ -445,7 +446,7 @@ fn run(
             link.note_startup(Err(error.to_string()));
             tracing::error!(
                 target: LOG_TARGET, %error,
-                "this node takes no part in the cluster; events of replicated topics are not accepted"
+                "this node cannot participate in the cluster; events on replicated topics are not accepted"
             )
         }
     }

@@ -1,4 +1,4 @@
-//! The links to the dead letter queue, and the agent at their end.
+//! Builds the rings that lead to the dead letter queue, and the agent that reads them.
 
 use super::Context;
 use super::logging::Logging;
@@ -10,7 +10,7 @@ use crate::runtime::agent::Agent;
 use crate::storage::{ByteRing, DeadLetter, DeadLetterAgent, DeadLetterSender, ShedBudget};
 use crate::topology::DEAD_LETTER_LINK_DEPTH;
 
-/// Ends of the links to the dead letter queue.
+/// Creates the rings to the dead letter queue and collects their consumers.
 pub(crate) struct DeadLetterLinks {
     budget: ShedBudget,
     consumers: Vec<spsc::Consumer<DeadLetter>>,
@@ -39,14 +39,14 @@ impl DeadLetterLinks {
         }
     }
 
-    /// The receiving ends, for the agent that writes letters to disk.
+    /// Returns the ring consumers, for the agent that writes dead letters to disk.
     pub fn into_consumers(self) -> Vec<spsc::Consumer<DeadLetter>> {
         self.consumers
     }
 
-    /// The agent that keeps what arrives in memory.
+    /// Builds the agent that stores dead letters in memory.
     pub fn agent(self, context: &mut Context<'_>, frames: &Frames) -> Box<dyn Agent> {
-        // Room for records of 64 bytes on average before their number limits them.
+        // Size the record limit for an average record of 64 bytes.
         let ring = |bytes: u64| ByteRing::new(bytes as usize, (bytes / 64) as usize);
         let dlq = &context.config.dlq;
         let (failed, shed) = (ring(dlq.failed_memory_bytes), ring(dlq.shed_memory_bytes));

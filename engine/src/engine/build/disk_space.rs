@@ -1,4 +1,4 @@
-//! Checks the disk's space at startup and after a reload.
+//! Checks the free disk space at startup and after a reload.
 
 use crate::config::Config;
 use crate::engine::EngineError;
@@ -15,7 +15,7 @@ pub(super) fn retain_if_low(config: &Config, directory: &DataDirectory) -> Resul
     if disk.free_bytes(directory.path()).is_some_and(|free| free < headroom_bytes(storage))
         && let Err(error) = retain_offline(&disk, directory, storage, storage.min_free_bytes)
     {
-        tracing::warn!(target: LOG_TARGET, %error, "cannot apply retention before the start; retrying afterwards");
+        tracing::warn!(target: LOG_TARGET, %error, "cannot apply retention before startup; retrying once the engine is running");
     }
     Ok(())
 }

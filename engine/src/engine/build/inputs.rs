@@ -1,7 +1,9 @@
-//! The ports of configured inputs: bound at the start, and as a reload wants them.
+//! Binds the ports of the configured inputs at startup, and updates them on reload.
 //!
-//! - **Thread**: the one that builds the engine, then control. **Out**: sockets for the UDP agents, and what agents know of inputs.
-//! - **Invariant**: a change that cannot be made whole changes nothing; the ports of other inputs are not touched by any.
+//!
+//! - **Thread**: the thread that builds the engine, then the control thread.
+//! - **Output**: sockets for the ingest agents, and the input table that they read.
+//! - **Invariant**: a change is applied completely or not at all, and never affects the ports of other inputs.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,18 +19,18 @@ use crate::metrics::InputFlow;
 use crate::nic::{NicSetup, SourceRefusal, UdpSocket};
 use crate::server::{Admission, HandshakeThread, LineListener, TcpChange};
 
-/// Where inputs come in.
+/// Manages the ports that inputs listen on.
 pub(crate) struct InputPorts {
     cell: Arc<InputCell>,
-    /// Limits on senders to them, and to the port for frames.
+    /// Per-sender limits for the input ports and the native frame port.
     senders: Arc<SenderRules>,
-    /// To each UDP agent, and to each TCP agent.
+    /// The change queues of the UDP agents. `tcp` holds those of the TCP agents.
     udp: Vec<Changes<UdpChange>>,
     tcp: Vec<Changes<TcpChange>>,
-    /// Of TCP clients.
+    /// Admission control for TCP clients.
     admission: Admission,
     pub handshakes: HandshakeThread,
-    /// The multicast groups of inputs, and of the port for frames.
+    /// The multicast groups of the inputs and of the native frame port.
     pub groups: Groups,
 }
 
@@ -45,12 +47,12 @@ impl InputPorts {
         Self { cell, senders, udp, tcp, admission, handshakes, groups }
     }
 
-    /// Serves the first inputs, whose ports the interface steers already. The reason on failure is for the operator.
+    /// Opens the initial inputs, whose ports are already steered. Returns a message for the operator on failure.
     pub fn open(&mut self, config: &Config) -> Result<(), String> {
         self.serve(&[], config, || Ok(()))
     }
 
-    /// Serves other inputs from now on, and other senders. On failure nothing has changed.
+    /// Switches to the inputs and sender rules in `new`. Changes nothing on failure.
     pub fn change(&mut self, old: &[Input], new: &Config, nic: Option<&mut NicSetup>) -> Result<(), String> {
         let senders = sources::port_senders(new);
         self.serve(old, new, || {
@@ -61,7 +63,7 @@ impl InputPorts {
     }
 
     fn serve(&mut self, old: &[Input], new: &Config, steer: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
-        // Of the inputs that share a UDP port, the one that takes its unicast decides where the port is bound.
+        // If several inputs share a UDP port, the input that receives the unicast traffic determines the bind address.
         let binds = |input: &Input, all: &[Input]| input.udp_port.is_none() || input.takes_unicast(all);
         let before = |input: &Input| {
             old.iter()
@@ -76,7 +78,9 @@ impl InputPorts {
                 None => bound.push(self.bind(input, new).map_err(failed)?),
                 Some(old) if old.address != input.address => {
                     return Err(failed(
-                        "it cannot change its address while it is served; reload without it first".to_owned(),
+                        "cannot change the address of a running input; reload without the input first, then add \
+                         it again"
+                            .to_owned(),
                     ));
                 }
                 Some(_) => {}
@@ -88,7 +92,7 @@ impl InputPorts {
             }
         }
         let groups = self.groups.prepare(new)?;
-        // Agents that meet a port they do not know look for a newer list of inputs: it has to be there first.
+        // Publish the input table first, because an agent that sees an unknown port reloads the table.
         self.cell.publish(&new.inputs);
         let senders_before = self.senders.publish(new);
         if let Err(error) = steer() {
@@ -133,28 +137,28 @@ impl InputPorts {
         LineListener::bind(input, address, self.tcp.len(), &self.admission).map(Bound::Tcp)
     }
 
-    /// What agents show of datagrams that are no frames.
+    /// Returns the agents' samples of datagrams that are not valid frames.
     pub fn unknown(&self) -> UnknownDatagrams {
         self.cell.unknown()
     }
 
-    /// Some of the senders that UDP agents have refused since the last call.
+    /// Returns a sample of the senders that the UDP agents have refused since the last call.
     pub fn refused_sources(&self) -> Vec<(SourceRefusal, IpAddr)> {
         self.senders.refused_sources()
     }
 
-    /// Returns the inputs that are in force.
+    /// Returns the table of active inputs.
     pub fn table(&self) -> Arc<InputTable> {
         self.cell.load()
     }
 
-    /// What has come in for each input.
+    /// Returns the traffic counters of each input.
     pub fn flows(&self) -> Vec<InputFlow> {
         self.cell.known().iter().map(|entry| entry.flow()).collect()
     }
 }
 
-/// The sockets of a new port, one for each agent of its kind.
+/// The sockets of a newly bound port, one per UDP or TCP agent.
 enum Bound {
     Udp(Vec<UdpSocket>),
     Tcp(Vec<LineListener>),

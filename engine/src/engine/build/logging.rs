@@ -1,4 +1,5 @@
-//! The engine's event log and dead letters on disk: opened before the engine receives events, and written by a thread of their own.
+//! Opens the event log and the on-disk dead letter queues before the engine receives events, and starts the thread that
+//! writes them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -38,7 +39,7 @@ const LOG_TARGET: &str = "eventstream::engine::logging";
 /// The open event log and dead letter queues, and the links to their writers.
 pub(crate) struct Logging {
     streams: Streams,
-    /// Streams of earlier configurations.
+    /// Streams that exist on disk but are no longer configured.
     former: Vec<Arc<View>>,
     failed: Letters,
     shed: Letters,
@@ -53,9 +54,9 @@ pub(crate) struct Logging {
     /// Owned by the dead letter agent.
     acks: AckSender,
     control: (LetterControl, LetterCommands),
-    /// Readers of the log, to be woken when records become durable.
+    /// The log's readers, which are woken when records become durable.
     readers: Option<LogReaders>,
-    /// Receives events that no member of a group has processed.
+    /// Receives the events that a consumer group failed to process.
     consumers: Option<ConsumerLetterReceiver>,
 }
 
@@ -66,7 +67,7 @@ impl From<StorageError> for EngineError {
 }
 
 impl Logging {
-    /// Takes the configured data directory, and learns the log's identity, which clients are told.
+    /// Locks the configured data directory and reads the log ID, which is sent to clients.
     pub fn lock(context: &mut Context<'_>) -> Result<Option<DataDirectory>, EngineError> {
         let Some(path) = &context.config.storage.directory else { return Ok(None) };
         let directory = DataDirectory::lock_or_make(path, Owner::this("the engine", &*context.run_id))?;
@@ -84,7 +85,7 @@ impl Logging {
         Ok(Some(directory))
     }
 
-    /// Opens the event log and the dead letters in the data directory, and repairs them after a crash.
+    /// Opens the event log and the dead letter queues in the data directory, and recovers them after a crash.
     pub fn open(context: &mut Context<'_>, directory: Option<DataDirectory>) -> Result<Option<Self>, EngineError> {
         let storage = &context.config.storage;
         let Some(directory) = directory else { return Ok(None) };
@@ -93,7 +94,7 @@ impl Logging {
         if let LastEnd::Unclean { run_id } = &last {
             tracing::warn!(
                 target: LOG_TARGET, run = %run_id,
-                "the last run did not end in order; checking the event log"
+                "the last run did not shut down cleanly; checking the event log"
             );
         }
         let (streams, recoveries) = Streams::open(&disk, &directory, storage, last.is_crash())?;
@@ -155,12 +156,12 @@ impl Logging {
         }))
     }
 
-    /// Makes the sending end of a link to the dead letters on disk.
+    /// Creates a sender for the on-disk dead letter queues.
     pub fn dead_letters(&self, link: spsc::Producer<DeadLetter>, budget: ShedBudget) -> DeadLetterSender {
         DeadLetterSender::new(link, budget, Some(self.waker.clone())).to_disk(self.refusing.clone())
     }
 
-    /// The interface for operators' commands on dead letters.
+    /// Returns the handle through which operator commands access the dead letter queues.
     pub fn letter_control(&self) -> LetterControl {
         self.control.0.clone()
     }
@@ -170,7 +171,7 @@ impl Logging {
         self.acks = acks.sender(DEAD_LETTER);
     }
 
-    /// Lets dead letters be replayed, through a pool and a queue of their own.
+    /// Enables dead letter replay, using a dedicated frame pool and queue.
     pub fn replays_from(
         &mut self,
         context: &mut Context<'_>,
@@ -202,25 +203,26 @@ impl Logging {
         Ok(Store::open(self.disk.clone(), &folder, Some(self.directory.clone()))?)
     }
 
-    /// The streams as subscribers read them.
+    /// Returns the streams that subscribers can read.
     pub fn readable(&self) -> subscribe::Streams {
         let views = self.streams.logs().iter().map(EventLog::view);
         subscribe::Streams::new(views).with_topics(self.streams.filters().to_vec()).with_former(self.former.clone())
     }
 
-    /// Makes the readers' handle; `waker` wakes their thread when there is more to read.
+    /// Creates the handle for the log's readers. `waker` wakes their thread when new records are available.
     pub fn readers(&mut self, waker: Waker) -> LogReaders {
         self.readers.insert(LogReaders::new(waker)).clone()
     }
 
-    /// Makes a link to the dead letters for events that no member of a group has processed; `sender` wakes the delivery agent.
+    /// Creates the channel that dead-letters events that a consumer group failed to process. `sender` wakes the
+    /// delivery agent.
     pub fn consumer_letters(&mut self, sender: Waker) -> ConsumerLetters {
         let (letters, inlet) = consumer_letters(self.waker.clone(), sender);
         self.consumers = Some(inlet);
         letters
     }
 
-    /// The flag that is set while a worker waits for the log.
+    /// Returns the flag that is set while `worker` is blocked on the log.
     pub fn waits(&self, worker: &str) -> Option<Arc<AtomicBool>> {
         self.senders.get(worker).map(LogProducer::waits)
     }
@@ -229,14 +231,17 @@ impl Logging {
         self.senders.remove(worker)
     }
 
-    /// The acknowledgement status of the class's events that end well; where streams differ, the weaker one.
+    /// Returns the ack status for successfully processed events of `class`. If streams have different fsync policies,
+    /// returns the weaker status.
     pub const fn done(&self, class: Class) -> AckStatus {
         if is_logged(class) { self.done } else { AckStatus::PROCESSED }
     }
 
-    /// Loads the ids of records within the deduplication window: those in the log as processed, those of failed dead letters as
-    /// dead-lettered. Only of topics and classes with deduplication: events that claim no id while the engine runs must not block that id
-    /// after a restart.
+    /// Rebuilds the deduplication table from the records within the deduplication window. Ids in the event log are
+    /// marked as processed, and ids in the `failed` dead letter queue as dead-lettered.
+    ///
+    /// Only topics and classes with deduplication enabled are loaded. An event that did not claim its id at run time
+    /// must not block that id after a restart.
     pub fn rebuild_claims(
         &self,
         context: &Context<'_>,
@@ -246,7 +251,7 @@ impl Logging {
         let window_ns = context.config.dedup.window.as_nanos() as u64;
         let logs = self.streams.logs().iter().chain([self.failed.log()]);
         let last_ns = logs.filter_map(EventLog::last_record_ns).max().unwrap_or(u64::MAX);
-        // A clock that has been set ahead must not make what was logged right before look old.
+        // If the clock has jumped forward, the most recent records must still fall inside the window.
         let since_ns = unix_now().min(last_ns).saturating_sub(window_ns);
         let now = context.clock.now();
         let claimers: Vec<&mut Claimer> = claimers.values_mut().collect();
@@ -270,7 +275,7 @@ impl Logging {
                 processed += u64::from(remembered.insert(&record, Outcome::Done));
             }
         }
-        // What was shed had not been claimed.
+        // Skip the `shed` queue, because shed events never claimed their ids.
         let mut reader = self.failed.letters().reader()?;
         remembered.is_recent = false;
         while let Some(letter) = reader.read()? {
@@ -280,7 +285,8 @@ impl Logging {
         Ok(())
     }
 
-    /// Starts the writers of the log and of the dead letters on a thread of their own, because they block in the kernel.
+    /// Starts the log writer and the dead letter writer. They get a dedicated thread because they make blocking system
+    /// calls.
     pub fn spawn(
         self,
         context: &mut Context<'_>,
@@ -337,7 +343,7 @@ impl Logging {
             inlets,
             replays,
             state: context.state.clone(),
-            // Less than TCP's `drain_wait_ns`, so that publishers still get their acknowledgements.
+            // Shorter than the TCP agents' `drain_wait_ns`, so that publishers still receive their acks.
             drain_wait_ns: context.config.drain.timeout.as_nanos() as Nanos / 3,
         })
         .with_readers(readers)
@@ -349,7 +355,7 @@ impl Logging {
             name: LOG.into(),
             cpu: context.plan.log_cpu,
             idle: IdleStrategy::Backoff,
-            // The log is closed last: then the run has ended in order.
+            // The log must close last, because closing it marks the shutdown as clean.
             agents: vec![Box::new(letters), Box::new(log)],
             waker,
             clock: context.clock.clone(),
@@ -359,7 +365,7 @@ impl Logging {
     }
 }
 
-/// Logs what opening a stream found.
+/// Logs the result of opening a stream.
 fn log_recovery(stream: &str, recovery: &Recovery) {
     let Recovery { clean, epoch, next_offset, findings } = recovery;
     if *clean {
@@ -367,22 +373,23 @@ fn log_recovery(stream: &str, recovery: &Recovery) {
     } else {
         tracing::warn!(
             target: LOG_TARGET, %stream, epoch, next_offset, %findings,
-            "recovered the event log after a crash; a new epoch begins"
+            "recovered the event log after a crash; starting a new epoch"
         );
     }
 }
 
-/// Warns of a stream that was renamed or removed from the configuration, so that its records are not forgotten.
+/// Warns about a stream that was renamed or removed from the configuration, because its records remain on disk.
 fn warn_of_former(view: &View) {
     let (stream, records) = (&view.stream, view.end_offset() - view.earliest().offset);
     tracing::warn!(
         target: LOG_TARGET,
         %stream, records, folder = %view.directory.display(),
-        "storage.streams no longer has this stream; its records stay readable and are never deleted. Configure it again, or delete its folder"
+        "this stream is no longer listed in storage.streams; its records stay readable and are never deleted. \
+         Configure it again, or delete its directory"
     );
 }
 
-/// Logs what opening a dead letter queue found.
+/// Logs the result of opening a dead letter queue.
 fn log_letters_recovery(queue: LetterQueue, letters: &Letters, recovery: &Recovery) {
     let (queue, held) = (queue.as_str(), letters.held());
     if recovery.clean {
@@ -395,13 +402,13 @@ fn log_letters_recovery(queue: LetterQueue, letters: &Letters, recovery: &Recove
     }
 }
 
-/// Which events claim their ids, as dispatchers decide it.
+/// Decides which events are deduplicated, using the same rules as the dispatchers.
 struct Claiming {
     topics: Arc<TopicTable>,
     parser: Parser,
-    /// Of topics without entry.
+    /// Whether each class is deduplicated. Applies to topics that have no entry in the topic table.
     classes: [bool; 3],
-    /// Of inputs whose events are deduplicated in any case.
+    /// The topics of inputs whose events are always deduplicated.
     inputs: Vec<InputTopics>,
 }
 
@@ -413,19 +420,21 @@ impl Claiming {
         }
         match self.topics.find(self.parser.topic_hash(topic), || topic) {
             Some(found) => found.word & topic_word::DEDUP != 0,
-            // The class that it had: its listener may have capped the priority that its frame names.
+            // Use the recorded class, because the listener may have capped the priority given in the frame.
             None => self.classes[record.class as usize],
         }
     }
 }
 
-/// Enters ids at start, in turns, as each claimer has its share of the table.
+/// Inserts ids into the deduplication table at startup. Uses the claimers round-robin, because each owns a share of the
+/// table.
 struct Remembered<'c> {
     claimers: Vec<&'c mut Claimer>,
     next: usize,
     claiming: Claiming,
     since_ns: u64,
-    /// One that is not older has been met: what comes behind it is not older either, whatever the clock was when it was written.
+    /// Whether a record within the window has been seen. All later records then count as recent, regardless of their
+    /// timestamps.
     is_recent: bool,
     now: Nanos,
 }
@@ -438,7 +447,7 @@ impl Remembered<'_> {
         let claimer = &mut self.claimers[self.next];
         let (scope, topic) = (claimer.scope(), record.event().topic_bytes());
         let is_new = claimer.insert_at(scope.key(id, || topic), self.now, outcome);
-        // A record does not say whether it came from a client or an input, whose ids have their own scope.
+        // A record does not show whether it came from a client or from an input, and input ids have their own scope.
         if scope != Scope::Global && self.claiming.inputs.iter().any(|input| input.may_have(topic)) {
             claimer.insert_at(EventId(id), self.now, outcome);
         }
@@ -447,10 +456,11 @@ impl Remembered<'_> {
     }
 }
 
-/// How far clocks may have been set back between a letter and its replay.
+/// The largest backward clock step that is tolerated between storing a dead letter and replaying it.
 const CLOCK_STEP_NS: u64 = 3_600_000_000_000;
 
-/// Takes letters out that are in the log as well, or in the other queue again: a crash came between the one and the other.
+/// Removes dead letters that are also in the event log or in the other queue. This happens if the engine crashes after
+/// replaying a dead letter but before removing it. Returns the number removed.
 fn remove_replayed(streams: &Streams, queues: &mut Queues<'_>) -> Result<u64, StorageError> {
     let (mut gone, mut oldest_ns) = (Vec::new(), u64::MAX);
     for queue in LetterQueue::ALL {
@@ -461,7 +471,8 @@ fn remove_replayed(streams: &Streams, queues: &mut Queues<'_>) -> Result<u64, St
             if letter.kind != Kind::DeadLetter {
                 continue;
             }
-            // Also of one that is gone itself: each queue is synced by itself, and may know more than the other.
+            // Follow the reference even if this dead letter has been removed. The queues are synced independently, so
+            // one may be ahead of the other.
             gone.extend(of_other_queue(&letter, queue));
             if letters.holds(Position { epoch: letter.epoch, offset: letter.offset }) {
                 oldest_ns = oldest_ns.min(letter.time_ns);

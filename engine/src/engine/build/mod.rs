@@ -1,4 +1,4 @@
-//! Building what the plan says: pools, queues, agents, and the threads they are placed on.
+//! Builds the pools, queues, agents and threads that the plan describes.
 
 mod backpressure;
 pub(super) mod cluster;
@@ -57,14 +57,14 @@ use crate::worker::{HandlerFactory, RetryPolicy, RetryQueue, Windows, WindowsSpe
 
 const LOG_TARGET: &str = "eventstream::engine::build";
 
-/// What the parts of a build share.
+/// State shared by all steps of building the engine.
 pub(crate) struct Context<'a> {
     pub config: &'a Config,
     pub plan: &'a Plan,
     pub state: StateCell,
     pub admission: Admission,
     pub clock: Clock,
-    /// For the UDP agents.
+    /// The input table that the UDP agents read.
     pub inputs: Arc<InputCell>,
     pub senders: Arc<SenderRules>,
     pub handshakes: crate::server::Handshakes,
@@ -73,48 +73,48 @@ pub(crate) struct Context<'a> {
     /// The identity of the event log, if there is one.
     pub log_id: Option<String>,
     pub observers: Observers,
-    /// Of the traffic, from each dispatcher.
+    /// The rings of traffic samples, one per dispatcher.
     samples: Vec<spsc::Consumer<TrafficSample>>,
-    /// Of single events, from each worker, if any are traced.
+    /// The rings of event traces, one per worker. Empty if tracing is disabled.
     traces: Vec<spsc::Consumer<Trace>>,
-    /// To the sender, where there is one.
+    /// The link to the delivery agent, if subscriptions are enabled.
     pub subscriptions: Option<SubscriptionLink>,
-    /// Identities of clients, where they need one.
+    /// Client authentication and permissions, if access control is enabled.
     pub access: Option<Arc<crate::server::access::AccessControl>>,
-    /// Topics whose events go to the cluster, if there is one.
+    /// The replicated topics, if clustering is enabled.
     pub replicated: Option<Topics>,
-    /// This host's node of that cluster.
+    /// The link to the local cluster node, if clustering is enabled.
     pub node: Option<NodeLink>,
-    /// Runner of each agent, and each runner's waker.
+    /// The runner index of each agent, keyed by agent name. The index also selects the runner's waker in `wakers`.
     runner_of: HashMap<String, usize>,
     wakers: Vec<Waker>,
 }
 
-/// What a build gives to the engine.
+/// The running threads and the handles that [`build`] returns to the engine.
 pub(crate) struct Built {
     pub runners: Vec<RunnerHandle>,
     pub observers: Observers,
-    /// Of the traffic, from each dispatcher.
+    /// The rings of traffic samples, one per dispatcher.
     pub samples: Vec<spsc::Consumer<TrafficSample>>,
-    /// Sends traces of events, if any are traced.
+    /// The trace exporter, if tracing is enabled.
     pub exporter: Option<Exporter>,
     pub topics: Arc<TopicTableCell>,
     pub shutdown: Shutdown,
     pub ports: sources::Ports,
-    /// Ports of TCP clients with TLS.
+    /// The ports that accept TLS connections.
     pub relayed: Vec<RelayedPort>,
-    /// Of TCP clients.
+    /// Admission control for TCP clients.
     pub admission: Admission,
     pub inputs: InputPorts,
-    /// Classes whose workers can claim ids; a reload cannot add one.
+    /// Whether the workers of each class can deduplicate. A reload cannot enable this for another class.
     pub claiming: [bool; 3],
-    /// Whether there is memory for windows; a reload cannot add it.
+    /// Whether memory was allocated for windows. A reload cannot allocate it.
     pub windowing: bool,
-    /// To the sender, where there is one.
+    /// The link to the delivery agent, if subscriptions are enabled.
     pub subscriptions: Option<SubscriptionLink>,
-    /// Where there is a data directory.
+    /// The handle for dead letter commands, if a data directory is configured.
     pub dead_letters: Option<LetterControl>,
-    /// This host's node, where topics are replicated.
+    /// The local cluster node, if any topics are replicated.
     pub cluster: Option<ClusterNode>,
     pub cluster_link: Option<NodeLink>,
 }
@@ -136,7 +136,7 @@ impl<'a> Context<'a> {
             inputs: InputCell::new(&config.inputs),
             senders: Arc::new(SenderRules::new(config)),
             handshakes: Default::default(),
-            // The hash of topics that senders choose must not be theirs to predict.
+            // Senders choose the topics, so they must not be able to predict the topic hash.
             hash_seed: std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0u8),
             run_id,
             log_id: None,
@@ -156,13 +156,13 @@ impl<'a> Context<'a> {
         self.runner_of.get(agent).copied().unwrap_or_default()
     }
 
-    /// The waker a producer needs to reach a consumer: none when they share a runner.
+    /// Returns the waker that agent `from` uses to wake agent `to`, or `None` if they share a runner.
     pub fn waker(&self, from: &str, to: &str) -> Option<Waker> {
         let (from, to) = (self.runner(from), self.runner(to));
         (from != to).then(|| self.wakers[to].clone())
     }
 
-    /// That of an agent's runner.
+    /// Returns the waker of the runner that `agent` is placed on.
     pub fn waker_of(&self, agent: &str) -> Waker {
         self.wakers[self.runner(agent)].clone()
     }
@@ -370,7 +370,8 @@ fn dispatcher(
     let config = context.config;
     let depth = u64::from(config.queues.spsc_depth);
     let reserved = if config.tcp.enabled { depth / 2 } else { 0 };
-    // More than a burst brings of what is rare; from then on a worker takes more than comes.
+    // Critical events are rare, so this reserve covers a burst. After that, the worker drains them faster than they
+    // arrive.
     let reserved_critical = (depth - reserved) / 8;
     let stall_ns = config.workers.stall.as_nanos() as Nanos;
     let link = |WorkerEnd { class, producer, waker, waits, marker }| {
@@ -481,7 +482,7 @@ fn worker<F: HandlerFactory>(
     Box::new(agent)
 }
 
-/// Places the agents on their runners and starts these.
+/// Places the agents on their runners and starts the runner threads.
 fn spawn(
     context: &mut Context<'_>,
     mut agents: HashMap<String, Box<dyn Agent>>,
@@ -504,13 +505,13 @@ fn spawn(
         if let Err(error) = &handle.pinned {
             tracing::warn!(
                 target: LOG_TARGET, runner = %plan.name, %error,
-                "cannot pin the thread to its CPU; the kernel chooses one"
+                "cannot pin the thread to its CPU; leaving it unpinned"
             );
         }
         runners.push(handle);
     }
     match agents.keys().next() {
-        Some(orphan) => Err(EngineError(format!("agent {orphan} is on no runner"))),
+        Some(orphan) => Err(EngineError(format!("agent {orphan} is not assigned to a runner"))),
         None => Ok(runners),
     }
 }

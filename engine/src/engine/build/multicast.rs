@@ -1,7 +1,9 @@
-//! Joins the configured multicast groups, and keeps them joined while interfaces, routes and the configuration change.
+//! Joins the configured multicast groups, and keeps them joined when interfaces, routes or the configuration change.
 //!
-//! - **Thread**: the one that builds the engine, then control. **Out**: one socket for each channel, all for the first UDP agent.
-//! - **Invariant**: a channel that a reload does not change keeps its socket, and loses nothing.
+//!
+//! - **Thread**: the thread that builds the engine, then the control thread.
+//! - **Output**: one socket per channel. The first UDP agent reads all of them.
+//! - **Invariant**: a channel that a reload leaves unchanged keeps its socket and loses no packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,16 +18,16 @@ use crate::nic::{Channel, HostGroups, JoinOn, LinkStatus, Membership, SocketHand
 
 const LOG_TARGET: &str = "eventstream::engine::udp_sockets";
 
-/// Time between two checks of the memberships.
+/// Interval between membership checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A channel on an interface.
 type Key = (Channel, JoinOn);
 
-/// A channel that the configuration asks for.
+/// A configured multicast channel.
 struct Wanted {
     key: Key,
-    /// The input or configuration key, for messages.
+    /// The input or configuration key that requested the channel, for use in messages.
     owner: String,
     steered: Option<SteeredChannel>,
 }
@@ -52,7 +54,7 @@ fn wanted(config: &Config, frame_port: u16) -> Vec<Wanted> {
                 on_port().any(|other| other.multicast_groups.contains(group))
             }));
         }
-        // The XDP program has one list of allowed networks for each port: that of the input that takes the port's unicast.
+        // The XDP program has one allow list per port, taken from the input that receives the port's unicast traffic.
         let is_steered = input.address.is_none()
             && on_port().any(|other| other.takes_unicast(&config.inputs) && other.allow == input.allow);
         for (group, source) in input.channels() {
@@ -77,13 +79,13 @@ pub(super) fn steered(config: &Config) -> Vec<SteeredChannel> {
     wanted(config, config.listen.udp_port).into_iter().filter_map(|wanted| wanted.steered).collect()
 }
 
-/// Returns an error for each multicast group whose interface this host does not have.
+/// Returns an error for each multicast group whose interface does not exist on this host.
 pub fn check_multicast(config: &Config) -> Vec<String> {
     let error = |Wanted { key, owner, .. }| key.1.resolve().err().map(|error| failure(&owner, &key, &error));
     wanted(config, config.listen.udp_port).into_iter().filter_map(error).collect()
 }
 
-/// Returns the key by which agents know a channel's socket.
+/// Returns the key that identifies a channel's socket to the agents.
 fn agent_key((channel, on): &Key) -> Multicast {
     let interface = if let JoinOn::Named(name) = on { Some(name.as_str()) } else { None };
     Multicast::new(channel.group, channel.source, interface)
@@ -91,13 +93,14 @@ fn agent_key((channel, on): &Key) -> Multicast {
 
 struct Member {
     owner: String,
-    /// The error says why the group is not joined at present.
+    /// The membership, or the reason why the group is not currently joined.
     membership: Result<Membership, String>,
-    /// Name of the interface on which it was joined last.
+    /// Name of the interface on which the group was last joined.
     interface: String,
 }
 
-/// The channels of a new configuration. The new ones are joined, but no agent reads them yet; dropping this leaves them again.
+/// The channels of a new configuration. Added channels are joined, but no agent reads them yet. Dropping this value
+/// leaves their groups.
 pub(super) struct Prepared {
     owners: BTreeMap<Key, String>,
     added: Vec<(Key, UdpSocket, Member)>,
@@ -114,7 +117,7 @@ pub(crate) struct Groups {
 }
 
 impl Groups {
-    /// `frames` are the sockets of `listen.udp_port`.
+    /// Creates an empty set of memberships. `frames` are the sockets bound to `listen.udp_port`.
     pub(super) fn new(agent: Changes<GroupChange>, frames: &[&UdpSocket]) -> Self {
         let frame_port = frames.first().map_or(0, |socket| socket.local_port());
         let unicast = BTreeMap::from([(frame_port, frames.iter().map(|socket| socket.handle()).collect())]);
@@ -130,7 +133,7 @@ impl Groups {
         }
     }
 
-    /// Joins the channels that `config` adds. The error is for the operator.
+    /// Joins the channels that `config` adds. Returns a message for the operator on failure.
     pub(super) fn prepare(&self, config: &Config) -> Result<Prepared, String> {
         let mut prepared = Prepared { owners: BTreeMap::new(), added: Vec::new() };
         for Wanted { key, owner, .. } in wanted(config, self.frame_port) {
@@ -166,7 +169,8 @@ impl Groups {
         UdpSocket::join_channel(channel, link.index, &udp_sockets::options(config), unicast)
     }
 
-    /// Rejoins groups whose interface has been replaced, or has lost them. Returns whether the agent has changes to apply.
+    /// Rejoins groups whose interface was replaced or lost the membership. Returns whether the agent has changes to
+    /// apply.
     pub fn keep(&mut self, config: &Config) -> bool {
         let now = Instant::now();
         if self.members.is_empty() || now < self.next_check {
@@ -178,7 +182,8 @@ impl Groups {
             member.membership.as_ref().is_ok_and(|membership| membership.is_open() && host.has(membership))
         };
         if !self.members.values().all(|member| is_joined(member, &host)) {
-            // The kernel writes the lists in pieces, and can skip a line when another process leaves a group meanwhile.
+            // Read again: the kernel produces the lists in chunks, and can skip a line if another process leaves a
+            // group at the same time.
             host = HostGroups::read();
         }
         let mut members = std::mem::take(&mut self.members);
@@ -186,14 +191,15 @@ impl Groups {
         for (key, member) in &mut members {
             let link: &Result<LinkStatus, String> = links.entry(key.1.clone()).or_insert_with(|| key.1.resolve());
             let index = member.membership.as_ref().ok().map(Membership::interface_index);
-            // A membership outlives the name or route by which its interface was found.
+            // A membership stays valid even if the name or route that identified its interface disappears.
             if is_joined(member, &host) && link.as_ref().ok().is_none_or(|link| Some(link.index) == index) {
                 if let Ok(link) = link {
                     member.interface.clone_from(&link.name);
                 }
                 continue;
             }
-            // All stale memberships are left before any is renewed: leaving one would take the group from the interface again.
+            // Drop all stale memberships before renewing any. Dropping one later would remove the group from the
+            // interface again.
             let earlier_error = std::mem::replace(&mut member.membership, Err(String::new())).err();
             if earlier_error.is_none() {
                 self.agent.push(GroupChange::Remove(key.0.port, agent_key(key)));
@@ -225,7 +231,7 @@ impl Groups {
         self.members.values().map(|member| member.interface.as_str()).collect()
     }
 
-    /// Returns a message for each channel that is not joined at present.
+    /// Returns a message for each channel that is not currently joined.
     pub fn failures(&self) -> Vec<String> {
         let failed =
             |(key, member): (&Key, &Member)| Some(failure(&member.owner, key, member.membership.as_ref().err()?));

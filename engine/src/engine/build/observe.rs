@@ -1,4 +1,5 @@
-//! Everything the control side reads of the running agents, gathered while they are built.
+//! The counters, gauges and probes through which the control thread monitors the agents. They are collected while the
+//! agents are built.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,10 +20,10 @@ use crate::storage::{DeadLetterGauges, DiskTroubles};
 
 const LOG_TARGET: &str = "eventstream::engine::observe";
 
-/// Slots that are named one by one when they have not come back: what was lost once is mostly lost often.
+/// Maximum number of leaked slots to log individually. A bug that leaks one slot usually leaks many.
 const SLOTS_NAMED: usize = 16;
 
-/// Which stage a queue belongs to in the ledger.
+/// The ledger stage that a queue belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Edge {
     Ingest,
@@ -30,19 +31,19 @@ pub(crate) enum Edge {
     DeadLetter,
 }
 
-/// A queue's depth as the control side sees it.
+/// Lets the control thread read the depth of a queue.
 pub(crate) struct DepthProbe {
     pub edge: Edge,
     pub name: String,
     pub capacity: u64,
     pub read: Box<dyn Fn() -> u64 + Send + Sync>,
-    /// Set while who reads it waits for the event log.
+    /// Set while the queue's consumer is blocked on the event log.
     pub waits: Option<Arc<AtomicBool>>,
 }
 
 impl DepthProbe {
-    /// How full it is, in percent. One that stands because the log takes nothing is not full of load: publishers over TCP wait,
-    /// and what else finds no room is seen as loss.
+    /// Returns the queue's fill level in percent, or `None` if its consumer is blocked on the event log. Such a backlog
+    /// does not indicate overload: TCP publishers wait, and other events that do not fit show up as loss.
     fn load_percent(&self) -> Option<u32> {
         (!self.waits()).then(|| percent((self.read)(), self.capacity))
     }
@@ -56,23 +57,23 @@ fn percent(part: u64, whole: u64) -> u32 {
     (part * 100 / whole.max(1)).min(100) as u32
 }
 
-/// How far things are at one look of the control thread.
+/// A snapshot of the cumulative counters, taken at each control interval.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Progress {
     pub now: Nanos,
     pub accepted: u64,
     pub found_no_room: u64,
     pub shed: u64,
-    /// Of each data thread.
+    /// Total busy time of each data thread.
     pub busy_ns: Vec<Nanos>,
 }
 
-/// More than this nobody needs to know.
+/// Upper limit on the reported demand. Higher values carry no useful information.
 const DEMAND_PERCENT_MAX: u64 = 10_000;
 
 impl Progress {
-    /// How much of its time the busiest thread would have needed since `before`, had nothing been shed: the time that it needed,
-    /// times what was accepted for each event that was not shed.
+    /// Estimates the utilization that the busiest thread would have had since `before` without load shedding, in
+    /// percent. This is its actual utilization, scaled by the ratio of accepted events to events that were not shed.
     fn demand_percent(&self, before: &Self) -> u32 {
         let elapsed = self.now.saturating_sub(before.now).max(1);
         let busy = self.busy_ns.iter().zip(&before.busy_ns).map(|(now, before)| now.saturating_sub(*before)).max();
@@ -83,29 +84,29 @@ impl Progress {
     }
 }
 
-/// The published sides of all agents.
+/// The counters and gauges that the agents publish.
 #[derive(Default)]
 pub(crate) struct Observers {
     pub blocks: Vec<Arc<CounterBlock>>,
-    /// Those of the ingest agents, by name.
+    /// The counters of the ingest agents, with their names.
     pub ingest: Vec<(String, Arc<CounterBlock>)>,
     pub depths: Vec<DepthProbe>,
     pub pools: Vec<(String, Arc<PoolGauges>)>,
     pub memory: Vec<MemoryReport>,
     pub pending: Vec<Arc<AtomicU64>>,
     pub held: Vec<Arc<AtomicU64>>,
-    /// Events that nodes of the cluster have brought, and that no worker has yet.
+    /// Number of events forwarded by cluster nodes that have not yet reached a worker.
     pub from_nodes: Option<Arc<AtomicU64>>,
     pub acks: Vec<Arc<AtomicU64>>,
-    /// Frames that wait for subscribers' sockets.
+    /// Number of frames waiting to be written to subscribers' sockets.
     pub waiting: Vec<Arc<AtomicU64>>,
     pub lags: Vec<Arc<AtomicU64>>,
-    /// How long each worker has worked.
+    /// The name and total busy time of each worker.
     pub workers: Vec<(String, Arc<AtomicU64>)>,
     pub spans: Spans,
     pub drains: Vec<(String, DrainStatus)>,
     pub dead_letters: Option<Arc<DeadLetterGauges>>,
-    /// Per dispatcher: links whose workers stand still.
+    /// Number of links to stalled workers, per dispatcher.
     pub stalled_links: Vec<Arc<AtomicU64>>,
     /// Backpressure signals of each datagram source.
     pub backpressure: Vec<Arc<Backpressure>>,
@@ -131,13 +132,13 @@ impl Observers {
         self.pools.iter().for_each(|(_, gauges)| gauges.defer_leak_check());
     }
 
-    /// Logs slots that have not returned, which only debug builds track. Returns the number of leaked slots: zero if the drain was cut short,
-    /// because events that remain may hold them.
+    /// Logs slots that were not returned to their pool, which only debug builds track. Returns the number of leaked
+    /// slots, or zero if the drain did not finish, because the remaining events may still hold them.
     pub fn log_lost_slots(&self, all_ended: bool) -> usize {
         let lost: Vec<_> = self.pools.iter().flat_map(|(_, gauges)| gauges.lost()).collect();
         for slot in lost.iter().take(SLOTS_NAMED) {
             if all_ended {
-                tracing::error!(target: LOG_TARGET, %slot, "a frame slot leaked. This is a defect, please report it");
+                tracing::error!(target: LOG_TARGET, %slot, "a frame slot leaked. This is a bug, please report it");
             } else {
                 tracing::warn!(target: LOG_TARGET, %slot, "a frame slot is still in use");
             }
@@ -145,13 +146,13 @@ impl Observers {
         if lost.len() > SLOTS_NAMED {
             tracing::warn!(
                 target: LOG_TARGET, slots = lost.len() - SLOTS_NAMED,
-                "further frame slots are still in use"
+                "more frame slots are still in use"
             );
         }
         if all_ended { lost.len() } else { 0 }
     }
 
-    /// Notes the NUMA nodes that hold a frame pool's memory.
+    /// Records which NUMA nodes hold a frame pool's memory.
     pub fn memory(&mut self, owner: &str, bytes: u64, huge_pages: bool, placement: Placement) {
         if !placement.is_as_wanted() {
             tracing::warn!(
@@ -172,7 +173,8 @@ impl Observers {
         self.depths.iter().filter(|probe| probe.edge == edge).map(|probe| (probe.read)()).sum()
     }
 
-    /// The ledger without the XDP program's counters; outcomes are read before what leads to them.
+    /// Returns the ledger, excluding the XDP program's counters. Outcomes are read before the counters of earlier
+    /// stages.
     pub fn ledger(&self) -> Ledger {
         let mut ledger = Ledger::read(&Totals(&self.blocks));
         let stages = &mut ledger.stages;
@@ -195,7 +197,7 @@ impl Observers {
         ledger
     }
 
-    /// Whether a worker waits for the event log.
+    /// Returns whether any worker is blocked on the event log.
     pub fn is_log_awaited(&self) -> bool {
         self.depths.iter().any(DepthProbe::waits)
     }
@@ -256,7 +258,7 @@ impl Observers {
         self.ingest.iter().map(report).collect()
     }
 
-    /// Every plain counter that has moved, by name.
+    /// Returns all nonzero counters that have no reason label, keyed by name.
     pub fn counters(&self) -> BTreeMap<String, u64> {
         let totals = Totals(&self.blocks);
         Counter::all()
@@ -294,7 +296,7 @@ impl Observers {
         levels
     }
 
-    /// How far things are: the controller looks at what has changed since.
+    /// Takes a snapshot of the counters, which the controller compares with the previous one.
     pub fn progress(&self, now: Nanos, busy_ns: Vec<Nanos>) -> Progress {
         let reasons = LostReason::ALL.iter().copied().filter(|reason| *reason != LostReason::ShedOverBudget);
         let lost = reasons.map(|reason| self.sum(Counter::lost(reason))).sum::<u64>();
@@ -303,13 +305,13 @@ impl Observers {
         Progress { now, accepted, found_no_room: lost + full, shed: self.shed(), busy_ns }
     }
 
-    /// Events that a state has shed, whether the dead letter queue has them or not.
+    /// Returns the number of events shed under overload, whether or not they reached the dead letter queue.
     pub fn shed(&self) -> u64 {
         let dead = [DeadLetterReason::ShedDropping, DeadLetterReason::ShedEmergency].map(Counter::dead_lettered);
         dead.into_iter().chain([Counter::lost(LostReason::ShedOverBudget)]).map(|counter| self.sum(counter)).sum()
     }
 
-    /// What the controller decides by, given how far things were at the last look.
+    /// Computes the overload controller's inputs from two consecutive snapshots.
     pub fn inputs(&self, before: &Progress, now: &Progress) -> Inputs {
         let queue = self.depths.iter().filter_map(DepthProbe::load_percent).max();
         let pool = self

@@ -1,4 +1,4 @@
-//! Frame pools, each mapped on the node that the plan names.
+//! Allocates the frame pools on the NUMA nodes that the plan specifies.
 
 use std::collections::HashMap;
 
@@ -8,7 +8,7 @@ use crate::frame::Class;
 use crate::memory::{Backing, FramePool, PoolSpec, Region};
 use crate::topology::Role;
 
-/// Maps the pool that the plan has for `owner`, with the next number and on its node.
+/// Maps the pool planned for `owner` on its NUMA node, and assigns it the next pool index.
 pub(crate) fn map_pool(
     context: &mut Context<'_>,
     next: &mut u8,
@@ -26,7 +26,7 @@ pub(crate) fn map_pool(
     Ok(pool)
 }
 
-/// Pools that belong to dispatchers and workers.
+/// The pools owned by dispatchers and workers.
 pub(crate) struct SpillPools {
     pub dispatchers: Vec<[FramePool; 3]>,
     pub retries: HashMap<String, FramePool>,

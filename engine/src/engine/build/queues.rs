@@ -15,7 +15,7 @@ use crate::runtime::waker::Waker;
 use crate::topology::Role;
 use crate::trace::{Mark, Marker};
 
-/// One queue for each dispatcher, with a producer for each of its ingest agents.
+/// Creates one queue per dispatcher, with a producer for each of its ingest agents.
 pub(crate) fn ingest_queues(
     context: &mut Context<'_>,
 ) -> (Vec<Vec<mpsc::Producer<Event>>>, Vec<mpsc::Consumer<Event>>) {
@@ -25,9 +25,9 @@ pub(crate) fn ingest_queues(
     let (mut producers, mut consumers) = (Vec::new(), Vec::new());
     for (index, dispatcher) in dispatchers.iter().enumerate() {
         let own = (0..sources).filter(|place| Sources::dispatcher_of(*place, dispatchers.len()) == index).count();
-        // Dead letters that are replayed come in at the first.
+        // The first dispatcher also receives replayed dead letters.
         let own = own + usize::from(index == 0 && context.config.storage.directory.is_some());
-        // A dispatcher may have no source at all, but its queue has a place for one.
+        // A queue needs at least one producer, even if the dispatcher has no sources.
         let (ends, consumer) = mpsc::queue(depth, own.max(1));
         let probe = consumer.depth();
         context.observers.depths.push(DepthProbe {
@@ -43,24 +43,24 @@ pub(crate) fn ingest_queues(
     (producers, consumers)
 }
 
-/// The dispatcher's end of a worker's ring, and how to wake the worker.
+/// The dispatcher's end of a worker's ring, with the worker's waker.
 pub(crate) struct WorkerEnd {
     pub class: Class,
     pub producer: spsc::Producer<Event>,
     pub waker: Option<Waker>,
     pub waits: Option<Arc<AtomicBool>>,
-    /// Where events are traced.
+    /// Marks events for tracing, if tracing is enabled.
     pub marker: Option<Marker>,
 }
 
 /// Rings between dispatchers and workers.
 #[derive(Default)]
 pub(crate) struct Rings {
-    /// Per dispatcher, in the order of the workers.
+    /// The links of each dispatcher, in worker order.
     pub links: Vec<Vec<WorkerEnd>>,
-    /// By worker, one from each dispatcher.
+    /// The ring consumers of each worker, one per dispatcher, keyed by worker name.
     pub workers: HashMap<String, Vec<spsc::Consumer<Event>>>,
-    /// The same of the marks of events to trace, if any are.
+    /// The rings of trace marks, arranged like `workers`. Empty if tracing is disabled.
     pub marks: HashMap<String, Vec<spsc::Consumer<Mark>>>,
 }
 

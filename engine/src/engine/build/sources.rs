@@ -1,4 +1,4 @@
-//! Opening what events come from, and placing a backend on each ingest agent.
+//! Opens the event sources (AF_XDP, UDP and TCP sockets) and gives each ingest agent its backend.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use crate::topology::{AgentPlan, DEAD_LETTER, Role, ack_link_depth};
 
 const LOG_TARGET: &str = "eventstream::engine::sources";
 
-/// The ports that were really bound: a configured 0 asks for any free one.
+/// The ports that the engine bound. A configured port of 0 selects any free port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ports {
     /// UDP port for events in the engine's wire format.
@@ -41,7 +41,8 @@ pub struct Ports {
     pub tcp: Option<u16>,
 }
 
-/// Chooses the port where any free one will do: the program must be told before the socket is bound.
+/// Picks a free UDP port if `listen.udp_port` is 0 and XDP is configured. The XDP program needs the port number before
+/// the socket is bound.
 pub(crate) fn choose_udp_port(config: &mut Config) -> Result<(), EngineError> {
     if config.xdp.interface.is_some() && config.listen.udp_port == 0 {
         config.listen.udp_port = udp_sockets::free_port(config)?;
@@ -57,7 +58,7 @@ pub(crate) const fn required(require: config::XdpRequire) -> Require {
     }
 }
 
-/// The networks that may send to the ports that the interface steers.
+/// Returns the networks that are allowed to send to each steered port.
 pub(crate) fn port_senders(config: &Config) -> Vec<PortSenders> {
     let networks = |senders: &config::Senders| {
         let networks = senders.networks().iter().map(|network| (network.address(), network.prefix_bits()));
@@ -67,7 +68,8 @@ pub(crate) fn port_senders(config: &Config) -> Vec<PortSenders> {
     of_ports.map(|(port, senders)| PortSenders { port, networks: networks(senders) }).collect()
 }
 
-/// Opens the configured interface, with its UMEMs on `memory_node`; `None` when none is configured.
+/// Opens the configured interface and allocates its UMEMs on `memory_node`. Returns `None` if no interface is
+/// configured.
 pub(crate) fn open_nic(config: &Config, memory_node: Option<u32>) -> Result<Option<NicSetup>, EngineError> {
     let Some(interface) = &config.xdp.interface else { return Ok(None) };
     let xdp = &config.xdp;
@@ -91,7 +93,7 @@ pub(crate) fn open_nic(config: &Config, memory_node: Option<u32>) -> Result<Opti
         frame_bytes: xdp.frame_bytes,
         frames: xdp.frames,
         rx_ring: xdp.rx_ring,
-        // Every frame nobody holds is the kernel's to fill.
+        // The fill ring is large enough to hand every free frame to the kernel.
         fill_ring: xdp.frames,
         channels: multicast::steered(config),
         udp_address: config.listen.udp_address,
@@ -120,13 +122,14 @@ pub(crate) fn open_nic(config: &Config, memory_node: Option<u32>) -> Result<Opti
     if let Some(reason) = setup.program.as_ref().and_then(SteerProgram::without_stamps) {
         tracing::info!(
             target: LOG_TARGET, %interface, %reason,
-            "the XDP program cannot stamp packets; rx_to_handler starts at the ingest agent"
+            "the XDP program cannot timestamp packets; rx_to_handler is measured from the ingest agent"
         );
     }
     Ok(Some(setup))
 }
 
-/// Gives the interface's NAPI threads the CPUs that the layout has for them, if it has any and the interface is steered.
+/// Pins the interface's NAPI threads to `layout.napi_cpus`. Does nothing if the list is empty or no XDP program is
+/// attached.
 pub(crate) fn pin_napi(config: &Config, nic: Option<&NicSetup>) -> Result<Option<NapiThreads>, EngineError> {
     let cpus = &config.layout.napi_cpus;
     let Some(nic) = nic.filter(|nic| !cpus.is_empty() && nic.program.is_some()) else { return Ok(None) };
@@ -142,23 +145,23 @@ struct TcpSource {
     credits: Credits,
 }
 
-/// The rings on which acknowledgements come back to the TCP agents: their ends at those who end events.
+/// The producer ends of the ack rings, keyed by the name of the agent that completes events and sends the acks.
 #[derive(Default)]
 pub(crate) struct AckRings {
     links: HashMap<String, Vec<AckLink>>,
     replays: HashMap<String, AckLink>,
-    /// To the agent that admits events of the cluster's nodes.
+    /// The rings to the admission agent, for events that cluster nodes forwarded.
     forwarded: HashMap<String, AckLink>,
     wanted: AcksWanted,
 }
 
 impl AckRings {
-    /// Makes one from each agent that ends events to the next TCP agent.
+    /// Creates an ack ring from each agent that completes events to the TCP agent `tcp`.
     fn inlet(&mut self, context: &Context<'_>, tcp: &str) -> AckInlet {
         let depth = ack_link_depth(context.config) as usize;
         let enders = context.agents(|role| matches!(role, Role::Dispatcher | Role::Worker(_)));
         let enders = enders.into_iter().map(|from| (context.waker(&from.name, tcp), from.name));
-        // Beside the log writer, so on no TCP agent's runner.
+        // The dead letter agent runs on the log writer's thread, so it never shares a runner with a TCP agent.
         let writer = context.config.storage.directory.is_some();
         let writer = writer.then(|| (Some(context.waker_of(tcp)), DEAD_LETTER.to_owned()));
         let link = |(waker, from)| {
@@ -166,12 +169,13 @@ impl AckRings {
             self.links.entry(from).or_default().push(AckLink { ring, waker });
             consumer
         };
-        // The last one, by which TCP agents know it.
+        // The cluster's ring must come last, because TCP agents identify it by its position.
         let cluster = context.replicated.is_some().then(|| (Some(context.waker_of(tcp)), NAME.to_owned()));
         AckInlet { links: enders.chain(writer).chain(cluster).map(link).collect(), wanted: self.wanted.clone(), depth }
     }
 
-    /// Makes one from each agent that ends events to who replays dead letters, on the runner that `waker` wakes.
+    /// Creates an ack ring from each agent that completes events to the dead letter replayer. `waker` wakes the
+    /// replayer's runner.
     pub fn replay_inlet(&mut self, context: &Context<'_>, waker: &Waker) -> (Vec<spsc::Consumer<Ack>>, AcksWanted) {
         let enders = context.agents(|role| matches!(role, Role::Dispatcher | Role::Worker(_)));
         let cluster = context.replicated.is_some().then(|| NAME.to_owned());
@@ -183,12 +187,12 @@ impl AckRings {
         (enders.into_iter().map(|from| from.name).chain(cluster).map(link).collect(), self.wanted.clone())
     }
 
-    /// Gives an agent a way to the one that admits events of the cluster's nodes.
+    /// Registers the ack ring from agent `from` to the admission agent.
     pub fn forward(&mut self, from: &str, link: AckLink) {
         self.forwarded.insert(from.to_owned(), link);
     }
 
-    /// The ends of one agent.
+    /// Takes the producer ends of `agent`'s ack rings.
     pub fn sender(&mut self, agent: &str) -> AckSender {
         let links = self.links.remove(agent).unwrap_or_default();
         let sender = AckSender::new(links, self.wanted.clone()).with_replay(self.replays.remove(agent));
@@ -196,18 +200,18 @@ impl AckRings {
     }
 }
 
-/// Everything open, not yet on an agent.
+/// The open sockets and their pools, before they are assigned to agents.
 pub(crate) struct Sources {
     pub acks: AckRings,
     xsk: Vec<XskReady>,
     udp: Vec<(UdpPorts, FramePool)>,
     tcp: Vec<TcpSource>,
-    /// Of TCP agents whose clients have TLS.
+    /// The ports of the TCP agents, if their clients use TLS.
     pub relayed: Vec<RelayedPort>,
     dispatchers: usize,
 }
 
-/// Binds sockets and maps their pools, in the order in which the plan numbers them.
+/// Binds the sockets and maps their pools, in the order of the plan's pool indexes.
 pub(crate) fn open(
     context: &mut Context<'_>,
     xsk: Vec<XskReady>,
@@ -227,7 +231,7 @@ pub(crate) fn open(
         let poll_interval_ns = config.layout.poll_interval.as_nanos() as Nanos;
         let options = UdpOptions { batch: config.udp.batch as usize, poll_interval_ns };
         let backend = UdpPorts::new(socket, options)
-            .map_err(|error| EngineError(format!("cannot watch the UDP socket: {error}")))?
+            .map_err(|error| EngineError(format!("cannot poll the UDP socket: {error}")))?
             .with_senders(context.senders.clone());
         udp.push((backend, map_pool(context, next_pool, &plan.name, false)?));
     }
@@ -262,7 +266,7 @@ pub(crate) fn open(
 
 fn tcp_options(context: &Context<'_>, agent: u32, port: u16) -> TcpOptions {
     let (config, tcp) = (context.config, &context.config.tcp);
-    // At most half of the smallest worker ring in all; lossy sources leave that half alone.
+    // Together, the TCP agents use at most half of the smallest worker ring. Lossy sources never use that half.
     let limit = u64::from(config.queues.spsc_depth) / 2 / u64::from(tcp.agents);
     TcpOptions {
         address: config.listen.tcp_address,
@@ -287,7 +291,7 @@ fn tcp_options(context: &Context<'_>, agent: u32, port: u16) -> TcpOptions {
 }
 
 impl Sources {
-    /// All pools in the order of their numbers.
+    /// Returns all pools, ordered by pool index.
     pub fn pools(&self) -> Vec<&FramePool> {
         let xsk = self.xsk.iter().map(|ready| &ready.pool);
         let udp = self.udp.iter().map(|(_, pool)| pool);
@@ -295,12 +299,12 @@ impl Sources {
         xsk.chain(udp).chain(tcp).collect()
     }
 
-    /// Dispatcher of the `place`-th ingest agent in path order.
+    /// Returns the index of the dispatcher that serves the ingest agent at index `place`.
     pub fn dispatcher_of(place: usize, dispatchers: usize) -> usize {
         place % dispatchers
     }
 
-    /// Of each dispatcher, those that can be made to wait.
+    /// Returns the credit accounts of the TCP agents, grouped by dispatcher.
     pub fn accounts(&self) -> Vec<Vec<SourceAccount>> {
         let mut accounts: Vec<Vec<SourceAccount>> = Vec::new();
         accounts.resize_with(self.dispatchers, Vec::new);
@@ -316,7 +320,7 @@ impl Sources {
         accounts
     }
 
-    /// For control: how the UDP agents get the sockets of inputs.
+    /// Creates the handle through which the control thread passes input sockets to the ingest agents.
     pub fn input_ports(&self, context: &mut Context<'_>) -> InputPorts {
         let udp = self.udp.iter().map(|(backend, _)| backend.changes()).collect();
         let tcp = self.tcp.iter().map(|source| source.backend.changes()).collect();
@@ -335,7 +339,7 @@ impl Sources {
         )
     }
 
-    /// Makes the ingest agents.
+    /// Builds the ingest agents and returns the bound ports.
     pub fn start(
         self,
         context: &mut Context<'_>,
@@ -353,7 +357,7 @@ impl Sources {
         let mut place = |context: &mut Context<'_>, pool, transport, max_priority, make: Make| {
             let Some((place, plan)) = plans.next() else { return };
             let dispatcher = Self::dispatcher_of(place, dispatchers.len());
-            // As many as the plan has agents for this dispatcher.
+            // The queue has one producer for each agent that the plan assigns to this dispatcher.
             let Some(queue) = queues[dispatcher].pop() else { return };
             let intake = Intake::new(IntakeSpec {
                 pool,
@@ -361,7 +365,7 @@ impl Sources {
                 parser: context.parser(transport, max_priority),
                 waker: context.waker(&plan.name, &dispatchers[dispatcher].name),
             });
-            // The operator has chosen the priority of inputs: no listener's cap holds for it.
+            // The operator configures the priority of an input, so the listener's priority cap does not apply.
             let parser = context.parser(transport, Priority::Critical);
             let intake = intake.with_inputs(InputReader::new(context.inputs.clone(), ports.udp, parser));
             let intake = datagram_sources.connect(context, &plan, &dispatchers[dispatcher], intake);
@@ -386,7 +390,7 @@ impl Sources {
 
 type Make = Box<dyn FnOnce(&mut Context<'_>, &AgentPlan, Intake) -> Box<dyn Agent>>;
 
-/// Wraps a backend into its agent, with everything about it made observable first.
+/// Returns a closure that builds the ingest agent for `backend` and registers its counters and gauges.
 fn boxed<B: Backend + 'static>(backend: B) -> Make {
     Box::new(move |context, plan, intake| {
         let observers = &mut context.observers;

@@ -1,4 +1,5 @@
-//! Getting events out: the links to the sender, made before those who use them, and its thread, started after them.
+//! Builds the delivery side of the engine. The links to the delivery agent are created before the agents that use them,
+//! and the delivery thread is started afterwards.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use crate::subscribe::{
 };
 use crate::topology::{Role, SUBSCRIBERS};
 
-/// The ends that wait for their owners.
+/// The parts of the delivery side, held until the agents that own them are built.
 pub(crate) struct Subscribing {
     waker: Waker,
     requests: Receiver<Message>,
@@ -33,21 +34,21 @@ pub(crate) struct Subscribing {
 }
 
 impl Subscribing {
-    /// `None` without a TCP listener. The link is for the TCP agents.
+    /// Creates the delivery side and the link that the TCP agents use to reach it. Returns `None` if TCP is disabled.
     pub fn open(context: &Context<'_>) -> Result<Option<(Self, SubscriptionLink)>, EngineError> {
         if !context.config.tcp.enabled {
             return Ok(None);
         }
         let waker = Waker::new().map_err(|error| EngineError(format!("cannot create an eventfd: {error}")))?;
         let (link, requests) = link(waker.clone());
-        // What senders choose must not collide as they like.
+        // Seed the hash, so that senders cannot choose topics that collide.
         let interest = Arc::new(Interest::new(context.hash_seed));
         let (outlets, ends, streams) = (HashMap::new(), Vec::new(), Streams::default());
         let durable = DurableSpec { names_max: context.config.subscriptions.names as usize, ..DurableSpec::default() };
         Ok(Some((Self { waker, requests, interest, outlets, ends, streams, durable, readers: None }, link)))
     }
 
-    /// Makes the ways from the workers, and those from the log.
+    /// Connects the delivery agent to the workers and to the event log.
     pub fn connect(
         &mut self,
         context: &mut Context<'_>,
@@ -82,7 +83,7 @@ impl Subscribing {
             context.observers.depths.push(DepthProbe {
                 edge: Edge::DeadLetter,
                 name: format!("{SUBSCRIBERS} -> dead-letter"),
-                // It is no queue of the data path, which nothing is to be shed for.
+                // This queue is not on the data path, so its depth must not trigger load shedding.
                 capacity: u64::MAX,
                 read: Box::new(move || depth.load(Ordering::Acquire)),
                 waits: None,
@@ -92,7 +93,7 @@ impl Subscribing {
         Ok(())
     }
 
-    /// To be woken when there is more to read in a log.
+    /// Returns the handle that wakes the delivery agent when a log has new records.
     pub fn readers(&self) -> Option<LogReaders> {
         self.readers.clone()
     }
@@ -101,7 +102,7 @@ impl Subscribing {
         self.outlets.remove(worker)
     }
 
-    /// Starts the sender.
+    /// Starts the delivery thread.
     pub fn spawn(self, context: &mut Context<'_>, shutdown: &Shutdown) -> Result<RunnerHandle, EngineError> {
         let Self { waker, requests, interest, ends, streams, durable, readers, .. } = self;
         let config = &context.config.subscriptions;

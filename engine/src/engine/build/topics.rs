@@ -1,4 +1,4 @@
-//! What the configuration says of topics, as the data path wants it.
+//! Converts the topic configuration to the types that the data path uses.
 
 use crate::config::{Config, TopicOrder, WINDOWS_MAX, Window};
 use crate::dispatch::{TopicEntry, WindowLimits, WindowProfiles};
@@ -12,7 +12,7 @@ pub(crate) fn limits(window: Window) -> WindowLimits {
     WindowLimits { max_events, max_bytes, max_ns: max_time.as_nanos() as Nanos }
 }
 
-/// The configured topics as the topic table wants them.
+/// Returns the topic table entries for the configured topics.
 pub(crate) fn topic_entries(config: &Config) -> Vec<TopicEntry> {
     let entry = |topic: &crate::config::Topic| TopicEntry {
         name: topic.name.to_string(),
@@ -24,11 +24,11 @@ pub(crate) fn topic_entries(config: &Config) -> Vec<TopicEntry> {
     config.topics.iter().map(entry).collect()
 }
 
-/// Which classes' workers need a claimer.
+/// Returns whether the workers of each class need a claimer for deduplication.
 pub(crate) fn claiming(config: &Config) -> [bool; 3] {
     let mut claiming = Class::ALL.map(|class| config.dedup.classes.contains(&class));
     topic_entries(config).iter().filter(|topic| topic.dedup).for_each(|topic| claiming[topic.class as usize] = true);
-    // An input with ids deduplicates whatever the class of its topics does.
+    // An input with ids is always deduplicated, regardless of the class of its topics.
     for input in config.inputs.iter().filter(|input| input.id.is_some()) {
         let topics = input.topics();
         claiming[input.priority.class() as usize] = true;

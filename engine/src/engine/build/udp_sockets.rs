@@ -1,4 +1,4 @@
-//! Binds the UDP port, and warns when the host grants less than configured.
+//! Binds the UDP sockets, and warns if the host cannot provide the configured options.
 
 use crate::config::{self, Config, Input};
 use crate::engine::EngineError;
@@ -6,7 +6,7 @@ use crate::nic::{self, UdpSocket, UdpSocketOptions};
 
 const LOG_TARGET: &str = "eventstream::engine::udp_sockets";
 
-/// A port that was free just now.
+/// Returns a UDP port that was free at the time of the call.
 pub(crate) fn free_port(config: &Config) -> Result<u16, EngineError> {
     let socket = UdpSocket::bind(&UdpSocketOptions { port: 0, ..options(config) }).map_err(EngineError)?;
     Ok(socket.local_port())
@@ -26,7 +26,7 @@ pub(super) fn options(config: &Config) -> UdpSocketOptions {
     }
 }
 
-/// The sockets of the port, one for each agent.
+/// Binds `count` sockets to `listen.udp_port`, one per UDP agent.
 pub(crate) fn bind(config: &Config, count: usize) -> Result<Vec<UdpSocket>, EngineError> {
     let options = options(config);
     let sockets = UdpSocket::bind_port(&options, count).map_err(EngineError)?;
@@ -34,15 +34,15 @@ pub(crate) fn bind(config: &Config, count: usize) -> Result<Vec<UdpSocket>, Engi
     if let Some(reason) = first.without_ipv6() {
         tracing::warn!(target: LOG_TARGET, %reason, "the host has no IPv6; receiving UDP events over IPv4 only");
     }
-    // The kernel doubles what it grants, for its own overhead.
+    // The kernel reports twice the granted size, to account for its own overhead.
     let (wanted, granted) = (options.receive_buffer_bytes as usize, first.receive_buffer_bytes() / 2);
     if granted < wanted {
         tracing::warn!(
             target: LOG_TARGET,
             wanted,
             granted,
-            "the kernel grants less than udp.receive_buffer_bytes, so long bursts may be lost; grant CAP_NET_ADMIN or raise \
-             net.core.rmem_max"
+            "the kernel granted less than udp.receive_buffer_bytes, so long bursts may be lost; grant \
+             CAP_NET_ADMIN or raise net.core.rmem_max"
         );
     }
     if config.xdp.interface.is_some() && config.xdp.multicast_groups.contains(&options.address) {
@@ -51,7 +51,7 @@ pub(crate) fn bind(config: &Config, count: usize) -> Result<Vec<UdpSocket>, Engi
     Ok(sockets)
 }
 
-/// The sockets of an input's port, one for each agent.
+/// Binds `count` sockets to an input's port, one per UDP agent.
 pub(crate) fn bind_input(config: &Config, input: &Input, port: u16, count: usize) -> Result<Vec<UdpSocket>, String> {
     let options = options(config);
     let address = input.address.unwrap_or(options.address);
@@ -62,7 +62,8 @@ pub(crate) fn bind_input(config: &Config, input: &Input, port: u16, count: usize
     Ok(sockets)
 }
 
-/// Keeps a port's socket that is bound to a group's address from receiving what the group's own socket receives.
+/// Prevents a socket that is bound to a multicast address from also receiving the datagrams of the group's dedicated
+/// socket.
 fn leave_group_to_its_socket(socket: &UdpSocket) -> Result<(), String> {
-    socket.ignore_other_groups().map_err(|error| format!("multicast options: {}", nic::describe(&error)))
+    socket.ignore_other_groups().map_err(|error| format!("cannot set multicast options: {}", nic::describe(&error)))
 }

@@ -1,4 +1,5 @@
-//! The control thread: looks at the engine at a steady interval and moves its state. In between it runs the errands of other threads.
+//! The control thread. It evaluates the engine's load at a fixed interval and updates the overload state. Between
+//! evaluations it runs tasks that other threads submit.
 
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
@@ -28,8 +29,8 @@ pub(crate) fn spawn(shared: Arc<Shared>, errands: Receiver<Errand>) -> Result<Jo
                 tracing::warn!(
                     target: LOG_TARGET,
                     lost_ns_per_s,
-                    "the processor's time-stamp counter drifts from the kernel's clock; correcting it regularly, but event times may be off \
-                     by this much"
+                    "the CPU's time-stamp counter is drifting from the kernel clock; it is corrected \
+                     periodically, but event timestamps may be off by this much"
                 );
             }
             shared.evaluate(shared.clock().now());

@@ -1,34 +1,36 @@
-//! Switches between RUNNING, DROPPING and EMERGENCY by measured load, with hysteresis and a dwell time.
+//! The overload controller. It switches between RUNNING, DROPPING and EMERGENCY based on measured load, with hysteresis
+//! and a dwell time.
 //!
-//! A harsher state is entered as soon as any input reaches its `enter` threshold. A milder one follows after the dwell time, when all
-//! inputs are at or below their `leave` thresholds and the shed events would fit, too: while the engine sheds, queues are short
-//! whatever the load. A state that an operator has set stays until the operator ends it.
+//! The controller escalates as soon as any input reaches its `enter` threshold. It de-escalates after the dwell time,
+//! once all inputs are at or below their `leave` thresholds and there is capacity for the shed events too. The last
+//! condition is needed because load shedding keeps the queues short at any load. A state that an operator sets remains
+//! until the operator clears it.
 //!
-//! A burst fills queues and pools and raises latency just as an overload does. So these three inputs lead to a harsher state at once only
-//! if datagrams can no longer wait, never while they are waiting, and otherwise after the burst time. A stalled worker leads to none.
+//! A burst raises queue depth, pool usage and latency just as sustained overload does. These three inputs therefore
+//! cause immediate escalation only if no more datagrams can be buffered. They never cause it while datagrams are being
+//! buffered, and otherwise cause it after the burst time. A stalled worker never causes escalation.
 
 use crate::config::{Control, Threshold, Thresholds};
 use crate::queue::Backlog;
 use crate::runtime::State;
 use crate::runtime::clock::Nanos;
 
-/// Measurements of one interval, in the units of the configuration.
+/// The load measured over one interval, in the units of the configured thresholds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Inputs {
-    /// Fullest queue, in percent of its depth.
+    /// Fill level of the fullest queue, in percent.
     pub queue_depth_percent: u32,
-    /// Fullest pool, in percent of its slots.
+    /// Usage of the fullest frame pool, in percent.
     pub pool_used_percent: u32,
-    /// Longest wait of an event before its handler.
+    /// Longest time that an event waited for its handler, in milliseconds.
     pub worker_latency_ms: u32,
-    /// Events of the last interval that found no room, per million accepted.
+    /// Number of events that overflowed a queue or pool in the last interval, per million accepted.
     pub loss_per_million: u32,
-    /// Share of its time, in percent, that the busiest data thread would have needed in the last interval to process the shed events,
-    /// too.
+    /// Estimated utilization of the busiest data thread in the last interval if no events had been shed, in percent.
     pub demand_percent: u32,
 }
 
-/// A change of state and its cause, for the log.
+/// A state transition and its cause, for logging.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transition {
     pub from: State,
@@ -36,10 +38,10 @@ pub struct Transition {
     pub cause: String,
 }
 
-/// Dwell times after which a milder state is tried although the estimated demand is too high for it.
+/// Number of dwell times after which the controller de-escalates even though the estimated demand is too high.
 const TRY_AFTER_DWELLS: Nanos = 60;
 
-/// Owned by the control thread.
+/// The overload state machine. Owned by the control thread.
 #[derive(Debug)]
 pub struct Controller {
     dropping: Thresholds,
@@ -50,11 +52,11 @@ pub struct Controller {
     since_ns: Nanos,
     by_operator: bool,
     burst_ns: Nanos,
-    /// Since when an `enter` threshold of a harsher state has been reached while no datagrams were waiting.
+    /// The time since which an `enter` threshold of a more severe state has been exceeded with no datagrams buffered.
     exceeded_since: Option<Nanos>,
 }
 
-/// An input with its thresholds in one state.
+/// Returns the name, value and threshold of each input, for one state's thresholds.
 fn pairs(inputs: &Inputs, thresholds: &Thresholds) -> [(&'static str, u32, Option<Threshold>); 4] {
     [
         ("queue_depth_percent", inputs.queue_depth_percent, thresholds.queue_depth_percent),
@@ -92,7 +94,7 @@ impl Controller {
         }
     }
 
-    /// New thresholds from a reload; the state stays.
+    /// Applies new thresholds after a reload. The current state is unchanged.
     pub fn configure(&mut self, config: &Control) {
         self.dropping = config.dropping;
         self.emergency = config.emergency;
@@ -104,7 +106,7 @@ impl Controller {
         self.state
     }
 
-    /// Sets an operator's state. RUNNING lets the thresholds decide again.
+    /// Sets the state on behalf of an operator. Setting RUNNING returns control to the thresholds.
     pub fn set_by_operator(&mut self, state: State, now: Nanos) -> Option<Transition> {
         self.by_operator = state != State::Running;
         self.change(state, now, "operator".into())
@@ -118,12 +120,12 @@ impl Controller {
         })
     }
 
-    /// Compares the inputs with the thresholds. Returns a transition if they call for one.
+    /// Compares the inputs with the thresholds, and returns the transition if the state changes.
     pub fn evaluate(&mut self, inputs: &Inputs, now: Nanos) -> Option<Transition> {
         self.evaluate_backlog(inputs, Backlog::Overloaded, now)
     }
 
-    /// Returns the inputs that may lead to a harsher state: during a burst only the loss, and during a stall none.
+    /// Returns the inputs that count towards escalation: only the loss rate during a burst, and none during a stall.
     fn discount_burst(&mut self, inputs: &Inputs, backlog: Backlog, now: Nanos) -> Inputs {
         let is_exceeded = entered(inputs, &self.emergency).is_some()
             || (self.state == State::Running && entered(inputs, &self.dropping).is_some());
@@ -138,7 +140,7 @@ impl Controller {
         }
     }
 
-    /// Like [`evaluate`](Self::evaluate), but does not shed a backlog that can wait.
+    /// Like [`evaluate`](Self::evaluate), but does not start shedding while the backlog can still be buffered.
     pub fn evaluate_backlog(&mut self, inputs: &Inputs, backlog: Backlog, now: Nanos) -> Option<Transition> {
         let load = self.discount_burst(inputs, backlog, now);
         if self.by_operator {
@@ -159,10 +161,11 @@ impl Controller {
         }
     }
 
-    /// The transition to a milder state, if it is time for one.
+    /// De-escalates to `to` if the dwell time and the estimated demand allow it.
     fn relent(&mut self, to: State, inputs: &Inputs, now: Nanos) -> Option<Transition> {
         let held_ns = now.saturating_sub(self.since_ns);
-        // The demand is an estimate, since shed events may be cheap to process. So it cannot hold a state for ever.
+        // Demand is only an estimate, since the shed events may be cheap to process. It must not block de-escalation
+        // forever.
         let (limit, demand) = (self.readmit_percent, inputs.demand_percent);
         let fits = limit == 0 || demand <= limit;
         let tries = held_ns >= self.dwell_ns.saturating_mul(TRY_AFTER_DWELLS);
@@ -204,7 +207,11 @@ mod tests {
         let entered = controller.evaluate(&depth(80), 2 * SECOND).unwrap();
         assert_eq!((entered.from, entered.to), (State::Running, State::Dropping));
         assert!(entered.cause.contains("queue_depth_percent 80 reached 80"), "{}", entered.cause);
-        assert_eq!(controller.evaluate(&depth(41), 4 * SECOND), None, "between leave and enter nothing moves");
+        assert_eq!(
+            controller.evaluate(&depth(41), 4 * SECOND),
+            None,
+            "the state does not change between the leave and enter thresholds"
+        );
         assert_eq!(controller.evaluate(&depth(40), 4 * SECOND).unwrap().to, State::Running);
     }
 

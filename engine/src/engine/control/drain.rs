@@ -1,4 +1,4 @@
-//! Ends an engine: by a drain, or without one.
+//! Shuts down the engine, either gracefully (with a drain) or immediately.
 
 use std::time::{Duration, Instant};
 
@@ -12,12 +12,12 @@ use crate::topology::LOG;
 
 const LOG_TARGET: &str = "eventstream::engine::shared::drain";
 
-/// How long a disk may take to write and sync the last records.
+/// Time allowed for writing and syncing the last records at shutdown.
 const LOG_PATIENCE: Duration = Duration::from_secs(30);
 
-/// How long clients with TLS may take to read what the engine has written. For others the kernel keeps it.
+/// Time allowed for TLS clients to read pending output at shutdown. For plaintext clients, the kernel buffers it.
 const TLS_PATIENCE: Duration = Duration::from_secs(2);
-/// How long a collector may take for the last traces.
+/// Time allowed for sending the last traces to the collector at shutdown.
 const TRACE_PATIENCE: Duration = Duration::from_secs(1);
 
 /// The result of a drain.
@@ -28,13 +28,14 @@ pub struct Drained {
 }
 
 impl Shared {
-    /// Drains the stages in the order of the data path, then ends the threads.
+    /// Drains the stages in data path order, then stops the threads.
     pub fn drain(&self) -> Drained {
         let mut guarded = self.lock();
         let deadline = guarded.config.drain.timeout;
         let started = Instant::now();
         let left = || deadline.saturating_sub(started.elapsed());
-        // Refuse new datagrams, and wait until program runs that began before have ended: those may still steer.
+        // Refuse new datagrams, then wait for XDP program runs that are already in progress, because they may still
+        // redirect.
         self.switch(&mut guarded, Switch::Refuse);
         if let Some(program) = program(&mut guarded) {
             program.wait_for_runs();
@@ -43,17 +44,20 @@ impl Shared {
         guarded.controller.set_by_operator(State::Draining, self.clock.now());
         self.state.set(State::Draining);
         Self::wake_all(&guarded);
-        // Rx rings empty twice across a NAPI pass, sockets read to EAGAIN: each backend says so itself.
+        // Each backend reports when it is drained: its rx ring was empty before and after a NAPI pass, or its sockets
+        // returned EAGAIN.
         let taken_in = wait_until(left(), || self.observers.drains.iter().all(|(_, drain)| drain.is_drained()));
         if !taken_in {
             for (agent, _) in self.observers.drains.iter().filter(|(_, drain)| !drain.is_drained()) {
                 tracing::warn!(
                     target: LOG_TARGET, %agent,
-                    "agent has not drained within drain.timeout_ms; datagrams and streams that it has not read are lost"
+                    "the agent did not drain within drain.timeout_ms; its unread datagrams and stream data are \
+                     lost"
                 );
             }
         }
-        // Stages empty in path order. An agent's gauges lag behind its rings, so empty counts only if it holds after all have published.
+        // The stages drain in order. An agent's gauges lag behind its rings, so check again after every agent has
+        // published its counters.
         let ended = loop {
             let seemed_empty = wait_until(left(), || self.is_quiescent());
             Self::wait_for_counters(&guarded, left().max(Duration::from_millis(250)));
@@ -76,13 +80,13 @@ impl Shared {
         if lost > 0 {
             tracing::error!(
                 target: LOG_TARGET, events = lost,
-                "events were lost because event log writes failed until the engine ended"
+                "events were lost because event log writes kept failing until shutdown"
             );
         }
         Drained { report: self.report_with(&mut guarded), lost_slots: self.observers.log_lost_slots(all_ended) }
     }
 
-    /// Waits until every agent has published its counters once more.
+    /// Waits until every agent has published fresh counters.
     fn wait_for_counters(guarded: &Guarded, patience: Duration) {
         let rounds: Vec<u64> = guarded.runners.iter().map(RunnerHandle::housekeeping_rounds).collect();
         Self::wake_all(guarded);
@@ -99,19 +103,19 @@ impl Shared {
             && stages.waiting_from_nodes + stages.dead_letter_queues == 0
     }
 
-    /// Ends the data threads. A thread that hangs in a handler is logged and keeps running.
+    /// Stops the data threads. A thread that is stuck in a handler is logged and left running.
     fn stop_runners(&self, guarded: &mut Guarded) {
-        // Events that the threads still hold are no leak if the drain was cut short.
+        // If the drain timed out, the events that the threads still hold are not leaks.
         self.observers.defer_leak_check();
         self.shutdown.request();
         Self::wake_all(guarded);
         for runner in guarded.runners.drain(..) {
-            // A log is closed in order: written, synced, its index too.
+            // The log writer needs longer, because it writes and syncs the last records and the index.
             let patience = if runner.name == LOG { LOG_PATIENCE } else { Duration::from_millis(500) };
             if !wait_until(patience, || runner.is_finished()) {
                 tracing::error!(
                     target: LOG_TARGET, runner = %runner.name,
-                    "a handler has not returned; ending the engine without its thread"
+                    "a handler has not returned; shutting down without waiting for its thread"
                 );
                 continue;
             }
@@ -119,11 +123,12 @@ impl Shared {
             if !runner.join() {
                 tracing::error!(
                     target: LOG_TARGET, runner = %name,
-                    "a data thread panicked; its events are missing from the ledger. This is a defect, please report it"
+                    "a data thread panicked; its events are missing from the ledger. This is a bug, please report \
+                     it"
                 );
             }
         }
-        // Until now it has answered for what was in flight.
+        // Stop the cluster node last, because it had to complete the events that were in flight.
         if let Some(cluster) = guarded.cluster.take() {
             cluster.stop();
         }

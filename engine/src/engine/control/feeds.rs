@@ -1,6 +1,9 @@
 //! Counts and logs the sequence gaps and resets of inputs.
 //!
-//! - **Thread**: control. **Overload**: each feed logs each kind of problem at most every ten seconds, with the sum since the last line.
+//!
+//! - **Thread**: the control thread.
+//! - **Overload**: each feed logs each kind of problem at most once every ten seconds, with the total since the
+//!   previous message.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,7 +15,7 @@ const LOG_TARGET: &str = "eventstream::engine::feeds";
 
 const LOG_INTERVAL_NS: Nanos = 10_000_000_000;
 
-/// The feeds of the configured inputs, by address.
+/// The feeds of the configured inputs, keyed by memory address.
 #[derive(Default)]
 pub(crate) struct FeedWatch(HashMap<usize, WatchedFeed>);
 
@@ -20,12 +23,13 @@ struct WatchedFeed {
     feed: Arc<Feed>,
     inputs: Vec<InputEntry>,
     unlogged: Review,
-    /// Earliest time of the next line about gaps, resets and untracked messages.
+    /// Earliest times at which gaps, resets and untracked messages may next be logged, in that order.
     next_log: [Nanos; 3],
 }
 
 impl FeedWatch {
-    /// Reviews all feeds. With `is_final`, or for a feed that a reload has removed, everything that is still open is reported.
+    /// Checks all feeds for gaps and resets. Also reports unresolved gaps if `is_final` is set or a reload has removed
+    /// the feed.
     pub fn review(&mut self, table: &InputTable, now: Nanos, is_final: bool) {
         let mut removed = std::mem::take(&mut self.0);
         for entry in table.configured() {
@@ -64,8 +68,8 @@ impl WatchedFeed {
             let (gaps, missing) = (std::mem::take(&mut counts.gaps), std::mem::take(&mut counts.missing));
             tracing::warn!(
                 target: LOG_TARGET, inputs = names(), sender = %gap.sender, first_missing = gap.number, gaps, missing,
-                "sequence gap: messages were lost in the network or dropped by the kernel. If the id does not count messages, set \
-                 `sequence: off` in it"
+                "sequence gap: messages were lost in the network or dropped by the kernel. If the id is not a \
+                 message counter, set `sequence: off` in the id"
             );
         }
         if let Some(reset) = first_reset.take_if(|_| is_due(next_resets)) {

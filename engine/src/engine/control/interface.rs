@@ -1,4 +1,5 @@
-//! The engine's interface while it runs: what the XDP program counts, and what becomes of addresses, link and queues.
+//! Monitors the network interface at run time: reads the XDP program's counters, and reacts to changes of addresses,
+//! link state and queues.
 
 use std::collections::BTreeMap;
 
@@ -24,11 +25,11 @@ impl Shared {
         if let Some(program) = program(guarded)
             && let Err(error) = program.set_switch(switch)
         {
-            tracing::error!(target: LOG_TARGET, %error, "cannot switch the XDP program's steering; it stays as it was");
+            tracing::error!(target: LOG_TARGET, %error, "cannot change the XDP program's steering mode; the previous mode remains active");
         }
     }
 
-    /// Follows the host's addresses, and repairs what has happened to the interface.
+    /// Passes address changes to the XDP program, and restores the interface's setup if it was lost.
     pub(super) fn follow_interface(&self, guarded: &mut Guarded) {
         if guarded.inputs.groups.keep(&guarded.config) {
             Self::wake_all(guarded);
@@ -37,14 +38,14 @@ impl Shared {
         interfaces.extend(guarded.config.xdp.interface.as_deref());
         guarded.links.check(&interfaces);
         let Some(nic) = &mut guarded.nic else { return };
-        // `follow` and `keep` below compare states, so the events themselves are not needed.
+        // The netlink events are not needed, because `follow` and `keep` below compare the current state.
         if let Err(error) = nic.watch.poll() {
-            return tracing::error!(target: LOG_TARGET, %error, "cannot read netlink; changes of addresses and links go unnoticed");
+            return tracing::error!(target: LOG_TARGET, %error, "cannot read from netlink; address and link changes will not be detected");
         }
         if let Some(Err(error)) = nic.program.as_mut().map(|program| program.follow(&nic.watch)) {
             tracing::error!(
                 target: LOG_TARGET, %error,
-                "cannot tell the XDP program the host's new addresses; it steers by the old ones"
+                "cannot update the host's addresses in the XDP program; it still steers by the old addresses"
             );
         }
         let restore_napi = || {
@@ -57,10 +58,11 @@ impl Shared {
         if !nic.program.as_ref().is_some_and(|program| program.is_attached()) {
             return;
         }
-        // Some drivers, veth's among them, refuse the switch while the interface is down, which it mostly is when it returns.
+        // Some drivers, including veth, refuse to enable threaded NAPI while the interface is down. A recreated
+        // interface usually starts out down.
         if guarded.has_other_napi && nic.interface.is_up {
             guarded.has_other_napi = false;
-            // First the old ones: they put the switch back.
+            // Drop the old threads first, because that restores the original threaded NAPI setting.
             guarded.napi = None;
             let link = nic.program.as_ref().and_then(|program| program.link());
             match NapiThreads::pin_while_attached(&nic.interface, &guarded.config.layout.napi_cpus, link) {
@@ -68,7 +70,7 @@ impl Shared {
                 Err(error) => {
                     tracing::warn!(
                         target: LOG_TARGET, %error,
-                        "cannot pin the NAPI threads to layout.napi_cpus; the kernel chooses their CPUs"
+                        "cannot pin the NAPI threads to layout.napi_cpus; leaving them unpinned"
                     )
                 }
             }

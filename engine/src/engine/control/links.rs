@@ -1,6 +1,7 @@
-//! Watches the state of the interfaces that the engine is configured to receive on, and logs each change.
+//! Monitors the state of the configured receive interfaces, and logs each change.
 //!
-//! - **Thread**: control.
+//!
+//! - **Thread**: the control thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use crate::nic::LinkStatus;
 
 const LOG_TARGET: &str = "eventstream::engine::shared::interface";
 
-/// Time between two checks. Each costs one netlink request for each interface.
+/// Interval between checks. Each check makes one netlink request per interface.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The last known status of each interface; `None` if it does not exist.
@@ -34,7 +35,7 @@ impl Links {
             let status = match LinkStatus::named(name) {
                 Ok(status) => Some(status),
                 Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => None,
-                // The query failed, which says nothing about the interface.
+                // The query failed, so the interface's state is unknown.
                 Err(_) => continue,
             };
             log_change(name, self.known.get(*name), status.as_ref());

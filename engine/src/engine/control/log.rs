@@ -1,4 +1,5 @@
-//! The section `log` of the configuration. It belongs to the program around the engine, which alone knows where messages go.
+//! Applies changes to the `log` configuration section. The host application does this through a callback, because it
+//! owns the log output.
 
 use std::sync::OnceLock;
 
@@ -7,7 +8,7 @@ use crate::config::Log;
 
 const LOG_TARGET: &str = "eventstream::engine::shared::log";
 
-/// Puts levels and format into force.
+/// A callback that applies the log levels and format.
 type Apply = Box<dyn Fn(&Log) + Send + Sync>;
 
 #[derive(Default)]
@@ -22,20 +23,24 @@ impl LogSettings {
 }
 
 impl Control {
-    /// Has `apply` called whenever a reload, or a user over HTTP, changes the section `log`. Only the first call counts.
+    /// Registers a callback that runs whenever a reload or an HTTP request changes the `log` section. Calls after the
+    /// first are ignored.
     pub fn on_log_change(&self, apply: impl Fn(&Log) + Send + Sync + 'static) {
         let _ = self.0.log.0.set(Box::new(apply));
     }
 
-    /// Changes the levels until the next reload, and returns them. They are written as in `log.level`.
+    /// Overrides the log levels until the next reload, and returns the new levels. `text` has the syntax of
+    /// `log.level`.
     pub(crate) fn set_log_levels(&self, text: &str) -> Result<String, String> {
         if self.0.log.0.get().is_none() {
-            return Err("the program around the engine has levels of its own".to_owned());
+            return Err(
+                "cannot change log levels: the application that embeds the engine manages its own logging".to_owned()
+            );
         }
         let mut guarded = self.lock_unless_draining().ok_or("the engine is draining")?;
         let log = guarded.config.log.with_levels(text)?;
         let levels = log.levels();
-        tracing::info!(target: LOG_TARGET, %levels, "the log has these levels until the next reload");
+        tracing::info!(target: LOG_TARGET, %levels, "log levels changed until the next reload");
         self.0.log.apply(&log);
         guarded.config.log = log;
         Ok(levels)

@@ -1,18 +1,20 @@
-//! Notices an event log that takes nothing although workers wait for it, as on a disk that does not answer. Such a disk reports no
-//! error.
+//! Detects a stalled event log: workers are blocked on it, but no records are appended. A hung disk causes this without
+//! reporting an error.
 //!
-//! - **Thread**: control.
+//!
+//! - **Thread**: the control thread.
 
 use crate::runtime::clock::Nanos;
 
-/// A busy disk may take as long for one write or sync.
+/// Time without progress after which the log counts as stalled. A single write or sync can take this long on a busy
+/// disk.
 const STALL_NS: Nanos = 2_000_000_000;
 
-/// What was seen at the last look.
+/// The event log's progress as of the last check.
 #[derive(Debug, Default)]
 pub(crate) struct LogWatch {
     records_appended: u64,
-    /// When the log last moved, or no worker waited for it.
+    /// The last time at which the log made progress or no worker was blocked on it.
     moved_at: Nanos,
     is_stalled: bool,
 }
@@ -42,10 +44,10 @@ mod tests {
             watch.look(is_awaited, records, now_s * 1_000_000_000);
             watch.is_stalled()
         };
-        assert!(!stalls(false, 5, 10), "nobody waits");
-        assert!(!stalls(true, 5, 11), "not for long");
+        assert!(!stalls(false, 5, 10), "no worker is blocked");
+        assert!(!stalls(true, 5, 11), "blocked only briefly");
         assert!(stalls(true, 5, 12));
-        assert!(!stalls(true, 6, 13), "it moves");
+        assert!(!stalls(true, 6, 13), "the log made progress");
         assert!(stalls(true, 6, 15));
         assert!(!stalls(false, 6, 16));
     }

@@ -1,7 +1,8 @@
-//! The control plane: reports, state changes, reloads and the graceful shutdown ([`drain`]).
+//! The control plane: reports, state changes, reloads and graceful shutdown ([`drain`]).
 //!
-//! - **Threads**: the control thread, the admin interface, and programs that embed the engine; never a data thread. So the lock here
-//!   never delays an event.
+//!
+//! - **Threads**: the control thread, the admin interface and applications that embed the engine. Data threads never
+//!   run this code, so its lock cannot delay an event.
 
 pub(super) mod control_loop;
 #[doc(hidden)]
@@ -59,7 +60,7 @@ pub(super) use errands::Errand;
 
 const LOG_TARGET: &str = "eventstream::engine::shared";
 
-/// What an engine is made of once its threads run.
+/// The parts of an engine whose threads have been started.
 pub(super) struct Parts {
     pub config: Config,
     pub plan: Plan,
@@ -74,18 +75,19 @@ pub(super) struct Parts {
     pub access: Option<Arc<AccessControl>>,
 }
 
-/// What only one control-side thread may do at a time.
+/// The control plane state that is protected by the mutex.
 struct Guarded {
     config: Config,
     controller: Controller,
-    /// Before `nic`, as they have to be dropped: the interface gets its own way of polling back.
+    /// The pinned NAPI threads. Declared before `nic` so that they are dropped first, which restores the interface's
+    /// original polling mode.
     napi: Option<NapiThreads>,
-    /// The interface has returned with other NAPI threads, which are yet to be pinned.
+    /// Whether the interface was recreated and its new NAPI threads still have to be pinned.
     has_other_napi: bool,
     nic: Option<NicSetup>,
     links: links::Links,
     inputs: InputPorts,
-    /// Of TCP clients with TLS.
+    /// The threads that serve TLS clients.
     tls: Option<TlsThreads>,
     unknown_senders: UnknownSenders,
     refused_senders: RefusedSenders,
@@ -94,14 +96,14 @@ struct Guarded {
     progress: Progress,
     log_watch: LogWatch,
     traffic: TrafficMeter,
-    /// This host's node of the cluster, until the engine ends.
+    /// The local cluster node. Taken at shutdown.
     cluster: Option<ClusterNode>,
-    /// Of traces, until the engine ends.
+    /// The trace exporter. Taken at shutdown.
     exporter: Option<Exporter>,
     transitions: u64,
-    /// Events shed so far when the current state was entered.
+    /// Total number of shed events at the time the current state was entered.
     shed_at_entry: u64,
-    /// Counters of the program as they last were: they outlive the program.
+    /// The last values read from the XDP program's counters, which remain available after it is detached.
     steering: interface::Steering,
 }
 
@@ -116,38 +118,38 @@ pub(super) struct Shared {
     topics: Arc<crate::dispatch::TopicTableCell>,
     shutdown: Shutdown,
     ports: Ports,
-    /// Where the engine itself reaches its TCP port.
+    /// The address that in-process clients use to connect to the TCP port.
     tcp_address: Option<SocketAddr>,
     admission: Admission,
     claiming: [bool; 3],
     windowing: bool,
     dead_letters: Option<LetterControl>,
     subscriptions: Option<SubscriptionLink>,
-    /// Absent where clients need no identity.
+    /// Client authentication and permissions, or `None` if access control is disabled.
     access: Option<Arc<AccessControl>>,
-    /// Of the admin port, if that takes TLS clients.
+    /// The TLS tasks of the admin port, if it uses TLS.
     admin_tls: Option<TlsTasks>,
     admin_hosts: Arc<[String]>,
-    /// To the control thread.
+    /// Submits tasks to the control thread.
     errands: Sender<Errand>,
-    /// Whether there is an XDP program, whose maps some kernels show only to threads with rights.
+    /// Whether an XDP program is in use. On some kernels, only privileged threads can read its maps.
     is_steered: bool,
-    /// Absent where no topic is replicated.
+    /// The link to the local cluster node, or `None` if no topic is replicated.
     cluster: Option<NodeLink>,
     control_ended: AtomicBool,
     runner_reports: Vec<(RunnerReport, Arc<RunnerLoad>)>,
-    /// Rounds of housekeeping of the same runners.
+    /// The housekeeping round counter of each runner, in the order of `runner_reports`.
     runner_rounds: Vec<Arc<AtomicU64>>,
     napi_reports: Vec<NapiReport>,
     log: log::LogSettings,
     guarded: Mutex<Guarded>,
 }
 
-/// A handle for observing and steering a running engine.
+/// A handle for monitoring and controlling a running engine.
 #[derive(Clone)]
 pub struct Control(Arc<Shared>);
 
-/// Why a reload changed nothing.
+/// The reason why a reload was rejected. A rejected reload changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReloadError(pub String);
 
@@ -179,68 +181,69 @@ impl Control {
         self.0.state.get()
     }
 
-    /// An operator's word; `Draining` is refused, [`Engine::drain`](super::Engine::drain) is the way there.
+    /// Sets the engine's state on behalf of an operator. Fails for `Draining`; use
+    /// [`Engine::drain`](super::Engine::drain) instead.
     pub fn set_state(&self, state: State) -> Result<(), String> {
         self.0.by_control_if_steered(move |shared| shared.set_state(state))
     }
 
-    /// Puts a new configuration's live part into force; names what needs a restart.
+    /// Applies the reloadable settings in `config`. Returns the changed settings that require a restart.
     pub fn reload(&self, config: Config) -> Result<Vec<String>, ReloadError> {
         self.0.by_control(|shared| shared.reload(config))
     }
 
-    /// The same with a file that was read again. Refuses one that may be unfinished: an empty one, and one that would remove all topics
-    /// without saying so.
+    /// Like [`reload`](Self::reload), for a configuration that was read from a file. Rejects a file that may be only
+    /// partly written: one that is empty, or that implicitly removes all topics.
     pub fn reload_from_file(&self, config: Config) -> Result<Vec<String>, ReloadError> {
         let refused = refused_file(&self.0.lock().config, &config);
         refused.map_or_else(|| self.reload(config), |why| Err(ReloadError(why)))
     }
 
-    /// Accepts TCP clients, if the engine was built to [hold](super::EngineBuilder::hold_clients) them.
+    /// Starts accepting TCP clients, if the engine was built with [`hold_clients`](super::EngineBuilder::hold_clients).
     pub fn admit_clients(&self) {
         self.0.admission.open();
     }
 
-    /// This host's node, where topics are replicated.
+    /// Returns the link to the local cluster node, or an error if no topic is replicated.
     pub(crate) fn cluster(&self) -> Result<&NodeLink, String> {
-        self.0.cluster.as_ref().ok_or_else(|| "the engine replicates no topic: cluster.topics is not set".to_owned())
+        self.0.cluster.as_ref().ok_or_else(|| "replication is not enabled: cluster.topics is not set".to_owned())
     }
 
-    /// The dead letters, where they are kept on disk.
+    /// Returns the handle for dead letter commands, or `None` if dead letters are not stored on disk.
     pub fn dead_letters(&self) -> Option<&LetterControl> {
         self.0.dead_letters.as_ref()
     }
 
-    /// The same as [`events`](Self::events), with the error as text.
+    /// Like [`events`](Self::events), but returns the error as a string.
     pub fn subscribe(&self, wanted: Subscription) -> Result<Events, String> {
         self.events(wanted).map_err(|error| error.to_string())
     }
 
-    /// Events as they end, or out of the event log, in this process. Needs `tcp.enabled`, whose machinery this is.
+    /// Subscribes from within this process, either to live events as they complete or to the event log. Requires
+    /// `tcp.enabled`, because it uses the TCP server's delivery agent.
     pub fn events(&self, wanted: Subscription) -> Result<Events, SubscribeError> {
         let link = self.0.subscriptions.as_ref().ok_or_else(|| SubscribeError::Refused {
             code: "tcp_disabled".to_owned(),
-            message: "tcp.enabled is false: nobody can subscribe".to_owned(),
+            message: "cannot subscribe: tcp.enabled is false".to_owned(),
         });
         subscribe::subscribe(link?, wanted)
     }
 
-    /// Publishes events from this process, with the acknowledgements and the back-pressure of a TCP client. Needs `tcp.enabled`.
+    /// Creates an in-process publisher, which gets the same acknowledgements and backpressure as a TCP client. Requires
+    /// `tcp.enabled`.
     pub fn publisher(&self) -> Result<Publisher, PublishError> {
-        let address = self
-            .0
-            .tcp_address
-            .ok_or_else(|| PublishError::Usage("tcp.enabled is false: nobody can publish".to_owned()));
+        let address =
+            self.0.tcp_address.ok_or_else(|| PublishError::Usage("cannot publish: tcp.enabled is false".to_owned()));
         let token = self.0.access.as_ref().map(|access| access.own_token());
         publish::publisher(address?, self.0.lock().tls.as_ref().and_then(TlsThreads::local), token)
     }
 
-    /// Identities of clients, where they need one.
+    /// Returns the access control state, or `None` if clients do not have to authenticate.
     pub(crate) fn access(&self) -> Option<&Arc<AccessControl>> {
         self.0.access.as_ref()
     }
 
-    /// TLS of the admin port, if it has some.
+    /// Returns the admin port's TLS tasks, if it uses TLS.
     pub(crate) fn admin_tls(&self) -> Option<&TlsTasks> {
         self.0.admin_tls.as_ref()
     }
@@ -250,7 +253,7 @@ impl Control {
         self.0.admin_hosts.clone()
     }
 
-    /// Durable subscriptions and groups, where one can subscribe.
+    /// Returns the handle for managing durable subscriptions and consumer groups, or `None` if TCP is disabled.
     pub fn names(&self) -> Option<NameControl> {
         self.0.subscriptions.clone().map(NameControl::new)
     }
@@ -265,7 +268,7 @@ impl Control {
         &self.0.napi_reports
     }
 
-    /// Where the frame pools lie.
+    /// Returns the size and NUMA placement of each frame pool.
     pub fn memory(&self) -> &[MemoryReport] {
         &self.0.observers.memory
     }
@@ -355,7 +358,7 @@ impl Shared {
     }
 
     fn lock(&self) -> MutexGuard<'_, Guarded> {
-        // A panic under the lock leaves nothing half done that the next holder could trip over.
+        // Ignore poisoning: a panic while the lock is held leaves the state consistent.
         self.guarded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -373,7 +376,7 @@ impl Shared {
 
     pub fn stop_control(&self) {
         self.control_ended.store(true, Ordering::Release);
-        // Wakes it.
+        // Send an empty task to wake the control thread.
         let _ = self.errands.send(Box::new(|_| {}));
     }
 
@@ -385,10 +388,11 @@ impl Shared {
         guarded.runners.iter().for_each(RunnerHandle::wake);
     }
 
-    /// Makes the program and the data path follow a transition, and logs it once.
+    /// Applies a state transition to the XDP program and the data path, and logs it.
     fn apply(&self, guarded: &mut Guarded, transition: &Transition) {
         let steer = if transition.to.takes_in() { Switch::Steer } else { Switch::Refuse };
-        // Before the agents stop, after they have started again: what the program refuses is counted, what it steers is read.
+        // Stop steering before the agents pause, and resume it after they resume. Every packet is then either counted
+        // as refused or read.
         let before = !transition.to.takes_in();
         if before {
             self.switch(guarded, steer);
@@ -414,7 +418,7 @@ impl Shared {
 
     fn set_state(&self, state: State) -> Result<(), String> {
         if !super::is_operator_state(state) {
-            return Err("the state draining cannot be set; end the engine to drain it".into());
+            return Err("the state cannot be set to draining; shut down the engine to drain it".into());
         }
         let mut guarded = self.lock();
         if guarded.controller.state() == State::Draining {
@@ -426,7 +430,8 @@ impl Shared {
         Ok(())
     }
 
-    /// One look of the control thread: thresholds, addresses, the interface's fate, retired topic tables.
+    /// Runs one control interval: checks the interface and its addresses, frees retired topic tables, and evaluates the
+    /// overload thresholds.
     pub fn evaluate(&self, now: Nanos) {
         let mut guarded = self.lock();
         self.follow_interface(&mut guarded);
@@ -449,7 +454,8 @@ impl Shared {
         for runner in guarded.runners.iter().filter(|runner| runner.is_finished()) {
             tracing::error!(
                 target: LOG_TARGET, runner = %runner.name,
-                "a data thread ended unexpectedly; its events are stuck until a restart. This is a defect, please report it"
+                "a data thread exited unexpectedly; its events are stuck until a restart. This is a bug, please \
+                 report it"
             );
         }
     }

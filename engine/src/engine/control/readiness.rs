@@ -1,4 +1,4 @@
-//! Whether the engine should get new events now.
+//! The readiness check, which determines whether the engine should receive new events.
 
 use std::path::Path;
 use std::sync::{MutexGuard, TryLockError};
@@ -8,12 +8,12 @@ use super::{Control, Guarded};
 use crate::engine::build::sources::required;
 use crate::runtime::State;
 
-/// A reason why it should not.
+/// A reason why the engine is not ready.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub(crate) struct Obstacle {
-    /// A released word for programs.
+    /// A stable, machine-readable code.
     pub reason: &'static str,
-    /// The same for people, with what is known besides.
+    /// A human-readable description, with details.
     pub message: String,
 }
 
@@ -22,14 +22,14 @@ fn obstacle(reason: &'static str, message: impl Into<String>) -> Obstacle {
 }
 
 impl Control {
-    /// Where the event log and dead letters are, if they are on disk.
+    /// Returns the directory that holds the event log and dead letters, if they are stored on disk.
     pub(crate) fn data_directory(&self) -> Option<&Path> {
         self.0.data_directory.as_deref()
     }
 
-    /// What stands against new events. Does not wait for a drain to end.
+    /// Returns the reasons why the engine is not ready, if any. Does not block during a drain.
     pub(crate) fn obstacles(&self) -> Vec<Obstacle> {
-        let draining = || vec![obstacle("draining", "the engine finishes its events, and ends")];
+        let draining = || vec![obstacle("draining", "the engine is finishing its remaining events and shutting down")];
         let Some(guarded) = self.lock_unless_draining() else { return draining() };
         let mut found = match self.state() {
             State::Draining => return draining(),
@@ -41,7 +41,7 @@ impl Control {
             obstacle(reason, format!("{}: {}", trouble.what, trouble.error))
         }));
         if guarded.log_watch.is_stalled() {
-            found.push(obstacle("log_stalled", "the event log takes nothing, and workers wait for it"));
+            found.push(obstacle("log_stalled", "the event log is stalled, and workers are blocked on it"));
         }
         let trouble = self.0.cluster.as_ref().and_then(|node| node.report().trouble);
         found.extend(trouble.map(|trouble| obstacle("cluster_unavailable", trouble.message)));
@@ -49,7 +49,8 @@ impl Control {
         found
     }
 
-    /// `None`: the drain has the lock until the engine has ended.
+    /// Locks the control plane state. Returns `None` instead of blocking during a drain, which holds the lock until the
+    /// engine has stopped.
     pub(super) fn lock_unless_draining(&self) -> Option<MutexGuard<'_, Guarded>> {
         loop {
             match self.0.guarded.try_lock() {

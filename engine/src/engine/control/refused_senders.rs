@@ -1,6 +1,9 @@
-//! Tells the operator about senders whose datagrams are dropped by `udp.allow` and `udp.rate_per_source`.
+//! Logs the senders whose datagrams are dropped because of `udp.allow` or `udp.rate_per_source`.
 //!
-//! - **Thread**: control. **Overload**: a sender is named once a minute, and ten a minute in all; the ledger counts every datagram.
+//!
+//! - **Thread**: the control thread.
+//! - **Overload**: logs each sender at most once per minute, and at most ten senders per minute. The ledger still
+//!   counts every datagram.
 
 use std::net::IpAddr;
 
@@ -13,7 +16,7 @@ const LOG_TARGET: &str = "eventstream::engine::refused_senders";
 pub(crate) struct RefusedSenders(Named<(SourceRefusal, IpAddr)>);
 
 impl RefusedSenders {
-    /// Logs those that have not been named of late.
+    /// Logs the refused senders that have not been logged recently.
     pub fn tell(&mut self, refused: impl IntoIterator<Item = (SourceRefusal, IpAddr)>) {
         for (why, sender) in refused {
             if !self.0.is_due((why, sender)) {
@@ -23,12 +26,13 @@ impl RefusedSenders {
                 SourceRefusal::Network => tracing::warn!(
                     target: LOG_TARGET,
                     %sender,
-                    "datagrams are dropped, because their sender's network may not send to the port; if it may, add it to `allow`"
+                    "dropping datagrams because the sender's network is not allowed on this port; to accept them, \
+                     add the network to `allow`"
                 ),
                 SourceRefusal::Rate => tracing::warn!(
                     target: LOG_TARGET,
                     %sender,
-                    "datagrams are dropped, because their sender sends more than udp.rate_per_source allows"
+                    "dropping datagrams because the sender exceeds udp.rate_per_source"
                 ),
             }
         }

@@ -1,6 +1,7 @@
-//! Puts a new configuration's live part into force.
+//! Applies the reloadable settings of a new configuration.
 //!
-//! - **Invariant**: whatever may be wrong is found before anything changes.
+//!
+//! - **Invariant**: all validation happens before any change is applied.
 
 use std::time::SystemTime;
 
@@ -16,7 +17,7 @@ use crate::server::tls::{Prepared, load_peers};
 
 const LOG_TARGET: &str = "eventstream::engine::shared::reload";
 
-/// What the files that a configuration names say now: they may be others under the same names.
+/// The current contents of the certificate and user files, which may have changed even if their paths have not.
 struct Files {
     certificates: Option<Prepared>,
     admin_certificates: Option<Prepared>,
@@ -29,28 +30,32 @@ impl Shared {
         config.validate().map_err(|errors| ReloadError(errors.to_string()))?;
         let mut guarded = self.lock();
         if config.listen.udp_port == 0 {
-            // Any free one: the engine has that.
+            // Port 0 means any free port, so keep the current one.
             config.listen.udp_port = guarded.config.listen.udp_port;
         }
         for (class, wanted) in Class::ALL.iter().zip(claiming(&config)) {
             if wanted && !self.claiming[*class as usize] {
                 return Err(ReloadError(format!(
-                    "a {class} topic asks for deduplication, which no {class} topic did at start: this needs a restart"
+                    "enabling deduplication for a {class} topic needs a restart, because no {class} topic used it \
+                     at startup"
                 )));
             }
         }
         let diff = diff_reload(&guarded.config, &config);
-        // What is not live stays as it was at the start, and with it what topics without windows of their own have.
+        // The `batch` section is not reloadable, so topics without their own window settings keep the defaults from
+        // startup.
         let config = Config { batch: guarded.config.batch.clone(), ..config };
         if config.has_windows() && !self.windowing {
-            return Err(ReloadError("a topic has windows, which none had at start: this needs a restart".into()));
+            return Err(ReloadError(
+                "enabling windows for a topic needs a restart, because no topic had windows at startup".into(),
+            ));
         }
         if let Some(why) = refused_move(&guarded.config, &config) {
             return Err(ReloadError(why));
         }
         let files = self.read_files(&config, guarded.tls.is_some()).map_err(ReloadError)?;
         if config.inputs != guarded.config.inputs || config.udp.allow != guarded.config.udp.allow {
-            // What else of the new configuration concerns them needs a restart.
+            // Keep the other settings that affect inputs as they are, because changing them needs a restart.
             let udp = config::Udp { allow: config.udp.allow.clone(), ..guarded.config.udp.clone() };
             let inputs =
                 Config { inputs: config.inputs.clone(), udp, places: config.places.clone(), ..guarded.config.clone() };
@@ -76,14 +81,14 @@ impl Shared {
         }
         let count = self.topics.publish(&topic_entries(&config));
         guarded.controller.configure(&config.control);
-        // Limits that are meant for another directory must not delete events in this one.
+        // Retention limits intended for a different directory must not delete events in this one.
         let is_same_log = config.cluster.is_on() && config.storage.directory == guarded.config.storage.directory;
         if let Some(cluster) = self.cluster.as_ref().filter(|_| is_same_log) {
             cluster.set_retention(&config);
             guarded.config.cluster.retention_bytes = config.cluster.retention_bytes;
         }
         guarded.config.topics = config.topics;
-        // What needs a restart stays as it was, and is named by each reload until then.
+        // Keep the old values of settings that need a restart, so that every reload reports them until then.
         let socket = guarded.config.control.socket.take();
         guarded.config.control = config::Control { socket, burst: guarded.config.control.burst, ..config.control };
         if guarded.config.log != config.log {
@@ -129,7 +134,7 @@ impl Shared {
         if let (Some(access), Some(users)) = (&self.access, files.users) {
             access.reload(users);
             guarded.config.access = config.access.clone();
-            // The rights of clients that are connected change, too.
+            // Wake the TCP agents so that they update the permissions of connected clients.
             Self::wake_all(guarded);
         }
     }

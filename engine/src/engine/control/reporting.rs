@@ -1,4 +1,4 @@
-//! The live report: the ledger, and what operators see beside it.
+//! Builds the live report: the ledger and the other metrics that operators see.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ impl Shared {
     }
 
     pub(super) fn ledger_with(&self, guarded: &mut Guarded) -> Ledger {
-        // Events first, then what they came from: live, differences show on the safe side.
+        // Read the event counters before the datagram counters, so that concurrent traffic cannot make outputs exceed
+        // inputs.
         let mut ledger = self.observers.ledger();
         let steering = self.read_steering(guarded);
         let datagrams = &mut ledger.datagrams;

@@ -1,4 +1,4 @@
-//! What the traffic consists of, by the dispatchers' samples. Belongs to the control thread.
+//! Estimates the busiest topics and senders from the dispatchers' traffic samples. Runs on the control thread.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -9,9 +9,9 @@ use crate::metrics::{Traffic, TrafficShare};
 use crate::queue::spsc;
 use crate::runtime::clock::Nanos;
 
-/// Samples are counted for this long, then shown. With a thousand a second a share of a tenth is off by a fifteenth of itself.
+/// Length of the sampling window. At 1,000 samples per second, a 10 % share has a relative error of about 1/15.
 const WINDOW_NS: Nanos = 2_000_000_000;
-/// Topics and senders that a report has.
+/// Maximum number of topics, and of senders, in a report.
 const SHOWN: usize = 20;
 
 #[derive(Default)]
@@ -29,7 +29,7 @@ impl TrafficMeter {
         Self { samples, ..Self::default() }
     }
 
-    /// Takes in what has been sampled. Call it often: the rings are short.
+    /// Collects the pending samples. Call this often, because the sample rings are small.
     pub fn look(&mut self, now: Nanos) {
         let Self { samples, events, topics, senders, .. } = self;
         for ring in samples {
@@ -38,7 +38,7 @@ impl TrafficMeter {
                 *events += sample.events;
                 *topics.entry(sample.topic().to_vec()).or_default() += sample.events;
                 let sender = sample.peer.socket_address();
-                // Dead letters that are replayed, and events of this process, have none.
+                // Replayed dead letters and in-process events have no sender address.
                 if sender.port() != 0 {
                     *senders.entry(sender.ip()).or_default() += sample.events;
                 }
@@ -59,20 +59,20 @@ impl TrafficMeter {
         }
     }
 
-    /// The last whole window.
+    /// Returns the traffic of the last complete window.
     pub fn shown(&self) -> &Traffic {
         &self.shown
     }
 }
 
-/// Empties `counts` into the largest shares, largest first.
+/// Drains `counts` and returns the largest entries as rates, in descending order.
 fn largest<K: Eq + Hash + Ord>(
     counts: &mut HashMap<K, u64>,
     seconds: f64,
     name: impl Fn(K) -> String,
 ) -> Vec<TrafficShare> {
     let mut all: Vec<(K, u64)> = counts.drain().collect();
-    // By name where counts are equal, so that they do not change places from one look to the next.
+    // Break ties by name, so that the order is stable between reports.
     all.sort_unstable_by(|(one, more), (other, less)| less.cmp(more).then_with(|| one.cmp(other)));
     all.truncate(SHOWN);
     all.into_iter().map(|(key, count)| TrafficShare { name: name(key), events_per_s: count as f64 / seconds }).collect()

@@ -1,4 +1,5 @@
-//! Tells the operator about senders whose datagrams are no frames: what they probably send, and which input would take it.
+//! Logs senders whose datagrams are not valid frames, with the likely format and an input configuration that would
+//! accept it.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -9,17 +10,17 @@ use crate::ingest::inputs::{UnknownDatagram, UnknownDatagrams};
 
 const LOG_TARGET: &str = "eventstream::engine::unknown_senders";
 
-/// A sender is named this often, however many agents it reaches.
+/// Minimum interval between messages about one sender, across all agents.
 const SENDER_INTERVAL: Duration = Duration::from_secs(60);
 const LINES_A_MINUTE: usize = 10;
 
-/// Control's part.
+/// Logs the unknown datagrams that the agents have sampled. Owned by the control thread.
 pub(crate) struct UnknownSenders {
     shown: UnknownDatagrams,
     named: Named<IpAddr>,
 }
 
-/// What has been named in the last minute.
+/// Rate-limits log messages by remembering the keys that were logged in the last minute.
 pub(crate) struct Named<T>(HashMap<T, Instant>);
 
 impl<T> Default for Named<T> {
@@ -29,7 +30,7 @@ impl<T> Default for Named<T> {
 }
 
 impl<T: Hash + Eq> Named<T> {
-    /// Whether to name this one now.
+    /// Returns whether `what` may be logged now, and if so records it.
     pub fn is_due(&mut self, what: T) -> bool {
         let now = Instant::now();
         self.0.retain(|_, named| now.duration_since(*named) < SENDER_INTERVAL);
@@ -46,7 +47,7 @@ impl UnknownSenders {
         Self { shown, named: Named::default() }
     }
 
-    /// Logs senders that have come up since the last look.
+    /// Logs the senders seen since the last call.
     pub fn tell(&mut self, port: u16) {
         for datagram in self.shown.take() {
             let sender = datagram.peer.socket_address().ip();
@@ -55,14 +56,15 @@ impl UnknownSenders {
                 tracing::warn!(
                     target: LOG_TARGET,
                     %sender, port, likely,
-                    "datagrams on the port for frames are not frames; send them to a port of their own and configure `inputs: [{input}]`"
+                    "the native frame port received datagrams that are not frames; send them to a separate port \
+                     and configure `inputs: [{input}]`"
                 );
             }
         }
     }
 }
 
-/// What a datagram probably is, and an input for it.
+/// Guesses a datagram's format. Returns the format's name and a suggested input configuration.
 fn guess(datagram: &UnknownDatagram) -> (&'static str, &'static str) {
     let start = datagram.start();
     let version = start.first_chunk().map(|version| u16::from_be_bytes(*version));
