@@ -1,13 +1,16 @@
-//! The delivery agent: takes events from workers and from the log, and writes them to those who subscribed.
+//! The delivery agent, which reads events from the workers and the log and writes them to subscribers.
 //!
-//! - **Thread**: a runner of its own, beside the data threads: it may wait for the disk, and sending costs more than all that comes
-//!   before. It waits for no subscriber.
-//! - **In**: batches of live events from each worker whose class is in no log; records of the log; requests. **Out**: frames on the
-//!   sockets of subscribers.
-//! - **Overload**: what a socket does not take waits in a bounded buffer. Beyond that live events are dropped and counted, or the
-//!   subscriber is disconnected, as it has asked for; events that are in the log are read again from there, later.
-//! - **Invariant**: `matched = delivered + dropped + waiting`. Within a subscription events come in the order in which they ended or
-//!   were appended.
+//!
+//! - **Thread**: a dedicated runner, separate from the data threads, because it may block on the disk and because
+//!   sending costs more than all earlier stages together. It never blocks on a subscriber.
+//! - **Input**: batches of live events from the workers of classes that are not logged, log records, and client
+//!   requests.
+//! - **Output**: frames on the subscribers' sockets.
+//! - **Overload**: data that a socket does not accept waits in a bounded buffer. When that is full, live events are
+//!   dropped and counted, or the subscriber is disconnected, depending on the subscription's setting. Logged events are
+//!   reread from the log later.
+//! - **Invariant**: `matched = delivered + dropped + waiting`. Within a subscription, events are delivered in the order
+//!   in which they completed or were appended.
 
 mod requests;
 mod rights;
@@ -34,34 +37,34 @@ use crate::runtime::agent::{Agent, Blocking, Cycle};
 use crate::runtime::clock::{Clock, Nanos};
 use crate::storage::LogReaders;
 
-/// How long subscribers may take to read the last events when the engine goes.
+/// Time allowed for subscribers to read the last events at shutdown.
 const LAST_WORDS_NS: Nanos = 250_000_000;
 const HARVEST_EVENTS: usize = 128;
-/// How soon to try again where the other writer has the turn.
+/// Delay before retrying a write while the TCP agent holds the write lock.
 const TURN_RETRY_NS: Nanos = 100_000;
-/// How soon to try again after the disk has failed.
+/// Delay before retrying after a disk error.
 const DISK_RETRY_NS: Nanos = 100_000_000;
 
-/// Bounds.
+/// The per-connection limits of the delivery agent.
 #[derive(Clone, Copy, Debug)]
 pub struct DeliveryLimits {
     pub subs_per_connection: usize,
-    /// What may wait for one socket.
+    /// Maximum number of bytes buffered for one socket.
     pub backlog_bytes: usize,
 }
 
-/// What a delivery agent is made of.
+/// The parameters for creating a [`DeliveryAgent`].
 pub struct DeliverySpec {
     pub name: String,
     pub requests: Receiver<Message>,
     pub outlets: Vec<LiveConsumer>,
     pub streams: Streams,
-    /// Classes that are in the log.
+    /// Whether each class is written to the event log.
     pub logged: [bool; 3],
     pub interest: Arc<Interest>,
     pub limits: DeliveryLimits,
     pub kept: DurableSpec,
-    /// To be told whether anybody reads the log.
+    /// The handle that signals to the log writer whether the log has any readers.
     pub readers: Option<LogReaders>,
     pub clock: Clock,
 }
@@ -73,21 +76,21 @@ pub struct DeliveryAgent {
     fan_outs: FanOuts,
     cursors: HashMap<(ConnectionKey, u32), Cursor>,
     durable: DurableConsumers,
-    /// Connections to be written to.
+    /// The connections that have output to write.
     listed: Vec<ConnectionKey>,
-    /// Some of them could not be, as it was not our turn.
+    /// Whether a write was deferred because the TCP agent held the write lock.
     waits_for_turn: bool,
-    /// The disk is not asked before.
+    /// The earliest time at which to read from the disk again after an error.
     disk_retry_at: Nanos,
-    /// It has been said that it fails.
+    /// Whether a disk error has been logged and reads have not succeeded since.
     disk_fails: bool,
     overflowed: u64,
-    /// Of the subscription that was made last.
+    /// The serial number of the most recently created subscription.
     serial: u64,
     counters: Counters,
     waiting: Arc<AtomicU64>,
     now: Nanos,
-    /// Cursors have more to read and room for it.
+    /// Whether any cursor has more records to read and buffer space for them.
     has_more: bool,
     scratch: Rendered,
 }
@@ -95,7 +98,7 @@ pub struct DeliveryAgent {
 impl DeliveryAgent {
     pub fn new(mut spec: DeliverySpec) -> Result<Self, String> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)
-            .map_err(|error| format!("cannot watch subscribers' sockets: {error}"))?;
+            .map_err(|error| format!("cannot poll subscribers' sockets: {error}"))?;
         let durable = DurableConsumers::new(std::mem::take(&mut spec.kept), &spec.streams, spec.clock.now());
         Ok(Self {
             durable,
@@ -122,7 +125,7 @@ impl DeliveryAgent {
         &self.counters
     }
 
-    /// Frames that wait for sockets; a term of the ledger.
+    /// Returns the ledger's gauge of frames that are buffered for sockets.
     pub fn waiting_gauge(&self) -> Arc<AtomicU64> {
         self.waiting.clone()
     }
@@ -136,7 +139,7 @@ impl DeliveryAgent {
         if let Some(mut client) = self.clients.remove(&connection) {
             self.counters.add(Counter::SUBSCRIPTION_DELIVERED, client.take_delivered());
             self.counters.add(Counter::SUBSCRIPTION_DROPPED_GONE, client.give_up());
-            // The dup of a socket keeps it in the set.
+            // Remove the socket explicitly, because the TCP agent's duplicate would keep it in the epoll set.
             let _ = epoll::delete(&self.epoll, &client.socket);
         }
     }
@@ -148,7 +151,7 @@ impl DeliveryAgent {
         }
     }
 
-    /// Takes readiness from the kernel.
+    /// Collects readiness events from epoll.
     fn harvest(&mut self) {
         let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
         let none = epoll::Event { flags: epoll::EventFlags::empty(), data: epoll::EventData::new_u64(0) };
@@ -176,7 +179,7 @@ impl Agent for DeliveryAgent {
 
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
         self.now = cycle.now;
-        // Nothing here is on the data path.
+        // The delivery agent is not on the data path, so it may allocate.
         off_data_path(|| {
             let mut work = self.take_requests();
             if let Some(readers) = &self.spec.readers {
@@ -184,7 +187,7 @@ impl Agent for DeliveryAgent {
             }
             if self.clients.is_empty() {
                 work += self.step_durable();
-                // What was for somebody who has gone.
+                // Discard the live events that were queued for subscribers that have since disconnected.
                 return work + self.take_live();
             }
             work += self.take_live();
@@ -226,7 +229,7 @@ impl Agent for DeliveryAgent {
     }
 
     fn close(&mut self) {
-        // What has come to its end is sent as far as sockets take it.
+        // Deliver the remaining completed events, as far as the sockets accept them.
         let deadline = self.spec.clock.now() + LAST_WORDS_NS;
         loop {
             let now = self.spec.clock.now();

@@ -1,8 +1,9 @@
-//! A subscriber's connection as the delivery agent sees it: what waits for its socket, and what has become of it.
+//! The delivery agent's state for one subscriber connection: its output buffer and its subscriptions.
 //!
-//! - **Overload**: what the socket does not take waits here, up to a bound that whoever appends looks at; frames beyond it are not
-//!   appended, and counted.
-//! - **Invariant**: frames are appended whole, and the turn is kept while one is written in part.
+//!
+//! - **Overload**: data that the socket does not accept is buffered here. Callers enforce the limit, and count the
+//!   frames that they drop.
+//! - **Invariant**: only complete frames are appended, and the write lock is held while a frame is partially written.
 
 use std::collections::{HashMap, VecDeque};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -17,25 +18,25 @@ use super::request::Slow;
 use super::write_lock::{WriteLock, Writer};
 use crate::subscribe::Permissions;
 
-/// An emptied buffer larger than this is given back.
+/// An empty output buffer is freed if its capacity exceeds this size.
 const KEPT_BYTES: usize = 64 << 10;
 
-/// How a subscription gets the events that are in a log.
+/// How a subscription receives logged events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFeed {
-    /// It wants none.
+    /// The subscription does not include any logged class.
     None,
-    /// As they become durable, together with others.
+    /// From the shared tail reader, as the events become durable.
     Tail,
-    /// By a reader of its own, until it has caught up.
+    /// From its own reader, until it has caught up.
     Cursor,
-    /// From a durable consumer.
+    /// From a durable subscription or consumer group.
     Durable,
 }
 
 #[derive(Debug)]
 pub struct Sub {
-    /// Tells it from an earlier one of the same number.
+    /// Distinguishes this subscription from an earlier one with the same number.
     pub serial: u64,
     pub fan_out: Place,
     pub feed: LogFeed,
@@ -43,13 +44,13 @@ pub struct Sub {
     pub delivered: u64,
     pub dropped: u64,
     pub waiting: u64,
-    /// Of the dropped, those that it has not been told of.
+    /// Number of dropped events that have not been reported to the client yet.
     pub untold: u64,
-    /// And events that may have been for it, or not.
+    /// Number of unreported dropped events whose topics are unknown, so that they may or may not have matched.
     pub untold_others: u64,
 }
 
-/// Appended frames of one subscription, up to a position in the stream of bytes.
+/// Marks where a run of one subscription's frames ends in the output stream.
 #[derive(Clone, Copy, Debug)]
 struct Mark {
     end: u64,
@@ -58,15 +59,15 @@ struct Mark {
     frames: u32,
 }
 
-/// What came of writing.
+/// The result of flushing the output buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Written {
     All,
-    /// The socket takes nothing more now.
+    /// The socket's send buffer is full.
     Blocked,
-    /// The connection's reader is writing.
+    /// The TCP agent holds the write lock.
     NotOurTurn,
-    /// Nobody reads any more.
+    /// The connection has failed or was closed.
     Gone,
 }
 
@@ -74,24 +75,24 @@ pub enum Written {
 pub struct Client {
     pub socket: OwnedFd,
     turn: WriteLock,
-    /// Later notices that it understands.
+    /// The optional notices that the client supports.
     pub notices: Notices,
-    /// What it may read; `None`: everything.
+    /// The client's read permissions. `None` allows everything.
     pub identity: Option<Arc<dyn Permissions>>,
     pub subs: HashMap<u32, Sub>,
     out: Vec<u8>,
-    /// Of `out`, what has been sent.
+    /// Number of bytes at the start of `out` that have been sent.
     sent: usize,
-    /// Bytes appended and sent since the connection began.
+    /// Total number of bytes appended since the connection opened. `sent_total` counts those sent.
     appended_total: u64,
     sent_total: u64,
     marks: VecDeque<Mark>,
-    /// Frames of all marks.
+    /// Total number of frames in `marks`.
     waiting: u64,
-    /// Frames that the socket has taken since this was last asked.
+    /// Number of frames written to the socket since the last call to `take_delivered`.
     delivered: u64,
     is_gone: bool,
-    /// It is on the list of those to be written to.
+    /// Whether the connection is on the agent's list of connections to flush.
     pub is_listed: bool,
 }
 
@@ -115,12 +116,12 @@ impl Client {
         }
     }
 
-    /// The TCP connection to the client: the socket, unless that is relayed.
+    /// Returns the client's TCP socket, which differs from `socket` if the connection is relayed.
     pub fn tcp(&self) -> BorrowedFd<'_> {
         self.turn.origin().map_or(self.socket.as_fd(), AsFd::as_fd)
     }
 
-    /// Bytes that wait for the socket.
+    /// Returns the number of buffered bytes that have not been sent.
     pub fn waiting_bytes(&self) -> usize {
         self.out.len() - self.sent
     }
@@ -129,12 +130,12 @@ impl Client {
         self.is_gone
     }
 
-    /// Frames that wait for the socket, also of subscriptions that have ended.
+    /// Returns the number of buffered frames, including those of removed subscriptions.
     pub fn waiting_frames(&self) -> u64 {
         self.waiting
     }
 
-    /// Sends nothing of what waits any more. Returns how many frames that were.
+    /// Discards the buffered output. Returns the number of event frames discarded.
     pub fn give_up(&mut self) -> u64 {
         self.marks.clear();
         self.out = Vec::new();
@@ -147,14 +148,14 @@ impl Client {
         std::mem::take(&mut self.delivered)
     }
 
-    /// Appends something that is no event.
+    /// Appends a control frame, such as a response or a notice.
     pub fn say(&mut self, what: impl FnOnce(&mut Vec<u8>)) {
         let before = self.out.len();
         what(&mut self.out);
         self.appended_total += (self.out.len() - before) as u64;
     }
 
-    /// Sends events, or keeps what the socket does not take.
+    /// Sends event frames, and buffers any bytes that the socket does not accept.
     pub fn send(&mut self, sub: u32, frames: u32, bytes: &[u8]) {
         self.appended_total += bytes.len() as u64;
         self.waiting += u64::from(frames);
@@ -176,7 +177,7 @@ impl Client {
         self.strike_off();
     }
 
-    /// Sends what the socket takes of what waits.
+    /// Sends as much of the buffered output as the socket accepts.
     pub fn flush(&mut self) -> Written {
         if self.is_gone {
             return Written::Gone;
@@ -215,14 +216,15 @@ impl Client {
         Written::All
     }
 
-    /// How much the socket has taken; zero: it takes nothing now. `None`: nobody reads any more.
+    /// Writes to the socket without blocking. Returns the number of bytes written, which is 0 if it would block, or
+    /// `None` if the connection has failed.
     fn write_some(&mut self, bytes: &[u8]) -> Option<usize> {
         loop {
             match rustix::net::send(&self.socket, bytes, SendFlags::NOSIGNAL | SendFlags::DONTWAIT) {
                 Ok(count) => return Some(count),
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => return Some(0),
-                // What is wrong with the connection, its reader finds out.
+                // The TCP agent gets the connection's error on its next read.
                 Err(_) => {
                     self.is_gone = true;
                     return None;
@@ -231,7 +233,7 @@ impl Client {
         }
     }
 
-    /// Counts the frames that have been sent whole.
+    /// Counts the frames that have been sent completely, and compacts the buffer.
     fn strike_off(&mut self) {
         while let Some(mark) = self.marks.front().filter(|mark| mark.end <= self.sent_total) {
             self.delivered += u64::from(mark.frames);
@@ -251,7 +253,7 @@ impl Client {
         }
     }
 
-    /// Ends the connection; its reader sees that and closes it.
+    /// Shuts down the socket. The TCP agent then detects this and closes the connection.
     pub fn disconnect(&mut self) {
         let _ = rustix::net::shutdown(&self.socket, Shutdown::Both);
         self.is_gone = true;

@@ -1,5 +1,5 @@
-//! All that a client may ask of its subscriptions: the [released requests](super::request), and those that an engine lists among its
-//! `features`.
+//! Parses all subscription requests: the [original requests](super::request), and the extensions that the engine
+//! advertises in `features`.
 
 use eventstream_protocol::control;
 use serde::Deserialize;
@@ -15,17 +15,17 @@ pub const WORKING: &[u8] = control::WORKING.as_bytes();
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientRequest {
     Released(Request),
-    /// A durable subscription, whose name is taken from the connection that has it.
+    /// Subscribes to a durable subscription, taking it over from the connection that currently holds it.
     TakeOver(Box<Subscribe>),
-    /// A subscription whose client keeps a position in each stream.
+    /// Subscribes from positions that the client has stored, one per stream.
     Resume(Box<Subscribe>, ResumePositions),
-    /// This record alone becomes a dead letter.
+    /// Dead-letters a single record.
     Reject {
         sub: u32,
         offset: u64,
         reason: String,
     },
-    /// The wait for this record's acknowledgement begins anew.
+    /// Restarts the ack timeout of a record.
     Working {
         sub: u32,
         offset: u64,
@@ -33,7 +33,7 @@ pub enum ClientRequest {
 }
 
 impl ClientRequest {
-    /// Which subscription it is about.
+    /// Returns the number of the subscription that the request refers to.
     pub fn sub(&self) -> u32 {
         match self {
             Self::Released(Request::Subscribe(subscribe)) | Self::TakeOver(subscribe) | Self::Resume(subscribe, _) => {
@@ -46,17 +46,17 @@ impl ClientRequest {
     }
 }
 
-/// Notices that the first release did not have, and that this client has announced to understand.
+/// The optional notices that a client has announced support for. The first release had none of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Notices {
-    /// `$esc/taken_over`, before its connection is closed for another client.
+    /// Whether the client accepts `$esc/taken_over`, which is sent before another client takes over its subscription.
     pub taken_over: bool,
-    /// `$esc/heartbeat`, once a second.
+    /// Whether the client accepts `$esc/heartbeat`, which is sent once per second.
     pub heartbeat: bool,
 }
 
 impl Notices {
-    /// Of the names in `features` of a `$esc/hello`. Names that are not known here are a newer client's.
+    /// Parses the `features` list of a `$esc/hello`. Ignores unknown names, which newer clients may send.
     pub fn of<'n>(features: impl IntoIterator<Item = &'n str>) -> Self {
         let mut notices = Self::default();
         for name in features {
@@ -71,7 +71,7 @@ impl Notices {
     }
 }
 
-/// Reads a request by its topic; `None` when the topic is none of these.
+/// Parses a subscription request. Returns `None` if `topic` is not a subscription topic.
 pub fn read(topic: &[u8], payload: &[u8]) -> Option<Result<ClientRequest, Refused>> {
     Some(match topic {
         SUBSCRIBE => request::subscribe(payload).map(|(subscribe, extensions)| match extensions {
@@ -124,7 +124,9 @@ mod tests {
         let reject = |reason: &str| ask(REJECT, &format!(r#"{{"sub":7,"offset":9,"reason":"{reason}"}}"#)).unwrap();
         let reason = "no\u{20}such card".to_owned();
         assert_eq!(reject(r"no\nsuch card"), ClientRequest::Reject { sub: 7, offset: 9, reason });
-        let ClientRequest::Reject { reason, .. } = reject(&"ä".repeat(300)) else { panic!("another request") };
+        let ClientRequest::Reject { reason, .. } = reject(&"ä".repeat(300)) else {
+            panic!("expected a reject request")
+        };
         assert!(reason.len() <= REASON_BYTES_MAX && reason.len() > REASON_BYTES_MAX - 2);
         assert_eq!(ask(REJECT, r#"{"sub":7,"offset":9}"#).unwrap().sub(), 7);
         assert_eq!(ask(WORKING, r#"{"sub":7,"offset":9}"#), Ok(ClientRequest::Working { sub: 7, offset: 9 }));

@@ -1,7 +1,8 @@
-//! Subscriptions that get the same bytes: one fan-out renders each event once, whatever the number of its members.
+//! Fan-outs, which group the subscriptions that receive identical bytes. A fan-out encodes each event once, regardless
+//! of how many members it has.
 //!
-//! Members are those with the same number, filter and classes, as clients of one kind are. What is rendered in a cycle is sent at its
-//! end, so that each member costs a system call a cycle and not an event.
+//! Its members have the same subscription number, filter and classes, as instances of the same client usually do.
+//! Events are sent at the end of the cycle, so each member costs one system call per cycle instead of one per event.
 
 use std::collections::HashMap;
 
@@ -11,7 +12,7 @@ use super::matcher::{Matcher, Place};
 use crate::frame::Class;
 use crate::storage::{TopicFilter, is_logged};
 
-/// Rendered bytes after which a fan-out is sent within a cycle.
+/// Number of encoded bytes at which a fan-out is sent early, before the end of the cycle.
 pub const RENDERED_MAX: usize = 256 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -19,11 +20,11 @@ pub struct Kind {
     pub sub: u32,
     pub filter: TopicFilter,
     pub classes: [bool; 3],
-    /// Logged events carry the index of their stream.
+    /// Whether logged events carry the index of their stream.
     pub tags_streams: bool,
 }
 
-/// Frames of a cycle.
+/// The frames encoded during one cycle.
 #[derive(Debug, Default)]
 pub struct Rendered {
     pub bytes: Vec<u8>,
@@ -40,7 +41,7 @@ impl Rendered {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Member {
     pub connection: ConnectionKey,
-    /// It gets what is read at the end of the log.
+    /// Whether the member receives logged events from the shared tail reader.
     pub is_at_tail: bool,
 }
 
@@ -49,9 +50,9 @@ pub struct FanOut {
     pub kind: Kind,
     pub members: Vec<Member>,
     at_tail: usize,
-    /// Events that are in no log,
+    /// The encoded live events, which are not logged.
     pub live: Rendered,
-    /// and those that have come into one.
+    /// The encoded events that were read from the log.
     pub logged: Rendered,
 }
 
@@ -61,7 +62,7 @@ pub struct FanOuts {
     fan_outs: Vec<Option<FanOut>>,
     free: Vec<Place>,
     matcher: Matcher,
-    /// Those with rendered frames.
+    /// The fan-outs that have encoded frames to send.
     touched: Vec<Place>,
     at_tail: usize,
 }
@@ -79,7 +80,7 @@ impl FanOuts {
         self.places.is_empty()
     }
 
-    /// Members that get what is read at the end of the log.
+    /// Returns the number of members that follow the log's tail.
     pub fn at_tail(&self) -> usize {
         self.at_tail
     }
@@ -130,14 +131,14 @@ impl FanOuts {
         }
     }
 
-    /// Renders an event that is in no log for every fan-out that it is for. Returns whether some fan-out has rendered so much that it
-    /// is to be sent.
+    /// Encodes a live event for every matching fan-out. Returns whether any fan-out has reached [`RENDERED_MAX`] and
+    /// should be sent.
     #[inline]
     pub fn render_live(&mut self, class: Class, made: &Made<'_>) -> bool {
         self.render(made.topic(), class, false, |kind, out| made.copy_for(kind.sub, out))
     }
 
-    /// The same of one that has come into the log, given as the bytes behind its length field.
+    /// Like [`render_live`](Self::render_live), for a logged event. `body` is the frame without its length field.
     pub fn render_logged(&mut self, topic: &[u8], stream: u16, origin: &Origin, body: &[u8]) -> bool {
         self.render(topic, origin.class, true, |kind, out| {
             frames::tagged_event(out, kind.sub, kind.tags_streams.then_some(stream), origin, body)
@@ -169,7 +170,7 @@ impl FanOuts {
         is_much
     }
 
-    /// Connections and subscriptions that are for live events of a topic, or of any.
+    /// Returns the subscriptions that receive live events of `class` on `topic`, or on any topic if it is `None`.
     pub fn subscribers(&mut self, topic: Option<&[u8]>, class: Class) -> Vec<(ConnectionKey, u32)> {
         let places = match topic {
             Some(topic) => self.matcher.find(topic).to_vec(),
@@ -180,12 +181,12 @@ impl FanOuts {
         wants.flat_map(|fan_out| fan_out.members.iter().map(|member| (member.connection, fan_out.kind.sub))).collect()
     }
 
-    /// The fan-outs that have something to send, which is theirs to clear.
+    /// Takes the list of fan-outs that have frames to send. The caller must clear their buffers.
     pub fn take_touched(&mut self) -> Vec<Place> {
         std::mem::take(&mut self.touched)
     }
 
-    /// Gives the list back, so that it is not made anew.
+    /// Returns the list from [`take_touched`](Self::take_touched), so that its allocation is reused.
     pub fn give_back(&mut self, mut touched: Vec<Place>) {
         touched.clear();
         if self.touched.is_empty() {
@@ -194,7 +195,7 @@ impl FanOuts {
     }
 }
 
-/// Whether a subscription with these classes wants events that are in a log, where there is one.
+/// Returns whether `classes` includes a class that is written to the event log.
 pub fn wants_logged(classes: [bool; 3]) -> bool {
     Class::ALL.iter().any(|class| is_logged(*class) && classes[*class as usize])
 }

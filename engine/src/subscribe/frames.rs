@@ -1,29 +1,30 @@
-//! What a subscriber is sent: events with the 28 bytes that say where they come from, and notices.
+//! Encodes the frames that subscribers receive: events with their 28-byte delivery header, responses and notices.
 
 use eventstream_protocol::{FLAG_DELIVERY, control};
 use serde::Serialize;
 
 use crate::frame::{Class, FLAG_ACK, FrameHeader, HEADER_BYTES, LENGTH_BYTES, Priority, Shape, encode};
 
-/// u32 sub, u8 class, u8 delivery count, u16 node, u32 epoch, u64 offset, u64 receive time.
+/// Size of the delivery header: u32 sub, u8 class, u8 delivery count, u16 node, u32 epoch, u64 offset, u64 receive
+/// time.
 pub const DELIVERY_BYTES: usize = 28;
-/// Of an event that is in no log.
+/// The offset of an event that is not logged.
 pub const NO_OFFSET: u64 = u64::MAX;
 
-/// Where an event comes from.
+/// An event's class, log position and receive time, as sent in the delivery header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     pub class: Class,
     pub epoch: u32,
     pub offset: u64,
-    /// Nanoseconds since the UNIX epoch.
+    /// The receive time, in nanoseconds since the Unix epoch.
     pub received_ns: u64,
 }
 
-/// The longest that stands before topic and payload.
+/// Maximum size of the fields that precede the topic and payload.
 const FRONT_BYTES: usize = LENGTH_BYTES + HEADER_BYTES + 24 + DELIVERY_BYTES;
 
-/// Appends an event, given as the bytes behind its length field, for the `delivery`-th time.
+/// Appends an event frame with the delivery count `delivery`. `body` is the original frame without its length field.
 pub fn event(out: &mut Vec<u8>, sub: u32, delivery: u8, origin: &Origin, body: &[u8]) {
     let Some((header, _)) = body.split_first_chunk::<HEADER_BYTES>() else { return };
     let Some((before, behind)) = body.split_at_checked(Shape::from_header(*header).topic_start()) else { return };
@@ -36,7 +37,7 @@ pub fn event(out: &mut Vec<u8>, sub: u32, delivery: u8, origin: &Origin, body: &
     own[8..12].copy_from_slice(&origin.epoch.to_be_bytes());
     own[12..20].copy_from_slice(&origin.offset.to_be_bytes());
     own[20..].copy_from_slice(&origin.received_ns.to_be_bytes());
-    // In one piece: most events are short.
+    // Assemble the header on the stack and append it at once, because most events are short.
     let mut front = [0; FRONT_BYTES];
     front[..LENGTH_BYTES].copy_from_slice(&(length as u32).to_be_bytes());
     let own_at = LENGTH_BYTES + before.len();
@@ -48,7 +49,8 @@ pub fn event(out: &mut Vec<u8>, sub: u32, delivery: u8, origin: &Origin, body: &
     out.extend_from_slice(behind);
 }
 
-/// Appends a logged event for the first time. `stream` is the index of its stream, for subscriptions that resume by position.
+/// Appends the first delivery of a logged event. `stream` is the index of its stream, for subscriptions that resume by
+/// position.
 #[inline]
 pub fn tagged_event(out: &mut Vec<u8>, sub: u32, stream: Option<u16>, origin: &Origin, body: &[u8]) {
     let start = out.len();
@@ -61,16 +63,16 @@ pub fn tagged_event(out: &mut Vec<u8>, sub: u32, stream: Option<u16>, origin: &O
     }
 }
 
-/// An event as [`event`] has made it, whole.
+/// A complete event frame, as encoded by [`event`].
 #[derive(Clone, Copy, Debug)]
 pub struct Made<'a> {
     pub bytes: &'a [u8],
-    /// Where it says for which subscription it is.
+    /// Byte offset of the subscription number within the frame.
     sub_at: usize,
 }
 
 impl<'a> Made<'a> {
-    /// The first of those that stand one behind the other.
+    /// Returns the first frame in a buffer of consecutive frames.
     #[inline]
     pub fn first(bytes: &'a [u8]) -> Option<Self> {
         let (length, body) = bytes.split_first_chunk()?;
@@ -86,7 +88,7 @@ impl<'a> Made<'a> {
         self.bytes.get(at..at + usize::from(length)).unwrap_or_default()
     }
 
-    /// Appends it for another subscription.
+    /// Appends a copy of the frame with the subscription number `sub`.
     #[inline]
     pub fn copy_for(&self, sub: u32, out: &mut Vec<u8>) {
         let at = out.len() + self.sub_at;
@@ -98,12 +100,12 @@ impl<'a> Made<'a> {
 }
 
 fn control(out: &mut Vec<u8>, topic: &[u8], payload: &impl Serialize) {
-    // Plain structs of numbers and text always serialize.
+    // Serializing a plain struct of numbers and strings cannot fail.
     let payload = serde_json::to_vec(payload).unwrap_or_default();
     encode(out, &FrameHeader::new(Priority::Critical), topic, &payload);
 }
 
-/// A request about this subscription was done.
+/// Appends the success response to a request about subscription `sub`.
 pub fn ok(out: &mut Vec<u8>, sub: u32) {
     #[derive(Serialize)]
     struct Ok {
@@ -112,7 +114,8 @@ pub fn ok(out: &mut Vec<u8>, sub: u32) {
     control(out, control::OK.as_bytes(), &Ok { sub });
 }
 
-/// Accepts a subscription without a durable name. `replicated`: all its topics are in the cluster's stream.
+/// Appends the response that accepts a non-durable subscription. `replicated` is whether all its topics are in the
+/// cluster's stream.
 pub fn subscribed(out: &mut Vec<u8>, sub: u32, replicated: bool, streams: &[super::resume::StreamStart]) {
     #[derive(Serialize)]
     struct Subscribed<'a> {
@@ -125,7 +128,8 @@ pub fn subscribed(out: &mut Vec<u8>, sub: u32, replicated: bool, streams: &[supe
     control(out, control::OK.as_bytes(), &Subscribed { sub, replicated, streams });
 }
 
-/// A durable subscription or a member of a group was taken: which stream it reads, and which others its filter would match.
+/// Appends the response that accepts a durable subscription or group member. It names the stream that is read, and any
+/// other streams that the filter would match.
 pub fn joined(out: &mut Vec<u8>, sub: u32, joined: &super::durable::Joined) {
     #[derive(Serialize)]
     struct Joined<'a> {
@@ -140,7 +144,7 @@ pub fn joined(out: &mut Vec<u8>, sub: u32, joined: &super::durable::Joined) {
     control(out, control::OK.as_bytes(), &Joined { sub, stream, left_out, log: log.as_deref() });
 }
 
-/// The last notice to a connection whose durable name another client has taken.
+/// Appends the final notice for a connection whose durable subscription another client has taken over.
 pub fn taken_over(out: &mut Vec<u8>, sub: u32, name: &str) {
     #[derive(Serialize)]
     struct TakenOver<'a> {
@@ -150,7 +154,7 @@ pub fn taken_over(out: &mut Vec<u8>, sub: u32, name: &str) {
     control(out, control::TAKEN_OVER.as_bytes(), &TakenOver { sub, name });
 }
 
-/// What a subscription has come to.
+/// The event counts of one subscription.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Count {
     pub sub: u32,
@@ -163,7 +167,7 @@ pub fn count(out: &mut Vec<u8>, count: &Count) {
     control(out, control::OK.as_bytes(), count);
 }
 
-/// A request that was not.
+/// The error response to a subscription request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     pub code: &'static str,
@@ -192,7 +196,7 @@ pub fn error(out: &mut Vec<u8>, sub: Option<u32>, refusal: &Refusal, at_byte: u6
     control(out, control::ERROR.as_bytes(), &Error { code, message, at_byte, sub, fatal, first_valid: *first_valid });
 }
 
-/// Records that are not kept any more.
+/// A notice about a range of records that the log no longer has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct GapNotice<'a> {
     pub sub: u32,
@@ -207,7 +211,8 @@ pub fn gap(out: &mut Vec<u8>, gap: &GapNotice<'_>) {
     control(out, control::GAP.as_bytes(), gap);
 }
 
-/// Events that a subscriber missed because it, or the engine, did not keep up. `at_most`: some of them may not have been for it.
+/// Appends a notice of events that were dropped because the subscriber or the engine could not keep up. `at_most` means
+/// that `count` is an upper bound, since some of the events may not have matched.
 pub fn dropped(out: &mut Vec<u8>, sub: u32, count: u64, at_most: bool) {
     #[derive(Serialize)]
     struct Dropped {
@@ -257,7 +262,7 @@ mod tests {
         assert_eq!(other[37..41], [0, 0, 0, 9]);
         assert_eq!(other[41..], wanted[35..]);
         assert!(Made::first(&out[..out.len() - 1]).is_none());
-        // What is no frame is no event.
+        // An invalid frame appends nothing.
         event(&mut out, 1, 1, &origin, &[0xc0, 0, 1]);
         assert_eq!(out, wanted);
     }

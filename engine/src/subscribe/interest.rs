@@ -1,35 +1,36 @@
-//! Whether anybody may want an event: what the data path asks before it copies one.
+//! A fast, approximate check of whether an event has any subscribers. The data path uses it before copying an event.
 //!
-//! A counting filter (L. Fan et al., "Summary Cache", 2000) over what subscribed filters begin with: a whole topic where there is no
-//! wildcard, the levels before the first one where there is. It never misses a filter that matches, and is wrong the other way
-//! now and then; who has the subscriptions looks closely.
+//! This is a counting Bloom filter (L. Fan et al., "Summary Cache", 2000) over the prefixes of the subscribed filters.
+//! The prefix is the whole topic if the filter has no wildcard, and otherwise the levels before the first wildcard.
+//! There are no false negatives. Occasional false positives are removed by the delivery agent's exact match.
 //!
-//! - **Threads**: one writes, any number asks. An answer costs a look at one counter for the topic, and one for each depth at which
-//!   some filter has its first wildcard, whatever the number of subscriptions.
-//! - **Invariant**: an event that ends after a subscription was answered is not missed.
+//!
+//! - **Threads**: one writer and any number of readers. A query needs one lookup for the topic, plus one for each depth
+//!   at which some filter has its first wildcard, regardless of the number of subscriptions.
+//! - **Invariant**: an event that completes after a subscription has been confirmed is never missed.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 
 use crate::frame::Class;
 use crate::storage::TopicFilter;
 
-/// Of these, each a byte, few are not zero: with 100,000 subscriptions one topic in some hundreds is taken for wanted that is not.
+/// Number of one-byte counters. With 100,000 subscriptions, the false positive rate is one in a few hundred.
 const COUNTERS: usize = 1 << 22;
-/// Counters of each beginning. One that has once been as high as it can be stays there.
+/// Number of counters per prefix. A counter that reaches its maximum is never decremented.
 const PROBES: u32 = 2;
-/// Depths are bits of a word; deeper filters are asked for at this one.
+/// Maximum prefix depth, limited by the bits in a `u32`. Longer prefixes are truncated to this depth.
 const DEPTH_MAX: usize = 31;
 
 pub struct Interest {
     classes: [AtomicBool; 3],
-    /// Filters of each class.
+    /// Number of filters for each class.
     class_counts: [AtomicU32; 3],
     counters: Box<[AtomicU8]>,
-    /// One bit for each number of levels before a first wildcard.
+    /// A bit mask of the depths at which some filter has its first wildcard.
     depths: AtomicU32,
     depth_counts: [AtomicU32; DEPTH_MAX + 1],
     exact_count: AtomicU32,
-    /// How often anything has changed.
+    /// A version number, incremented on every change.
     changes: AtomicU32,
     seed: u64,
 }
@@ -40,10 +41,10 @@ impl std::fmt::Debug for Interest {
     }
 }
 
-/// What a filter's topics begin with.
+/// The literal prefix that all topics matching a filter share.
 enum Beginning<'f> {
     Whole(&'f [u8]),
-    /// So many levels, with the slash behind them.
+    /// The number of leading levels, and their bytes including the trailing slash.
     Levels(usize, &'f [u8]),
 }
 
@@ -63,10 +64,10 @@ fn beginning(filter: &str) -> Beginning<'_> {
 }
 
 impl Interest {
-    /// Memory that one takes.
+    /// Memory used by one instance, in bytes.
     pub const BYTES: usize = COUNTERS;
 
-    /// `seed`: senders choose topics, and must not be able to choose colliding ones.
+    /// Creates an empty filter. `seed` must be secret, so that senders cannot choose topics that collide.
     pub fn new(seed: u64) -> Self {
         Self {
             classes: Default::default(),
@@ -80,7 +81,7 @@ impl Interest {
         }
     }
 
-    /// By the one who writes.
+    /// Adds a subscription's filter. Only the writer thread may call this.
     pub fn add(&self, filter: &TopicFilter, classes: impl IntoIterator<Item = Class>) {
         self.change(filter, classes, 1);
     }
@@ -90,10 +91,11 @@ impl Interest {
     }
 
     fn change(&self, filter: &TopicFilter, classes: impl IntoIterator<Item = Class>, by: i32) {
-        // Relaxed: the one writer reads what it has written.
+        // Relaxed: the single writer reads only its own stores.
         let step = |counter: &AtomicU32| {
             let count = counter.load(Ordering::Relaxed).saturating_add_signed(by);
-            // Release: paired with the Acquire in `wants`. The class comes last, and who sees it sees the rest.
+            // Release: paired with the Acquire in `wants`. The class flag is stored last, so a reader that sees it also
+            // sees the rest.
             counter.store(count, Ordering::Release);
             count
         };
@@ -117,7 +119,7 @@ impl Interest {
                 let count = step(&self.depth_counts[depth]);
                 let (depths, bit) = (self.depths.load(Ordering::Relaxed), 1 << depth);
                 self.depths.store(if count > 0 { depths | bit } else { depths & !bit }, Ordering::Release);
-                // `a/#` is for `a` as well.
+                // The filter `a/#` also matches the topic `a`.
                 if let Some(parent) = levels.strip_suffix(b"/")
                     && filter.as_str().len() == levels.len() + 1
                     && filter.as_str().ends_with('#')
@@ -134,19 +136,19 @@ impl Interest {
         self.changes.fetch_add(1, Ordering::Release);
     }
 
-    /// Whether any event of the class may be wanted.
+    /// Returns whether any subscription includes `class`.
     #[inline]
     pub fn has(&self, class: Class) -> bool {
         self.classes[class as usize].load(Ordering::Acquire)
     }
 
-    /// As long as this is the same, so are the answers.
+    /// Returns the version number. Query results stay valid while it is unchanged.
     #[inline]
     pub fn changes(&self) -> u32 {
         self.changes.load(Ordering::Acquire)
     }
 
-    /// Whether an event of this topic may be wanted. No class is looked at.
+    /// Returns whether `topic` may match a subscription, ignoring classes.
     pub fn wants(&self, topic: &[u8]) -> bool {
         let depths = self.depths.load(Ordering::Acquire);
         if depths & 1 != 0 && topic.first() != Some(&b'$') {
@@ -213,7 +215,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever comes and goes, nothing that a filter matches is missed, and after all have gone nothing is wanted.
+        /// After any additions and removals there are no false negatives, and nothing matches once all filters are
+        /// removed.
         #[test]
         fn no_filter_that_matches_is_missed(
             filters in prop::collection::vec("([ab+]|\\$s)(/[ab+]?){0,3}(/#)?|#", 1..12),

@@ -1,7 +1,8 @@
-//! From the readers of connections to the delivery agent: who subscribes, asks and goes.
+//! The channel from the TCP agents to the delivery agent. It carries new subscriber connections, their requests and
+//! their disconnections.
 //!
-//! Off the path of events: a request may allocate, and waits in a bounded channel. While that is full, a connection is not read beyond
-//! its next request.
+//! This is off the data path, so a request may allocate. The channel is bounded. While it is full, a connection is not
+//! read past its next request.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -15,17 +16,18 @@ use super::write_lock::WriteLock;
 use crate::runtime::waker::Waker;
 use crate::subscribe::Permissions;
 
-/// Which connection: what its reader calls it, and above that who reads it.
+/// Identifies a connection. The low 32 bits hold a TCP connection's number, and in-process subscribers use higher
+/// values.
 pub type ConnectionKey = u64;
 
-/// Requests that may wait.
+/// Capacity of the request channel.
 const WAITING_MAX: usize = 1 << 14;
-/// How long an operator waits for an answer: as long as a disk may take, and longer.
+/// How long an operator command waits for its reply. Long enough to cover a slow disk.
 const PATIENCE: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
 pub enum Message {
-    /// A connection that asks for the first time: its socket once more, and whose turn it is to write to it.
+    /// Precedes a connection's first request. Carries a duplicate of its socket and the socket's write lock.
     Opened {
         connection: ConnectionKey,
         socket: OwnedFd,
@@ -36,39 +38,40 @@ pub enum Message {
         at_byte: u64,
         asked: Result<Request, Refused>,
     },
-    /// The same of what later clients ask.
+    /// A client's request, which may use the protocol's extensions.
     Requested {
         connection: ConnectionKey,
         at_byte: u64,
         request: Result<ClientRequest, Refused>,
     },
-    /// The client understands these notices.
+    /// The client supports these notices.
     Announced {
         connection: ConnectionKey,
         notices: Notices,
     },
-    /// The client may read what this identity may, from now on. Clients without this message may read everything.
+    /// Sets the client's read permissions. A client for which this is never sent may read everything.
     Identified {
         connection: ConnectionKey,
         identity: Arc<dyn Permissions>,
     },
-    /// `stays`: its reader has let it go because the engine drains, and what is on the way is still sent.
+    /// The TCP agent has closed the connection. `stays` is set during a drain, when pending events should still be
+    /// sent.
     Closed {
         connection: ConnectionKey,
         stays: bool,
     },
-    /// An operator's.
+    /// An operator's command.
     Names(NameCommand),
 }
 
-/// What an operator asks of the names whose positions are kept.
+/// An operator's command on durable subscriptions and consumer groups.
 #[derive(Debug)]
 pub enum NameCommand {
     List(Sender<Vec<Listed>>),
     Delete { kind: Option<NameKind>, name: String, answer: Sender<Result<NameKind, String>> },
 }
 
-/// The end where that is asked.
+/// A handle for listing and deleting durable subscriptions and consumer groups.
 #[derive(Clone, Debug)]
 pub struct NameControl(SubscriptionLink);
 
@@ -80,9 +83,11 @@ impl NameControl {
     fn ask<T>(&self, command: impl FnOnce(Sender<T>) -> NameCommand) -> Result<T, String> {
         let (sender, receiver) = channel();
         if !self.0.send(Message::Names(command(sender))) {
-            return Err("the engine is ending or overloaded; try again".to_owned());
+            return Err("the engine is shutting down or overloaded; try again".to_owned());
         }
-        receiver.recv_timeout(PATIENCE).map_err(|_| "the engine is ending, or its disk does not answer".to_owned())
+        receiver
+            .recv_timeout(PATIENCE)
+            .map_err(|_| "the engine is shutting down, or its disk is not responding".to_owned())
     }
 
     pub fn list(&self) -> Result<Vec<Listed>, String> {
@@ -94,7 +99,7 @@ impl NameControl {
     }
 }
 
-/// A reader's end.
+/// The sending end of the channel to the delivery agent.
 #[derive(Clone)]
 pub struct SubscriptionLink {
     messages: SyncSender<Message>,
@@ -107,23 +112,23 @@ impl std::fmt::Debug for SubscriptionLink {
     }
 }
 
-/// Both ends; the delivery agent's runner is woken by `waker`.
+/// Creates the channel. `waker` wakes the delivery agent's runner.
 pub fn link(waker: Waker) -> (SubscriptionLink, Receiver<Message>) {
     let (messages, received) = sync_channel(WAITING_MAX);
     (SubscriptionLink { messages, waker }, received)
 }
 
-/// Why a message does not reach the delivery agent.
+/// The reason why a message could not be sent to the delivery agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NotSent {
-    /// Too many wait already.
+    /// The channel is full.
     Full,
-    /// Waiting would not help.
+    /// The failure is permanent, so retrying would not help.
     Failed,
 }
 
 impl SubscriptionLink {
-    /// False: too much waits already, or the delivery agent has ended.
+    /// Sends a message without blocking. Returns `false` if the channel is full or the delivery agent has stopped.
     pub fn send(&self, message: Message) -> bool {
         self.try_send(message).is_ok()
     }
@@ -134,7 +139,8 @@ impl SubscriptionLink {
         sent.map_err(|error| if matches!(error, TrySendError::Full(_)) { NotSent::Full } else { NotSent::Failed })
     }
 
-    /// The same of what must not be lost. Waits for the delivery agent, which waits for nobody but the disk.
+    /// Sends a message that must not be lost, blocking if the channel is full. The wait is bounded, because the
+    /// delivery agent itself blocks only on the disk.
     pub fn send_surely(&self, message: Message) {
         if let Err(TrySendError::Full(message)) = self.messages.try_send(message) {
             self.waker.wake();

@@ -1,10 +1,14 @@
-//! The link for live events from a worker to the delivery agent: frames that a subscriber may want, packed into batches.
+//! The queue of live events from a worker to the delivery agent. It carries batches of the frames that may have
+//! subscribers.
 //!
-//! - **Threads**: a worker owns the [`LiveProducer`], the delivery agent the [`LiveConsumer`].
-//! - **In**: events that have ended well and are in no log. **Out**: the same, in order, copied: the frame goes home with the
-//!   others, so that no subscriber holds one, and the kernel is named one piece a burst and not one an event.
-//! - **Overload**: a fixed number of batches goes round; once some are on the way the next is filled before it follows. While the
-//!   delivery agent has them all, events are left out and [counted](Missed): subscribers are told, and the worker does not wait.
+//!
+//! - **Threads**: a worker owns the [`LiveProducer`], and the delivery agent owns the [`LiveConsumer`].
+//! - **Input**: events that completed successfully and are not logged.
+//! - **Output**: copies of those events, in order. Copying lets the original slot be released, so that no subscriber
+//!   can hold it, and lets a burst be sent as one buffer instead of one per event.
+//! - **Overload**: a fixed number of batches is recycled. Once several are in flight, the next is sent only when it is
+//!   full. If the delivery agent holds all of them, events are dropped and [counted](Missed). Subscribers are notified,
+//!   and the worker never blocks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,14 +23,14 @@ use crate::runtime::clock::Clock;
 use crate::runtime::waker::Waker;
 
 const BATCHES: usize = 8;
-/// The least a batch has room for.
+/// Minimum capacity of a batch, in bytes.
 const BATCH_BYTES_MIN: usize = 256 << 10;
-/// With more than so many on the way, a batch is filled before it follows.
+/// With more than this many batches in flight, a batch is sent only when it is full.
 const EARLY_MAX: u64 = BATCHES as u64 / 2;
 
-/// Memory of a link.
+/// Returns the memory that one live link uses, in bytes.
 pub const fn live_link_bytes(frame_bytes_max: usize) -> usize {
-    // One more than there are batches counts what finds no room in them.
+    // The extra `Missed` counts the events that fit in no batch.
     BATCHES * batch_bytes(frame_bytes_max) + (BATCHES + 1) * MISSED_BYTES
 }
 
@@ -35,10 +39,10 @@ const fn batch_bytes(frame_bytes_max: usize) -> usize {
     if largest < BATCH_BYTES_MIN { BATCH_BYTES_MIN } else { largest }
 }
 
-/// Events as subscribers are sent them, one behind the other, for no subscription yet.
+/// A sequence of encoded event frames whose subscription numbers are not filled in yet.
 #[derive(Debug)]
 pub struct Batch {
-    /// Events that were left out before these.
+    /// The events that were dropped before this batch.
     missed: Missed,
     frames: Vec<u8>,
 }
@@ -48,18 +52,18 @@ impl Batch {
         &self.missed
     }
 
-    /// The event at `at`.
+    /// Returns the event that starts at byte offset `at`.
     pub fn event(&self, at: usize) -> Option<Made<'_>> {
         Made::first(self.frames.get(at..)?)
     }
 }
 
-/// A worker's end.
+/// The worker's end of a live link.
 pub struct LiveProducer {
     class: Class,
     interest: Arc<Interest>,
     current: Option<Batch>,
-    /// Events left out since the last batch was begun.
+    /// The events dropped since the last batch was started.
     missed: Missed,
     full: spsc::Producer<Batch>,
     empty: spsc::Consumer<Batch>,
@@ -68,31 +72,31 @@ pub struct LiveProducer {
     /// Wakes the delivery agent's runner.
     waker: Option<Waker>,
     last: LastTopic,
-    /// Add to the clock of arrivals for nanoseconds since the UNIX epoch.
+    /// The offset that converts an arrival time to nanoseconds since the Unix epoch.
     to_unix: i64,
 }
 
-/// What was asked last, and answered: most events follow one of the same topic.
+/// Caches the last interest lookup, because consecutive events usually share a topic.
 #[derive(Default)]
 struct LastTopic {
     topic: Vec<u8>,
-    /// Of the interest, when it was.
+    /// The version of the [`Interest`] at the time of the lookup.
     changes: u32,
     is_wanted: bool,
 }
 
-/// The delivery agent's end.
+/// The delivery agent's end of a live link.
 pub struct LiveConsumer {
     pub class: Class,
     pub full: spsc::Consumer<Batch>,
     empty: spsc::Producer<Batch>,
     overflowed: Arc<AtomicU64>,
     is_kept_back: Arc<AtomicBool>,
-    /// Wakes the worker's runner, before whose next sleep it hands over what it has kept back.
+    /// Wakes the worker's runner, so that it publishes any batch that it is holding back.
     worker: Option<Waker>,
 }
 
-/// Both ends, for events of one class whose frames have at most so many bytes behind their length field.
+/// Creates a live link for one class. `frame_bytes_max` is the maximum frame size, excluding the length field.
 pub fn live_link(
     class: Class,
     interest: Arc<Interest>,
@@ -105,7 +109,7 @@ pub fn live_link(
     for _ in 0..BATCHES {
         let frames = Vec::with_capacity(batch_bytes(frame_bytes_max));
         let pushed = back.push(Batch { missed: Missed::default(), frames });
-        debug_assert!(pushed.is_ok(), "the ring has room for all");
+        debug_assert!(pushed.is_ok(), "the ring has capacity for all batches");
     }
     back.publish();
     let (overflowed, is_kept_back) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
@@ -126,13 +130,13 @@ pub fn live_link(
 }
 
 impl LiveProducer {
-    /// Whether anybody may want an event of this worker: one look at a word that is seldom written.
+    /// Returns whether any subscription includes this worker's class. This is a single load of a rarely written flag.
     #[inline]
     pub fn is_wanted(&self) -> bool {
         self.interest.has(self.class)
     }
 
-    /// Copies the event if somebody may want it.
+    /// Copies the event into the current batch if it may have subscribers.
     pub fn offer(&mut self, event: &Event, frames: &Frames) {
         if !self.wants(frames.view(event).topic_bytes()) {
             return;
@@ -147,7 +151,7 @@ impl LiveProducer {
             self.begin();
         }
         let Some(batch) = self.current.as_mut().filter(|batch| fits(batch)) else {
-            // Relaxed: a count that orders nothing.
+            // Relaxed: this counter does not synchronize other data.
             self.overflowed.fetch_add(1, Ordering::Relaxed);
             return self.missed.add(frames.view(event).topic_bytes());
         };
@@ -168,7 +172,7 @@ impl LiveProducer {
         self.last.is_wanted
     }
 
-    /// Takes the next batch, if the delivery agent has given one back.
+    /// Starts a new batch, if the delivery agent has returned an empty one.
     fn begin(&mut self) {
         self.current = self.empty.take();
         self.empty.release();
@@ -180,11 +184,12 @@ impl LiveProducer {
     fn hand_over(&mut self) {
         if let Some(batch) = self.current.take() {
             let pushed = self.full.push(batch);
-            debug_assert!(pushed.is_ok(), "the ring has room for all");
+            debug_assert!(pushed.is_ok(), "the ring has capacity for all batches");
         }
     }
 
-    /// Hands over what there is, unless the delivery agent has much to do as it is: many small batches would soon be all.
+    /// Publishes the current batch, unless several are already in flight. Sending many small batches would quickly use
+    /// up all of them.
     #[inline]
     pub fn publish(&mut self) {
         let has_missed = !self.missed.is_empty();
@@ -206,7 +211,7 @@ impl LiveProducer {
         }
     }
 
-    /// Hands over what was kept back, if there is room now. Compares clocks.
+    /// Updates the offset to Unix time, and publishes a batch that was held back if there is capacity now.
     pub fn housekeep(&mut self, clock: &Clock) {
         self.to_unix = match self.to_unix {
             0 => clock.to_unix_at_first(),
@@ -217,15 +222,15 @@ impl LiveProducer {
 }
 
 impl LiveConsumer {
-    /// Gives a batch back that has been read.
+    /// Returns a consumed batch to the worker.
     pub fn give_back(&mut self, mut batch: Batch) {
         batch.missed.clear();
         batch.frames.clear();
         let pushed = self.empty.push(batch);
-        debug_assert!(pushed.is_ok(), "the ring has room for all");
+        debug_assert!(pushed.is_ok(), "the ring has capacity for all batches");
     }
 
-    /// Gives the places of what was read back. A worker that has kept something back meanwhile is asked for it.
+    /// Releases the consumed ring entries, and wakes the worker if it is holding back a batch.
     pub fn release(&mut self) {
         self.full.release();
         self.empty.publish();
@@ -237,7 +242,7 @@ impl LiveConsumer {
         }
     }
 
-    /// Events that somebody may have wanted and that found no room.
+    /// Returns the number of potentially subscribed events that were dropped because no batch was free.
     pub fn overflowed(&self) -> u64 {
         self.overflowed.load(Ordering::Relaxed)
     }

@@ -1,27 +1,27 @@
-//! Which subscriptions a topic is for, however many there are.
+//! Finds the subscriptions that match a topic, without checking each filter.
 //!
-//! Filters without wildcards stand in a map of whole topics, the others in a tree of levels. What a topic came to is remembered until
-//! the subscriptions change: topics repeat, and most events follow one of the same.
+//! Filters without wildcards are stored in a hash map, and the others in a trie of topic levels. Results are cached
+//! until the subscriptions change, because topics repeat and consecutive events usually share one.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::storage::TopicFilter;
 
-/// Topics whose subscriptions are remembered.
+/// Maximum number of topics in the result cache.
 const REMEMBERED_MAX: usize = 1 << 16;
 
-/// A place in the matcher's owner's table.
+/// An index into a table that the matcher's owner keeps.
 pub type Place = u32;
 
 #[derive(Default)]
 struct Node {
     levels: HashMap<Box<[u8]>, u32>,
-    /// Below `+`.
+    /// The child node for the `+` wildcard.
     any: Option<u32>,
-    /// Filters that end here,
+    /// The filters that end at this node.
     ends: Vec<Place>,
-    /// and those that end here with `#`.
+    /// The filters that have a final `#` after this node.
     rests: Vec<Place>,
 }
 
@@ -33,15 +33,15 @@ impl Node {
 
 pub struct Matcher {
     exact: HashMap<Box<[u8]>, Vec<Place>>,
-    /// The first is the root.
+    /// The trie's nodes. The root is at index 0.
     nodes: Vec<Node>,
     free: Vec<u32>,
     remembered: HashMap<Box<[u8]>, Arc<[Place]>>,
-    /// What was asked last: most events follow one of the same topic.
+    /// The most recent lookup, cached because consecutive events usually share a topic.
     last: Option<Answer>,
 }
 
-/// A topic and what it came to.
+/// A topic and the filters that match it.
 type Answer = (Box<[u8]>, Arc<[Place]>);
 
 impl Default for Matcher {
@@ -93,7 +93,7 @@ impl Matcher {
         new
     }
 
-    /// Takes back what was added.
+    /// Removes a filter that was added with the same `place`.
     pub fn remove(&mut self, filter: &TopicFilter, place: Place) {
         self.forget();
         let text = filter.as_str().as_bytes();
@@ -130,7 +130,7 @@ impl Matcher {
         }
     }
 
-    /// The places of all filters that match, each once, in no order.
+    /// Returns the indexes of all filters that match `topic`, without duplicates and in arbitrary order.
     #[inline]
     pub fn find(&mut self, topic: &[u8]) -> &[Place] {
         if self.last.as_ref().is_none_or(|(last, _)| **last != *topic) {
@@ -162,7 +162,8 @@ impl Matcher {
         self.last = None;
     }
 
-    /// `guarded`: wildcards of this level are not for the topic.
+    /// Collects the matches below node `at`. If `guarded` is set, wildcards at this level do not match, as for topics
+    /// that start with `$`.
     fn descend(&self, at: u32, levels: &[&[u8]], guarded: bool, found: &mut Vec<Place>) {
         let node = &self.nodes[at as usize];
         if !guarded {
@@ -186,7 +187,7 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Against asking each filter by itself.
+        /// Compares the matcher with checking each filter individually.
         #[test]
         fn finds_what_each_filter_says(
             filters in prop::collection::vec("([ab+]|\\$s)(/[ab+]?){0,3}(/#)?|#", 1..16),

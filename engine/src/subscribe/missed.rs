@@ -1,22 +1,24 @@
-//! Live events that found no room on their way to the delivery agent, counted by topic, so that each subscriber is told what it missed.
+//! Counts, per topic, the live events that were dropped because the queue to the delivery agent was full. The counts
+//! are used to notify the affected subscribers.
 //!
-//! - **Threads**: a worker counts; the counts travel with the next batch of events that has room, before its events.
-//! - **Overload**: all memory is there from the start. Events whose topics find no room in it are counted together.
+//!
+//! - **Threads**: a worker does the counting, and sends the counts with its next batch, ahead of that batch's events.
+//! - **Overload**: all memory is preallocated. Events whose topics do not fit share a single count.
 
-/// Room for counts and topics of one batch.
+/// Capacity for the counts and topics of one batch, in bytes.
 pub const MISSED_BYTES: usize = 16 << 10;
-/// Topics are looked for where their hash points: one that is not found there is counted once more, which is as good.
+/// Size of the hash table that locates a topic's entry. After a collision, the topic simply gets a second entry.
 const SLOTS: usize = 256;
 const COUNT_BYTES: usize = 4;
 const HEAD_BYTES: usize = COUNT_BYTES + 2;
 
 #[derive(Debug)]
 pub struct Missed {
-    /// u32 count, u16 length, topic; one behind the other.
+    /// Consecutive entries, each consisting of a u32 count, a u16 length and the topic.
     entries: Vec<u8>,
-    /// Where an entry begins.
+    /// The byte offset of an entry, indexed by topic hash.
     slots: Box<[u16; SLOTS]>,
-    /// Events that are in no entry.
+    /// Number of events whose topics did not fit.
     others: u64,
 }
 
@@ -57,7 +59,7 @@ impl Missed {
         }
     }
 
-    /// Events of each topic. A topic may come more than once.
+    /// Iterates over the topics and their counts. A topic may appear more than once.
     pub fn topics(&self) -> impl Iterator<Item = (&[u8], u64)> {
         let mut rest = &self.entries[..];
         std::iter::from_fn(move || {
@@ -68,13 +70,13 @@ impl Missed {
         })
     }
 
-    /// Events of topics that are not known.
+    /// Returns the number of events whose topics were not recorded.
     pub const fn others(&self) -> u64 {
         self.others
     }
 }
 
-/// The topic of an entry, given from behind its count, and what follows the entry.
+/// Parses an entry's topic from the bytes after its count. Returns the topic and the remaining bytes.
 fn entry_topic(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     rest.split_at_checked(u16::from_be_bytes(*length).into())
@@ -90,7 +92,7 @@ mod tests {
         for round in 0..3u32 {
             let mut expected = std::collections::BTreeMap::<Vec<u8>, u64>::new();
             for number in 0..50_000u32 {
-                // Some topics often, and more of them than there is room for.
+                // Mix a few frequent topics with more rare ones than fit.
                 let topic =
                     if number % 3 == 0 { format!("rare/{round}/{number}") } else { format!("often/{}", number % 7) };
                 missed.add(topic.as_bytes());

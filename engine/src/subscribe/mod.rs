@@ -1,18 +1,18 @@
-//! Delivers events to subscribers: live, and from the event log.
+//! Delivers events to subscribers, either live or from the event log.
 //!
 //! ```text
 //!  worker ─ interest? ─► live link ──┐
-//!                                    ├─► delivery agent ─► matcher ─► fan-outs render ─► sockets
+//!                                    ├─► delivery agent ─► matcher ─► fan-outs encode ─► sockets
 //!  event log ─────────► readers ─────┘          ▲
 //!  positions on disk ◄─► durable consumers ─────┤
 //!  TCP reader ─ requests ─ link ────────────────┘
 //! ```
 //!
-//! - **Threads**: one delivery agent, beside the data threads. While nobody subscribes, a worker looks at one word a burst. With
-//!   subscribers it asks [`interest`] and copies events that may be wanted.
-//! - **Live events**: classes that are not logged come from the workers that ended them. **Logged events** come out of the log once
-//!   they are durable, in the order of their offsets.
-//! - **Overload**: the engine never waits for a subscriber: see [`agent`].
+//! - **Threads**: one delivery agent, separate from the data threads. Without subscribers, a worker checks one flag per
+//!   burst. With subscribers, it queries [`interest`] and copies the events that may match.
+//! - **Live events**: events of classes that are not logged come directly from the workers that completed them.
+//! - **Logged events**: these are read from the log once they are durable, in offset order.
+//! - **Overload**: the engine never blocks on a subscriber; see [`agent`].
 #![forbid(unsafe_code)]
 
 mod agent;

@@ -1,4 +1,4 @@
-//! The view that subscriptions have of an authenticated client.
+//! The interface through which subscriptions check a client's permissions.
 
 use std::fmt::Debug;
 
@@ -21,7 +21,8 @@ pub trait Permissions: Debug + Send + Sync {
     /// Returns whether the user may use a durable subscription or group of this name.
     fn may_use_name(&self, name: &str) -> bool;
 
-    /// Returns how many durable subscriptions and groups the user may create. `None`: no more than remain free.
+    /// Returns how many durable subscriptions and groups the user may create. If `None`, the user may own at most as
+    /// many as remain free.
     fn max_durable_names(&self) -> Option<u32>;
 
     /// Lists the filters that the user may subscribe to, for error messages.

@@ -1,10 +1,13 @@
-//! Reading the event log for subscribers: at its end once for all, further back for each by itself.
+//! Reads the event log for subscribers. Those that are caught up share one *tail* reader per stream, and each of the
+//! others has its own cursor.
 //!
-//! What is appended is read back from the page cache rather than handed over: a subscription that falls behind, starts earlier or comes
-//! back after a crash reads the same records in the same way, so that there is no seam at which one could be missed or come twice.
+//! New records are read back from the page cache instead of being passed in memory. A subscription that falls behind,
+//! starts in the past or resumes after a crash therefore reads records in the same way as any other. There is no
+//! switchover at which a record could be missed or duplicated.
 //!
-//! - **Thread**: the delivery agent's; it may wait for the disk.
-//! - **Invariant**: a cursor joins those at the end of the log only at the offset that is read there next.
+//!
+//! - **Thread**: the delivery agent's runner, which may block on the disk.
+//! - **Invariant**: a cursor joins the tail only at the offset that the tail reads next.
 
 use std::sync::Arc;
 
@@ -16,27 +19,27 @@ use crate::storage::format::RecordView;
 use crate::storage::log::{Gap, Item, Position, Reader, Start, View};
 use crate::storage::{DEFAULT_STREAM, StorageError, is_logged};
 
-/// Records read at the end of a stream in one cycle.
+/// Maximum number of records read from a stream's tail at a time.
 const TAIL_RECORDS: usize = 4_096;
-/// Records that a cursor passes in one cycle, whether they are for it or not.
+/// Maximum number of records that a cursor scans per cycle, whether or not they match.
 const CURSOR_RECORDS: usize = 4_096;
 
 /// One stream of the log.
 pub struct Stream {
     pub view: Arc<View>,
-    /// What is read at its end, if somebody wants it.
+    /// The shared tail reader, while any subscription follows the tail.
     tail: Option<Reader>,
-    /// Where the tail was when fan-outs were sent last.
+    /// The tail's offset when the fan-outs were last sent.
     sent_offset: u64,
-    /// Filters of the topics that are written here; none where it takes what no other stream does.
+    /// The filters for the topics that this stream stores. Empty for the default stream, which stores all other topics.
     topics: Vec<TopicFilter>,
-    /// It is not configured any more: what it holds is read, and nothing is written.
+    /// Whether the stream is no longer configured. It can still be read, but is not written to.
     is_former: bool,
-    /// Other nodes of the cluster have it, too.
+    /// Whether the stream is replicated to the other nodes of the cluster.
     is_replicated: bool,
 }
 
-/// All streams, in the order of the log's.
+/// All streams that subscribers can read, in the same order as in the event log.
 #[derive(Default)]
 pub struct Streams(Vec<Stream>);
 
@@ -66,19 +69,19 @@ impl Streams {
         Self(views.into_iter().map(stream).collect())
     }
 
-    /// With the filters of each stream's topics, in the same order.
+    /// Sets the topic filters of each stream, in stream order.
     pub fn with_topics(mut self, topics: impl IntoIterator<Item = Vec<TopicFilter>>) -> Self {
         self.0.iter_mut().zip(topics).for_each(|(stream, topics)| stream.topics = topics);
         self
     }
 
-    /// And streams that earlier configurations had.
+    /// Adds the streams that are no longer configured.
     pub fn with_former(mut self, views: impl IntoIterator<Item = Arc<View>>) -> Self {
         self.0.extend(Self::new(views).0.into_iter().map(|stream| Stream { is_former: true, ..stream }));
         self
     }
 
-    /// And that of the cluster, which has its topics before all others.
+    /// Adds the replicated stream in first place, because its topics take precedence over those of other streams.
     pub fn with_replicated(mut self, replicated: Option<(Arc<View>, Vec<TopicFilter>)>) -> Self {
         if let Some((view, topics)) = replicated {
             let stream = Self::new([view]).0.into_iter().map(|stream| Stream {
@@ -101,7 +104,7 @@ impl Streams {
         self.0.iter().filter(|stream| stream.is_replicated).find(has_topic).map(|stream| &stream.view)
     }
 
-    /// Returns the one stream to which a filter's topics go, or `default` if there are several.
+    /// Returns the stream that stores a filter's topics, or `default` if there are several.
     pub fn main_stream(&self, filter: &TopicFilter) -> &str {
         match self.of_filter(filter)[..] {
             [only] => only,
@@ -109,7 +112,8 @@ impl Streams {
         }
     }
 
-    /// Names of the streams to which topics of a filter may go. A topic goes to the first stream that has a filter for it.
+    /// Returns the names of the streams that may store topics matching `filter`. A topic is stored in the first stream
+    /// with a matching filter.
     pub fn of_filter(&self, filter: &TopicFilter) -> Vec<&str> {
         let mut before: Vec<&TopicFilter> = Vec::new();
         let mut found = Vec::new();
@@ -126,7 +130,7 @@ impl Streams {
         found
     }
 
-    /// There is no log.
+    /// Returns whether there are no streams, which means that the engine has no event log.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -139,7 +143,7 @@ impl Streams {
         self.0.get(index).map(|stream| &stream.view)
     }
 
-    /// Where the last record of a stream is that matches.
+    /// Returns the position of the last record in a stream that matches `filter` and `classes`.
     pub fn last_that_matches(
         &self,
         index: usize,
@@ -149,7 +153,7 @@ impl Streams {
         self.0.get(index).map_or(Ok(None), |stream| stream.last_that_matches(filter, classes))
     }
 
-    /// Begins to read at the end, where that is not done yet.
+    /// Opens a tail reader at the end of each stream that does not have one.
     pub fn follow(&mut self) {
         for stream in &mut self.0 {
             if stream.tail.is_none() {
@@ -159,7 +163,7 @@ impl Streams {
         }
     }
 
-    /// The same, but where a cursor that has caught up stands.
+    /// Like [`follow`](Self::follow), but continues from a cursor that has caught up.
     pub fn follow_from(&mut self, cursor: Cursor) {
         for (stream, reader) in self.0.iter_mut().zip(cursor.readers) {
             if stream.tail.is_none() {
@@ -169,18 +173,18 @@ impl Streams {
         }
     }
 
-    /// Nobody wants what is read at the end any more.
+    /// Closes the tail readers, once no subscription follows the tail.
     pub fn leave(&mut self) {
         self.0.iter_mut().for_each(|stream| stream.tail = None);
     }
 
-    /// What has been read so far has been sent.
+    /// Records that everything read from the tails so far has been sent.
     pub fn mark(&mut self) {
         self.0.iter_mut().for_each(Stream::mark);
     }
 
-    /// Reads on at the end of a stream and renders it for the fan-outs, until they have much to send. Returns how many records that were, and
-    /// whether it was much.
+    /// Reads new records from a stream's tail and encodes them for the fan-outs. Returns the number of records, and
+    /// whether it stopped early because the fan-outs should be sent.
     pub fn read_tail(
         &mut self,
         index: usize,
@@ -213,7 +217,7 @@ impl Streams {
         self.0.len()
     }
 
-    /// A cursor for all streams that starts where those at the end have been sent last.
+    /// Returns a cursor over all streams that starts after the last records sent from the tails.
     pub fn cursor_at_sent(&self, kind: &Kind) -> Cursor {
         let reader = |stream: &Stream| {
             let position = stream.view.position(stream.sent_offset);
@@ -231,7 +235,7 @@ impl Stream {
         }
     }
 
-    /// Looks through the segments from the newest to the oldest, each from its beginning.
+    /// Searches the segments from newest to oldest, scanning each from its start.
     fn last_that_matches(&self, filter: &TopicFilter, classes: [bool; 3]) -> Result<Option<Position>, StorageError> {
         let mut until = self.view.end_offset();
         for segment in self.view.segments().iter().rev() {
@@ -258,32 +262,33 @@ impl Stream {
     }
 }
 
-/// A subscription's own place in the log.
+/// The read position of a subscription that does not follow the shared tail.
 pub struct Cursor {
     classes: [bool; 3],
-    /// Of each stream that it reads.
+    /// One reader per stream, or `None` for a stream that the subscription does not read.
     readers: Vec<Option<Reader>>,
     only: Option<usize>,
     tags_streams: bool,
 }
 
-/// How far a cursor got.
+/// The result of advancing a cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Got {
-    /// There is more, or will be: it is to be stepped again.
+    /// The cursor has more to read, now or later, and must be stepped again.
     On,
-    /// It is where those at the end of the log are, and may join them.
+    /// The cursor has reached the tail, and may join it.
     CaughtUp,
 }
 
 impl Cursor {
-    /// `readers` has an entry for each stream. `only` is the index of the one stream that the subscription is limited to.
+    /// Creates a cursor. `readers` has an entry for each stream. `only` is the index of the stream that the
+    /// subscription is limited to, if any.
     pub fn new(kind: &Kind, readers: Vec<Option<Reader>>, only: Option<usize>) -> Self {
         Self { classes: kind.classes, readers, only, tags_streams: kind.tags_streams }
     }
 
-    /// Reads on, at most as far as the ends have been read. Appends what is for the subscription. Returns how many records were looked
-    /// at, too.
+    /// Reads up to the tails' offsets, and appends the matching records to `out`. Returns the cursor's state and the
+    /// number of records scanned.
     pub fn step(
         &mut self,
         sub: u32,
@@ -305,7 +310,8 @@ impl Cursor {
                         out.frames += 1;
                     }
                     Some(Item::Record(_)) => {}
-                    // In order with the events, because a client resumes after the last thing it received.
+                    // Send the gap notice in order with the events, because a client resumes after the last item that
+                    // it received.
                     Some(Item::Gap(gap)) => say_gap(&mut out.bytes, sub, &stream.view, gap),
                     None => break,
                 }
@@ -315,13 +321,13 @@ impl Cursor {
             }
             is_behind |= reader.offset() < end;
         }
-        // Of one stream only it never joins the others, which get all.
+        // A cursor that is limited to one stream never joins the tail, which covers all streams.
         let is_done = !is_behind && self.only.is_none();
         Ok((if is_done { Got::CaughtUp } else { Got::On }, count))
     }
 
-    /// Whether it has passed what is read next at the end of some stream: others have begun to read there meanwhile. It joins them when
-    /// they have come as far, or it would get what it has once more.
+    /// Returns whether the cursor is ahead of some stream's tail, which can happen if that tail was opened in the
+    /// meantime. The cursor must then wait for the tail before joining it, or it would receive records twice.
     pub fn is_ahead(&self, streams: &Streams) -> bool {
         self.readers.iter().zip(&streams.0).any(|(reader, stream)| match (reader, &stream.tail) {
             (Some(reader), Some(tail)) => reader.offset() > tail.offset(),
@@ -329,7 +335,7 @@ impl Cursor {
         })
     }
 
-    /// Whether there is something to read now.
+    /// Returns whether any records are available to read now.
     pub fn has_more(&self, streams: &Streams) -> bool {
         self.readers.iter().zip(&streams.0).any(|(reader, stream)| {
             let end = stream.tail.as_ref().map_or_else(|| stream.view.end_offset(), Reader::offset);
@@ -370,7 +376,7 @@ mod tests {
         (got, rendered.frames)
     }
 
-    /// The log grows between two who catch up: the second has read more than those at the end, where the first has begun.
+    /// The log grows between two cursors catching up. The first opens the tail, and the second is then ahead of it.
     #[test]
     fn a_cursor_ahead_of_the_tail_does_not_join_it_yet() {
         let scratch = tempfile::tempdir().unwrap();
@@ -389,7 +395,7 @@ mod tests {
         streams.follow_from(first);
         assert!(second.is_ahead(&streams));
         let mut fan_outs = FanOuts::default();
-        assert_eq!(streams.read_tail(0, &mut fan_outs, |_, _| panic!("nothing is missing")).unwrap(), (2, false));
+        assert_eq!(streams.read_tail(0, &mut fan_outs, |_, _| panic!("unexpected gap")).unwrap(), (2, false));
         assert!(!second.is_ahead(&streams));
     }
 }

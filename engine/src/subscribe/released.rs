@@ -1,4 +1,4 @@
-//! Names that earlier versions had, for programs that use them.
+//! Deprecated aliases for names from earlier releases.
 #![allow(deprecated)]
 
 use std::sync::Arc;

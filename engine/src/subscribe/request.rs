@@ -1,4 +1,4 @@
-//! What clients ask about subscriptions, read strictly.
+//! Strictly parses and validates the subscription requests of clients.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::resume::ResumePositions;
 use crate::frame::Class;
 use crate::storage::{Position, TopicFilter};
 
-/// Of the names of durable subscriptions and groups: they are names of files.
+/// Maximum length of the name of a durable subscription or group. These names must be valid file names.
 const NAME_BYTES_MAX: usize = 64;
 
 pub const SUBSCRIBE: &[u8] = control::SUBSCRIBE.as_bytes();
@@ -18,12 +18,12 @@ pub const UNSUBSCRIBE: &[u8] = control::UNSUBSCRIBE.as_bytes();
 pub const COUNT: &[u8] = control::COUNT.as_bytes();
 pub const DONE: &[u8] = control::DONE.as_bytes();
 
-/// Where a subscription begins.
+/// The position at which a subscription starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartFrom {
     Live,
     Earliest,
-    /// With the last record that matches.
+    /// The last record that matches the subscription.
     Latest,
     At {
         stream: String,
@@ -32,7 +32,7 @@ pub enum StartFrom {
     Time(u64),
 }
 
-/// What is done for a subscriber that does not read.
+/// The policy for a subscriber that does not read fast enough.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Slow {
@@ -41,24 +41,24 @@ pub enum Slow {
     Disconnect,
 }
 
-/// The name that [`StartFrom`] had.
+/// The former name of [`StartFrom`].
 #[deprecated(note = "use `StartFrom`")]
 pub type From = StartFrom;
 
-/// The name that [`ConsumerOptions`] had.
+/// The former name of [`ConsumerOptions`].
 #[deprecated(note = "use `ConsumerOptions`")]
 pub type Kept = ConsumerOptions;
 
-/// What a durable subscription or a member of a group asks for.
+/// The options of a durable subscription or group member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsumerOptions {
     pub name: String,
-    /// Shared by any number of members.
+    /// Whether this is a consumer group, which can have any number of members.
     pub is_group: bool,
     pub by_topic: bool,
     pub max_in_flight: u32,
     pub ack_wait: Duration,
-    /// 0 means no limit.
+    /// Number of failed deliveries after which a record is dead-lettered. 0 means no limit.
     pub max_deliveries: u8,
 }
 
@@ -66,10 +66,10 @@ pub struct ConsumerOptions {
 pub struct Subscribe {
     pub sub: u32,
     pub filter: TopicFilter,
-    /// None were named.
+    /// The requested classes, or `None` if the request did not specify any.
     pub classes: Option<[bool; 3]>,
     pub from: StartFrom,
-    /// Only what is in this stream of the log.
+    /// Limits the subscription to this stream of the log.
     pub stream: Option<String>,
     pub kept: Option<ConsumerOptions>,
     pub slow: Slow,
@@ -83,10 +83,10 @@ pub enum Request {
     Done { sub: u32, offsets: Vec<u64> },
 }
 
-/// A request that was not understood, and which subscription it was about, if that could be read.
+/// The error for an invalid request, with its subscription number if that could be parsed.
 pub type Refused = (Option<u32>, Refusal);
 
-/// Reads a request by its topic; `None` when the topic is none of these.
+/// Parses a subscription request. Returns `None` if `topic` is not a subscription topic.
 pub fn read(topic: &[u8], payload: &[u8]) -> Option<Result<Request, Refused>> {
     Some(match topic {
         SUBSCRIBE => subscribe(payload).map(|(subscribe, _)| Request::Subscribe(Box::new(subscribe))),
@@ -101,7 +101,7 @@ pub(super) fn bad(sub: Option<u32>, message: impl Into<String>) -> Refused {
     (sub, Refusal::new("bad_request", message))
 }
 
-/// Which subscription a request is about, though it cannot be read as a whole.
+/// Extracts the subscription number from a request that is otherwise invalid.
 pub(super) fn sub_of(payload: &[u8]) -> Option<u32> {
     #[derive(Deserialize)]
     struct Sub {
@@ -125,10 +125,13 @@ fn done(payload: &[u8]) -> Result<Request, Refused> {
     let (sub, offsets) = payload
         .split_first_chunk()
         .map(|(sub, rest)| (u32::from_be_bytes(*sub), rest))
-        .ok_or_else(|| bad(None, "$esc/done: four bytes say which subscription"))?;
+        .ok_or_else(|| bad(None, "$esc/done: the payload must start with a 4-byte subscription number"))?;
     let (offsets, rest) = offsets.as_chunks::<8>();
     if offsets.is_empty() || !rest.is_empty() {
-        return Err(bad(Some(sub), "$esc/done: behind the subscription come offsets of eight bytes, one at least"));
+        return Err(bad(
+            Some(sub),
+            "$esc/done: the subscription number must be followed by one or more 8-byte offsets",
+        ));
     }
     Ok(Request::Done { sub, offsets: offsets.iter().map(|offset| u64::from_be_bytes(*offset)).collect() })
 }
@@ -153,7 +156,7 @@ struct Wire {
     resume: Option<ResumePositions>,
 }
 
-/// Keys of `$esc/subscribe` that the engine lists among its features.
+/// The optional keys of `$esc/subscribe` that the engine advertises as features.
 pub(super) struct Extensions {
     pub take_over: bool,
     pub resume: Option<ResumePositions>,
@@ -225,7 +228,7 @@ pub(super) fn subscribe(payload: &[u8]) -> Result<(Subscribe, Extensions), Refus
         classes
     });
     if classes == Some([false; 3]) {
-        return Err(refuse("classes: names one class at least".into()));
+        return Err(refuse("classes: must list at least one class".into()));
     }
     let from = match &wire.start {
         None | Some(Start::Word(Word::Live)) => StartFrom::Live,
@@ -243,15 +246,16 @@ pub(super) fn subscribe(payload: &[u8]) -> Result<(Subscribe, Extensions), Refus
     if let StartFrom::At { stream, .. } = &from
         && only.is_some_and(|only| only != stream)
     {
-        return Err(refuse("start: its stream is another than that of the subscription".into()));
+        return Err(refuse("start: the position's stream differs from the subscription's stream".into()));
     }
     let asks_realtime = classes.is_some_and(|classes| classes[Class::Realtime as usize]);
     if asks_realtime && (kept.is_some() || from != StartFrom::Live || wire.stream.is_some()) {
-        let message = "realtime events are in no log: they are live only, and nobody keeps a position among them";
+        let message = "realtime events are not logged, so they can only be received live, without a stream, start position, \
+         durable or group";
         return Err((Some(sub), Refusal::new("realtime_not_logged", message)));
     }
     if wire.take_over && wire.durable.is_none() {
-        return Err(refuse("take_over is for a durable name: name it".into()));
+        return Err(refuse("take_over requires durable".into()));
     }
     if wire.resume.is_some() && (kept.is_some() || (from == StartFrom::Live && wire.stream.is_none())) {
         return Err(refuse("resume needs start or stream, and cannot be combined with durable or group".into()));
@@ -261,7 +265,7 @@ pub(super) fn subscribe(payload: &[u8]) -> Result<(Subscribe, Extensions), Refus
     Ok((Subscribe { sub, filter, classes, from, stream, kept, slow }, extensions))
 }
 
-/// The position that is to be kept, if one is.
+/// Validates and returns the options of a durable subscription or group, if the request specifies one.
 fn kept(wire: &Wire) -> Result<Option<ConsumerOptions>, String> {
     let (name, is_group) = match (&wire.durable, &wire.group) {
         (Some(_), Some(_)) => return Err("durable and group cannot be combined".into()),
@@ -278,16 +282,17 @@ fn kept(wire: &Wire) -> Result<Option<ConsumerOptions>, String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) || name.starts_with('.') {
         return Err(format!(
-            "a name has 1 to {NAME_BYTES_MAX} letters, digits, `_`, `.` or `-`, the first of them no dot"
+            "a name must have 1 to {NAME_BYTES_MAX} letters, digits, `_`, `.` or `-`, and must not start with a \
+             dot"
         ));
     }
     if !is_group && (wire.ack_wait_ms.is_some() || wire.max_deliveries.is_some() || wire.key.is_some()) {
-        return Err("ack_wait_ms, max_deliveries and key are for groups".into());
+        return Err("ack_wait_ms, max_deliveries and key apply only to groups".into());
     }
     let within = |key: &str, value: Option<u32>, default: u32, range: std::ops::RangeInclusive<u32>| match value {
         None => Ok(default),
         Some(value) if range.contains(&value) => Ok(value),
-        Some(value) => Err(format!("{key}: {value} is not within {} and {}", range.start(), range.end())),
+        Some(value) => Err(format!("{key}: {value} is not between {} and {}", range.start(), range.end())),
     };
     let max_deliveries = wire.max_deliveries.map(u32::from);
     Ok(Some(ConsumerOptions {

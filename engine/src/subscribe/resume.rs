@@ -1,8 +1,10 @@
-//! Finds where a subscription starts in each stream: at the position that its client resumes from, or else at its `start`.
+//! Determines where a subscription starts in each stream: at the position that its client resumes from, or else at its
+//! `start`.
 //!
-//! - **Thread**: the delivery agent's.
-//! - **Invariant**: a node that lags never moves a reader back in the replicated stream. It refuses with `not_leader`, on which all
-//!   clients try again.
+//!
+//! - **Thread**: the delivery agent's runner.
+//! - **Invariant**: a lagging node never moves a subscriber backwards in the replicated stream. It refuses with
+//!   `not_leader` instead, which makes every client retry.
 
 use std::collections::BTreeMap;
 
@@ -15,25 +17,28 @@ use super::reading::{Cursor, Streams};
 use super::request::{StartFrom, Subscribe};
 use crate::storage::log::{Position, Start, Truncated};
 
-/// Epoch and offset of the next event, by stream name. The empty name stands for the stream to which the filter's topics go.
+/// The epoch and offset of the next event, keyed by stream name. The empty name stands for the stream that stores the
+/// filter's topics.
 pub type ResumePositions = BTreeMap<String, (u32, u64)>;
 
-/// A stream of the log, as the response to `$esc/subscribe` lists it.
+/// A stream's entry in the response to `$esc/subscribe`.
 #[derive(Debug, Serialize)]
 pub struct StreamStart {
     name: String,
-    /// Its positions are valid on all nodes.
+    /// Whether the stream is replicated, so that its positions are valid on all nodes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     replicated: bool,
-    /// Where the subscription starts, if repeating its `start` would not lead there again.
+    /// The position at which the subscription starts. Present if repeating the same `start` might give a different
+    /// position.
     #[serde(skip_serializing_if = "Option::is_none")]
     position: Option<(u32, u64)>,
-    /// The client's position was cut off by a recovery.
+    /// Whether log recovery truncated the position that the client resumed from.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     truncated: bool,
 }
 
-/// Returns the cursor of a subscription, and where it starts. `is_leader`: this node has all committed events.
+/// Opens a subscription's cursor, and returns it with its start in each stream. `is_leader` is whether this node has
+/// all committed events.
 pub fn open_cursor(
     streams: &Streams,
     asked: &Subscribe,
@@ -73,7 +78,8 @@ pub fn open_cursor(
         let reader = loop {
             match (view.reader(start, Some(asked.filter.clone())), start) {
                 (Ok(reader), _) => break reader,
-                // A position that the client has received exists, even if a deposed leader does not know it yet.
+                // A position that the client has received must exist, even if this node is a deposed leader that does
+                // not have it yet.
                 (Err(Truncated { first_valid }), Start::At(position))
                     if replicated && position.epoch >= first_valid.epoch && (resumed.is_some() || !is_leader) =>
                 {
@@ -92,7 +98,7 @@ pub fn open_cursor(
     Ok((Cursor::new(kind, readers, only), if resume.is_some() { starts } else { Vec::new() }))
 }
 
-/// Whether all topics of a subscription are in the replicated stream, so that any node can serve it.
+/// Returns whether all topics of a subscription are in the replicated stream, so that any node can serve it.
 pub fn is_replicated(streams: &Streams, asked: &Subscribe) -> bool {
     let name = only_stream(asked).unwrap_or_else(|| streams.main_stream(&asked.filter));
     streams.find(name).is_some_and(|index| streams.is_replicated(index))
@@ -107,7 +113,8 @@ fn only_stream(asked: &Subscribe) -> Option<&str> {
 
 fn lagging(stream: &str, wanted: Position, end: Position) -> Refusal {
     let message = format!(
-        "this node has stream `{stream}` only up to epoch {}, offset {}, and not yet epoch {}, offset {}: try again, or at another node",
+        "this node has stream `{stream}` only up to epoch {}, offset {}, and has not reached epoch {}, offset {}: \
+         try again, or use another node",
         end.epoch, end.offset, wanted.epoch, wanted.offset
     );
     Refusal::new(NOT_LEADER, message)

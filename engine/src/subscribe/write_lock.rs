@@ -1,7 +1,7 @@
-//! The lock on writing to a connection: its reader answers requests, the delivery agent delivers events, and neither may write into
-//! the middle of the other's frame.
+//! The lock for writing to a connection. The TCP agent writes responses and the delivery agent writes events, and
+//! neither may write in the middle of the other's frame.
 //!
-//! Nobody blocks on it. A writer keeps it while a frame is written in part.
+//! Neither writer blocks on the lock. A writer holds it while one of its frames is partially written.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -17,7 +17,7 @@ pub enum Writer {
     Sender = 2,
 }
 
-/// Shared by both writers.
+/// A non-blocking lock that both writers of a connection share.
 #[derive(Clone, Debug, Default)]
 pub struct WriteLock {
     writer: Arc<AtomicU8>,
@@ -25,26 +25,26 @@ pub struct WriteLock {
 }
 
 impl WriteLock {
-    /// For a connection that is relayed from a client's own.
+    /// Creates the lock for a connection. `origin` is the client's TCP connection, if it is relayed.
     pub(crate) fn relayed(origin: Option<TcpOrigin>) -> Self {
         Self { origin, ..Self::default() }
     }
 
-    /// The client's own connection, if it is not the one that is written to.
+    /// Returns the client's TCP connection, if the socket that is written to is a relay.
     pub(crate) const fn origin(&self) -> Option<&TcpOrigin> {
         self.origin.as_ref()
     }
 
-    /// Takes the lock if it is free. True if `writer` has it now.
+    /// Tries to take the lock. Returns whether `writer` now holds it.
     pub fn take(&self, writer: Writer) -> bool {
-        // Acquire: paired with the Release in `give_back`; on failure nothing is read that the other wrote.
+        // Acquire: paired with the Release in `give_back`. On failure, nothing that the other writer wrote is read.
         let taken = self.writer.compare_exchange(FREE, writer as u8, Ordering::Acquire, Ordering::Relaxed);
         taken.is_ok() || taken == Err(writer as u8)
     }
 
-    /// To be called when the last frame was written whole.
+    /// Releases the lock if `writer` holds it. Call this only after the last frame has been written completely.
     pub fn give_back(&self, writer: Writer) {
-        // Release: what was written to the socket comes before what the other writes.
+        // Release: orders this writer's socket writes before those of the other writer.
         let _ = self.writer.compare_exchange(writer as u8, FREE, Ordering::Release, Ordering::Relaxed);
     }
 }

@@ -1,4 +1,4 @@
-//! What connections ask: how subscriptions begin, answer and end.
+//! Handles client requests, which create, query and remove subscriptions.
 
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
@@ -20,21 +20,23 @@ use super::rights::check_rights;
 use crate::metrics::Counter;
 use crate::nic::since_last_ack;
 
-/// Of a subscription that is in none.
+/// The fan-out index of a subscription that is not part of any fan-out.
 const NO_FAN_OUT: Place = Place::MAX;
-/// What may wait for a socket with the answers to what its client asks, in times of what may wait without.
+/// A client is disconnected when its buffered output, including responses, exceeds this multiple of the backlog limit.
 const ANSWERS_MAX: usize = 2;
-/// A client that sent no TCP ACK for so long has gone, if another one asks for its name.
+/// A client that has sent no TCP ACK for this long is considered dead if another client requests its durable
+/// subscription.
 const DEAD_AFTER: Duration = Duration::from_secs(45);
-/// An idle client is asked for an ACK this often, so that its silence means something.
+/// Interval between keepalive probes. They make an idle client send ACKs, so that silence indicates a dead client.
 const PROBE_EVERY: Duration = Duration::from_secs(15);
-/// As many of these without an answer end a connection: after a quarter of an hour, as with data that is not acknowledged.
+/// Number of unanswered keepalive probes after which the connection closes. This takes 15 minutes, like the timeout for
+/// unacknowledged data.
 const PROBES_MAX: u32 = 60;
-/// Requests taken up in one cycle.
+/// Maximum number of requests handled per duty cycle.
 const CYCLE_REQUESTS: usize = 256;
 
 impl DeliveryAgent {
-    /// Takes up what connections ask. Returns how much that was.
+    /// Handles the pending requests and returns their number.
     pub(super) fn take_requests(&mut self) -> usize {
         let mut count = 0;
         while count < CYCLE_REQUESTS {
@@ -43,7 +45,7 @@ impl DeliveryAgent {
             match message {
                 Message::Opened { connection, socket, turn } => {
                     let flags = epoll::EventFlags::OUT | epoll::EventFlags::ET;
-                    // Without it the socket is tried again whenever something else happens.
+                    // If this fails, the socket is still retried whenever the agent wakes up for another reason.
                     let _ = epoll::add(&self.epoll, &socket, epoll::EventData::new_u64(connection), flags);
                     let client = Client::new(socket, turn);
                     keep_alive(client.tcp());
@@ -105,7 +107,8 @@ impl DeliveryAgent {
             client.say(|out| frames::error(out, about, &refusal, at_byte, false));
             self.counters.add(Counter::SUBSCRIPTION_REQUESTS_REFUSED, 1);
         }
-        // Who asks and asks and reads no answer is not to fill the memory.
+        // Disconnect a client that keeps sending requests without reading the responses, so that it cannot exhaust
+        // memory.
         if let Some(client) = self.clients.get_mut(&connection)
             && client.waiting_bytes() > ANSWERS_MAX * self.spec.limits.backlog_bytes
         {
@@ -133,8 +136,9 @@ impl DeliveryAgent {
         }
         let most = self.spec.limits.subs_per_connection;
         if client.subs.len() >= most {
-            let message =
-                format!("this connection has {most} subscriptions, as many as subscriptions.per_connection allows");
+            let message = format!(
+                "this connection has {most} subscriptions, which is the limit set by subscriptions.per_connection"
+            );
             return Err(Refusal::new("too_many_subscriptions", message));
         }
         if asked.kept.is_some() {
@@ -145,8 +149,8 @@ impl DeliveryAgent {
         let classes = asked.classes.unwrap_or(default);
         let has_log = !self.spec.streams.is_empty();
         if !is_live && !has_log {
-            let message =
-                "this engine keeps no event log (storage.directory): subscriptions start live, and have no stream";
+            let message = "this engine has no event log (storage.directory is not set), so subscriptions must start live \
+                 and cannot name a stream";
             return Err(Refusal::new("no_log", message));
         }
         let follows = has_log && wants_logged(classes);
@@ -183,7 +187,7 @@ impl DeliveryAgent {
         self.counters.add(Counter::SUBSCRIPTIONS_OPENED, 1);
     }
 
-    /// A durable one: it joins a name, not the subscriptions at the end of the log.
+    /// Joins a durable subscription or consumer group. These have their own reader instead of following the log's tail.
     fn subscribe_durable(
         &mut self,
         connection: ConnectionKey,
@@ -212,7 +216,8 @@ impl DeliveryAgent {
         Ok(())
     }
 
-    /// Closes the connection that has a durable name, if it is to be taken over or its client has gone without a word. False: it stays.
+    /// Closes the connection that holds a durable subscription, if a takeover was requested or its client is dead.
+    /// Returns whether it was closed.
     fn vacate(&mut self, holder: Option<Key>, name: &str, takes_over: bool) -> bool {
         let Some((connection, sub)) = holder else { return false };
         let Some(client) = self.clients.get_mut(&connection) else { return false };
@@ -221,13 +226,17 @@ impl DeliveryAgent {
             return false;
         }
         if takes_over {
-            tracing::info!(name, "another client takes over a durable subscription; closing the previous connection");
+            tracing::info!(
+                name,
+                "another client is taking over a durable subscription; closing the previous connection"
+            );
         } else {
             let seconds = silent.map_or(0, |silent| silent.as_secs());
             tracing::warn!(
                 name,
                 seconds,
-                "no TCP ACK from the client of a durable subscription; closing its connection for another client"
+                "no TCP ACK from the client of a durable subscription; closing its connection so that another \
+                 client can subscribe"
             );
         }
         if client.notices.taken_over {
@@ -240,11 +249,13 @@ impl DeliveryAgent {
         true
     }
 
-    /// Serves shared names while this node leads. When it stops, their members go to the next leader.
+    /// Serves the replicated stream's durable subscriptions while this node is the leader. When it loses leadership,
+    /// disconnects their clients so that they move to the new leader.
     pub(super) fn follow_cluster(&mut self) {
         for (connection, sub) in self.durable.follow_cluster(&self.spec.streams, self.now) {
             if let Some(client) = self.clients.get_mut(&connection) {
-                let message = "this node has stopped leading the cluster, whose leader serves the name";
+                let message = "this node is no longer the leader of the cluster; reconnect to the new leader, which serves this \
+                 subscription";
                 client.say(|out| frames::error(out, Some(sub), &Refusal::new(NOT_LEADER, message.to_owned()), 0, true));
                 let _ = client.flush();
                 client.disconnect();
@@ -254,7 +265,8 @@ impl DeliveryAgent {
         }
     }
 
-    /// The answer to a request about records that are done, rejected or worked on: none if the subscription has a durable position.
+    /// Returns the result of a `done`, `reject` or `working` request. The request succeeds only on a durable
+    /// subscription or group.
     fn of_consumer(&self, connection: ConnectionKey, sub: u32, is_durable: bool) -> Result<(), Refusal> {
         let is_known = || self.clients.get(&connection).is_some_and(|client| client.subs.contains_key(&sub));
         match is_durable {
@@ -265,17 +277,17 @@ impl DeliveryAgent {
     }
 
     pub(super) fn obey(&mut self, command: NameCommand) {
-        // The operator may have seen a change of leader that this agent has not.
+        // Refresh the cluster state first, because the operator may have seen a leader change that this agent has not.
         self.durable.hurry_cluster();
         self.follow_cluster();
-        // The operator may have given up, and then does not miss the answer.
+        // Ignore send errors, because the operator may have stopped waiting for the reply.
         match command {
             NameCommand::List(answer) => _ = answer.send(self.durable.list(&self.spec.streams)),
             NameCommand::Delete { kind, name, answer } => _ = answer.send(self.durable.delete(kind, &name)),
         }
     }
 
-    /// Of these classes, those whose events come from workers.
+    /// Returns those of `classes` whose events come directly from the workers instead of from the log.
     pub(super) fn live_classes(&self, classes: [bool; 3]) -> impl Iterator<Item = crate::frame::Class> + use<> {
         let has_log = !self.spec.streams.is_empty();
         let logged = self.spec.logged;
@@ -299,7 +311,7 @@ impl DeliveryAgent {
         Ok(())
     }
 
-    /// Ends a subscription. What waits for its socket is sent all the same.
+    /// Removes a subscription, and returns whether it existed. Output that is already buffered is still sent.
     pub(super) fn remove(&mut self, connection: ConnectionKey, sub: u32) -> bool {
         let Some(gone) = self.clients.get_mut(&connection).and_then(|client| client.subs.remove(&sub)) else {
             return false;
@@ -334,7 +346,7 @@ impl DeliveryAgent {
     }
 }
 
-/// Fails for the socket pairs of subscribers in this process, which cannot be lost.
+/// Enables TCP keepalive. This fails harmlessly for the socket pairs of in-process subscribers, which do not need it.
 fn keep_alive(socket: BorrowedFd<'_>) {
     let _ = sockopt::set_socket_keepalive(socket, true)
         .and_then(|()| sockopt::set_tcp_keepidle(socket, PROBE_EVERY))
@@ -349,6 +361,6 @@ fn no_such_sub(sub: u32) -> Refusal {
 fn no_position(sub: u32) -> Refusal {
     Refusal::new(
         "bad_request",
-        format!("subscription {sub} is neither durable nor of a group, so its events cannot be acknowledged"),
+        format!("subscription {sub} is neither durable nor part of a group, so its events cannot be acknowledged"),
     )
 }

@@ -1,7 +1,7 @@
-//! What subscribers may read, where clients have identities.
+//! Enforces the read permissions of subscribers, if access control is enabled.
 //!
-//! A subscription is taken if its filter matches only topics that its user may read, and refused otherwise. So no event is looked at for the
-//! rights of its readers.
+//! A subscription is accepted only if its user may read every topic that its filter can match. Individual events
+//! therefore need no permission check.
 
 use std::sync::Arc;
 
@@ -13,12 +13,12 @@ use crate::metrics::Counter;
 use crate::storage::TopicFilter;
 use crate::subscribe::Permissions;
 
-/// The code with which a filter is refused that matches more than the client may read.
+/// The error code for a filter that matches topics that the client may not read.
 const NOT_ALLOWED: &str = "not_allowed";
-/// The code with which the subscriptions of a removed user are closed.
+/// The error code sent when the subscriptions of a removed user are closed.
 const AUTH_REQUIRED: &str = "auth_required";
 
-/// Checks a subscription's filter, and its name if it is durable or of a group.
+/// Checks that the client may use `filter` and, for a durable subscription or group, `name`.
 pub(super) fn check_rights(client: &Client, filter: &TopicFilter, name: Option<&str>) -> Result<(), Refusal> {
     let Some(identity) = &client.identity else { return Ok(()) };
     if identity.is_removed() {
@@ -39,7 +39,8 @@ pub(super) fn check_rights(client: &Client, filter: &TopicFilter, name: Option<&
 }
 
 impl DeliveryAgent {
-    /// A client may read this from now on. One that has a subscription to more is disconnected: when it comes back, it is told why.
+    /// Updates a client's permissions. If they no longer cover one of its subscriptions, disconnects the client. It
+    /// gets the reason when it subscribes again.
     pub(super) fn identify(&mut self, connection: ConnectionKey, identity: Arc<dyn Permissions>) {
         let Some(client) = self.clients.get_mut(&connection) else { return };
         client.identity = Some(identity);
@@ -53,7 +54,7 @@ impl DeliveryAgent {
         let subs: Vec<u32> = client.subs.keys().copied().collect();
         if let Some(client) = self.clients.get_mut(&connection) {
             let is_mid_frame = client.waiting_bytes() > 0;
-            // What waits for its socket is of the rights that it had.
+            // Discard the buffered output, because it was selected under the old permissions.
             let waiting = client.give_up();
             self.counters.add(Counter::SUBSCRIPTION_DROPPED_GONE, waiting);
             if !is_mid_frame {
@@ -66,7 +67,8 @@ impl DeliveryAgent {
         self.list(connection);
     }
 
-    /// A refusal without the filter that other clients have chosen for a name.
+    /// Removes details from a mismatch error, so that a restricted user cannot see the filter that other clients chose
+    /// for a name.
     pub(super) fn discreet(&self, connection: ConnectionKey, refusal: Refusal) -> Refusal {
         let is_limited = self
             .clients
@@ -74,7 +76,10 @@ impl DeliveryAgent {
             .and_then(|client| client.identity.as_ref())
             .is_some_and(|of| !of.is_unlimited());
         if is_limited && matches!(refusal.code, "group_mismatch" | "durable_mismatch") {
-            return Refusal::new(refusal.code, "the name has another filter, key, stream or other classes");
+            return Refusal::new(
+                refusal.code,
+                "the name is already in use with a different filter, key, stream or set of classes",
+            );
         }
         refusal
     }

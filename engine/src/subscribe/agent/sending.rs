@@ -1,4 +1,5 @@
-//! From workers and the log to sockets: what is rendered, sent, kept waiting and dropped.
+//! Moves events from the workers and the log to the subscribers' sockets: encodes them, and then sends, buffers or
+//! drops them.
 
 use std::sync::Arc;
 
@@ -15,13 +16,13 @@ use crate::metrics::{Counter, Counters};
 use crate::storage::StorageError;
 use crate::storage::log::{Gap, View};
 
-/// Batches of each worker in one cycle.
+/// Maximum number of batches read from each worker per duty cycle.
 const CYCLE_BATCHES: usize = 4;
-/// Reads of each stream's end in one cycle.
+/// Maximum number of reads from each stream's tail per duty cycle.
 const CYCLE_READS: usize = 4;
 
 impl DeliveryAgent {
-    /// Lets those whose positions are kept have what they have room for. Returns how many records that were.
+    /// Delivers records to the durable subscriptions and groups that have capacity. Returns the number of records read.
     pub(super) fn step_durable(&mut self) -> usize {
         self.follow_cluster();
         let mut count = 0;
@@ -45,7 +46,7 @@ impl DeliveryAgent {
         count
     }
 
-    /// Takes what workers have handed over, and sends it. Returns how many events that was.
+    /// Reads the workers' live events and sends them. Returns the number of events.
     pub(super) fn take_live(&mut self) -> usize {
         let mut count = 0;
         for index in 0..self.spec.outlets.len() {
@@ -70,10 +71,10 @@ impl DeliveryAgent {
         count
     }
 
-    /// Tells subscribers of live events that were left out for all of them.
+    /// Notifies subscribers of live events that a worker dropped because its queue to this agent was full.
     #[cold]
     fn note_missed(&mut self, class: Class, missed: &Missed) {
-        // What was rendered came before.
+        // Send the events that are already encoded first, because they preceded the dropped ones.
         self.send_fan_outs();
         let mut told = Vec::new();
         for (topic, count) in missed.topics() {
@@ -91,13 +92,13 @@ impl DeliveryAgent {
             sub.untold_others += others;
         }
         for ((connection, _), ..) in told {
-            // Before the events that follow, if nothing waits for the socket.
+            // If the socket has no backlog, send the notice now, so that it precedes the following events.
             self.clients.get_mut(&connection).filter(|client| client.waiting_bytes() == 0).map(tell_dropped);
             self.list(connection);
         }
     }
 
-    /// Reads on at the end of the log, for all who are there.
+    /// Reads new records at the tail of each stream, for all subscriptions that are caught up.
     pub(super) fn read_tails(&mut self) -> usize {
         if self.fan_outs.at_tail() == 0 || self.now < self.disk_retry_at {
             return 0;
@@ -142,7 +143,7 @@ impl DeliveryAgent {
         told.into_iter().for_each(|connection| self.list(connection));
     }
 
-    /// Notes a failed read, and logs the first one until a read [works](Self::disk_works) again.
+    /// Records a failed read. Logs only the first failure until reads [succeed](Self::disk_works) again.
     #[cold]
     pub(super) fn disk_failed(&mut self, error: &StorageError) {
         if !std::mem::replace(&mut self.disk_fails, true) {
@@ -151,14 +152,14 @@ impl DeliveryAgent {
         self.disk_retry_at = self.now + DISK_RETRY_NS;
     }
 
-    /// Notes that reads work again: this cycle read records, and none failed.
+    /// Records that reads succeed again, after a cycle that read records without an error.
     #[cold]
     pub(super) fn disk_works(&mut self) {
         self.disk_fails = false;
         tracing::info!("event log reads work again; resuming subscribers");
     }
 
-    /// Sends what fan-outs have rendered to their members.
+    /// Sends each fan-out's encoded events to its members.
     pub(super) fn send_fan_outs(&mut self) {
         let touched = self.fan_outs.take_touched();
         let (backlog, mut matched) = (self.spec.limits.backlog_bytes, 0);
@@ -200,14 +201,15 @@ impl DeliveryAgent {
             self.leave_tail(connection, sub);
         }
         if self.fan_outs.at_tail() == 0 {
-            // Who comes next begins at the end, and not where the last one stopped.
+            // Close the tail readers, so that the next subscriber starts at the end of the log and not where the last
+            // one stopped.
             self.spec.streams.leave();
         }
         self.spec.streams.mark();
         blocked.into_iter().for_each(|connection| self.list(connection));
     }
 
-    /// A subscription that does not get on reads by itself from here on: others do not wait for it.
+    /// Moves a slow subscription from the shared tail to its own cursor, so that it does not delay the others.
     #[cold]
     pub(super) fn leave_tail(&mut self, connection: ConnectionKey, sub: u32) {
         let Some(of) = self.clients.get_mut(&connection).and_then(|client| client.subs.get_mut(&sub)) else { return };
@@ -220,7 +222,7 @@ impl DeliveryAgent {
         self.counters.add(Counter::SUBSCRIPTIONS_FELL_BEHIND, 1);
     }
 
-    /// Lets those who read by themselves read on. Returns how many records that were.
+    /// Advances the subscriptions that have their own cursors. Returns the number of records read.
     pub(super) fn step_cursors(&mut self) -> usize {
         self.has_more = false;
         if self.cursors.is_empty() || self.now < self.disk_retry_at {
@@ -244,7 +246,7 @@ impl DeliveryAgent {
                 Err(error) => failed = Some(error),
             }
             if rendered.frames == 0 {
-                // Gap notices, if anything.
+                // There are no events, but there may be gap notices.
                 client.say(|out| out.extend_from_slice(&rendered.bytes));
             } else {
                 self.counters.add(Counter::SUBSCRIPTION_MATCHED, rendered.frames.into());
@@ -267,7 +269,7 @@ impl DeliveryAgent {
         count
     }
 
-    /// A subscription has read all that there is, and joins those who are at the end.
+    /// Moves a subscription that has caught up from its own cursor to the shared tail.
     pub(super) fn catch_up(&mut self, connection: ConnectionKey, sub: u32) {
         if self.cursors.get(&(connection, sub)).is_none_or(|cursor| cursor.is_ahead(&self.spec.streams)) {
             return;
@@ -275,14 +277,14 @@ impl DeliveryAgent {
         let Some(of) = self.clients.get_mut(&connection).and_then(|client| client.subs.get_mut(&sub)) else { return };
         of.feed = LogFeed::Tail;
         let fan_out = of.fan_out;
-        // Those at the end go on where the first of them is.
+        // If no subscription is at the tail yet, the shared reader continues from this cursor.
         if let Some(cursor) = self.cursors.remove(&(connection, sub)) {
             self.spec.streams.follow_from(cursor);
         }
         self.fan_outs.set_at_tail(fan_out, connection, true);
     }
 
-    /// Writes to those whose sockets may take something again. Returns how many of them did.
+    /// Writes to the connections whose sockets may be writable again. Returns the number of connections tried.
     pub(super) fn write_on(&mut self) -> usize {
         self.harvest();
         self.waits_for_turn = false;
@@ -304,7 +306,7 @@ impl DeliveryAgent {
             client.is_listed
         });
         self.listed.append(&mut listed);
-        // Their readers tell when they are closed; until then nothing more is for them.
+        // Remove the subscriptions of failed sockets now. The TCP agent reports later that the connections have closed.
         for connection in gone {
             let subs: Vec<u32> =
                 self.clients.get(&connection).map(|client| client.subs.keys().copied().collect()).unwrap_or_default();
@@ -318,7 +320,7 @@ impl DeliveryAgent {
     }
 }
 
-/// Does for a subscriber that does not read what it has asked for.
+/// Applies a slow subscriber's policy: drops the events, and disconnects it if it requested that.
 #[cold]
 fn drop_live(client: &mut Client, sub: u32, frames: u64, counters: &mut Counters) {
     counters.add(Counter::SUBSCRIPTION_DROPPED_SLOW, frames);
@@ -331,7 +333,7 @@ fn drop_live(client: &mut Client, sub: u32, frames: u64, counters: &mut Counters
     }
 }
 
-/// Tells a subscriber that reads again what it has missed.
+/// Sends a notice of the dropped events to a subscriber that has resumed reading.
 fn tell_dropped(client: &mut Client) {
     let mut untold = Vec::new();
     for (number, sub) in client.subs.iter_mut().filter(|(_, sub)| sub.untold + sub.untold_others > 0) {

@@ -1,6 +1,9 @@
-//! The consumers that a cycle visits. The others sleep until a request, a record or a timer wakes them, so that idle names cost nothing.
+//! Tracks which consumers a duty cycle has to visit. All others sleep until a request, a record or a timer wakes them,
+//! so idle consumers cost nothing.
 //!
-//! - **Invariant**: whatever changes a consumer between cycles wakes it. A consumer is on the list exactly while its `is_awake` is set.
+//!
+//! - **Invariant**: any change to a consumer between cycles wakes it. A consumer is on the awake list if and only if
+//!   its `is_awake` is set.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -10,12 +13,12 @@ use crate::runtime::clock::Nanos;
 #[derive(Default)]
 pub(super) struct Agenda {
     pub awake: Vec<u32>,
-    /// The first timer of each consumer that has one.
+    /// The earliest timer of each consumer that has one.
     alarms: BTreeSet<(Nanos, u32)>,
 }
 
 impl Agenda {
-    /// Returns whether the consumer has been asleep.
+    /// Wakes a consumer. Returns whether it was asleep.
     pub fn wake(&mut self, id: u32, consumer: &mut Consumer) -> bool {
         let was_asleep = !std::mem::replace(&mut consumer.is_awake, true);
         self.awake.extend(was_asleep.then_some(id));
@@ -33,7 +36,7 @@ impl Agenda {
         }
     }
 
-    /// Ends a cycle: notes the timers of the consumers that were visited, and lets those sleep that can.
+    /// Finishes a cycle: updates the timers of the visited consumers, and puts the idle ones to sleep.
     pub fn settle(&mut self, consumers: &mut HashMap<u32, Consumer>) {
         self.awake.retain(|&id| {
             let Some(consumer) = consumers.get_mut(&id) else { return false };
@@ -52,7 +55,8 @@ impl Agenda {
     }
 }
 
-/// Nothing wakes a consumer that waits for room in a socket or in the dead letter queue, or for records that it reads alone.
+/// Returns whether a consumer may sleep. It must stay awake while it waits for socket space, for the dead letter queue,
+/// or for records from its own reader, because none of these triggers a wakeup.
 fn can_sleep(consumer: &Consumer) -> bool {
     let pending = &consumer.pending;
     pending.members().iter().all(|member| member.is_open)

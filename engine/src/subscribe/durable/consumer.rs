@@ -1,4 +1,4 @@
-//! One durable subscription or group: what it is, and how it is made, restored, saved and listed.
+//! The state of one durable subscription or consumer group, and the functions that create, restore, save and list it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,41 +14,41 @@ use crate::subscribe::frames::Refusal;
 use crate::subscribe::reading::Streams;
 use crate::subscribe::request::StartFrom;
 
-/// A durable subscription or a group.
+/// A durable subscription or a consumer group.
 pub(super) struct Consumer {
     pub kind: NameKind,
     pub name: Arc<str>,
-    /// The user that created it, if that user has a quota.
+    /// The user that created the consumer, if that user is subject to a quota.
     pub owner: Option<String>,
     pub filter: TopicFilter,
     pub classes: [bool; 3],
     pub stream: String,
     pub by_topic: bool,
-    /// The cluster keeps it, and not this host.
+    /// Whether the position is stored in the cluster's log instead of on this host.
     pub is_shared: bool,
-    /// Of the stream, when it was seen last.
+    /// The most recently seen epoch of the stream.
     pub epoch: u32,
     pub pending: PendingDeliveries,
-    /// Reads records for the first time, while there are members and no convoy does.
+    /// The reader for new records. `None` while the consumer has no members or uses a shared reader.
     pub reader: Option<Reader>,
-    /// The id of the convoy that it rides with.
+    /// The ID of the shared reader that the consumer is attached to, if any.
     pub convoy: Option<u64>,
-    /// It is on the agenda.
+    /// Whether the consumer is on the schedule's awake list.
     pub is_awake: bool,
-    /// When the agenda wakes it.
+    /// The time at which the schedule wakes the consumer.
     pub alarm: Option<Nanos>,
-    /// Reads records that are delivered again.
+    /// The reader for redeliveries.
     pub again: Option<Reader>,
-    /// What a recovery of the log has cut, and nobody has been told of: the epoch that ended, and the offsets.
+    /// The old epoch and the offsets that log recovery truncated, if no member has been notified yet.
     pub cut: Option<(u32, Gap)>,
-    /// Why members have rejected records that are still to be dead-lettered.
+    /// The rejection reasons of records that are waiting to be dead-lettered, keyed by offset.
     pub rejections: HashMap<u64, String>,
-    /// As it is on disk, or is to be.
+    /// The consumer's encoded line in the positions file.
     pub line: Vec<u8>,
     pub is_dirty: bool,
 }
 
-/// The offset that a new name begins with.
+/// Returns the offset at which a new consumer starts.
 pub(super) fn start(joining: &Joining<'_>, index: usize, view: &Arc<View>) -> Result<u64, Refusal> {
     let Joining { asked, classes, streams, .. } = joining;
     let at = |start| view.reader(start, None).map(|reader| reader.offset()).map_err(truncated);
@@ -72,7 +72,7 @@ pub(super) fn start(joining: &Joining<'_>, index: usize, view: &Arc<View>) -> Re
     }
 }
 
-/// A consumer of a new name, from an offset on.
+/// Creates a new consumer that starts at offset `next`.
 pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64) -> Consumer {
     let Joining { asked, options, classes, streams, user } = joining;
     let is_shared = streams.find(&view.stream).is_some_and(|index| streams.is_replicated(index));
@@ -99,7 +99,7 @@ pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64
     }
 }
 
-/// A name as it was kept. An error: its name, as what it is cannot be understood.
+/// Restores a consumer from its saved state. If the saved filter is invalid, returns the consumer's name as the error.
 pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, String> {
     let Ok(filter) = TopicFilter::parse(&saved.filter) else { return Err(saved.name) };
     let Saved { kind, name, classes, stream, by_topic, mut epoch, mut next, mut undone, .. } = saved;
@@ -151,7 +151,7 @@ pub(super) fn saved(consumer: &Consumer) -> Saved {
     }
 }
 
-/// `next`: where the consumer reads on.
+/// Describes a consumer for operators. `next` is the offset that it reads next.
 pub(super) fn listed(consumer: &Consumer, next: u64, streams: &Streams) -> Listed {
     let offset = Some(consumer.pending.position()).filter(|open| *open < consumer.pending.next()).unwrap_or(next);
     let view = streams.find(&consumer.stream).and_then(|index| streams.view(index));

@@ -1,11 +1,14 @@
-//! Consumers that stand at the same offset of a stream ride with one reader, as those at its end do.
+//! Shared readers, which read a stream once for all consumers that are at the same offset.
 //!
-//! A consumer that reads alone checks every record against its filter, so a thousand names would cost a thousand reads of each record. A
-//! rider costs nothing until a record is for it.
+//! A consumer with its own reader checks every record against its filter, so 1,000 consumers would read each record
+//! 1,000 times. A consumer that is attached to a shared reader costs nothing until a record matches it.
 //!
-//! - **Overload**: a rider without room alights, and reads alone until it meets a convoy again.
-//! - **Invariant**: a rider has no reader, and has been given all its records before the convoy's offset. Its own `pending.next()` may lag
-//!   behind that offset, until it alights or [`Convoys::note_positions`] is called.
+//!
+//! - **Overload**: a consumer that has no capacity detaches, and uses its own reader until it reaches a shared reader's
+//!   offset again.
+//! - **Invariant**: an attached consumer has no reader of its own, and has received all its records before the shared
+//!   reader's offset. Its `pending.next()` may lag behind that offset until it detaches or [`Convoys::note_positions`]
+//!   is called.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -17,13 +20,14 @@ use crate::storage::StorageError;
 use crate::storage::log::{Gap, Item, Reader, View};
 use crate::subscribe::matcher::Matcher;
 
-/// Fewer consumers read alone: a filter is cheaper than a look-up, and lets a reader skip segments without its topics.
+/// Minimum number of consumers for a shared reader. With fewer, separate readers are cheaper, because a filter is
+/// faster than a matcher lookup and can skip whole segments.
 const CONVOY_MIN: usize = 4;
 
 #[derive(Default)]
 pub(super) struct Convoys {
     pub all: Vec<Convoy>,
-    /// The filters of the consumers that have members.
+    /// The filters of all consumers that have members.
     pub matcher: Matcher,
     next_id: u64,
 }
@@ -35,7 +39,7 @@ pub(super) struct Convoy {
     riders: HashSet<u32>,
 }
 
-/// The consumers, for a convoy that reads.
+/// The consumer state that a shared reader needs while it reads.
 pub(super) struct Riders<'r> {
     pub consumers: &'r mut HashMap<u32, Consumer>,
     pub matcher: &'r mut Matcher,
@@ -43,7 +47,8 @@ pub(super) struct Riders<'r> {
 }
 
 impl Convoys {
-    /// Lets consumers at one offset board the convoy that is there, or a new one if they are enough. False: they have to read alone.
+    /// Attaches consumers to the shared reader at their offset, creating one if there are enough of them. Returns
+    /// `false` if they must use their own readers.
     pub fn board(
         &mut self,
         place: (usize, u64),
@@ -64,14 +69,14 @@ impl Convoys {
         true
     }
 
-    /// Gives a consumer a reader of its own again, if it rides.
+    /// Detaches a consumer from its shared reader, if it has one, and gives it its own reader.
     pub fn alight(&mut self, id: u32, consumer: &mut Consumer) {
         if let Some(convoy) = self.all.iter_mut().find(|convoy| Some(convoy.id) == consumer.convoy) {
             convoy.set_down(id, consumer, convoy.reader.offset());
         }
     }
 
-    /// Ends convoys without riders, and joins those that have met.
+    /// Removes shared readers that have no consumers, and merges those that are at the same offset.
     pub fn tidy(&mut self, consumers: &mut HashMap<u32, Consumer>) {
         self.all.retain(|convoy| !convoy.riders.is_empty());
         self.all.sort_unstable_by_key(|convoy| (convoy.place(), std::cmp::Reverse(convoy.riders.len())));
@@ -84,13 +89,13 @@ impl Convoys {
         });
     }
 
-    /// Where a consumer reads on.
+    /// Returns the offset that `consumer` reads next.
     pub fn next_of(&self, consumer: &Consumer) -> u64 {
         let convoy = self.all.iter().find(|convoy| Some(convoy.id) == consumer.convoy);
         convoy.map_or(consumer.pending.next(), |convoy| convoy.reader.offset())
     }
 
-    /// Brings the positions of all riders up to date, so that they can be saved.
+    /// Updates the positions of all attached consumers, so that they can be saved.
     pub fn note_positions(&self, consumers: &mut HashMap<u32, Consumer>) {
         for convoy in &self.all {
             for id in &convoy.riders {
@@ -101,7 +106,7 @@ impl Convoys {
 }
 
 impl Convoy {
-    /// Its stream and offset.
+    /// Returns the reader's stream index and offset.
     pub fn place(&self) -> (usize, u64) {
         (self.stream, self.reader.offset())
     }
@@ -114,14 +119,14 @@ impl Convoy {
         }
     }
 
-    /// Lets a rider go on alone, with the record at `offset`.
+    /// Detaches a consumer, and gives it its own reader that starts at `offset`.
     fn set_down(&mut self, id: u32, rider: &mut Consumer, offset: u64) {
         self.riders.remove(&id);
         (rider.convoy, rider.reader) = (None, Some(self.reader.fork(offset, rider.filter.clone())));
         rider.pass_to(offset);
     }
 
-    /// Gives the riders their next records before the offset `end`, and puts those that got one on the agenda.
+    /// Delivers the next records before offset `end` to the attached consumers, and wakes those that received one.
     pub fn read_on(
         &mut self,
         view: &Arc<View>,
@@ -160,7 +165,7 @@ impl Convoy {
         Ok(Stepped { records, has_more: (start + 1..end).contains(&self.reader.offset()) })
     }
 
-    /// Tells every rider of a gap, behind which each goes on alone.
+    /// Notifies all attached consumers of a gap and detaches them. Each continues after the gap with its own reader.
     #[cold]
     fn break_up(&mut self, view: &Arc<View>, gap: Gap, riders: &mut Riders<'_>, context: &mut DeliveryContext<'_>) {
         for id in std::mem::take(&mut self.riders) {

@@ -1,4 +1,5 @@
-//! One cycle over the consumers that are awake: redeliveries, then new records, then sending.
+//! The duty cycle of the durable consumers. For each consumer that is awake, it redelivers records, reads new ones, and
+//! then sends the output.
 
 use super::convoy::{Convoys, Riders};
 use super::delivery::{DeliveryContext, Stepped};
@@ -7,7 +8,7 @@ use crate::runtime::clock::Nanos;
 use crate::storage::{ConsumerLetters, StorageError};
 use crate::subscribe::reading::Streams;
 
-/// A consumer that has room for new records.
+/// A request to read for a consumer that has capacity for new records.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Wish {
     stream: usize,
@@ -16,7 +17,7 @@ struct Wish {
     id: u32,
 }
 
-/// What has come of a cycle so far.
+/// The accumulated results of a duty cycle.
 #[derive(Default)]
 struct Tally {
     records: usize,
@@ -37,8 +38,8 @@ impl Tally {
 }
 
 impl DurableConsumers {
-    /// Sends members the records that they have room for. Returns the number of records read. After an error the other consumers are
-    /// still served.
+    /// Sends records to the members that have capacity. Returns the number of records read and the last error, if any.
+    /// An error does not stop the other consumers.
     pub(in crate::subscribe) fn step(
         &mut self,
         streams: &Streams,
@@ -83,7 +84,8 @@ impl DurableConsumers {
 
     /// Reads new records.
     fn read(&mut self, mut wishes: Vec<Wish>, streams: &Streams, context: &mut DeliveryContext<'_>, tally: &mut Tally) {
-        // The same for all readers of a stream, so that those which reach it ride together from the next cycle on.
+        // Use the same end offset for all readers of a stream, so that those that reach it can share a reader from the
+        // next cycle on.
         let ends: Vec<u64> = (0..streams.len()).filter_map(|index| Some(streams.view(index)?.end_offset())).collect();
         let Self { consumers, convoys, agenda, save_due, .. } = self;
         wishes.sort_unstable();
@@ -125,7 +127,7 @@ impl DurableConsumers {
         }
     }
 
-    /// Records that are in the dead letter queue now are with their groups no more.
+    /// Removes records from their groups once they are durable in the dead letter queue.
     fn take_buried(&mut self, now: Nanos) {
         while let Some((id, offset)) = self.letters.as_mut().and_then(ConsumerLetters::take_ended) {
             let Some(consumer) = self.consumers.get_mut(&id) else { continue };

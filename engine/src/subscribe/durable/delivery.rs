@@ -1,6 +1,6 @@
-//! Giving records of one name to its members: first those that come again, then what is behind the last one read.
+//! Delivers the records of one consumer to its members: redeliveries first, then new records.
 //!
-//! Records are never kept in memory: one that comes again is read again.
+//! Records are never kept in memory. A redelivery reads the record from the log again.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,29 +17,29 @@ use crate::subscribe::frames::{self, GapNotice};
 use crate::subscribe::link::ConnectionKey;
 use crate::subscribe::reading::{body, origin};
 
-/// Records passed in one cycle, whether they are for the name or not.
+/// Maximum number of records scanned per cycle, whether or not they match the consumer.
 pub(super) const CYCLE_RECORDS: u64 = 4_096;
-/// Records read again in one cycle: each may cost a read of its own.
+/// Maximum number of redeliveries per cycle. Each may need a separate read.
 const CYCLE_AGAIN: usize = 256;
-/// A reader goes on to a record that is so near, rather than looking for it.
+/// A reader scans forward to a record that is at most this many records ahead, instead of seeking.
 const NEAR_RECORDS: u64 = 256;
 
-/// What deliveries of one cycle work with.
+/// The delivery agent's state that durable consumers use during a cycle.
 pub(in crate::subscribe) struct DeliveryContext<'a> {
     pub clients: &'a mut HashMap<ConnectionKey, Client>,
     pub counters: &'a mut Counters,
-    /// Bytes that may be rendered for one member at once.
+    /// Maximum number of bytes encoded for one member at a time.
     pub room: usize,
     pub now: Nanos,
-    /// Connections that were written to.
+    /// Collects the connections that have buffered output.
     pub touched: &'a mut Vec<ConnectionKey>,
 }
 
-/// What came of a cycle.
+/// The result of one read step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Stepped {
     pub records: usize,
-    /// There is more to do at once.
+    /// Whether more work is available immediately.
     pub has_more: bool,
 }
 
@@ -76,7 +76,7 @@ pub(super) fn fetch<'r>(
 }
 
 impl Consumer {
-    /// Finds out which members' sockets take something.
+    /// Updates which members' sockets can accept more data.
     pub fn look_at_sockets(&mut self, context: &DeliveryContext<'_>) {
         for member in self.pending.members_mut() {
             let client = context.clients.get(&member.key.0);
@@ -84,23 +84,23 @@ impl Consumer {
         }
     }
 
-    /// Notes that everything before `offset` has been read.
+    /// Records that all records before `offset` have been read.
     pub fn pass_to(&mut self, offset: u64) {
         self.is_dirty |= offset > self.pending.next();
         self.pending.set_next(offset);
     }
 
-    /// The offset from which it wants to read records now.
+    /// Returns the offset to read from next, or `None` if the consumer has no reader of its own or no capacity.
     pub fn wanted_offset(&self) -> Option<u64> {
         self.reader.as_ref().filter(|_| self.pending.may_read()).map(Reader::offset)
     }
 
-    /// Whether new records are all that it waits for.
+    /// Returns whether the consumer can use a shared reader, which requires that it is waiting only for new records.
     pub fn may_ride(&self) -> bool {
         self.pending.may_read() && !self.pending.has_ready() && self.pending.next_condemned().is_none()
     }
 
-    /// Gives those that were read before.
+    /// Delivers the records that were read earlier and are waiting for delivery or redelivery.
     pub fn give_again(&mut self, view: &Arc<View>, context: &mut DeliveryContext<'_>) -> Result<Stepped, StorageError> {
         let (mut from, mut records) = (0, 0);
         while let Some(offset) = self.pending.next_ready(from) {
@@ -122,7 +122,7 @@ impl Consumer {
         Ok(Stepped { records, has_more: false })
     }
 
-    /// Gives what is read for the first time, before the offset `end`.
+    /// Reads and delivers new records before offset `end`.
     pub fn read_on(
         &mut self,
         view: &Arc<View>,
@@ -137,7 +137,7 @@ impl Consumer {
             }
             let before = reader.offset();
             let (mut gap, mut found) = (None, true);
-            // What others are for is passed in bounded steps, too.
+            // Also bound the number of non-matching records that one call skips.
             match reader.read_before(end.min(before + CYCLE_RECORDS - passed))? {
                 Some(Item::Record(record)) if self.classes[record.class as usize] => {
                     records += 1;
@@ -161,7 +161,7 @@ impl Consumer {
         Ok(Stepped { records, has_more: false })
     }
 
-    /// Hands what was given often enough to the dead letter queue.
+    /// Sends the records that were rejected or reached their delivery limit to the dead letter queue.
     pub fn bury(
         &mut self,
         id: u32,
@@ -193,13 +193,13 @@ impl Consumer {
         Ok(())
     }
 
-    /// Records are not kept any more.
+    /// Handles a gap, which is a range of records that the log no longer has, and notifies the members.
     #[cold]
     pub fn lose(&mut self, view: &Arc<View>, gap: Gap, context: &mut DeliveryContext<'_>) {
         self.pending.lose(gap.from, gap.until);
         self.is_dirty = true;
         if gap.until > self.pending.next() {
-            // One that was to come again is gone, and with it what was to be read next: that is one gap.
+            // The gap also covers the next new records, so skip past it and report it only once.
             self.pending.set_next(gap.until);
             let position = view.position(gap.until);
             let filter = Some(self.filter.clone());
@@ -209,7 +209,7 @@ impl Consumer {
         self.say_gap(view.last_epoch(), gap, context);
     }
 
-    /// Tells every member.
+    /// Sends a gap notice to every member.
     pub fn say_gap(&self, epoch: u32, gap: Gap, context: &mut DeliveryContext<'_>) {
         let Gap { from, until } = gap;
         for member in self.pending.members() {
@@ -221,7 +221,7 @@ impl Consumer {
         }
     }
 
-    /// Sends what was rendered. Returns whether somebody takes more than was rendered at once.
+    /// Sends the encoded frames. Returns whether any member hit the per-cycle size limit but can accept more.
     pub fn send(&mut self, context: &mut DeliveryContext<'_>) -> bool {
         let mut takes_more = false;
         for member in self.pending.members_mut().iter_mut().filter(|member| member.out.frames > 0) {
@@ -241,7 +241,7 @@ impl Consumer {
     }
 }
 
-/// Gives a record that is read for the first time to a member, or lets it wait for one.
+/// Delivers a newly read record to a member, or queues it until one has capacity.
 pub(super) fn give_new(pending: &mut PendingDeliveries, record: &RecordView<'_>, context: &mut DeliveryContext<'_>) {
     let topic = pending.number_of(record.event().topic_bytes());
     if let Some(given) = pending.take_in(record.offset, topic, context.now) {

@@ -1,4 +1,4 @@
-//! Members that come: a known name is joined as what it is, a new one is made.
+//! Adds a member to a durable subscription or consumer group, creating it if the name is new.
 
 use super::consumer::{Consumer, made, start};
 use super::pending::{Key, Member};
@@ -13,24 +13,24 @@ use crate::subscribe::frames::Refusal;
 use crate::subscribe::reading::Streams;
 use crate::subscribe::request::{ConsumerOptions, StartFrom, Subscribe};
 
-/// A subscription that asks for a name.
+/// A request to join a durable subscription or consumer group.
 pub struct Joining<'a> {
     pub asked: &'a Subscribe,
     pub options: &'a ConsumerOptions,
     pub classes: [bool; 3],
     pub streams: &'a Streams,
-    /// The user whose quota a new name counts against. `None`: the client has no limits.
+    /// The user whose quota a new consumer counts against, or `None` if the client has no limits.
     pub user: Option<&'a dyn Permissions>,
 }
 
-/// A member has joined.
+/// The result of a successful join.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Joined {
-    /// The stream that it reads.
+    /// The name of the stream that the consumer reads.
     pub stream: String,
-    /// Other streams to which topics of its filter go.
+    /// Other streams that also store topics matching the filter. The consumer does not read them.
     pub left_out: Vec<String>,
-    /// The identity of a log that other engines have, too.
+    /// The ID of the cluster's log, if the stream is replicated.
     pub log: Option<String>,
 }
 
@@ -39,7 +39,8 @@ impl Joining<'_> {
         if self.options.is_group { NameKind::Group } else { NameKind::Durable }
     }
 
-    /// The stream for a new name that asks for none: the one to which the filter's topics go, if that is one.
+    /// Returns the stream for a new consumer that does not specify one: the stream of its start position, or else the
+    /// main stream for its filter.
     fn stream_of_filter(&self) -> &str {
         match &self.asked.from {
             StartFrom::At { stream, .. } => stream,
@@ -47,7 +48,7 @@ impl Joining<'_> {
         }
     }
 
-    /// Whether the subscription fits a name that there is.
+    /// Checks that the request is compatible with an existing consumer.
     fn check(&self, consumer: &Consumer) -> Result<(), Refusal> {
         let Self { asked, options, classes, .. } = self;
         let is_same = consumer.filter == asked.filter
@@ -57,7 +58,8 @@ impl Joining<'_> {
         if !is_same {
             let code = if options.is_group { "group_mismatch" } else { "durable_mismatch" };
             let message = format!(
-                "{} `{}` has another filter, key, stream or other classes: its filter is `{}`, its stream `{}`",
+                "{} `{}` already exists with a different filter, key, stream or set of classes: its filter is \
+                 `{}`, its stream `{}`",
                 consumer.kind.as_str(),
                 consumer.name,
                 consumer.filter,
@@ -66,24 +68,24 @@ impl Joining<'_> {
             return Err(Refusal::new(code, message));
         }
         if !options.is_group && !consumer.pending.members().is_empty() {
-            let message = format!("another connection has the durable subscription `{}`", consumer.name);
+            let message = format!("the durable subscription `{}` is in use by another connection", consumer.name);
             return Err(Refusal::new(IN_USE, message));
         }
         Ok(())
     }
 }
 
-/// The code with which a durable name is refused that another connection has.
+/// The error code for a durable subscription that another connection holds.
 pub const IN_USE: &str = "durable_in_use";
 
 impl DurableConsumers {
-    /// The member that has the name which another one asks for.
+    /// Returns the member that currently holds the requested durable subscription.
     pub fn holder(&self, joining: &Joining<'_>) -> Option<Key> {
         let id = self.known(joining)?;
         self.consumers.get(&id)?.pending.members().first().map(|member| member.key)
     }
 
-    /// The name that a subscription asks for, if there is one.
+    /// Returns the ID of the requested consumer, if it exists.
     fn known(&self, joining: &Joining<'_>) -> Option<u32> {
         let Joining { asked, options, streams, .. } = joining;
         let index = asked.stream.as_ref().and_then(|stream| streams.find(stream));
@@ -93,7 +95,8 @@ impl DurableConsumers {
         homes.into_iter().find_map(|is_shared| self.ids.get(&(joining.kind(), is_shared, name.clone())).copied())
     }
 
-    /// A subscription joins a name. A new name is made, and is on disk when this returns.
+    /// Adds a subscription as a member of the named consumer. If the consumer is new, it is created and saved before
+    /// this returns.
     pub fn join(
         &mut self,
         key: Key,
@@ -102,7 +105,8 @@ impl DurableConsumers {
         counters: &mut Counters,
     ) -> Result<Joined, Refusal> {
         if self.store.is_none() {
-            let message = "this engine keeps no event log (storage.directory): nothing keeps a position in it";
+            let message = "this engine has no event log (storage.directory is not set), so it cannot store subscription \
+             positions";
             return Err(Refusal::new("no_log", message));
         }
         let Joining { asked, options, streams, .. } = joining;
@@ -129,8 +133,10 @@ impl DurableConsumers {
                 if self.consumers.len() >= self.names_max {
                     counters.add(Counter::SUBSCRIPTION_NAMES_REFUSED, 1);
                     let most = self.names_max;
-                    let message =
-                        format!("there are {most} names, as many as subscriptions.names allows; delete an unused one");
+                    let message = format!(
+                        "there are {most} durable subscriptions and groups, which is the limit set by \
+                         subscriptions.names; delete an unused one"
+                    );
                     return Err(Refusal::new("too_many_names", message));
                 }
                 self.check_quota(joining.user).inspect_err(|_| counters.add(Counter::SUBSCRIPTION_NAMES_REFUSED, 1))?;

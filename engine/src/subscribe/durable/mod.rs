@@ -1,24 +1,28 @@
-//! Positions that the engine keeps: durable subscriptions and groups, by their names.
+//! Durable subscriptions and consumer groups, whose positions the engine stores by name. This module calls both
+//! *consumers*.
 //!
 //! ```text
-//!   joining    members that come: by which name, from which stream
-//!   consumer   one durable subscription or group: how it is made, restored and saved
-//!   owners     which user created which name, for quotas
-//!   pending    which records are done, which member has the others, who gets the next: no clock, no disk
-//!   agenda     which consumers have something to do
-//!   cycle      serves those once
-//!   delivery   reads the log and delivers records to members
-//!   convoy     reads it once for consumers at the same offset
-//!   returning  dead letters that are replayed to their groups
-//!   to_leader  the same when another node serves the group
-//!   store      positions on disk
-//!   shared     positions in the cluster's log
+//!   joining        adds members to a consumer, and selects its stream
+//!   consumer       creates, restores and saves one consumer
+//!   owners         records which user created each consumer, for quotas
+//!   pending        tracks unacknowledged records and assigns them to members; uses no clock or disk
+//!   schedule       tracks which consumers have work to do
+//!   cycle          serves those consumers once per duty cycle
+//!   delivery       reads the log and delivers records to members
+//!   shared_reader  reads the log once for all consumers at the same offset
+//!   returning      replays dead letters to their groups
+//!   to_leader      forwards such replays if another node serves the group
+//!   store          stores positions on disk
+//!   shared         stores positions in the cluster's log
 //! ```
 //!
-//! - **Thread**: the delivery agent's, which may wait for the disk.
-//! - **In**: members that come and go, what they have done, records of one stream. **Out**: frames to members.
-//! - **Overload**: a member has a bounded number of records in flight, and gets none while its socket is full; the rest waits in the log.
-//! - **Invariant**: a record that a name was to get is done, in flight, or comes again, also after a crash; or a gap has told of it.
+//! - **Thread**: the delivery agent's runner, which may block on the disk.
+//! - **Input**: members joining and leaving, their acks, and the records of one stream per consumer.
+//! - **Output**: frames for the members.
+//! - **Overload**: a member has a bounded number of records in flight, and receives none while its socket is full. The
+//!   rest wait in the log.
+//! - **Invariant**: every record that matches a consumer is acknowledged, in flight, due for delivery, or reported in a
+//!   gap notice. This also holds after a crash.
 
 mod agenda;
 mod consumer;
@@ -52,25 +56,25 @@ pub use shared::{LeaderCall, NOT_LEADER, Positions, Saving, SharedPositions};
 pub use store::{NameKind, Saved, Store};
 use to_leader::ToLeader;
 
-/// How soon a change is on disk; what a crash takes with it comes again.
+/// Delay before changed positions are saved. Records acknowledged within this time are redelivered after a crash.
 const SAVE_AFTER_NS: Nanos = 500_000_000;
-/// How soon it is tried again where the disk has failed.
+/// Delay before retrying a failed save.
 const SAVE_RETRY_NS: Nanos = 1_000_000_000;
 
-/// What names are kept with.
+/// The parameters for creating [`DurableConsumers`].
 #[derive(Default)]
 pub struct DurableSpec {
-    /// `None`: there is no data directory, and no name.
+    /// The on-disk position store. `None` if there is no data directory, in which case no consumers can be created.
     pub store: Option<Store>,
     pub saved: Vec<Saved>,
-    /// For what groups do not do.
+    /// The channel to the dead letter queue, for records that a group fails to process.
     pub letters: Option<ConsumerLetters>,
     pub names_max: usize,
-    /// Where topics are replicated.
+    /// The cluster's position store, if any topics are replicated.
     pub cluster: Option<Box<dyn SharedPositions>>,
 }
 
-/// All names.
+/// All durable subscriptions and consumer groups.
 pub struct DurableConsumers {
     store: Option<Store>,
     letters: Option<ConsumerLetters>,
@@ -83,25 +87,26 @@ pub struct DurableConsumers {
     convoys: Convoys,
     next_id: u32,
     save_due: Option<Nanos>,
-    /// A name was deleted or refused, and may still be on disk.
+    /// Whether the positions file may still contain a consumer that was deleted or could not be created.
     is_stale: bool,
     have_owners_changed: bool,
-    /// Numbers of dead letters whose records are open again, and to be saved as such.
+    /// The numbers of replayed dead letters whose records were reopened. They are confirmed after the next save.
     returned: Vec<u32>,
     to_leader: ToLeader,
-    /// The disk has failed, and that has been said.
+    /// Whether a failed save has been logged and saving has not succeeded since.
     is_failing: bool,
     has_more: bool,
 }
 
-/// A name, and whether the cluster keeps it. A host may have had one of the same name before its topics were replicated.
+/// The key of a consumer: its kind, whether the cluster stores it, and its name. A host may have a local consumer of
+/// the same name from before its topics were replicated.
 type Name = (NameKind, bool, Arc<str>);
 
 fn name_of(consumer: &Consumer) -> Name {
     (consumer.kind, consumer.is_shared, consumer.name.clone())
 }
 
-/// As operators see a name.
+/// A durable subscription or consumer group, as listed for operators.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Listed {
     pub kind: NameKind,
@@ -110,14 +115,16 @@ pub struct Listed {
     pub classes: Vec<String>,
     pub stream: String,
     pub by_topic: bool,
-    /// The first record that is not done.
+    /// The position of the first unacknowledged record.
     pub position: Position,
-    /// Records from there to the end of the stream, whether they match or not; `None` where there is no such stream any more.
+    /// Number of records from `position` to the end of the stream, whether or not they match the filter. `None` if the
+    /// stream no longer exists.
     pub lag: Option<u64>,
     pub members: usize,
-    /// Delivered and not done.
+    /// Number of records that were delivered but not yet acknowledged.
     pub in_flight: u64,
-    /// Members that have timed out and acknowledged nothing since. They get nothing new while other members work.
+    /// Number of members that have timed out and acknowledged nothing since. They receive no new records while other
+    /// members are healthy.
     #[serde(default)]
     pub late_members: usize,
 }
@@ -134,7 +141,8 @@ pub(super) fn unreadable(error: &StorageError) -> Refusal {
 }
 
 impl DurableConsumers {
-    /// With what a run before has kept. A position that a recovery of the log has cut goes on where the log does.
+    /// Restores the consumers that an earlier run saved. If log recovery truncated a consumer's position, it continues
+    /// at the first valid one.
     pub fn new(spec: DurableSpec, streams: &Streams, now: Nanos) -> Self {
         let DurableSpec { store, saved, letters, names_max, cluster } = spec;
         let mut this = Self {
@@ -183,7 +191,8 @@ impl DurableConsumers {
         }
     }
 
-    /// Makes a name. Unless it is on disk, a crash would let it begin later than it was told.
+    /// Creates a consumer and saves it immediately. Otherwise, after a crash, it could start later than the client
+    /// requested.
     fn create(&mut self, consumer: Consumer, now: Nanos) -> Result<u32, Refusal> {
         let (is_shared, new) = (consumer.is_shared, saved(&consumer));
         self.have_owners_changed |= !is_shared && consumer.owner.is_some();
@@ -195,15 +204,16 @@ impl DurableConsumers {
         if let Err(error) = kept {
             self.remove(id);
             self.is_stale |= !is_shared;
-            // Except at its limit of names, the cluster fails only while leadership changes. Clients retry on `not_leader`.
+            // Unless it has reached its consumer limit, the cluster fails only during a leader change. Clients retry on
+            // `not_leader`.
             let is_transient = is_shared && error.error.kind() != std::io::ErrorKind::QuotaExceeded;
             let code = if is_transient { NOT_LEADER } else { "not_kept" };
-            return Err(Refusal::new(code, format!("the position cannot be kept: {error}")));
+            return Err(Refusal::new(code, format!("cannot save the subscription's position: {error}")));
         }
         Ok(id)
     }
 
-    /// A member goes. What it has not done is given again.
+    /// Removes a member. Its unacknowledged records are redelivered.
     pub fn leave(&mut self, key: Key, now: Nanos) {
         let Some(id) = self.members.remove(&key) else { return };
         let Some(consumer) = self.consumers.get_mut(&id) else { return };
@@ -219,7 +229,7 @@ impl DurableConsumers {
         self.has_more = true;
     }
 
-    /// The consumer of a member, awake for the next cycle.
+    /// Returns a member's consumer, and wakes it for the next cycle.
     fn consumer_of(&mut self, key: Key) -> Option<&mut Consumer> {
         let id = *self.members.get(&key)?;
         let consumer = self.consumers.get_mut(&id)?;
@@ -227,17 +237,17 @@ impl DurableConsumers {
         Some(consumer)
     }
 
-    /// What a member is sent.
+    /// Returns the filter of a member's consumer.
     pub fn filter_of(&self, key: Key) -> Option<&TopicFilter> {
         self.members.get(&key).and_then(|id| self.consumers.get(id)).map(|consumer| &consumer.filter)
     }
 
-    /// Returns the name that a member has joined.
+    /// Returns the name of a member's consumer.
     pub fn joined_name(&self, key: Key) -> Option<&str> {
         self.members.get(&key).and_then(|id| self.consumers.get(id)).map(|consumer| &*consumer.name)
     }
 
-    /// These records are done. False: the subscription is not a consumer's.
+    /// Acknowledges the records at `offsets`. Returns `false` if the subscription is not a member of any consumer.
     pub fn done(&mut self, key: Key, offsets: &[u64], now: Nanos) -> bool {
         let Some(consumer) = self.consumer_of(key) else { return false };
         for offset in offsets {
@@ -247,7 +257,8 @@ impl DurableConsumers {
         true
     }
 
-    /// A member cannot do this record, and says why. False: the subscription is not a consumer's.
+    /// Rejects a record, so that it is dead-lettered with `reason`. Returns `false` if the subscription is not a member
+    /// of any consumer.
     pub fn reject(&mut self, key: Key, offset: u64, reason: String, now: Nanos) -> bool {
         let Some(consumer) = self.consumer_of(key) else { return false };
         if consumer.pending.reject(key, offset) {
@@ -258,12 +269,12 @@ impl DurableConsumers {
         true
     }
 
-    /// A member needs more time for this record. False: the subscription is not a consumer's.
+    /// Restarts a record's ack timeout. Returns `false` if the subscription is not a member of any consumer.
     pub fn working(&mut self, key: Key, offset: u64, now: Nanos) -> bool {
         self.consumer_of(key).map(|consumer| consumer.pending.working(key, offset, now)).is_some()
     }
 
-    /// A member has acknowledged something. Records may move to it.
+    /// Records that a member has responded, which makes it eligible for records again, and schedules a save.
     fn answered(&mut self, key: Key, now: Nanos) {
         let Some(consumer) = self.consumer_of(key) else { return };
         consumer.pending.acknowledged(key, now);
@@ -272,14 +283,15 @@ impl DurableConsumers {
         }
     }
 
-    /// Writes what has changed, once that is due.
+    /// Saves the changed positions if a save is due.
     pub fn save_if_due(&mut self, now: Nanos) {
         if self.save_due.is_none_or(|due| now < due) {
             return;
         }
         self.convoys.note_positions(&mut self.consumers);
         let was_saving = self.cluster.as_ref().is_some_and(Cluster::is_saving);
-        // A replayed letter leaves its queue only when the position with it is safe.
+        // Save synchronously if there are replayed dead letters, because they leave their queue only once the position
+        // is durable.
         let shared = if self.returned.is_empty() { self.begin_save_shared() } else { self.save_shared() };
         match self.save_own().and(shared) {
             Ok(()) => {
@@ -287,12 +299,13 @@ impl DurableConsumers {
                 self.save_due = is_saving.then_some(now + SAVE_AFTER_NS);
                 self.confirm_returned();
                 if (was_saving || !is_saving) && std::mem::take(&mut self.is_failing) {
-                    tracing::info!("writes of subscription positions work again");
+                    tracing::info!("writes of subscription positions are succeeding again");
                 }
             }
             Err(error) => {
                 if !std::mem::replace(&mut self.is_failing, true) {
-                    tracing::error!(%error, "writes of subscription positions fail; retrying. After a crash more events would be redelivered");
+                    tracing::error!(%error, "writes of subscription positions are failing; retrying. More events would be redelivered \
+                     after a crash");
                 }
                 self.save_due = Some(now + SAVE_RETRY_NS);
             }
@@ -303,7 +316,7 @@ impl DurableConsumers {
         if is_shared { self.save_shared() } else { self.save_own() }
     }
 
-    /// Writes the names that this host keeps.
+    /// Saves the consumers that are stored on this host.
     fn save_own(&mut self) -> Result<(), StorageError> {
         self.save_owners()?;
         let Some(store) = &self.store else { return Ok(()) };
@@ -322,27 +335,27 @@ impl DurableConsumers {
         Ok(())
     }
 
-    /// Writes positions that have changed since the last write.
+    /// Saves any changed positions at shutdown.
     pub fn close(&mut self) {
         self.convoys.note_positions(&mut self.consumers);
         if self.save_due.is_some()
             && let Err(error) = self.save_own().and(self.save_shared())
         {
-            tracing::error!(%error, "cannot write subscription positions; the events acknowledged last will be redelivered");
+            tracing::error!(%error, "cannot write subscription positions; the most recently acknowledged events will be redelivered");
         }
     }
 
-    /// Whether there is work that nothing will announce.
+    /// Returns whether there is pending work that will not trigger a wakeup.
     pub fn has_more(&self) -> bool {
         self.has_more
     }
 
-    /// When the next timer is due.
+    /// Returns the time of the next timer.
     pub fn due(&self) -> Option<Nanos> {
         [self.agenda.due(), self.save_due, self.cluster.as_ref().map(Cluster::due)].into_iter().flatten().min()
     }
 
-    /// All names, in order.
+    /// Lists all consumers, sorted by kind and name.
     pub fn list(&self, streams: &Streams) -> Vec<Listed> {
         let listed = |consumer| listed(consumer, self.convoys.next_of(consumer), streams);
         let mut all: Vec<Listed> = self.consumers.values().map(listed).collect();
@@ -350,7 +363,8 @@ impl DurableConsumers {
         all
     }
 
-    /// Deletes an unused name. `kind` is needed if a durable subscription and a group share the name.
+    /// Deletes a consumer that has no members. `kind` is required if a durable subscription and a group have the same
+    /// name.
     pub fn delete(&mut self, kind: Option<NameKind>, name: &str) -> Result<NameKind, String> {
         let find = |kind| [false, true].into_iter().find_map(|is_shared| self.ids.get(&(kind, is_shared, name.into())));
         let is_it = |kind: &NameKind| find(*kind).is_some();
@@ -359,7 +373,8 @@ impl DurableConsumers {
         let kind = match found[..] {
             [] if self.cluster.as_ref().is_some_and(|cluster| !cluster.serves()) => {
                 return Err(format!(
-                    "this node has no durable subscription or group named {name}, and does not lead the cluster: delete names of replicated topics on the leader"
+                    "this node has no durable subscription or group named {name}, and is not the cluster's \
+                     leader: delete those of replicated topics on the leader"
                 ));
             }
             [] => return Err(format!("there is no durable subscription or group named {name}")),
@@ -386,7 +401,7 @@ impl DurableConsumers {
             if let Some(cluster) = self.cluster.as_mut().filter(|_| consumer.is_shared) {
                 cluster.keep(kind, name);
             }
-            // It may be gone from the disk all the same, so it is written again at once.
+            // The failed write may still have removed the consumer from the disk, so save it again immediately.
             self.have_owners_changed |= !consumer.is_shared && consumer.owner.is_some();
             self.consumers.insert(id, Consumer { is_dirty: true, ..consumer });
             self.save_due = Some(0);

@@ -1,8 +1,9 @@
-//! Quotas: which user created which durable subscription or group.
+//! Tracks which user created each durable subscription or group, to enforce quotas.
 //!
-//! Owners are stored beside the positions and not in them, because older versions discard a position that has an unknown field. Those of
-//! this host's names are in the file `subscriptions/owners`, which is written with the positions. The cluster keeps the others in its log.
-//! A name whose owner is not known counts against no quota.
+//! Owners are stored separately from the positions, because older versions discard a position that has an unknown
+//! field. The owners of local consumers are in the file `subscriptions/owners`, which is written together with the
+//! positions. Those of replicated consumers are in the cluster's log. A consumer with no known owner does not count
+//! against any quota.
 
 use super::DurableConsumers;
 use super::shared::Positions;
@@ -13,7 +14,7 @@ use crate::subscribe::frames::Refusal;
 
 const KEY_PREFIX: &str = "owner ";
 
-/// Returns the key under which the owner of a name is stored.
+/// Returns the key under which a consumer's owner is stored.
 pub(super) fn owner_key(kind: NameKind, name: &str) -> String {
     format!("{KEY_PREFIX}{} {name}", kind.as_str())
 }
@@ -25,14 +26,14 @@ pub(super) fn split_owners(entries: Positions) -> (Vec<(String, String)>, Positi
 }
 
 impl DurableConsumers {
-    /// Refuses a new name if its user has used up its quota.
+    /// Returns an error if `user` has no quota left for a new consumer.
     pub(super) fn check_quota(&self, user: Option<&dyn Permissions>) -> Result<(), Refusal> {
         let Some(user) = user else { return Ok(()) };
         let owned = self.consumers.values().filter(|consumer| consumer.owner.as_deref() == Some(user.name())).count();
         let free = self.names_max.saturating_sub(self.consumers.len());
         let limit = match user.max_durable_names() {
-            Some(most) if owned >= most as usize => "its max_durable_names allows no more",
-            None if owned >= free => "the rest of subscriptions.names is left for other users",
+            Some(most) if owned >= most as usize => "has reached its max_durable_names",
+            None if owned >= free => "the rest of subscriptions.names is reserved for other users",
             _ => return Ok(()),
         };
         let message = format!(
@@ -43,7 +44,7 @@ impl DurableConsumers {
         Err(Refusal::new("too_many_names", message))
     }
 
-    /// Assigns stored owners to the names of this host, or to those of the cluster.
+    /// Assigns stored owners to the local consumers, or to the replicated ones if `is_shared` is set.
     pub(super) fn restore_owners(&mut self, owners: Vec<(String, String)>, is_shared: bool) {
         let mut owners: std::collections::HashMap<_, _> = owners.into_iter().collect();
         for consumer in self.consumers.values_mut().filter(|consumer| consumer.is_shared == is_shared) {
@@ -51,18 +52,18 @@ impl DurableConsumers {
         }
     }
 
-    /// Reads the owners of this host's names.
+    /// Loads the owners of the local consumers.
     pub(super) fn load_owners(&mut self) {
         match self.store.as_ref().map(|store| store.read_owners()) {
             Some(Ok(owners)) => self.restore_owners(owners, false),
             Some(Err(error)) => {
-                tracing::error!(%error, "cannot read the owners of durable subscriptions; they count against no user's quota")
+                tracing::error!(%error, "cannot read the owners of durable subscriptions; they will not count against any user's quota")
             }
             None => {}
         }
     }
 
-    /// Writes the owners of this host's names, if they have changed.
+    /// Saves the owners of the local consumers, if they have changed.
     pub(super) fn save_owners(&mut self) -> Result<(), StorageError> {
         let Some(store) = self.store.as_ref().filter(|_| self.have_owners_changed) else { return Ok(()) };
         let own = self.consumers.values().filter(|consumer| !consumer.is_shared);

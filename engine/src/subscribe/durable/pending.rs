@@ -1,10 +1,12 @@
-//! The records of one consumer that are not done: which member has which, and who gets the next.
+//! Tracks a consumer's unacknowledged (*open*) records, and assigns records to its members.
 //!
-//! - **Thread**: the delivery agent's. Nothing here reads a clock or a disk: times and offsets come from outside.
-//! - **In**: offsets as they are read, members that come and go, what they acknowledge. **Out**: which member gets which record.
-//! - **Overload**: a member has at most `max_in_flight` records, and nothing is read while no member has room.
-//! - **Invariant**: every record before `next` is done or open. One member at most has an open record, from its delivery until it is
-//!   done, its wait is over or the member has gone.
+//!
+//! - **Thread**: the delivery agent's runner. This module uses no clock or disk; the caller supplies times and offsets.
+//! - **Input**: the offsets of records as they are read, members joining and leaving, and their acks.
+//! - **Output**: the member that receives each record.
+//! - **Overload**: a member holds at most `max_in_flight` records, and nothing is read while no member has capacity.
+//! - **Invariant**: every record before `next` is either acknowledged or open. At most one member holds an open record,
+//!   from its delivery until it is acknowledged, it times out, or the member leaves.
 
 mod in_order;
 mod member;
@@ -17,41 +19,41 @@ use crate::runtime::clock::Nanos;
 use in_order::InOrder;
 pub use member::{Key, Member};
 
-/// Records read ahead for members that are busy with earlier ones of the same topics.
+/// Maximum number of records to read ahead while their members are busy with earlier records of the same topics.
 const HELD_MAX: usize = 8_192;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// To be given.
+    /// The record is waiting to be delivered.
     Ready,
-    /// To be given once those of its topic before it have ended.
+    /// The record is waiting for the earlier records of its topic to complete.
     Held,
     Given {
         to: Key,
-        /// The place in the order in which records were given.
+        /// The sequence number of this delivery.
         turn: u64,
         due: Option<Nanos>,
     },
-    /// To be dead-lettered.
+    /// The record is waiting to be dead-lettered.
     Condemned,
-    /// Handed over to the dead letter queue, and not durable there yet.
+    /// The record was sent to the dead letter queue, but is not durable there yet.
     Leaving,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Open {
     state: State,
-    /// How often it was sent.
+    /// Number of times that the record was sent.
     deliveries: u8,
-    /// Deliveries that failed, and the one that is under way.
+    /// Number of failed deliveries, plus the one in progress.
     attempts: u8,
-    /// The member that had it before.
+    /// The member that last held the record.
     last: Option<Key>,
-    /// Where topics are kept together; `None` until it has been read in this run.
+    /// The hash of the record's topic, used for ordering by topic. `None` until the record has been read in this run.
     topic: Option<u64>,
 }
 
-/// A record goes to the member with this index, for the `delivery`-th time.
+/// An assignment of a record to the member at index `member`. `delivery` counts the record's deliveries, starting at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Given {
     pub member: usize,
@@ -60,28 +62,29 @@ pub struct Given {
 
 pub struct PendingDeliveries {
     by_topic: bool,
-    /// What is read next.
+    /// The offset of the next record to read.
     next: u64,
     open: InOrder<u64, Open>,
     ready: BTreeSet<u64>,
     condemned: BTreeSet<u64>,
     timers: InOrder<(Nanos, u64), ()>,
-    /// Open records of each topic, in order; only the first may be given.
+    /// The open records of each topic, in order. Only the first record of a topic may be delivered.
     chains: HashMap<u64, BTreeSet<u64>>,
-    /// Open records whose topic is not known yet.
+    /// Number of open records whose topic is not known yet.
     unread: usize,
     members: Vec<Member>,
-    /// Members that acknowledge what they get.
+    /// Number of members that are acknowledging their records.
     acknowledging: usize,
-    /// Index of the member that is next.
+    /// Index of the next member in round-robin order.
     next_member: usize,
-    /// Counts deliveries.
+    /// The sequence number of the latest delivery.
     turn: u64,
     hasher: std::hash::RandomState,
 }
 
 impl PendingDeliveries {
-    /// `undone`: records before `next` that are not done, each with its failed attempts.
+    /// Creates the state for a consumer that reads next at offset `next`. `undone` lists the earlier unacknowledged
+    /// records, each with its number of failed attempts.
     pub fn new(by_topic: bool, next: u64, undone: impl IntoIterator<Item = (u64, u8)>) -> Self {
         let mut open = InOrder::new();
         for (offset, attempts) in undone {
@@ -108,17 +111,18 @@ impl PendingDeliveries {
         self.next
     }
 
-    /// Everything before was read, whether it was for these members or not.
+    /// Records that all records before `next` have been read, whether or not they matched.
     pub fn set_next(&mut self, next: u64) {
         self.next = self.next.max(next);
     }
 
-    /// The first that is not done.
+    /// Returns the offset of the first unacknowledged record.
     pub fn position(&self) -> u64 {
         self.open.first().map_or(self.next, |(offset, _)| offset)
     }
 
-    /// Records before `next` that are not done, each with its attempts: 0 only if it was never sent.
+    /// Returns the unacknowledged records before `next`, each with its number of attempts. That number is 0 only if the
+    /// record was never sent.
     pub fn undone(&self) -> impl Iterator<Item = (u64, u8)> {
         self.open.range(0).map(|(offset, open)| (offset, open.attempts.max(open.deliveries.min(1))))
     }
@@ -135,7 +139,7 @@ impl PendingDeliveries {
         &mut self.members
     }
 
-    /// Members that have timed out and acknowledged nothing since.
+    /// Returns the number of members that have timed out and acknowledged nothing since.
     pub fn late_members(&self) -> usize {
         self.members.iter().filter(|member| member.is_late).count()
     }
@@ -148,7 +152,8 @@ impl PendingDeliveries {
         self.members.push(member);
     }
 
-    /// What the member has not done goes to the others. As with a [timeout](timeouts), what has only waited is not counted.
+    /// Removes a member and makes its unacknowledged records available to the others. As with a [timeout](timeouts),
+    /// records that were only queued at the member do not count as failed attempts.
     pub fn leave(&mut self, key: Key) {
         let Some(index) = self.index_of(key) else { return };
         let member = &self.members[index];
@@ -159,7 +164,8 @@ impl PendingDeliveries {
         self.acknowledging -= usize::from(self.members.remove(index).acknowledges);
     }
 
-    /// A record that a member had is to be given again. `is_attempt`: that delivery has failed.
+    /// Takes a record back from its member for redelivery. `is_attempt` is whether the delivery counts as a failed
+    /// attempt.
     fn take_back(&mut self, offset: u64, is_attempt: bool) {
         let Some(open) = self.open.get_mut(offset) else { return };
         let State::Given { to, turn, due } = open.state else { return };
@@ -179,7 +185,8 @@ impl PendingDeliveries {
         }
     }
 
-    /// A record that was given is done, whichever member says so. False: it is not open, or was never given.
+    /// Acknowledges a delivered record. Any member may do so. Returns `false` if the record is not open or was never
+    /// delivered.
     pub fn done(&mut self, key: Key, offset: u64) -> bool {
         let Some(open) = self.open.get(offset).copied().filter(|open| open.deliveries > 0) else { return false };
         self.open.remove(offset);
@@ -188,7 +195,7 @@ impl PendingDeliveries {
         true
     }
 
-    /// A member has answered for a record that it has: it has looked at all that it got before.
+    /// Records that a member has responded to one of its records, which implies that it has seen all earlier ones.
     fn note_seen(&mut self, key: Key, state: State) {
         if let State::Given { to, turn, .. } = state
             && let Some(member) = self.members.iter_mut().find(|member| member.key == key && key == to)
@@ -197,7 +204,8 @@ impl PendingDeliveries {
         }
     }
 
-    /// A member cannot do a record: it is to be dead-lettered, whatever its attempts. False: another member has it, or it has ended.
+    /// Marks a record for dead-lettering, regardless of its attempts. Returns `false` if another member holds it or it
+    /// has already completed.
     pub fn reject(&mut self, key: Key, offset: u64) -> bool {
         let Some(Open { state, last, .. }) = self.open.get(offset).copied() else { return false };
         match state {
@@ -220,7 +228,7 @@ impl PendingDeliveries {
         self.open.get(offset).is_some()
     }
 
-    /// A record that had left as a dead letter is to be given again.
+    /// Reopens a dead-lettered record, so that it is delivered again.
     pub fn reopen(&mut self, offset: u64) {
         if offset < self.next && self.open.get(offset).is_none() {
             let open = Open { state: State::Ready, deliveries: 1, attempts: 0, last: None, topic: None };
@@ -230,13 +238,13 @@ impl PendingDeliveries {
         }
     }
 
-    /// A record does not wait for any member any more.
+    /// Removes an open record without an ack. Returns whether it was open.
     pub fn end(&mut self, offset: u64) -> bool {
         let ended = self.open.remove(offset);
         ended.inspect(|open| self.ended(offset, open)).is_some()
     }
 
-    /// A record is not open any more.
+    /// Updates the indexes and timers after a record was removed from `open`.
     fn ended(&mut self, offset: u64, open: &Open) {
         self.unread -= usize::from(open.topic.is_none());
         match open.state {
@@ -270,14 +278,15 @@ impl PendingDeliveries {
         }
     }
 
-    /// Ends all that was open from `from` on, before `until`.
+    /// Removes all open records in the offset range `from..until`.
     pub fn lose(&mut self, from: u64, until: u64) {
         let lost: Vec<u64> =
             self.open.range(from).map(|(offset, _)| offset).take_while(|offset| *offset < until).collect();
         lost.into_iter().for_each(|offset| _ = self.end(offset));
     }
 
-    /// False: it has timed out and others work, so it gets nothing until it acknowledges something.
+    /// Returns whether a member may receive records. A member that has timed out receives none while others are
+    /// healthy, until it acknowledges something.
     fn may_get(&self, index: usize) -> bool {
         !self.members[index].is_late || !self.others_acknowledge(index)
     }
@@ -290,7 +299,7 @@ impl PendingDeliveries {
         (0..self.members.len()).any(|index| self.takes_one(index))
     }
 
-    /// Whether another record is to be read behind the last one.
+    /// Returns whether another new record should be read.
     pub fn may_read(&self) -> bool {
         let is_next =
             if self.by_topic { self.unread == 0 && self.open.len() < self.most() } else { self.ready.is_empty() };
@@ -302,12 +311,12 @@ impl PendingDeliveries {
         given.min(self.in_flight() as usize + HELD_MAX)
     }
 
-    /// Whether records wait to be given.
+    /// Returns whether any records are waiting to be delivered.
     pub fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// The first record from `from` on that waits to be given, and may be.
+    /// Returns the first waiting record at or after `from` that can be delivered now.
     pub fn next_ready(&self, from: u64) -> Option<u64> {
         if !self.has_room() {
             return None;
@@ -319,8 +328,9 @@ impl PendingDeliveries {
         self.ready.range(from..).find(fits).copied()
     }
 
-    /// The member that has a topic: the one that goes with it best (highest random weight, Thaler and Ravishankar 1998), so that
-    /// another that comes or goes moves no topics but its own. A member that gets nothing has none.
+    /// Returns the member that owns a topic. Uses rendezvous hashing (highest random weight, Thaler and Ravishankar
+    /// 1998), so a member that joins or leaves moves only its own topics. A member that may not receive records owns no
+    /// topics.
     fn member_of(&self, topic: u64) -> usize {
         let weight = |index: &usize| {
             let key = self.members[*index].key;
@@ -333,7 +343,8 @@ impl PendingDeliveries {
         (0..self.members.len()).max_by_key(weight).unwrap_or_default()
     }
 
-    /// The next member in turn with room; one that has had the record already only if no other has any.
+    /// Returns the next member with capacity, in round-robin order. Returns `last`, the record's previous holder, only
+    /// if no other member has capacity.
     fn member_in_turn(&self, last: Option<Key>) -> Option<usize> {
         let count = self.members.len();
         let in_turn = (0..count).map(|step| (self.next_member + step) % count);
@@ -343,16 +354,17 @@ impl PendingDeliveries {
         Some(if is_another(&first) { first } else { with_room.find(is_another).unwrap_or(first) })
     }
 
-    /// A number for a topic. Only consumers that keep topics together tell them apart.
+    /// Returns the hash of a topic, or 0 if this consumer does not order by topic.
     pub fn number_of(&self, topic: &[u8]) -> u64 {
         if self.by_topic { self.hasher.hash_one(topic) } else { 0 }
     }
 
-    /// A record that was read for the first time. `topic`: a number for its topic. `None`: it waits.
+    /// Adds a newly read record whose topic hash is `topic`, and assigns it to a member. Returns `None` if it has to
+    /// wait.
     pub fn take_in(&mut self, offset: u64, topic: u64, now: Nanos) -> Option<Given> {
         self.set_next(offset + 1);
         let open = Open { state: State::Ready, deliveries: 0, attempts: 0, last: None, topic: None };
-        // Nearly always: it goes to a member at once, and never waits among those that are ready.
+        // Fast path: assign the record immediately, without adding it to the ready set.
         if !self.by_topic
             && let Some(index) = self.member_in_turn(None)
         {
@@ -364,7 +376,7 @@ impl PendingDeliveries {
         self.give(offset, topic, now)
     }
 
-    /// Gives a record that is ready, if a member has room for it.
+    /// Assigns a ready record to a member, if one has capacity for it.
     pub fn give(&mut self, offset: u64, topic: u64, now: Nanos) -> Option<Given> {
         let open = self.open.get_mut(offset).filter(|open| open.state == State::Ready)?;
         let last = open.last;
@@ -391,7 +403,7 @@ impl PendingDeliveries {
         Some(self.assign(offset, open, index, now))
     }
 
-    /// Gives a record to the member with this index, which has room for it.
+    /// Assigns a record to the member at `index`, which must have capacity.
     fn assign(&mut self, offset: u64, open: Open, index: usize, now: Nanos) -> Given {
         self.next_member = index + 1;
         self.turn += 1;
@@ -405,12 +417,12 @@ impl PendingDeliveries {
         Given { member: index, delivery: deliveries }
     }
 
-    /// The next one to be dead-lettered.
+    /// Returns the next record to dead-letter.
     pub fn next_condemned(&self) -> Option<u64> {
         self.condemned.first().copied()
     }
 
-    /// It has been handed over: it is [ended](Self::end) when it is in the dead letter queue.
+    /// Marks a record as sent to the dead letter queue. Call [`end`](Self::end) once it is durable there.
     pub fn leaves(&mut self, offset: u64) {
         if let Some(open) = self.open.get_mut(offset).filter(|_| self.condemned.remove(&offset)) {
             open.state = State::Leaving;

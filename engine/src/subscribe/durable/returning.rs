@@ -1,6 +1,8 @@
-//! Dead letters of groups that are replayed: their records are open again, and go to members like others that were not done.
+//! Replays dead letters to their consumer groups. The original record is reopened, and is redelivered like any other
+//! unacknowledged record.
 //!
-//! A letter does not say which record it was. It has the record's time and frame, by which the record is found in its group's stream.
+//! A dead letter does not store the record's offset. The record is found in the group's stream by its timestamp and
+//! frame.
 
 use std::sync::Arc;
 
@@ -11,11 +13,11 @@ use crate::storage::log::{Item, Start, View};
 use crate::storage::{ConsumerLetters, Returned, ReturnedLetter, StorageError, TopicFilter};
 use crate::subscribe::reading::Streams;
 
-/// Letters taken back in one cycle: each is looked for in the event log.
+/// Maximum number of dead letters replayed per cycle. Each needs a search of the event log.
 const CYCLE_LETTERS: usize = 64;
 
 impl DurableConsumers {
-    /// Opens the records of letters that come back. What has become of a letter is answered when that is on disk.
+    /// Reopens the records of replayed dead letters. Each replay is confirmed once the new position has been saved.
     pub(super) fn take_returned(&mut self, streams: &Streams, now: Nanos) {
         for _ in 0..CYCLE_LETTERS {
             let Some(letter) = self.letters.as_mut().and_then(ConsumerLetters::take_returned) else { return };
@@ -23,7 +25,7 @@ impl DurableConsumers {
                 self.returned.push(letter.number);
                 self.save_due = Some(now);
             } else if let Some(view) = streams.replicated_view(topic(&letter)) {
-                // Never as a new event, which every group would get.
+                // Never replay this as a new event, because every group would then receive it.
                 let offsets = find(&letter, view, None, view.end_offset()).unwrap_or_else(|error| {
                     tracing::warn!(%error, group = %letter.group, "cannot find the record of a dead letter");
                     Vec::new()
@@ -37,9 +39,10 @@ impl DurableConsumers {
     }
 
     fn reopen(&mut self, letter: &ReturnedLetter, streams: &Streams) -> bool {
-        // A durable subscription has letters only if it has rejected records.
+        // Try groups first, because a durable subscription has dead letters only if it has rejected records.
         let kinds = [NameKind::Group, NameKind::Durable].into_iter();
-        // A former leader keeps its shared names until its next look, and could not save a change to them.
+        // A former leader keeps its replicated consumers until its next leadership check, but cannot save changes to
+        // them.
         let leads = self.is_leader();
         let mut names =
             kinds.flat_map(|kind| [(kind, false), (kind, true)]).filter(|(_, is_shared)| leads || !is_shared);
@@ -65,13 +68,14 @@ impl DurableConsumers {
         })
     }
 
-    /// The positions on disk have the records as undone: their letters may go.
+    /// Confirms the replayed dead letters, now that their reopened records have been saved.
     pub(super) fn confirm_returned(&mut self) {
         let Some(letters) = &self.letters else { return };
         self.returned.drain(..).for_each(|number| letters.answer(Returned::Taken(number)));
     }
 
-    /// Leaves dead letters in the queue whose reopened records were not saved before the leader changed.
+    /// Leaves replayed dead letters in their queue, because the leader changed before their reopened records were
+    /// saved.
     pub(super) fn keep_returned(&mut self) {
         let Some(letters) = &self.letters else { return };
         self.returned.drain(..).for_each(|number| letters.keep(number));
@@ -84,7 +88,8 @@ fn topic(letter: &ReturnedLetter) -> &[u8] {
     shape.and_then(|shape| body.get(shape.topic_start()..shape.payload_start())).unwrap_or_default()
 }
 
-/// Returns the offsets before `end` whose records equal a dead letter. Events without ids can be identical.
+/// Returns the offsets before `end` of the records that match a dead letter. There can be several, because events
+/// without ids can be identical.
 fn find(
     letter: &ReturnedLetter,
     view: &Arc<View>,

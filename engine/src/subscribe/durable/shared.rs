@@ -1,7 +1,9 @@
-//! Names on the replicated stream: the cluster's leader serves them, and keeps them in the cluster's log.
+//! Consumers of the replicated stream. The cluster's leader serves them, and stores their positions in the cluster's
+//! log.
 //!
-//! - **Invariant**: a node serves them only after it knows what all leaders before it have kept. One that stops leading disconnects the members,
-//!   and keeps nothing more.
+//!
+//! - **Invariant**: a node serves these consumers only after it has loaded the positions that all earlier leaders
+//!   saved. A node that loses leadership disconnects the members and saves nothing more.
 
 use std::io;
 use std::path::Path;
@@ -18,33 +20,36 @@ use crate::storage::StorageError;
 use crate::subscribe::frames::Refusal;
 use crate::subscribe::reading::Streams;
 
-/// How often to look whether this node leads.
+/// Interval between checks of whether this node is the leader.
 const LOOK_NS: Nanos = 100_000_000;
-/// Open records that are kept one by one. Beyond them a new leader delivers from the first open one on, whatever is done behind it.
+/// Maximum number of unacknowledged records that are saved individually. With more, only the first is saved, and a new
+/// leader redelivers everything after it.
 const UNDONE_MAX: usize = 100;
-/// Of a member whose node does not lead, or not any more.
+/// The error code for a member that is connected to a node that is not the leader.
 pub const NOT_LEADER: &str = "not_leader";
 
-/// Positions by name.
+/// Encoded positions, each with its consumer's key.
 pub type Positions = Vec<(String, Vec<u8>)>;
 
-/// Waits for positions that are being saved, for the given time at most.
+/// A pending save. Calling it waits for the result, for at most the given time.
 pub type Saving = Box<dyn FnOnce(Duration) -> io::Result<()> + Send>;
 
 /// A request from another node's delivery agent, and the function that sends the response.
 pub type LeaderCall = (Vec<u8>, Box<dyn FnOnce(Result<Vec<u8>, String>)>);
 
-/// What keeps the positions of several nodes.
+/// A position store that several nodes share.
 pub trait SharedPositions: Send {
-    /// Of the log, the same on all nodes.
+    /// Returns the ID of the cluster's log, which is the same on all nodes.
     fn identity(&self) -> Option<String>;
-    /// In which this node leads.
+    /// Returns the current term if this node is the leader.
     fn term(&self) -> Option<u64>;
-    /// All positions, with the term in which they may be changed. `None`: this node does not lead, or cannot tell yet.
+    /// Returns all positions, and the term in which they may be changed. Returns `None` if this node is not a confirmed
+    /// leader.
     fn load(&self) -> Option<(u64, Positions)>;
-    /// When it comes back, they survive the loss of this node. An empty position removes the name.
+    /// Saves positions, and returns once they would survive the loss of this node. An empty position deletes the
+    /// consumer.
     fn save(&self, term: u64, changed: Positions) -> io::Result<()>;
-    /// Begins to save positions, without waiting for other nodes.
+    /// Starts saving positions, without waiting for other nodes.
     fn begin_save(&self, term: u64, changed: Positions) -> io::Result<Saving> {
         self.save(term, changed)?;
         Ok(Box::new(|_| Ok(())))
@@ -53,21 +58,21 @@ pub trait SharedPositions: Send {
     fn call_leader(&self, _request: Vec<u8>) -> Receiver<Result<Vec<u8>, String>> {
         channel().1
     }
-    /// Returns the next request that a node has sent to this one.
+    /// Returns the next request that another node's delivery agent has sent to this node.
     fn take_call(&self) -> Option<LeaderCall> {
         None
     }
 }
 
-/// The cluster, as the delivery agent knows it.
+/// The delivery agent's view of the cluster.
 pub(super) struct Cluster {
     pub positions: Box<dyn SharedPositions>,
-    /// In which this node serves shared names.
+    /// The term in which this node serves the replicated consumers, if it does.
     term: Option<u64>,
     look_at: Nanos,
-    /// Deleted and still kept.
+    /// The keys of deleted consumers whose deletion has not been saved yet.
     deleted: Vec<String>,
-    /// The last periodic save, until its outcome is read.
+    /// The last periodic save, until its result has been checked.
     saving: Option<Saving>,
 }
 
@@ -80,7 +85,7 @@ impl Cluster {
         self.term.is_some()
     }
 
-    /// Whether this node serves shared names and has not lost the leadership since it last looked.
+    /// Returns whether this node serves the replicated consumers and has not lost leadership since the last check.
     pub fn still_leads(&self) -> bool {
         self.serves() && self.positions.term() == self.term
     }
@@ -101,17 +106,18 @@ impl Cluster {
         self.deleted.extend([key(kind, name), owner_key(kind, name)]);
     }
 
-    /// It could not be deleted.
+    /// Cancels a pending deletion, because it could not be saved.
     pub fn keep(&mut self, kind: NameKind, name: &str) {
         let kept = [key(kind, name), owner_key(kind, name)];
         self.deleted.retain(|deleted| !kept.contains(deleted));
     }
 }
 
-/// Why a node does not serve a name.
+/// Returns the error for a subscription that only the leader can serve.
 pub(super) fn not_leader(stream: &str) -> Refusal {
     let message = format!(
-        "the cluster's leader serves the names of stream `{stream}`, and this node does not lead: give the client the addresses of all nodes"
+        "this node is not the cluster's leader, which serves the durable subscriptions and groups of stream \
+         `{stream}`: configure the client with the addresses of all nodes"
     );
     Refusal::new(NOT_LEADER, message)
 }
@@ -132,19 +138,20 @@ fn kept(consumer: &Consumer) -> Vec<u8> {
 }
 
 impl DurableConsumers {
-    /// Whether this node leads a cluster, and has applied everything that earlier leaders committed.
+    /// Returns whether this node is the cluster's leader and has applied everything that earlier leaders committed.
     pub(in crate::subscribe) fn is_leader(&self) -> bool {
         self.cluster.as_ref().is_some_and(Cluster::still_leads)
     }
 
-    /// Lets the next [`follow_cluster`](Self::follow_cluster) look, however recent its last look was.
+    /// Forces the next [`follow_cluster`](Self::follow_cluster) to check the leadership, regardless of the interval.
     pub(in crate::subscribe) fn hurry_cluster(&mut self) {
         if let Some(cluster) = &mut self.cluster {
             cluster.look_at = 0;
         }
     }
 
-    /// Begins or ends to serve shared names, as this node begins or ends to lead. Gives members that have to go.
+    /// Starts or stops serving the replicated consumers when this node gains or loses leadership. Returns the members
+    /// that must be disconnected.
     pub(in crate::subscribe) fn follow_cluster(&mut self, streams: &Streams, now: Nanos) -> Vec<Key> {
         let Some(cluster) = self.cluster.as_mut().filter(|cluster| cluster.look_at <= now) else { return Vec::new() };
         cluster.look_at = now + LOOK_NS;
@@ -165,7 +172,8 @@ impl DurableConsumers {
                         self.insert(Consumer { is_shared: true, is_dirty: false, ..consumer }, now);
                     }
                     Err(name) => {
-                        tracing::error!(%name, "the cluster has a position that this version cannot read; the name starts over")
+                        tracing::error!(%name, "the cluster has a subscription position that this version cannot read; that subscription \
+                         starts over")
                     }
                 }
             }
@@ -186,15 +194,15 @@ impl DurableConsumers {
         gone
     }
 
-    /// Keeps what has changed of shared names, and waits until a majority has it.
+    /// Saves the changed positions of replicated consumers, and waits until a majority has them.
     pub(super) fn save_shared(&mut self) -> Result<(), StorageError> {
-        // What is not confirmed is saved again here.
+        // If the last save failed, its positions are marked dirty and saved again below.
         let _ = self.check_last_save();
         self.hand_over_changes(|cluster, term, changed| cluster.positions.save(term, changed))
     }
 
-    /// Begins to keep what has changed of shared names; the next call reports the outcome. The thread also serves the subscribers of this
-    /// host's own topics, which a leader without a majority must not hold up.
+    /// Starts saving the changed positions of replicated consumers. The next call reports the result. This must not
+    /// block, because the thread also serves subscribers of local topics, even while the leader has no quorum.
     pub(super) fn begin_save_shared(&mut self) -> Result<(), StorageError> {
         self.check_last_save()?;
         self.hand_over_changes(|cluster, term, changed| {
@@ -216,7 +224,7 @@ impl DurableConsumers {
         let Some(term) = cluster.term else { return Ok(()) };
         let dirty = || self.consumers.values().filter(|consumer| consumer.is_shared && consumer.is_dirty);
         let mut changed: Positions = dirty().map(|one| (key(one.kind, &one.name), kept(one))).collect();
-        // The cluster does not log an entry again that has not changed.
+        // Owners can be included every time, because the cluster does not log unchanged entries again.
         changed.extend(dirty().filter_map(|one| Some((owner_key(one.kind, &one.name), one.owner.clone()?.into()))));
         changed.extend(cluster.deleted.iter().map(|name| (name.clone(), Vec::new())));
         if changed.is_empty() {

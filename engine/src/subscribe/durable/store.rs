@@ -1,17 +1,19 @@
-//! Positions on disk: one file with a line for each name, written whole beside the one before, which it then replaces.
+//! Stores consumer positions on disk, in one file with a line per consumer. Each save writes a complete new file and
+//! renames it over the old one.
 //!
 //! ```text
-//!   subscriptions/positions       a checksum and a JSON object to a line; the first says how many follow
-//!   subscriptions/positions.new   while it is written
-//!   subscriptions/added           lines of names made since, so that a new name costs one line and not all of them
-//!   subscriptions/owners          a line for each name that a user has created
-//!   subscriptions/damaged-N       what was there when a line could not be read
+//!   subscriptions/positions       one checksum and JSON object per line; the first line has the count
+//!   subscriptions/positions.new   the new file, while it is being written
+//!   subscriptions/added           consumers created since the last save, so that creating one appends only a line
+//!   subscriptions/owners          one line for each consumer that a user has created
+//!   subscriptions/damaged-N       a copy of a positions file that had a corrupt line
 //! ```
 //!
-//! - **Thread**: the delivery agent's, which may wait for the disk. One file rather than one for each name: a second's changes cost one
-//!   `fdatasync`, however many names there are.
-//! - **Invariant**: after a crash the file is that of some moment, whole. What it says is undone may have been done since, and comes
-//!   again; nothing that it says is done was not.
+//! - **Thread**: the delivery agent's runner, which may block on the disk. With a single file, each save needs one
+//!   `fdatasync`, regardless of the number of consumers.
+//! - **Invariant**: after a crash, the file is a complete snapshot from some earlier time. A record that it lists as
+//!   unacknowledged may have been acknowledged since, and is redelivered. It never lists a record as acknowledged that
+//!   was not.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -29,7 +31,7 @@ const NEW: &str = "positions.new";
 const ADDED: &str = "added";
 const OWNERS: &str = "owners";
 
-/// Whether a name is for one at a time, or for many.
+/// The kind of a consumer: a durable subscription, which has one member at a time, or a group, which can have many.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NameKind {
@@ -46,7 +48,7 @@ impl NameKind {
     }
 }
 
-/// A name with its definition and where it is.
+/// The saved definition and position of a consumer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Saved {
@@ -56,11 +58,11 @@ pub struct Saved {
     pub classes: [bool; 3],
     pub stream: String,
     pub by_topic: bool,
-    /// Of the stream when this was written.
+    /// The stream's epoch at the time of saving.
     pub epoch: u32,
-    /// Everything before is done, but for
+    /// The offset of the next record to read. All earlier records are acknowledged, except those in `undone`.
     pub next: u64,
-    /// these, with how often each was delivered.
+    /// The offsets of the unacknowledged records before `next`, each with its number of delivery attempts.
     pub undone: Vec<(u64, u8)>,
 }
 
@@ -76,13 +78,13 @@ const FORMAT: u32 = 1;
 pub struct Store {
     disk: Arc<dyn Disk>,
     folder: PathBuf,
-    /// It is held for as long as this is written.
+    /// Keeps the data directory locked for as long as the store can be written.
     _directory: Option<Arc<DataDirectory>>,
 }
 
-/// Appends a line.
+/// Appends `value` as a line of checksummed JSON.
 pub fn encode(out: &mut Vec<u8>, value: &impl Serialize) {
-    // Plain structs of numbers and text always serialize.
+    // Serializing a plain struct of numbers and strings cannot fail.
     let json = serde_json::to_vec(value).unwrap_or_default();
     out.extend_from_slice(format!("{:08x} ", crc32c::crc32c(&json)).as_bytes());
     out.extend_from_slice(&json);
@@ -97,7 +99,8 @@ pub fn decode<'de, T: Deserialize<'de>>(line: &'de [u8]) -> Option<T> {
 }
 
 impl Store {
-    /// Opens the folder, and reads what is kept there. What cannot be read is said, and kept aside.
+    /// Opens the store's directory and loads the saved consumers. If the positions file is corrupt, logs an error and
+    /// keeps a copy of it.
     pub fn open(
         disk: Arc<dyn Disk>,
         folder: &Path,
@@ -113,7 +116,7 @@ impl Store {
             if damaged > 0 {
                 tracing::error!(
                     damaged, file = %folder.join(ADDED).display(),
-                    "lines of new subscriptions cannot be read; these subscriptions start over"
+                    "the entries of some new subscriptions are corrupt; these subscriptions start over"
                 );
             }
         }
@@ -122,7 +125,8 @@ impl Store {
             let aside = folder.join(format!("damaged-{number}"));
             tracing::error!(
                 kept = saved.len(), file = %aside.display(),
-                "the file of subscription positions is damaged; using the readable ones, the other subscriptions start over. A copy of the file is kept"
+                "the subscription positions file is corrupt; the readable positions are used, and the other \
+                 subscriptions start over. A copy of the file is kept"
             );
             let path = folder.join(FILE);
             this.disk.rename(&path, &aside).map_err(StorageError::at(&path, "rename"))?;
@@ -145,10 +149,10 @@ impl Store {
         read().map_err(StorageError::at(&path, "read"))
     }
 
-    /// Keeps one more name. When it returns, the name is on disk. After an error the next change has to be a [`write`](Self::write): a
-    /// file is not synced again after a failed sync.
+    /// Durably adds one consumer. After an error, the next change must be a full [`write`](Self::write), because a file
+    /// must not be synced again after a failed sync.
     pub(super) fn add(&self, saved: &Saved) -> Result<(), StorageError> {
-        // A crash may have left a line without its end.
+        // Start with a newline, because a crash may have left an unterminated line.
         let (path, mut line) = (self.folder.join(ADDED), vec![b'\n']);
         encode(&mut line, saved);
         let added = || {
@@ -163,7 +167,7 @@ impl Store {
         added().map_err(StorageError::at(&path, "append to"))
     }
 
-    /// Replaces everything that is kept by the lines of `names` names. When it returns, they are on disk.
+    /// Durably replaces all saved consumers with `lines`, which describe `names` consumers.
     pub fn write<'l>(&self, names: usize, lines: impl IntoIterator<Item = &'l [u8]>) -> Result<(), StorageError> {
         let path = self.folder.join(FILE);
         let mut bytes = Vec::new();
@@ -171,7 +175,8 @@ impl Store {
         lines.into_iter().for_each(|line| bytes.extend_from_slice(line));
         let written = || {
             self.replace(&path, &bytes)?;
-            // Only now: until the rename is durable, new names are nowhere else. Left there, it would bring deleted ones back.
+            // Remove `added` only after the rename is durable, because new consumers are stored nowhere else until
+            // then. If it stayed, it would bring back deleted consumers.
             match self.disk.remove(&self.folder.join(ADDED)) {
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
                 removed => removed.and_then(|()| self.disk.sync_directory(&self.folder)),
@@ -194,7 +199,7 @@ impl Store {
         self.disk.sync_directory(&self.folder)
     }
 
-    /// Returns the keys of names with their users. Corrupt lines are skipped.
+    /// Returns the key and owner of each consumer. Skips corrupt lines.
     pub(super) fn read_owners(&self) -> Result<Vec<(String, String)>, StorageError> {
         let files = self.disk.list(&self.folder).map_err(StorageError::at(&self.folder, "list"))?;
         let bytes = if files.iter().any(|file| file == OWNERS) { self.read(OWNERS)? } else { Vec::new() };
@@ -208,7 +213,7 @@ impl Store {
     }
 }
 
-/// What lines say, and whether all of them could be read.
+/// Parses the positions file. Returns the readable entries, and whether the whole file was valid.
 fn parse(bytes: &[u8]) -> (Vec<Saved>, bool) {
     let mut lines = bytes.split(|byte| *byte == b'\n');
     let head = lines.next().and_then(decode::<Head>).filter(|head| head.format == FORMAT);
@@ -224,8 +229,8 @@ fn parse(bytes: &[u8]) -> (Vec<Saved>, bool) {
     (saved, is_whole)
 }
 
-/// Adds the names of the file `added` that `saved` lacks. Returns the number of damaged lines. The last line does not count: a crash
-/// tears that one, before its subscriber is answered.
+/// Merges the consumers from the `added` file that `saved` does not have. Returns the number of corrupt lines. A
+/// corrupt last line is not counted: a crash can tear it, and its subscriber has had no response yet.
 fn merge_added(saved: &mut Vec<Saved>, bytes: &[u8]) -> usize {
     let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
     let lines: Vec<Option<Saved>> = lines.map(decode).collect();
@@ -287,7 +292,7 @@ mod tests {
         std::fs::write(&path, &bytes).unwrap();
         assert_eq!(open().1, all[..2]);
         assert_eq!(std::fs::read(folder.join("damaged-1")).unwrap(), bytes);
-        // It was put in order.
+        // The previous open repaired the file.
         assert_eq!(open().1, all[..2]);
     }
 
@@ -309,8 +314,8 @@ mod tests {
 
         let moved = [saved("a", 20)];
         store.write(1, [&lines(&moved)[..]]).unwrap();
-        assert_eq!(open().1, moved, "a deleted name is back");
-        // As after a crash before the file was removed.
+        assert_eq!(open().1, moved, "a deleted consumer reappeared");
+        // Simulate a crash before the `added` file was removed.
         std::fs::write(folder.join(ADDED), &whole).unwrap();
         assert_eq!(open().1, [saved("a", 20), saved("b", 10)]);
     }

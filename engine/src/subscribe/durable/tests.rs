@@ -13,7 +13,7 @@ use crate::storage::disk::{Disk, FaultyDisk, RealDisk};
 use crate::storage::format::Record;
 use crate::storage::log::{EventLog, LogOptions};
 
-/// A folder with a log of some records, and the names of its readers.
+/// Test fixture: a temporary directory with an event log and its durable consumers.
 struct World {
     disk: Arc<FaultyDisk>,
     log: EventLog,
@@ -21,7 +21,7 @@ struct World {
     names: DurableConsumers,
     counters: Counters,
     clients: HashMap<ConnectionKey, Client>,
-    /// The other ends of their sockets, which nobody reads.
+    /// The peer ends of the clients' sockets, which are never read.
     peers: Vec<std::os::unix::net::UnixStream>,
     now: Nanos,
     /// Declared last, so that it outlives the log and the store.
@@ -119,7 +119,7 @@ fn nothing_is_read_beyond_what_may_be_in_flight_and_a_change_is_soon_on_disk() {
     assert_eq!((world.step(), world.offset()), (1, 0));
     assert!(world.names.done((1, 1), &[0], world.now));
     assert_eq!((world.step(), world.offset()), (1, 2));
-    assert_eq!(world.on_disk()[0].next, 0, "it was not due");
+    assert_eq!(world.on_disk()[0].next, 0, "the save was not due yet");
     world.now = world.names.due().unwrap();
     assert!(world.now <= 1_000_000_000);
     world.step();
@@ -131,10 +131,10 @@ fn nothing_is_read_beyond_what_may_be_in_flight_and_a_change_is_soon_on_disk() {
 fn a_position_that_was_cut_goes_on_where_the_log_does() {
     let mut world = World::new(3, vec![saved(50, vec![(1, 1), (40, 1)], 900)]);
     world.join(1, DURABLE).unwrap();
-    // It is told of that, and gets what was not done before the cut.
+    // The member gets a gap notice, and then the unacknowledged record from before the truncation.
     assert_eq!((world.step(), world.offset()), (0, 1));
     let client = world.clients.get_mut(&1).unwrap();
-    assert!(client.waiting_bytes() > 0, "no notice waits for the socket");
+    assert!(client.waiting_bytes() > 0, "expected a buffered gap notice");
     client.flush();
     assert_eq!(world.step(), 1);
     assert!(world.names.done((1, 1), &[1], world.now));
@@ -152,12 +152,12 @@ fn a_name_that_cannot_be_written_is_none() {
     world.join(1, DURABLE).unwrap();
     world.step();
     assert!(world.names.done((1, 1), &[0], world.now));
-    // Nor is one forgotten before it is.
+    // Likewise, a consumer stays if its deletion cannot be saved.
     world.names.leave((1, 1), world.now);
     world.disk.faults().fail_syncs(1);
     assert!(world.names.delete(None, "d").is_err());
     assert_eq!((world.on_disk().len(), world.offset()), (1, 1));
-    // What is changed while the disk fails is written when it works again.
+    // Changes made during a disk failure are saved once the disk recovers.
     world.now = world.names.due().unwrap();
     world.disk.faults().fail_syncs(1);
     world.step();
@@ -183,13 +183,13 @@ fn a_name_can_be_joined_only_with_its_own_options() {
     assert!(world.names.delete(Some(NameKind::Group), "d").unwrap_err().contains("in use"));
 }
 
-/// Positions that a cluster would keep.
+/// An in-memory stand-in for the cluster's position store.
 #[derive(Clone, Default)]
 struct Kept(Arc<std::sync::Mutex<Log>>);
 
 #[derive(Default)]
 struct Log {
-    /// In which this node leads.
+    /// The current term, if this node is the leader.
     term: Option<u64>,
     positions: std::collections::BTreeMap<String, Vec<u8>>,
 }
@@ -211,7 +211,7 @@ impl SharedPositions for Kept {
     fn save(&self, term: u64, changed: Positions) -> std::io::Result<()> {
         let mut kept = self.0.lock().unwrap();
         if kept.term != Some(term) {
-            return Err(std::io::Error::other("this node has stopped leading"));
+            return Err(std::io::Error::other("this node is no longer the leader"));
         }
         changed.into_iter().for_each(|(name, position)| _ = kept.positions.insert(name, position));
         kept.positions.retain(|_, position| !position.is_empty());
@@ -233,17 +233,17 @@ fn only_the_leader_serves_names_of_the_replicated_stream() {
     assert_eq!(
         (kept.0.lock().unwrap().positions.len(), world.on_disk().len()),
         (1, 0),
-        "it is kept before anybody is told"
+        "the consumer is saved before the join returns"
     );
     world.step();
     world.names.done((1, 1), &[0], world.now);
     world.now += SAVE_AFTER_NS;
     world.step();
 
-    // Another node leads for a while.
+    // Another node becomes the leader for a while.
     kept.0.lock().unwrap().term = None;
     world.now += SAVE_AFTER_NS;
-    assert_eq!(world.names.follow_cluster(&world.streams, world.now), [(1, 1)], "the member has to go");
+    assert_eq!(world.names.follow_cluster(&world.streams, world.now), [(1, 1)], "the member must be disconnected");
     assert_eq!(world.join(1, DURABLE), Err(NOT_LEADER));
     kept.0.lock().unwrap().term = Some(9);
     world.now += SAVE_AFTER_NS;
@@ -253,7 +253,7 @@ fn only_the_leader_serves_names_of_the_replicated_stream() {
     assert!(kept.0.lock().unwrap().positions.is_empty());
 }
 
-/// A leader whose first periodic save reaches no majority.
+/// A leader whose first periodic save does not reach a majority.
 struct CutOffOnce(Kept, std::cell::Cell<bool>);
 
 impl SharedPositions for CutOffOnce {
@@ -278,8 +278,8 @@ impl SharedPositions for CutOffOnce {
             return self.0.begin_save(term, changed);
         }
         Ok(Box::new(|patience| {
-            assert!(patience.is_zero(), "the delivery thread waits for the cluster");
-            Err(std::io::Error::other("no majority answers"))
+            assert!(patience.is_zero(), "the delivery thread must not block on the cluster");
+            Err(std::io::Error::other("timed out waiting for a majority of the nodes"))
         }))
     }
 }

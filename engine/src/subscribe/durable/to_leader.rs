@@ -1,10 +1,12 @@
 //! Replays a group's dead letters when another node serves the group.
 //!
-//! A dead letter stays on the node that was the leader when the event failed. That node finds the record in its copy of the replicated
-//! stream, and requests that the current leader reopen it for the group.
+//! A dead letter stays on the node that was the leader when the event failed. That node finds the record in its copy of
+//! the replicated stream, and requests that the current leader reopen it for the group.
 //!
-//! - **Thread**: the delivery agent's, which polls for requests and responses and never waits for another node.
-//! - **Invariant**: a dead letter leaves its queue only after a majority has the group's position with the record open.
+//!
+//! - **Thread**: the delivery agent's runner, which polls for requests and responses and never blocks on another node.
+//! - **Invariant**: a dead letter leaves its queue only after a majority has saved the group's position with the record
+//!   reopened.
 
 use std::sync::mpsc::{Receiver, TryRecvError};
 
@@ -14,30 +16,30 @@ use super::{DurableConsumers, NameKind};
 use crate::runtime::clock::Nanos;
 use crate::storage::{Returned, ReturnedLetter};
 
-/// How long to look for a leader before the dead letters are left in the queue.
+/// How long to keep trying to reach a leader before the dead letters are left in the queue.
 const TIMEOUT_NS: Nanos = 10_000_000_000;
 const RETRY_NS: Nanos = 100_000_000;
-/// Offsets in one request, which keeps it far below the size limit of messages between nodes.
+/// Maximum number of offsets per request. This keeps a request far below the size limit for messages between nodes.
 const REQUEST_OFFSETS_MAX: usize = 16_384;
 
-/// Asks the leader to redeliver one of several identical records to a group.
+/// A request for the leader to redeliver one of several identical records to a group.
 #[derive(Serialize, Deserialize)]
 struct Reopen {
     group: String,
     offsets: Vec<u64>,
 }
 
-/// Dead letters that wait for the leader.
+/// The replayed dead letters that are waiting for the leader.
 #[derive(Default)]
 pub(super) struct ToLeader {
-    /// Replay number and request of each, oldest first.
+    /// The replay number and request of each dead letter, oldest first.
     waiting: Vec<(u32, Reopen)>,
     call: Option<Call>,
     retry_at: Nanos,
     deadline: Nanos,
 }
 
-/// A request for the first `count` waiting dead letters.
+/// An outstanding request for the first `count` waiting dead letters.
 struct Call {
     count: usize,
     response: Receiver<Result<Vec<u8>, String>>,
@@ -52,7 +54,7 @@ impl ToLeader {
         self.waiting.push((letter.number, Reopen { group: letter.group, offsets }));
     }
 
-    /// Returns the size and the payload of the next request.
+    /// Returns the number of dead letters in the next request, and its payload.
     fn request(&self) -> (usize, Vec<u8>) {
         let mut offsets = 0;
         let fits = |reopen: &&Reopen| {
@@ -98,13 +100,13 @@ impl DurableConsumers {
             }
             Err(_) if now < state.deadline => state.retry_at = now + RETRY_NS,
             Err(error) => {
-                tracing::warn!(%error, "cannot return dead letters to their groups at the cluster's leader; they stay in the queue");
+                tracing::warn!(%error, "cannot replay dead letters to their groups through the cluster's leader; they stay in the queue");
                 state.waiting.drain(..).for_each(|(number, _)| letters.keep(number));
             }
         }
     }
 
-    /// Handles the next request of a node that replays dead letters.
+    /// Handles the next request from a node that is replaying dead letters.
     pub(super) fn serve_other_nodes(&mut self) {
         if let Some((request, respond)) = self.cluster.as_ref().and_then(|cluster| cluster.positions.take_call()) {
             respond(self.reopen_all(&request));
@@ -122,7 +124,8 @@ impl DurableConsumers {
         serde_json::to_vec(&outcomes).map_err(|error| error.to_string())
     }
 
-    /// Returns whether the group will get the record. It may be open already, if an earlier response was lost.
+    /// Reopens a record for a replicated group, and returns whether the group will receive it. The record may already
+    /// be open if an earlier response was lost.
     fn reopen_shared(&mut self, Reopen { group, offsets }: &Reopen) -> bool {
         let name = |kind| self.ids.get(&(kind, true, group.as_str().into())).copied();
         let Some(id) = name(NameKind::Group).or_else(|| name(NameKind::Durable)) else { return false };

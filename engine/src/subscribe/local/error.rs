@@ -1,25 +1,26 @@
-//! What can go wrong with a subscription.
+//! The error type for in-process subscriptions.
 
 use std::fmt;
 
 use crate::subscribe::Refusal;
 
-/// Why a subscription did not begin, or gives no event.
+/// An error from creating a subscription or receiving its next event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SubscribeError {
-    /// The engine refuses the subscription, or what was said of an event. The code is that of the protocol, such as `durable_in_use`.
+    /// The engine refused the subscription or an acknowledgement. `code` is a protocol error code, such as
+    /// `durable_in_use`.
     Refused {
         /// Machine-readable error code.
         code: String,
         /// Human-readable explanation.
         message: String,
     },
-    /// Nothing came in time; the subscription goes on.
+    /// No event arrived before the timeout. The subscription is still active.
     Timeout,
-    /// The engine has ended, or the subscription was closed.
+    /// The engine has stopped, or the subscription was closed.
     Ended,
-    /// The system gave no socket, or an error of it.
+    /// The subscription's socket could not be created, or failed.
     Socket(String),
 }
 
@@ -27,8 +28,8 @@ impl fmt::Display for SubscribeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Refused { message, .. } => f.write_str(message),
-            Self::Timeout => f.write_str("no event came in time"),
-            Self::Ended => f.write_str("the engine has ended"),
+            Self::Timeout => f.write_str("timed out waiting for an event"),
+            Self::Ended => f.write_str("the engine has stopped"),
             Self::Socket(what) => f.write_str(what),
         }
     }

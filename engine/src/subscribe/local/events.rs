@@ -1,4 +1,4 @@
-//! The events of a subscription, and what a subscriber says of them.
+//! Receives and acknowledges the events of an in-process subscription.
 
 use std::io;
 use std::net::Shutdown;
@@ -16,14 +16,14 @@ use crate::subscribe::client_request::ClientRequest;
 use crate::subscribe::link::{Message, SubscriptionLink};
 use crate::subscribe::request::Request;
 
-/// The events of a subscription, as they come: an iterator that waits, and ends when the engine does. Dropping it ends the
+/// A blocking iterator over the events of a subscription. It finishes when the engine stops. Dropping it closes the
 /// subscription.
 pub struct Events {
     incoming: Incoming,
     handle: EventsHandle,
 }
 
-/// Steers a subscription from other threads.
+/// A handle for closing a subscription or acknowledging its events from other threads.
 #[derive(Clone)]
 pub struct EventsHandle(Arc<Shared>);
 
@@ -69,7 +69,7 @@ impl Events {
         Self { incoming, handle }
     }
 
-    /// Waits for the engine's answer.
+    /// Waits for the engine's response to the subscribe request.
     pub(super) fn accepted(&mut self) -> Result<(), SubscribeError> {
         match self.incoming.next(None)? {
             Frame::Control(topic, payload) if topic != b"$esc/ok" => Err(refused(&payload)),
@@ -77,17 +77,18 @@ impl Events {
         }
     }
 
-    /// For other threads.
+    /// Returns a handle that other threads can use.
     pub fn handle(&self) -> EventsHandle {
         self.handle.clone()
     }
 
-    /// The next item. [`Timeout`](SubscribeError::Timeout) if there is none within `patience`; the subscription goes on.
+    /// Returns the next item, or [`Timeout`](SubscribeError::Timeout) if none arrives within `patience`. The
+    /// subscription stays active after a timeout.
     pub fn next_within(&mut self, patience: Duration) -> Result<Item, SubscribeError> {
         self.item(Instant::now().checked_add(patience))
     }
 
-    /// Marks an event of a durable name or a group as done, so that the engine does not deliver it again.
+    /// Acknowledges an event of a durable subscription or consumer group, so that the engine does not redeliver it.
     pub fn done(&self, event: &Delivered) -> Result<(), SubscribeError> {
         self.handle.done(event)
     }
@@ -112,7 +113,7 @@ impl Events {
                     b"$esc/dropped" => Item::Dropped(read::<Lost>(&payload)?.count),
                     b"$esc/error" => return Err(refused(&payload)),
                     b"$esc/taken_over" => {
-                        let message = "another subscriber has taken the durable name".to_owned();
+                        let message = "another subscriber has taken over the durable subscription".to_owned();
                         return Err(SubscribeError::Refused { code: "taken_over".to_owned(), message });
                     }
                     _ => continue,
@@ -156,16 +157,17 @@ impl EventsHandle {
         Self(Arc::new(Shared { link, connection, socket, is_closed: AtomicBool::new(false) }))
     }
 
-    /// Ends the subscription, also while another thread waits for its next event. A durable name keeps its position.
+    /// Closes the subscription, even while another thread is waiting for its next event. A durable subscription keeps
+    /// its position.
     pub fn close(&self) {
         if !self.0.is_closed.swap(true, Ordering::AcqRel) {
             self.0.link.send_surely(Message::Closed { connection: self.0.connection, stays: false });
         }
-        // Wakes that thread.
+        // Wake any thread that is blocked reading the socket.
         let _ = self.0.socket.shutdown(Shutdown::Both);
     }
 
-    /// Marks an event of a durable name or a group as done, so that the engine does not deliver it again.
+    /// Acknowledges an event of a durable subscription or consumer group, so that the engine does not redeliver it.
     pub fn done(&self, event: &Delivered) -> Result<(), SubscribeError> {
         let offset = offset_of(event)?;
         self.tell(ClientRequest::Released(Request::Done { sub: SUB, offsets: vec![offset] }));
@@ -179,7 +181,7 @@ impl EventsHandle {
         Ok(())
     }
 
-    /// Asks for more time for an event of a group, which would otherwise go to another member.
+    /// Restarts the ack timeout of a consumer group's event, so that it is not redelivered to another member yet.
     pub fn working(&self, event: &Delivered) -> Result<(), SubscribeError> {
         let offset = offset_of(event)?;
         self.tell(ClientRequest::Working { sub: SUB, offset });
@@ -195,7 +197,8 @@ impl EventsHandle {
 fn offset_of(event: &Delivered) -> Result<u64, SubscribeError> {
     let refused = || SubscribeError::Refused {
         code: "bad_request".to_owned(),
-        message: "the event is in no log: only those of a durable name or a group are done".to_owned(),
+        message: "the event is not logged: only events of a durable subscription or group can be acknowledged"
+            .to_owned(),
     };
     event.position.map(|position| position.offset).ok_or_else(refused)
 }

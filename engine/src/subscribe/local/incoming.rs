@@ -1,4 +1,4 @@
-//! Reads frames of the delivery agent. A wait that is given up loses nothing: what has come of a frame stays here.
+//! Reads the frames that the delivery agent sends. A timeout loses no data, because a partial frame stays buffered.
 
 use std::io::{ErrorKind, Read as _};
 use std::os::unix::net::UnixStream;
@@ -21,9 +21,9 @@ pub(super) enum Frame {
 pub(super) struct Incoming {
     socket: UnixStream,
     buffer: Vec<u8>,
-    /// Of the buffer, what was taken.
+    /// Number of bytes at the start of `buffer` that have been consumed.
     taken: usize,
-    /// The socket's own limit.
+    /// The read timeout that is currently set on the socket.
     timeout: Option<Duration>,
 }
 
@@ -32,7 +32,7 @@ impl Incoming {
         Self { socket, buffer: Vec::new(), taken: 0, timeout: None }
     }
 
-    /// The next frame, or [`Timeout`](SubscribeError::Timeout) when there is none by then.
+    /// Returns the next frame, or [`Timeout`](SubscribeError::Timeout) if none arrives before `deadline`.
     pub fn next(&mut self, deadline: Option<Instant>) -> Result<Frame, SubscribeError> {
         loop {
             if let Some((length, rest)) = self.buffer[self.taken..].split_first_chunk::<LENGTH_BYTES>()
@@ -50,7 +50,7 @@ impl Incoming {
         let socket = |error: std::io::Error| SubscribeError::Socket(error.to_string());
         self.buffer.drain(..std::mem::take(&mut self.taken));
         let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        // A socket does not take zero. What is there already comes also when the time is over.
+        // A socket timeout cannot be zero. A minimal one also lets buffered data be read after the deadline.
         let left = left.map(|left| left.max(Duration::from_micros(1)));
         if left != self.timeout {
             self.socket.set_read_timeout(left).map_err(socket)?;
@@ -75,7 +75,7 @@ impl Incoming {
     }
 }
 
-/// Takes a frame apart, given as the bytes behind its length field. It is the engine's own.
+/// Parses a frame that the engine encoded. `body` is the frame without its length field.
 fn parse(body: &[u8]) -> Option<Frame> {
     let header = body.first_chunk::<HEADER_BYTES>()?;
     let shape = Shape::from_header(*header);

@@ -1,5 +1,5 @@
-//! Subscriptions of the process that the engine runs in: a socket pair takes the place of a connection, and everything else is as for
-//! others.
+//! Subscriptions from the process that embeds the engine. They use a socket pair instead of a TCP connection, and
+//! otherwise work like any other subscription.
 
 mod error;
 mod events;
@@ -20,29 +20,31 @@ use super::write_lock::WriteLock;
 use crate::frame::Class;
 use crate::storage::Position;
 
-/// Keys above those of connections over TCP.
+/// The first connection key for in-process subscribers, above all keys of TCP connections.
 const LOCAL: u64 = 1 << 32;
 static NEXT: AtomicU64 = AtomicU64::new(LOCAL);
 const SUB: u32 = 0;
 
-/// Which events are wanted, and from where on.
+/// Describes which events to receive, and where to start.
 ///
-/// Without a log, and by default, it begins with what ends from now on.
+/// By default, and always without an event log, a subscription receives only the events that complete after it was
+/// created.
 #[derive(Clone, Debug)]
 pub struct Subscription {
     filter: String,
     classes: Option<[bool; 3]>,
-    /// As a client over TCP would ask, but for the classes.
+    /// The keys of the equivalent `$esc/subscribe` request, other than the filter and classes.
     more: Map<String, Value>,
 }
 
 impl Subscription {
-    /// Events whose topics match: `+` stands for one level, `#` at the end for all that follow.
+    /// Subscribes to the topics that match `filter`. `+` matches one level, and a trailing `#` matches all remaining
+    /// levels.
     pub fn to(filter: impl Into<String>) -> Self {
         Self { filter: filter.into(), classes: None, more: Map::new() }
     }
 
-    /// Only events of these classes.
+    /// Limits the subscription to events of these classes.
     pub fn classes(mut self, classes: impl IntoIterator<Item = Class>) -> Self {
         let mut wanted = [false; 3];
         classes.into_iter().for_each(|class| wanted[class as usize] = true);
@@ -50,49 +52,53 @@ impl Subscription {
         self
     }
 
-    /// From the oldest record that the event log keeps.
+    /// Starts at the oldest record in the event log.
     pub fn from_earliest(self) -> Self {
         self.with("start", "earliest")
     }
 
-    /// From the last record in the event log that matches.
+    /// Starts at the last matching record in the event log.
     pub fn from_latest(self) -> Self {
         self.with("start", "latest")
     }
 
-    /// From a position of a stream, which is part of each logged event; `default` is the stream of topics that no other has.
+    /// Starts at `position` in `stream`. Every logged event carries its position. Topics that are not assigned to a
+    /// stream are in the stream `default`.
     pub fn from_position(self, stream: impl Into<String>, position: Position) -> Self {
         let Position { epoch, offset } = position;
         self.with("start", json!({"stream": stream.into(), "epoch": epoch, "offset": offset}))
     }
 
-    /// From the first record that is not older; nanoseconds since the UNIX epoch.
+    /// Starts at the first record at or after `time_ns`, in nanoseconds since the Unix epoch.
     pub fn from_time(self, time_ns: u64) -> Self {
         self.with("start", json!({ "time_ns": time_ns }))
     }
 
-    /// Only events in this stream of the event log. A new durable name or group keeps it.
+    /// Limits the subscription to one stream of the event log. A new durable subscription or group stays bound to that
+    /// stream.
     pub fn stream(self, name: impl Into<String>) -> Self {
         self.with("stream", name.into())
     }
 
-    /// Lets the engine keep the position under this name, also over restarts: events that are not [done](Events::done) are delivered
-    /// again. The start counts only for a new name.
+    /// Makes the subscription durable. The engine stores its position under `name`, even across restarts, and
+    /// redelivers events that are not [acknowledged](Events::done). The start position applies only if the name is new.
     pub fn durable(self, name: impl Into<String>) -> Self {
         self.with("durable", name.into())
     }
 
-    /// The same for several members, in this process or over TCP: each event goes to one of them.
+    /// Joins the consumer group `name`. A group is like a durable subscription with several members, in this process or
+    /// over TCP. Each event is delivered to one member.
     pub fn group(self, name: impl Into<String>) -> Self {
         self.with("group", name.into())
     }
 
-    /// Takes the durable name from the subscriber that has it.
+    /// Takes over the durable subscription from its current subscriber.
     pub fn take_over(self) -> Self {
         self.with("take_over", true)
     }
 
-    /// How many events of a durable name or a group may be delivered here and not done. Default: 1024.
+    /// Sets the maximum number of unacknowledged events for a durable subscription or group member. The default is
+    /// 1024.
     pub fn max_in_flight(self, events: u32) -> Self {
         self.with("max_in_flight", events)
     }
@@ -102,7 +108,7 @@ impl Subscription {
         self
     }
 
-    /// The request that a client would send: so that the same rules hold.
+    /// Builds and parses the request that a TCP client would send, so that the same validation applies.
     fn request(self) -> Result<ClientRequest, SubscribeError> {
         let Self { filter, classes, mut more } = self;
         more.insert("sub".into(), SUB.into());
@@ -117,14 +123,14 @@ impl Subscription {
         if let ClientRequest::Released(Request::Subscribe(subscribe)) | ClientRequest::TakeOver(subscribe) =
             &mut request
         {
-            // No class at all is a subscription to nothing.
+            // Unlike a TCP client, a local subscriber may pass an empty class list, which matches nothing.
             subscribe.classes = classes;
         }
         Ok(request)
     }
 }
 
-/// An event that was subscribed.
+/// An event delivered to a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivered {
     /// Topic that the event was published to.
@@ -135,20 +141,20 @@ pub struct Delivered {
     pub class: Class,
     /// Event id used for deduplication. `None` if the event has no id.
     pub id: Option<[u8; 16]>,
-    /// Nanoseconds since the UNIX epoch, by the sender's clock.
+    /// The time at which the event was sent, in nanoseconds since the Unix epoch on the sender's clock.
     pub sent_time_ns: Option<u64>,
-    /// Nanoseconds since the UNIX epoch.
+    /// The time at which the engine received the event, in nanoseconds since the Unix epoch.
     pub received_ns: u64,
-    /// Where it is in its stream of the log; `None`: in none.
+    /// The event's position in its stream, or `None` if it is not logged.
     pub position: Option<Position>,
 }
 
-/// What comes out of a subscription.
+/// An item that a subscription yields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
     /// An event that matches the subscription.
     Event(Delivered),
-    /// Records of a stream that are not kept any more: from `from` on, before `to`.
+    /// A range of records that the stream no longer has.
     Gap {
         /// Name of the stream.
         stream: String,
@@ -161,10 +167,10 @@ pub enum Item {
     Dropped(u64),
 }
 
-/// Subscribes, and returns when the engine has accepted.
+/// Creates a subscription, and blocks until the engine has accepted it.
 pub(crate) fn subscribe(link: &SubscriptionLink, wanted: Subscription) -> Result<Events, SubscribeError> {
     let request = wanted.request()?;
-    let socket = |error: std::io::Error| SubscribeError::Socket(format!("a socket pair: {error}"));
+    let socket = |error: std::io::Error| SubscribeError::Socket(format!("cannot create a socket pair: {error}"));
     let (ours, theirs) = UnixStream::pair().map_err(socket)?;
     let connection = NEXT.fetch_add(1, Ordering::Relaxed);
     let handle = EventsHandle::new(link.clone(), connection, ours.try_clone().map_err(socket)?);

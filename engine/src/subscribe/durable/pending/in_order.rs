@@ -1,12 +1,14 @@
-//! An ordered map for keys that nearly always come in order, and go soon after.
+//! An ordered map that is optimized for keys that are almost always inserted in order and removed soon afterwards.
 //!
-//! What comes in order lies in a ring, where nothing moves and the place of a key can mostly be computed; the rest is in a search tree.
-//! A key that goes leaves its place empty until all before it have gone, too, or most places are empty.
+//! In-order keys are stored in a ring buffer, where a key's index can usually be computed directly. Other keys go into
+//! a B-tree. A removed key leaves an empty entry in the ring until all earlier keys are removed too, or until most
+//! entries are empty.
 
 use std::collections::{BTreeMap, VecDeque};
 
 pub trait Key: Copy + Ord {
-    /// A guess at its place behind the first key: right if keys are consecutive.
+    /// Estimates this key's index in a ring that starts with `first`. The estimate is exact if the keys are
+    /// consecutive.
     fn distance(self, first: Self) -> usize;
 }
 
@@ -16,21 +18,21 @@ impl Key for u64 {
     }
 }
 
-/// A time, and something that happens then.
+/// A timer key, consisting of a deadline and an offset.
 impl Key for (u64, u64) {
     fn distance(self, first: Self) -> usize {
         self.1.distance(first.1)
     }
 }
 
-/// Fewer places than this are not worth a look.
+/// A ring with at most this many entries is never compacted.
 const PLACES_MIN: usize = 64;
 
 #[derive(Debug)]
 pub struct InOrder<K, V> {
-    /// The first place is not empty.
+    /// The in-order entries. The first entry is never empty.
     ring: VecDeque<(K, Option<V>)>,
-    /// Places that are not empty.
+    /// Number of non-empty entries in `ring`.
     in_ring: usize,
     others: BTreeMap<K, V>,
 }
@@ -44,7 +46,7 @@ impl<K: Key, V> InOrder<K, V> {
         self.in_ring + self.others.len()
     }
 
-    /// The place of a key that has one, be it empty.
+    /// Returns the index of `key` in the ring, even if its entry is empty.
     #[inline]
     fn place(&self, key: K) -> Option<usize> {
         let ((first, _), (last, _)) = (self.ring.front()?, self.ring.back()?);
@@ -110,7 +112,7 @@ impl<K: Key, V> InOrder<K, V> {
         }
     }
 
-    /// What is there from a key on, in order.
+    /// Iterates over the entries from key `from` onwards, in order.
     pub fn range(&self, from: K) -> impl Iterator<Item = (K, &V)> {
         let start = self.ring.partition_point(|(key, _)| *key < from);
         let mut ring = self.ring.range(start..).filter_map(|(key, value)| Some((*key, value.as_ref()?))).peekable();
@@ -129,12 +131,12 @@ mod tests {
 
     use super::*;
 
-    /// What is done with a key.
+    /// An operation on the map.
     #[derive(Clone, Copy, Debug)]
     enum Step {
-        /// The next one, after a gap.
+        /// Inserts the last appended key plus this increment.
         Append(u64),
-        /// Any, be it there or not.
+        /// Inserts an arbitrary key, which may already exist.
         Insert(u64),
         Remove(u64),
         RemoveFirst,
@@ -195,7 +197,7 @@ mod tests {
             map.insert((5 + key / 10, key), ());
             map.remove((5 + key / 10, key));
         }
-        assert!(map.ring.len() <= PLACES_MIN + 1, "{} places", map.ring.len());
+        assert!(map.ring.len() <= PLACES_MIN + 1, "{} entries", map.ring.len());
         assert_eq!(map.range((0, 0)).count(), 1);
     }
 }

@@ -1,32 +1,32 @@
-//! One member of a consumer, and what shows whether it works.
+//! One member of a consumer, with the state that shows whether it is making progress.
 
 use super::in_order::InOrder;
 use crate::runtime::clock::Nanos;
 use crate::subscribe::fan_out::Rendered;
 use crate::subscribe::link::ConnectionKey;
 
-/// A connection and the number that its subscription has there.
+/// Identifies a member by its connection and its subscription number on that connection.
 pub type Key = (ConnectionKey, u32);
 
 #[derive(Debug)]
 pub struct Member {
     pub key: Key,
     pub max_in_flight: u32,
-    /// Of a group: when a record is delivered again.
+    /// The time after which an unacknowledged record is redelivered. Set only for groups.
     pub ack_wait: Option<Nanos>,
-    /// Of a group: how many deliveries of a record may fail.
+    /// Number of failed deliveries after which a record is dead-lettered. Set only for groups.
     pub max_deliveries: Option<u8>,
-    /// Its socket takes something.
+    /// Whether the member's socket can accept more data.
     pub is_open: bool,
-    /// Frames that are to be sent to it.
+    /// The encoded frames to send to the member.
     pub out: Rendered,
-    /// Offsets of the records that it has, by the turn in which it got them.
+    /// The offsets of the records that the member holds, keyed by delivery sequence number.
     pub(super) held: InOrder<u64, u64>,
-    /// It has looked at every record that it got before this turn, as what it acknowledged shows.
+    /// The member's acks show that it has seen every delivery with a lower sequence number than this.
     pub(super) seen: u64,
-    /// It has acknowledged something since it joined, or since it timed out.
+    /// Whether the member has acknowledged anything since it joined or last timed out.
     pub(super) acknowledges: bool,
-    /// It has timed out, and acknowledged nothing since.
+    /// Whether the member has timed out and acknowledged nothing since.
     pub(super) is_late: bool,
 }
 
@@ -50,7 +50,8 @@ impl Member {
         self.is_open && self.held.len() < self.max_in_flight as usize
     }
 
-    /// Turn of the record that it has had longest without having looked at a later one: the one that it is working on.
+    /// Returns the sequence number of the record that the member is presumably processing: the oldest one after its
+    /// latest ack.
     pub(super) fn working_on(&self) -> Option<u64> {
         self.held.range(self.seen).next().map(|(turn, _)| turn)
     }

@@ -1,4 +1,4 @@
-//! Pending deliveries against a model that knows no shortcuts: a map of what each record is, and one of the members.
+//! Tests `PendingDeliveries` against a naive model, which keeps one map of record states and one of members.
 
 mod rules;
 
@@ -29,13 +29,13 @@ struct Known {
     most: usize,
     wait: Option<Nanos>,
     attempts_max: Option<u8>,
-    /// Of the latest record that it has done.
+    /// The sequence number of the latest delivery that the member has acknowledged.
     done_turn: u64,
     works: bool,
     is_late: bool,
 }
 
-/// What a consumer is like in one run.
+/// The kind of consumer that a run simulates.
 #[derive(Clone, Copy, Debug)]
 struct Rules {
     is_group: bool,
@@ -51,7 +51,7 @@ struct World {
     records: BTreeMap<u64, Record>,
     members: BTreeMap<Key, Known>,
     joined: ConnectionKey,
-    /// The member that had a topic last, since any came, went, stopped working or worked again.
+    /// The member that last received each topic. Cleared whenever a member joins, leaves, times out or recovers.
     owners: HashMap<u64, Key>,
     dead: Vec<u64>,
     relieved: usize,
@@ -106,7 +106,7 @@ impl World {
         record.is = if is_over { Is::Condemned } else { Is::Waiting };
     }
 
-    /// Records of a member, in the order in which it got them.
+    /// Returns the records that a member holds, in delivery order.
     fn held_by(&self, key: Key) -> Vec<(u64, u64)> {
         let its = |(offset, record): (&u64, &Record)| match record.is {
             Is::With { key: its, turn, .. } if its == key => Some((turn, *offset)),
@@ -117,7 +117,7 @@ impl World {
         held
     }
 
-    /// Those behind the last one that it has done.
+    /// Returns the records that a member received after the last one that it acknowledged.
     fn unseen(&self, key: Key) -> Vec<(u64, u64)> {
         let done_turn = self.members[&key].done_turn;
         self.held_by(key).into_iter().filter(|(turn, _)| *turn > done_turn).collect()
@@ -156,7 +156,7 @@ impl World {
             let (unseen, others_work) = (self.unseen(key), self.others_work(key));
             let is_judged = self.members[&key].works || others_work;
             let is_seen = unseen.iter().all(|(_, unseen)| *unseen != offset);
-            // Behind one that it has had longer, it has only waited.
+            // A record that is queued behind an older one has only been waiting, so it has not failed.
             let is_waiting = is_judged && !is_seen && unseen[0].1 != offset;
             if !is_waiting {
                 self.take_back(offset, key, true);
@@ -192,22 +192,25 @@ impl World {
         let known = self.members[&key];
         self.turn += 1;
         let record = self.records.get_mut(&offset).unwrap();
-        assert_eq!(record.is, Is::Waiting, "record {offset} goes to {key:?} as well");
+        assert_eq!(record.is, Is::Waiting, "record {offset} was also delivered to {key:?}");
         (record.deliveries, record.attempts) = (record.deliveries + 1, record.attempts + 1);
         assert_eq!(delivery, record.deliveries);
         record.is = Is::With { key, turn: self.turn, due: known.wait.map(|wait| self.now + wait) };
-        assert!(self.held_by(key).len() <= known.most, "{key:?} has more than it may");
-        assert!(!known.is_late || !self.others_work(key), "{key:?} does not work, and others do");
+        assert!(self.held_by(key).len() <= known.most, "{key:?} exceeds its max_in_flight");
+        assert!(
+            !known.is_late || !self.others_work(key),
+            "{key:?} received a record although it timed out and others are healthy"
+        );
         if self.rules.by_topic {
             let its = topic(offset);
             let is_before =
                 |(other, record): (&u64, &Record)| topic(*other) == its && record.is != Is::Ended && *other < offset;
-            assert!(!self.records.iter().any(is_before), "record {offset} overtakes one of its topic");
-            assert_eq!(*self.owners.entry(its).or_insert(key), key, "topic {its} has moved");
+            assert!(!self.records.iter().any(is_before), "record {offset} overtook an earlier record of its topic");
+            assert_eq!(*self.owners.entry(its).or_insert(key), key, "topic {its} moved to another member");
         }
     }
 
-    /// As the delivery agent does: those that come again, then new ones.
+    /// Delivers records as the delivery agent does: redeliveries first, then new records.
     fn give(&mut self) {
         let mut from = 0;
         while let Some(offset) = self.pending.next_ready(from) {
@@ -220,7 +223,7 @@ impl World {
             budget -= 1;
             let offset = self.pending.next();
             if self.random.u64(..4) == 0 {
-                // It is for somebody else.
+                // This record does not match the consumer's filter.
                 self.pending.set_next(offset + 1);
                 continue;
             }
@@ -230,7 +233,7 @@ impl World {
         }
     }
 
-    /// A member does some of its records, or one that it had.
+    /// Has a random member acknowledge some of its records, and the oldest delivered one, which it may no longer hold.
     fn done(&mut self) {
         let Some(key) = self.any_member() else { return };
         let mut done: Vec<u64> = self.held_by(key).into_iter().map(|(_, offset)| offset).collect();
@@ -247,7 +250,7 @@ impl World {
             }
             record.is = Is::Ended;
             assert!(self.pending.done(key, *offset));
-            assert!(!self.pending.done(key, *offset), "it was done");
+            assert!(!self.pending.done(key, *offset), "a second ack must be ignored");
         }
         if !done.is_empty() {
             self.pending.acknowledged(key, self.now);
@@ -261,7 +264,7 @@ impl World {
                 self.owners.clear();
             }
         }
-        // Nobody can do what was not given.
+        // A record that was never delivered cannot be acknowledged.
         let never = self.records.iter().find(|(_, record)| record.is == Is::Waiting && record.deliveries == 0);
         assert!(never.is_none_or(|(offset, _)| !self.pending.done(key, *offset)));
     }
@@ -270,14 +273,17 @@ impl World {
         while let Some(offset) = self.pending.next_condemned() {
             assert_eq!(self.records[&offset].is, Is::Condemned);
             self.pending.leaves(offset);
-            assert!(self.pending.position() <= offset, "it is not in the dead letter queue yet");
+            assert!(
+                self.pending.position() <= offset,
+                "the position must not pass a record before its dead letter is durable"
+            );
             self.pending.end(offset);
             self.records.get_mut(&offset).unwrap().is = Is::Ended;
             self.dead.push(offset);
         }
     }
 
-    /// What is on disk is read back.
+    /// Simulates a restart from the saved state.
     fn restart(&mut self) {
         let undone: Vec<(u64, u8)> = self.pending.undone().collect();
         self.pending = PendingDeliveries::new(self.rules.by_topic, self.pending.next(), undone);
@@ -314,7 +320,7 @@ impl World {
             }
             self.check();
         }
-        // In the end one member comes and does everything.
+        // Finally, a single member joins and acknowledges everything.
         while !self.members.is_empty() {
             self.leave();
         }
@@ -329,7 +335,11 @@ impl World {
             self.done();
             self.check();
         }
-        assert_eq!((self.pending.next(), self.pending.position()), (RECORDS, RECORDS), "something was left");
+        assert_eq!(
+            (self.pending.next(), self.pending.position()),
+            (RECORDS, RECORDS),
+            "some records were never completed"
+        );
         assert!(self.records.values().all(|record| record.is == Is::Ended));
         assert!(self.pending.chains.is_empty() && self.pending.timers.first().is_none() && self.pending.unread == 0);
     }
@@ -347,5 +357,8 @@ fn every_record_is_done_or_dead_lettered_and_no_two_members_have_it() {
             relieved += world.relieved;
         }
     }
-    assert!(dead > 50 && relieved > 50, "the runs were too easy: {dead} dead letters, {relieved} relieved");
+    assert!(
+        dead > 50 && relieved > 50,
+        "the runs exercised too few failures: {dead} dead letters, {relieved} reassigned"
+    );
 }

@@ -1,22 +1,23 @@
-//! Members that do not answer in time, and what becomes of the records that they have.
+//! Handles ack timeouts, and reassigns the records of members that time out.
 //!
-//! A member works on its records in the order in which it got them. When one is not done in time, the records behind it have only
-//! waited. So the timeout is a failed attempt of that one record; the others go to members that work, as if they had never left.
+//! A member is assumed to process its records in delivery order. When one record times out, the records after it have
+//! only been waiting in line. The timeout therefore counts as a failed attempt for that record only. The others are
+//! reassigned to healthy members without counting an attempt.
 //!
 //! ```text
-//!   has:      7 done   8 timed out   9   10   11
+//!   holds:    7 done   8 timed out   9   10   11
 //!                      │             └────┴────┴─► other members, not counted
 //!                      └─► another member, counted
 //! ```
 //!
-//! That needs a member that works. Where none has acknowledged anything since its last timeout, each record has its own wait, and each
-//! end of one is a failed attempt.
+//! This requires a healthy member. If no member has acknowledged anything since its last timeout, each record times out
+//! separately, and every timeout counts as a failed attempt.
 
 use super::{Key, Open, PendingDeliveries, State};
 use crate::runtime::clock::Nanos;
 
 impl PendingDeliveries {
-    /// Takes back what was not done in time. Returns whether anything was.
+    /// Takes back the records whose ack timeout has expired. Returns whether there were any.
     pub fn expire(&mut self, now: Nanos) -> bool {
         let mut any = false;
         while let Some((due, offset)) = self.timers.first().map(|(timer, ())| timer).filter(|(due, _)| *due <= now) {
@@ -37,7 +38,7 @@ impl PendingDeliveries {
         let others_work = self.others_acknowledge(index);
         let member = &mut self.members[index];
         if turn < member.seen {
-            // It has gone on to later ones and left this one undone.
+            // The member has acknowledged later records and skipped this one.
             return self.take_back(offset, true);
         }
         if !others_work && !member.acknowledges {
@@ -50,14 +51,15 @@ impl PendingDeliveries {
             self.acknowledging -= usize::from(std::mem::take(&mut member.acknowledges));
             self.take_back(offset, true);
         } else {
-            // It has asked for more time for an earlier one.
+            // The member has requested more time for an earlier record.
             member.is_late |= others_work;
         }
         let behind = working_on.map_or(turn, |working_on| working_on + 1);
         self.relieve(index, behind, now);
     }
 
-    /// Gives what a member got from a turn on to others, uncounted. Where no other works it stays, and its wait begins anew.
+    /// Reassigns a member's deliveries from sequence number `from` onwards, without counting an attempt. If no other
+    /// member is healthy, the member keeps them and their timeouts restart.
     fn relieve(&mut self, index: usize, from: u64, now: Nanos) {
         let others_work = self.others_acknowledge(index);
         let waiting: Vec<u64> = self.members[index].held.range(from).map(|(_, offset)| *offset).collect();
@@ -79,8 +81,8 @@ impl PendingDeliveries {
         }
     }
 
-    /// A member has acknowledged something, be it late: it works, and gets new records. Members that have timed out give up what they
-    /// still have.
+    /// Marks a member as healthy after any ack, even a late one, so that it receives new records. The records that
+    /// timed-out members still hold are then reassigned.
     pub fn acknowledged(&mut self, key: Key, now: Nanos) {
         let Some(index) = self.index_of(key) else { return };
         let member = &mut self.members[index];
@@ -97,7 +99,8 @@ impl PendingDeliveries {
         }
     }
 
-    /// A member needs more time for a record that it has. False: it does not have it, or no time is measured.
+    /// Restarts the ack timeout of a record that the member holds. Returns `false` if it does not hold the record, or
+    /// the record has no timeout.
     pub fn working(&mut self, key: Key, offset: u64, now: Nanos) -> bool {
         let Some(State::Given { to, turn, due: Some(_) }) = self.open.get(offset).map(|open| open.state) else {
             return false;
@@ -109,7 +112,7 @@ impl PendingDeliveries {
         true
     }
 
-    /// Whether members other than this one acknowledge what they get.
+    /// Returns whether any member other than the one at `index` is acknowledging its records.
     pub(super) fn others_acknowledge(&self, index: usize) -> bool {
         self.acknowledging > usize::from(self.members[index].acknowledges)
     }

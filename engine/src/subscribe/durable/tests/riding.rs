@@ -1,11 +1,11 @@
-//! Names that ride with a convoy sleep, and miss nothing by it.
+//! Tests that consumers on a shared reader can sleep without missing records.
 
 use super::*;
 
 const NAMES: u64 = 6;
 const ACK_WAIT_NS: Nanos = 5_000_000_000;
 
-/// Each connection has a group for the topic of its number, at the end of an empty log.
+/// Creates one group per connection at the end of an empty log. Each group's topic is its connection number.
 fn riding() -> World {
     let mut world = World::new(0, Vec::new());
     for name in 0..NAMES {
@@ -61,7 +61,7 @@ fn a_timer_wakes_a_sleeping_group() {
     world.now += SAVE_AFTER_NS;
     assert_eq!((world.step(), world.names.due()), (0, Some(ACK_WAIT_NS)));
     world.now = ACK_WAIT_NS;
-    assert_eq!(world.step(), 1, "it is redelivered");
+    assert_eq!(world.step(), 1, "the record is redelivered");
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn a_name_whose_member_leaves_keeps_its_place() {
     world.join(1, r#"{"sub":1,"filter":"1","group":"g1"}"#).unwrap();
     assert_eq!((world.step(), world.step()), (1, 0));
     append(&mut world.log, "1", 1);
-    assert_eq!(world.step(), 1, "its filter counts once");
+    assert_eq!(world.step(), 1, "the filter must match only once after rejoining");
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn every_sleeping_name_is_told_of_damage() {
     std::os::unix::fs::FileExt::write_all_at(&file, b"damage", crate::storage::format::HEADER_BYTES as u64 + 16)
         .unwrap();
     assert_eq!(world.step(), 0);
-    assert!(world.clients.values().all(|client| client.waiting_bytes() > 0), "a notice waits for each socket");
+    assert!(world.clients.values().all(|client| client.waiting_bytes() > 0), "every socket has a buffered gap notice");
     world.clients.values_mut().for_each(|client| _ = client.flush());
     assert_eq!((world.step(), world.offsets()), (1, vec![2, 1, 2, 2, 2, 2]));
 }

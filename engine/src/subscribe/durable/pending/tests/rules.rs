@@ -1,4 +1,4 @@
-//! The rules one by one.
+//! Tests each delivery rule separately.
 
 use super::super::*;
 use crate::subscribe::link::ConnectionKey;
@@ -17,18 +17,18 @@ fn group(members: ConnectionKey, most: u32) -> PendingDeliveries {
     pending
 }
 
-/// Delivers the first records, all at time 0.
+/// Delivers the first `count` records, all at time 0.
 fn take_in(pending: &mut PendingDeliveries, count: u64) {
     (0..count).for_each(|offset| assert!(pending.take_in(offset, offset, 0).is_some()));
 }
 
-/// A member acknowledges records.
+/// Acknowledges `offsets` on behalf of a member.
 fn done(pending: &mut PendingDeliveries, number: ConnectionKey, offsets: &[u64], now: Nanos) {
     offsets.iter().for_each(|offset| _ = pending.done(key(number), *offset));
     pending.acknowledged(key(number), now);
 }
 
-/// Gives all that waits. Returns offsets, indices of members and delivery counts.
+/// Delivers all waiting records. Returns the offset, member index and delivery count of each.
 fn give(pending: &mut PendingDeliveries, now: Nanos) -> Vec<(u64, usize, u8)> {
     let (mut given, mut from) = (Vec::new(), 0);
     while let Some(offset) = pending.next_ready(from) {
@@ -47,10 +47,10 @@ fn members_take_turns_and_a_redelivery_goes_to_another() {
     let mut pending = group(3, 2);
     let to: Vec<usize> = (0..6).map(|offset| pending.take_in(offset, offset, 0).unwrap().member).collect();
     assert_eq!(to, [0, 1, 2, 0, 1, 2]);
-    assert!(!pending.may_read(), "nobody has room");
+    assert!(!pending.may_read(), "no member has capacity");
     (0..3).for_each(|offset| assert!(pending.done(key(offset), offset)));
     assert!(pending.expire(100));
-    // Records 3, 4 and 5 were with 0, 1 and 2.
+    // Records 3, 4 and 5 were held by members 0, 1 and 2.
     let given = give(&mut pending, 100);
     assert!(given.iter().all(|(offset, member, delivery)| *member as u64 != offset - 3 && *delivery == 2), "{given:?}");
 }
@@ -65,7 +65,7 @@ fn a_lone_member_gets_its_timeouts_again_until_they_are_dead_letters() {
     assert_eq!(pending.give(3, 0, 100), Some(Given { member: 0, delivery: 3 }));
     pending.expire(200);
     assert_eq!((pending.next_ready(0), pending.next_condemned()), (None, Some(3)));
-    // It was late, but it is done.
+    // A late ack still completes the record.
     assert!(pending.done(key(1), 3));
     assert_eq!((pending.next_condemned(), pending.position()), (None, 5));
 }
@@ -76,7 +76,7 @@ fn a_timeout_counts_for_the_record_held_longest_and_the_rest_moves_at_once() {
     (0..8).for_each(|offset| assert!(pending.take_in(offset, offset, offset).is_some()));
     done(&mut pending, 1, &[1, 3, 5, 7], 10);
     assert_eq!(attempts(&pending), [(0, 1), (2, 1), (4, 1), (6, 1)]);
-    // Member 0 hangs. Record 6 would have until 106.
+    // Member 0 hangs. Record 6 would not time out until 106.
     pending.expire(100);
     assert_eq!(give(&mut pending, 100), [(0, 1, 2), (2, 1, 2), (4, 1, 2), (6, 1, 2)]);
     assert_eq!(attempts(&pending), [(0, 2), (2, 1), (4, 1), (6, 1)]);
@@ -90,7 +90,7 @@ fn a_member_that_timed_out_gets_nothing_new_until_it_acknowledges() {
     pending.expire(100);
     assert_eq!((pending.late_members(), give(&mut pending, 100).len()), (1, 2));
     (4..8).for_each(|offset| assert_eq!(pending.take_in(offset, offset, 100).unwrap().member, 1));
-    // The other member has its records by now. Its late answer shows all the same that it works.
+    // The records have been reassigned, but the late ack still shows that member 0 is healthy.
     done(&mut pending, 0, &[0], 110);
     assert_eq!(pending.late_members(), 0);
     let to: Vec<usize> = (8..12).map(|offset| pending.take_in(offset, offset, 110).unwrap().member).collect();
@@ -117,7 +117,7 @@ fn the_first_acknowledgement_brings_relief_from_members_that_hang() {
     take_in(&mut pending, 4);
     done(&mut pending, 0, &[0], 10);
     pending.join(member(1, 10));
-    // The new member has not shown yet that it works: only the first record moves.
+    // The new member has not acknowledged anything yet, so only the first record is reassigned.
     pending.expire(100);
     assert_eq!(give(&mut pending, 100), [(1, 1, 2)]);
     done(&mut pending, 1, &[1], 101);
@@ -156,12 +156,12 @@ fn more_time_is_for_one_record_and_those_behind_it_move() {
 fn a_rejected_record_is_a_dead_letter_at_once_and_alone() {
     let mut pending = group(2, 10);
     take_in(&mut pending, 4);
-    assert!(!pending.reject(key(1), 0), "another member has it");
+    assert!(!pending.reject(key(1), 0), "another member holds the record");
     assert!(pending.reject(key(0), 0) && !pending.reject(key(0), 0) && !pending.reject(key(0), 9));
     assert_eq!((pending.next_condemned(), pending.in_flight(), pending.next_ready(0)), (Some(0), 3, None));
     pending.leaves(0);
     assert!(pending.end(0));
-    // It comes back from the dead letters, with all its attempts.
+    // A replayed dead letter starts with a fresh attempt count.
     pending.reopen(0);
     pending.reopen(0);
     assert_eq!(pending.position(), 0);
@@ -195,7 +195,7 @@ fn a_record_waits_for_those_of_its_own_topic_only() {
 
 #[test]
 fn topics_move_from_a_member_that_timed_out() {
-    // So many that both members have some, however the weights are drawn.
+    // Use enough topics that both members own some, whatever the hash seed.
     const TOPICS: u64 = 64;
     let mut pending = PendingDeliveries::new(true, 0, []);
     (0..2).for_each(|number| pending.join(member(number, 1_000)));
