@@ -1,13 +1,18 @@
-//! Sends acknowledgements to clients: from the rings of the agents that end events to the sockets.
+//! Reads acks from the agents that complete events, and writes them to the clients' sockets.
 //!
-//! - **Thread**: the ingest agent's. **In**: [`Ack`]s, in the order in which events ended. **Out**: `$esc/ack` frames.
-//! - **Overload**: each frame that requests an acknowledgement takes a place until that is sent or given up. There are as many places as
-//!   each ring has room for. While all of them, or a connection's share, are taken, no further such frame is read. The agent stops reading
-//!   a client that leaves acknowledgements unread, and closes its connection after `tcp.ack_wait_ms`.
+//!
+//! - **Thread**: the TCP agent's runner.
+//! - **Input**: [`Ack`]s, in the order in which the events completed.
+//! - **Output**: `$esc/ack` frames.
+//! - **Overload**: each frame that requests an ack reserves an entry until the ack is sent or discarded. The number of
+//!   entries equals the capacity of each ring. While all entries, or a connection's share of them, are in use, the
+//!   agent reads no more frames that request an ack. It also stops reading from a client that does not read its acks,
+//!   and closes the connection after `tcp.ack_wait_ms`.
 //! - **Invariant**: requested = sent + undeliverable + outstanding.
 //!
-//! Acknowledgements wait in one list for each connection, and are encoded when the socket has room. So connections need no send buffer,
-//! and after a partial write the rest is encoded again.
+//!
+//! Acks are queued in a linked list per connection, and are encoded only when the socket is writable. Connections
+//! therefore need no send buffer. After a partial write, the frame is encoded again and the remainder is sent.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -24,42 +29,42 @@ use crate::replication::Topics;
 use crate::runtime::clock::Nanos;
 
 const TOPIC: &[u8] = eventstream_protocol::control::ACK.as_bytes();
-/// Status, reason, ordinal and id.
+/// Size of one encoded ack: status, reason, ordinal and id.
 const ACK_BYTES: usize = 1 + 1 + 8 + 16;
-/// Acknowledgements in one frame at most: 13 KiB, which a writable socket mostly takes whole.
+/// Maximum number of acks per frame. This is 13 KiB, which a writable socket usually accepts in one write.
 const FRAME_ACKS: u32 = 512;
 const FRONT_BYTES: usize = LENGTH_BYTES + HEADER_BYTES + TOPIC.len();
-/// The part of all places that one connection may have.
+/// One connection may use at most `1 / SHARE` of the ack entries.
 const SHARE: u64 = 4;
-/// No place.
+/// Marks the end of a linked list.
 const NONE: u32 = u32::MAX;
 
-/// Where an agent's acknowledgements come from.
+/// The rings on which a TCP agent receives acks.
 pub struct AckInlet {
-    /// One from each agent that ends events, all equally deep.
+    /// One ring from each agent that completes events. All have the same capacity.
     pub links: Vec<spsc::Consumer<Ack>>,
     pub wanted: AcksWanted,
-    /// Depth of the links, and so the largest number of outstanding acknowledgements.
+    /// Capacity of each ring, which is also the maximum number of outstanding acks.
     pub depth: usize,
 }
 
-/// The acknowledgements of one connection.
+/// The ack state of one connection.
 #[derive(Debug)]
 pub(super) struct ConnectionAcks {
-    /// Acknowledgements requested so far, which is the ordinal of the next request.
+    /// Number of acks requested so far, which is also the ordinal of the next request.
     requested: u64,
-    /// Acknowledgements whose events have not ended.
+    /// Number of requested acks whose events have not completed.
     in_flight: u32,
-    /// Acknowledgements that wait for the socket, in a list of places.
+    /// Number of acks queued for the socket, in the linked list from `head` to `tail`.
     queued: u32,
     head: u32,
     tail: u32,
     /// The number of acknowledgements in the frame that was partially sent.
     sending: u32,
     sent_bytes: usize,
-    /// When the connection is closed unless the client reads.
+    /// The time at which the connection is closed if the client still has not read its acks.
     deadline: Option<Nanos>,
-    /// Nothing is sent any more.
+    /// Whether sending has been abandoned, so that further acks are discarded.
     given_up: bool,
 }
 
@@ -92,12 +97,12 @@ impl ConnectionAcks {
         self.requested > 0
     }
 
-    /// Whether further acknowledgements will be sent.
+    /// Returns whether any acks remain to be sent.
     pub(super) fn is_outstanding(&self) -> bool {
         !self.given_up && (self.in_flight > 0 || self.queued > 0)
     }
 
-    /// A frame has been sent in part: nothing else may be written before its rest.
+    /// Returns whether an ack frame is partially sent. Nothing else may be written until it is complete.
     pub(super) fn is_mid_frame(&self) -> bool {
         self.sent_bytes > 0
     }
@@ -110,7 +115,7 @@ impl ConnectionAcks {
         self.deadline.is_some_and(|deadline| now >= deadline)
     }
 
-    /// Moves the deadline by a time in which nothing was sent.
+    /// Extends the deadline by `by`, to account for a period in which the engine sent nothing.
     pub(super) fn postpone(&mut self, by: Nanos) {
         self.deadline = self.deadline.map(|deadline| deadline + by);
     }
@@ -119,11 +124,11 @@ impl ConnectionAcks {
 #[derive(Clone, Copy)]
 struct Place {
     ack: Option<Ack>,
-    /// The next place of the same list.
+    /// Index of the next entry in the same list.
     next: u32,
 }
 
-/// The acknowledgements of all connections of the agent.
+/// The ack queues of all connections of one TCP agent.
 pub(super) struct Acks {
     links: Vec<spsc::Consumer<Ack>>,
     wanted: AcksWanted,
@@ -132,11 +137,11 @@ pub(super) struct Acks {
     free: u32,
     in_flight: u64,
     queued: u64,
-    /// The link from the cluster, and acknowledgements that are to come over it. It may have a quarter of the places: while the cluster stands
-    /// still, the others are for events of other topics.
+    /// Index of the ring from the cluster. `in_cluster` counts the acks expected on it, and is limited to a quarter of
+    /// the entries, so that a stalled cluster does not block other topics.
     cluster_link: Option<usize>,
     in_cluster: u64,
-    /// The encoded frame.
+    /// Buffer for encoding an ack frame.
     frame: Vec<u8>,
     outstanding: Arc<AtomicU64>,
     /// How long a client may leave acknowledgements unread.
@@ -163,17 +168,17 @@ impl Acks {
         }
     }
 
-    /// Acknowledgements requested and neither sent nor given up, as of the last housekeeping.
+    /// Returns the gauge of acks that were requested but not yet sent or discarded. It is updated during housekeeping.
     pub(super) fn outstanding_gauge(&self) -> Arc<AtomicU64> {
         self.outstanding.clone()
     }
 
-    /// How many further acknowledgements all connections together may request.
+    /// Returns how many more acks all connections together may request.
     pub(super) fn room(&self) -> u64 {
         self.places.len() as u64 - self.in_flight - self.queued
     }
 
-    /// How many further acknowledgements this connection may request by its own share.
+    /// Returns how many more acks `connection` may request before it exceeds its share.
     pub(super) fn share_left(&self, connection: &ConnectionAcks) -> u64 {
         let share = (self.places.len() as u64 / SHARE).max(1);
         share.saturating_sub(u64::from(connection.in_flight) + u64::from(connection.queued))
@@ -183,12 +188,12 @@ impl Acks {
         self.room().min(self.share_left(connection))
     }
 
-    /// The last link is that from the cluster.
+    /// Marks the last ring as the one from the cluster.
     pub(super) fn expect_cluster(&mut self) {
         self.cluster_link = self.links.len().checked_sub(1);
     }
 
-    /// With the number of further acknowledgements that frames of replicated topics may request.
+    /// Returns the replicated topics, with the number of acks that their frames may still request.
     pub(super) fn cluster_room<'t>(&self, topics: Option<&'t Topics>) -> Option<(&'t Topics, u64)> {
         topics.map(|topics| (topics, self.cluster_share().saturating_sub(self.in_cluster)))
     }
@@ -205,12 +210,12 @@ impl Acks {
         self.in_cluster += count;
     }
 
-    /// Whether events that request an acknowledgement have not ended.
+    /// Returns whether any event that requested an ack has not completed yet.
     pub(super) fn are_in_flight(&self) -> bool {
         self.in_flight > 0
     }
 
-    /// Notes `count` requests before their events are published. Returns the ordinal of the first.
+    /// Registers `count` ack requests before their events are published. Returns the ordinal of the first.
     pub(super) fn add_requests(&mut self, connection: &mut ConnectionAcks, count: u64, counters: &mut Counters) -> u64 {
         if !self.is_wanted {
             self.is_wanted = true;
@@ -223,12 +228,12 @@ impl Acks {
         connection.requested - count
     }
 
-    /// Takes the next acknowledgement off the ring at `link` or a later one, and sets `link` to that ring.
+    /// Returns the next ack from ring `link` or a later ring, and advances `link` to that ring.
     pub(super) fn next(&mut self, link: &mut usize) -> Option<Ack> {
         while let Some(ring) = self.links.get_mut(*link) {
             if let Some(ack) = ring.take() {
                 self.in_flight -= 1;
-                // One that became a dead letter comes over another link.
+                // The ack of a replicated event that was dead-lettered arrives on a different ring.
                 self.in_cluster = self.in_cluster.saturating_sub(u64::from(self.cluster_link == Some(*link)));
                 return Some(ack);
             }
@@ -238,7 +243,7 @@ impl Acks {
         None
     }
 
-    /// Queues an acknowledgement that is known as soon as it is requested.
+    /// Queues an ack whose status is known immediately, without passing through a ring.
     pub(super) fn answer(&mut self, connection: &mut ConnectionAcks, ack: Ack, counters: &mut Counters) {
         self.in_flight -= 1;
         self.queue(connection, ack, counters);
@@ -262,7 +267,7 @@ impl Acks {
         self.queued += 1;
     }
 
-    /// Sends as many queued acknowledgements as the socket takes.
+    /// Sends as many queued acks as the socket accepts.
     pub(super) fn send(
         &mut self,
         connection: &mut ConnectionAcks,
@@ -292,18 +297,18 @@ impl Acks {
                 Err(Errno::AGAIN) => {
                     return self.wait_for_client(connection, now);
                 }
-                // The next read finds out what is wrong with the connection.
+                // The next read reports the connection's error.
                 Err(_) => return self.give_up(connection, counters),
             }
         }
     }
 
-    /// Starts the client's deadline, because the socket takes nothing now.
+    /// Starts the deadline for the client to read its acks. Called when the socket's send buffer is full.
     pub(super) fn wait_for_client(&mut self, connection: &mut ConnectionAcks, now: Nanos) {
         connection.deadline.get_or_insert(now + self.ack_wait_ns);
     }
 
-    /// Encodes the first queued acknowledgements: the same bytes each time, until all of them are sent.
+    /// Encodes the acks at the front of the queue. Produces the same bytes on every call until the frame has been sent.
     fn encode(&mut self, connection: &ConnectionAcks) {
         let length = HEADER_BYTES + TOPIC.len() + connection.sending as usize * ACK_BYTES;
         self.frame.clear();
@@ -314,7 +319,7 @@ impl Acks {
         let mut next = connection.head;
         for _ in 0..connection.sending {
             let Some(Place { ack: Some(ack), next: behind }) = self.places.get(next as usize) else { break };
-            // Outstanding ordinals are among the last 2^32, so the low half identifies one.
+            // Outstanding ordinals are always among the last 2^32, so the low 32 bits identify them.
             let since = (connection.requested as u32).wrapping_sub(ack.ordinal);
             self.frame.extend_from_slice(&[ack.told.status, ack.told.reason]);
             self.frame.extend_from_slice(&(connection.requested - u64::from(since)).to_be_bytes());
@@ -340,7 +345,7 @@ impl Acks {
         (connection.sending, connection.sent_bytes) = (0, 0);
     }
 
-    /// The rest of a partially sent frame, which must come before anything else.
+    /// Returns the remainder of a partially sent frame, which must be written before anything else.
     #[cold]
     pub(super) fn rest_of_frame(&mut self, connection: &ConnectionAcks) -> &[u8] {
         if !connection.is_mid_frame() {
@@ -350,7 +355,8 @@ impl Acks {
         &self.frame[connection.sent_bytes..]
     }
 
-    /// Stops sending. All acknowledgements in a partially sent frame count as undeliverable, though the client may have read some.
+    /// Stops sending acks on this connection. All acks in a partially sent frame count as undeliverable, although the
+    /// client may have read some.
     pub(super) fn give_up(&mut self, connection: &mut ConnectionAcks, counters: &mut Counters) {
         counters.add(Counter::ACKS_UNDELIVERABLE, connection.queued.into());
         self.remove_queued(connection, connection.queued);

@@ -1,9 +1,13 @@
-//! One connection: its socket, its unfinished frame, and the answers that wait to be written.
+//! The state of one client connection: its socket, its partially received frame, and its pending responses.
 //!
-//! - **Thread**: the ingest agent's. **In**: readiness from epoll. **Out**: bytes to and from the socket.
-//! - **Overload**: answers wait in a small buffer; while it is full, the engine does not read the connection.
-//! - **Invariant**: `position` is the stream offset of the first byte that is not processed; it is what a partial frame
-//!   in `partial` or `large` begins with.
+//!
+//! - **Thread**: the TCP agent's runner.
+//! - **Input**: readiness events from epoll.
+//! - **Output**: reads and writes on the socket.
+//! - **Overload**: responses are queued in a small buffer. The engine does not read from the connection while it is
+//!   full.
+//! - **Invariant**: `position` is the stream offset of the first unprocessed byte. A partial frame in `partial` or
+//!   `large` starts at that offset.
 
 use std::os::fd::OwnedFd;
 
@@ -23,31 +27,31 @@ use crate::runtime::clock::Nanos;
 use crate::subscribe::client_request::Notices;
 use crate::subscribe::{WriteLock, Writer};
 
-/// Answers kept for a client that does not read them; room for one more must be there before a request is taken up.
+/// Capacity of the response buffer. A request is processed only if there is space for its response.
 const OUT_BYTES_MAX: usize = 4 * ANSWER_BYTES_MAX;
-/// Taken as the size of a frame until the connection has shown its own.
+/// Assumed frame size until the connection has sent some frames.
 const FRAME_BYTES_GUESS: u32 = 64;
 
-/// A frame above a slot on its way into a large one.
+/// A frame that is too big for a regular slot and is being read into a large slot.
 #[derive(Debug)]
 pub(super) struct Filling {
     pub(super) slot: Slot,
     pub(super) lane: Lane,
     pub(super) filled: usize,
-    /// Bytes of the whole frame, length field included.
+    /// Size of the whole frame in bytes, including the length field.
     pub(super) needed: usize,
-    /// When the connection loses the slot, unless more has come by then.
+    /// The time at which the connection loses the slot unless more data has arrived.
     pub(super) deadline: Nanos,
 }
 
-/// Where a connection is in its life.
+/// The lifecycle phase of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     Open,
-    /// Not read any more: the client gets its outstanding acknowledgements, then the final error, if there is one.
+    /// The connection is no longer read. The client receives its outstanding acks, followed by the final error, if any.
     Finishing,
-    /// The final error is written. Further bytes are discarded for a while, because closing a socket with unread bytes sends a reset,
-    /// which would destroy the last answer on its way.
+    /// The final error has been written. Incoming bytes are discarded for a while, because closing a socket with unread
+    /// data sends a reset, which could discard the last response in transit.
     Closing {
         deadline: Nanos,
         discard_left: usize,
@@ -58,60 +62,60 @@ pub(super) enum Phase {
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) socket: OwnedFd,
-    /// The client's own connection, if it is relayed over `socket`.
+    /// The client's TCP connection, if `socket` is a socket pair that relays it.
     pub(super) origin: Option<TcpOrigin>,
-    /// As events carry it.
+    /// The connection number that this connection's events carry.
     pub(super) number: u32,
     pub(super) phase: Phase,
-    /// The socket may hold bytes: set by epoll, cleared by a read that got less than it asked for.
+    /// Whether the socket may have unread data. Set by epoll, and cleared by a short read.
     pub(super) readable: bool,
-    /// The peer has ended its side: a short read does not mean that the end has been seen.
+    /// Whether the peer has closed its side. If so, reading must continue after a short read until it returns EOF.
     pub(super) hangup: bool,
     pub(super) position: u64,
     pub(super) partial: ReassemblyBuffer,
-    /// Length that `partial` must have before its first frame can be parsed further. At most its present length when it holds whole frames
-    /// that wait for credit.
+    /// The length that `partial` must reach before parsing can continue. Does not exceed its current length if it holds
+    /// complete frames that are waiting for credit.
     pub(super) needed: usize,
-    /// Length of that frame by its length field.
+    /// Total size of the first frame in `partial`, according to its length field.
     pub(super) whole: usize,
     pub(super) large: Option<Filling>,
-    /// Class of the large frame that was announced last.
+    /// The class of the most recent large frame.
     pub(super) large_class: Class,
     pub(super) is_large_replicated: bool,
-    /// When waiting for a large slot ends.
+    /// The deadline for obtaining a large slot.
     pub(super) large_deadline: Option<Nanos>,
-    /// Where its next frame goes, while that is full.
+    /// The full destination that the connection's next frame is waiting for.
     pub(super) waits_for: Option<Lane>,
-    /// There was no room to buffer an unfinished frame; its bytes are still in the socket.
+    /// Whether a partial frame could not be buffered for lack of reassembly memory. Its bytes are still in the socket.
     pub(super) waits_for_reassembly_room: bool,
     pub(super) out: Vec<u8>,
-    /// Acknowledgements.
+    /// The connection's ack queue.
     pub(super) acks: ConnectionAcks,
-    /// The connection is not read because of its acknowledgements: the client leaves them unread, or too many are outstanding.
+    /// Whether reading is paused because the client does not read its acks, or has too many outstanding.
     pub(super) held_by_acks: bool,
-    /// The encoded error that ends the stream.
+    /// The encoded error to send before the connection closes.
     pub(super) final_error: Vec<u8>,
-    /// Writing to the socket has failed; answers are dropped.
+    /// Whether a write to the socket has failed. Responses are then dropped.
     refuses_writes: bool,
-    /// When bytes were last received or processed.
+    /// The last time at which bytes were received or processed.
     pub(super) last_active: Nanos,
-    /// Bytes of a typical frame, for sizing reads by credit.
+    /// Typical frame size in bytes, used to convert credit into a read size.
     pub(super) frame_bytes: u32,
-    /// While draining: bytes that were in the socket when it began.
+    /// During a drain, the number of bytes left to read of those that were in the socket when the drain started.
     pub(super) drain_left: Option<usize>,
-    /// The connection is over the limit and was never served.
+    /// Whether the connection exceeded the connection limit and was never served.
     pub(super) refused: bool,
-    /// Shared with the delivery agent, once the client has a subscription.
+    /// The lock for writing to the socket. Shared with the delivery agent once the client subscribes.
     pub(super) write_lock: Option<WriteLock>,
-    /// The delivery agent had the lock when something was to be written.
+    /// Whether a write was deferred because the delivery agent held the lock.
     pub(super) waits_for_write_lock: bool,
-    /// Later notices that the client understands.
+    /// The optional notices that the client has announced support for.
     pub(super) notices: Notices,
-    /// When the next heartbeat is due, if the client gets any.
+    /// The time of the next heartbeat, if the client receives heartbeats.
     pub(super) heartbeat_due: Option<Nanos>,
-    /// The client's identity and rights, where clients need one.
+    /// The client's authentication state, if access control is enabled.
     pub(super) gate: Option<Box<Gate>>,
-    /// The client sends lines, and gets no answers.
+    /// The framing state of a line-based input. Such clients receive no responses.
     pub(super) lines: Option<Box<Lines>>,
 }
 
@@ -152,7 +156,7 @@ impl Connection {
         }
     }
 
-    /// Reads without waiting.
+    /// Reads from the socket without blocking.
     pub(super) fn receive(&mut self, into: &mut [u8], flags: RecvFlags) -> Result<usize, Errno> {
         if let Some(lines) = &mut self.lines {
             return lines.receive(&self.socket, into, flags);
@@ -166,12 +170,13 @@ impl Connection {
         }
     }
 
-    /// Whether a read that brought `count` bytes of the `wanted` has emptied the socket.
+    /// Returns whether a read that returned `count` of `wanted` bytes has emptied the socket.
     pub(super) fn is_dry(&self, count: usize, wanted: usize) -> bool {
         self.lines.as_ref().map_or(count < wanted, |lines| !lines.has_more())
     }
 
-    /// Writes answers as far as the socket takes them. A refused send makes epoll announce when there is room for the rest.
+    /// Writes as much of the pending responses as the socket accepts. If it would block, epoll reports when it is
+    /// writable again.
     pub(super) fn flush(&mut self) {
         if !self.out.is_empty() && !self.acks.is_mid_frame() && self.may_write() {
             off_data_path(|| self.flush_some());
@@ -179,14 +184,14 @@ impl Connection {
         }
     }
 
-    /// Takes the write lock, where the connection has one. Returns whether it may be written to.
+    /// Tries to take the connection's write lock, if it has one. Returns whether the socket may be written to.
     pub(super) fn may_write(&mut self) -> bool {
         let is_ours = self.write_lock.as_ref().is_none_or(|lock| lock.take(Writer::Reader));
         self.waits_for_write_lock |= !is_ours;
         is_ours
     }
 
-    /// Gives the write lock back, unless a frame is written in part.
+    /// Releases the write lock, unless a frame is partially written.
     pub(super) fn has_written(&self) {
         if let Some(lock) = &self.write_lock
             && self.out.is_empty()
@@ -203,38 +208,38 @@ impl Connection {
                 Ok(count) => drop(self.out.drain(..count)),
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => return,
-                // The next read finds out what is wrong with the connection.
+                // The next read reports the connection's error.
                 Err(_) => {
                     self.refuses_writes = true;
                     self.out.clear();
                 }
             }
         }
-        // An idle connection holds no buffer.
+        // Free the buffer, so that idle connections use no memory for it.
         off_data_path(|| self.out = Vec::new());
     }
 
-    /// Whether there is room for one more answer, after trying to make some.
+    /// Returns whether there is space for another response, flushing the buffer first if necessary.
     pub(super) fn can_answer(&mut self) -> bool {
         if self.out.len() + ANSWER_BYTES_MAX > OUT_BYTES_MAX {
             self.flush();
         }
-        // A drain does not wait for a client that does not read.
+        // During a drain, do not wait for a client that is not reading.
         self.gets_no_answers() || self.drain_left.is_some() || self.out.len() + ANSWER_BYTES_MAX <= OUT_BYTES_MAX
     }
 
-    /// Senders of lines do not know the protocol.
+    /// Returns whether responses are dropped, because a write failed or the client sends plain lines.
     fn gets_no_answers(&self) -> bool {
         self.refuses_writes || self.lines.is_some()
     }
 
-    /// Where an answer is appended; `None` when it is to be dropped.
+    /// Returns the buffer to append a response to, or `None` if the response must be dropped.
     pub(super) fn answer(&mut self) -> Option<&mut Vec<u8>> {
         let has_room = self.out.len() + ANSWER_BYTES_MAX <= OUT_BYTES_MAX;
         (has_room && !self.gets_no_answers()).then_some(&mut self.out)
     }
 
-    /// Queues the final error, for which there is room beyond the limit.
+    /// Queues the final error, even if that exceeds the buffer's limit.
     pub(super) fn queue_final_error(&mut self) {
         let final_error = std::mem::take(&mut self.final_error);
         if !self.gets_no_answers() {
@@ -242,22 +247,22 @@ impl Connection {
         }
     }
 
-    /// Whether the client has yet to authenticate.
+    /// Returns whether the client still has to authenticate.
     pub(super) fn is_of_stranger(&self) -> bool {
         self.gate.as_ref().is_some_and(|gate| gate.is_stranger())
     }
 
-    /// Whether the stream stands inside a frame.
+    /// Returns whether a frame has been partially received.
     pub(super) fn is_inside_frame(&self) -> bool {
         self.large.is_some() || !self.partial.is_empty()
     }
 
-    /// Whether the client has sent nothing more of its large frame by the deadline.
+    /// Returns whether the deadline for more data of a large frame has passed.
     pub(super) fn is_large_late(&self, now: Nanos) -> bool {
         self.large.as_ref().is_some_and(|large| now >= large.deadline)
     }
 
-    /// Whether bytes already read can be worked on without reading more.
+    /// Returns whether buffered bytes can be processed without reading more.
     pub(super) fn has_pending(&self) -> bool {
         (!self.partial.is_empty() && self.needed <= self.partial.len())
             || self.large.as_ref().is_some_and(|large| large.filled == large.needed)

@@ -1,9 +1,11 @@
-//! Control frames: requests of clients, and their answers.
+//! Parses the control requests of clients and encodes the responses.
 //!
-//! - **Thread**: the ingest agent's, off the path of events: a control frame may allocate.
-//! - **In**: topic and payload of a frame whose topic starts with `$esc/`. **Out**: one answer for each.
-//! - **Invariant**: each request is answered by `$esc/ok` or `$esc/error`; nothing a client sends makes an answer longer
-//!   than [`ANSWER_BYTES_MAX`].
+//!
+//! - **Thread**: the TCP agent's runner. Control frames are off the data path, so handling them may allocate.
+//! - **Input**: the topic and payload of a frame whose topic starts with `$esc/`.
+//! - **Output**: one response per request.
+//! - **Invariant**: the response to every request is `$esc/ok` or `$esc/error`. No client input can make a response
+//!   longer than [`ANSWER_BYTES_MAX`].
 
 use std::borrow::Cow;
 
@@ -18,37 +20,40 @@ use crate::metrics::MalformedReason;
 use crate::subscribe::client_request::{self, ClientRequest, Notices, REJECT, WORKING};
 use crate::subscribe::request::{COUNT, DONE, Refused, SUBSCRIBE, UNSUBSCRIBE};
 
-/// The largest size of an answer. Messages consist of the engine's own text, numbers, and serde's message on a JSON error, which quotes
-/// at most an unknown key, cut to [`DETAIL_BYTES_MAX`].
+/// Maximum size of a response. A message consists of fixed text, numbers, and serde's description of a JSON error. That
+/// description quotes at most an unknown key, and is truncated to [`DETAIL_BYTES_MAX`].
 pub(super) const ANSWER_BYTES_MAX: usize = 1024;
-/// The most bytes of a request that an answer quotes. Escapes at most double them: control characters, which would take six bytes, are
-/// replaced.
+/// Maximum number of request bytes that a response quotes. JSON escaping at most doubles this, because control
+/// characters, which would take six bytes each, are replaced.
 const DETAIL_BYTES_MAX: usize = 200;
-/// A payload above this is refused unread: no request needs it, and JSON is parsed on the data path's thread.
+/// Maximum size of a request payload. Larger ones are refused without parsing, because no valid request needs more and
+/// the JSON is parsed on a data thread.
 pub(super) const PAYLOAD_BYTES_MAX: usize = 4096;
 
-/// Features that clients may use. The first release had the first two.
+/// The protocol features that the engine advertises. The first release supported only `ack` and `subscribe`.
 ///
-/// - `announce`: a further `$esc/hello` may say, in `features`, which later notices the client understands.
-/// - `reject`, `working`: the requests of these names.
+///
+/// - `announce`: a client may send another `$esc/hello` whose `features` lists the optional notices that it supports.
+/// - `reject`, `working`: the requests with these names.
 /// - `take_over`, `resume`: keys of `$esc/subscribe`.
-/// - `heartbeat`: a notice that a client may announce.
+/// - `heartbeat`: an optional notice that a client may announce.
 const FEATURES: [&str; 8] = ["ack", "subscribe", "announce", "reject", "working", "take_over", "resume", "heartbeat"];
-/// The request `$esc/auth`, of engines whose clients need an identity.
+/// The feature name for `$esc/auth`. Advertised only if access control is enabled.
 const AUTH_FEATURE: &str = "auth";
 
 pub(super) const HELLO: &[u8] = control::HELLO.as_bytes();
-/// The first one is served where clients need an identity; see [`gate`](super::gate).
+/// Protocol topics that are not supported as requests. If access control is enabled, [`gate`](super::gate) handles
+/// `$esc/auth` first.
 const UNSUPPORTED: [&[u8]; 2] = [AUTH, control::ACK.as_bytes()];
-/// Requests on subscriptions whose payload is JSON.
+/// The subscription requests that have a JSON payload.
 const SUBSCRIPTION: [&[u8]; 5] = [SUBSCRIBE, UNSUBSCRIBE, COUNT, REJECT, WORKING];
 
-/// The error that answers a malformed stream or a refused request.
+/// An error response to a malformed stream or a refused request.
 #[derive(Debug)]
 pub(super) struct Fault {
     pub(super) code: &'static str,
     pub(super) message: String,
-    /// Absolute position in the stream.
+    /// Byte offset of the error, from the start of the stream.
     pub(super) at_byte: u64,
 }
 
@@ -61,7 +66,8 @@ impl Fault {
 
     /// Appends the `$esc/error` frame.
     pub(super) fn encode(&self, out: &mut Vec<u8>, fatal: bool) {
-        // The clients of the first release connect again after a fatal error, for half a minute, and give up at once after any other.
+        // Clients of the first release keep reconnecting for 30 seconds after a fatal error, but give up immediately
+        // after any other.
         let fatal = fatal && self.code != AUTH_REQUIRED;
         #[derive(Serialize)]
         struct Payload<'a> {
@@ -77,12 +83,13 @@ impl Fault {
 }
 
 fn append(out: &mut Vec<u8>, topic: &[u8], payload: &impl Serialize) {
-    // Plain structs of numbers and text always serialize.
+    // Serializing a plain struct of numbers and strings cannot fail.
     let payload = serde_json::to_vec(payload).unwrap_or_default();
     encode(out, &FrameHeader::new(Priority::Critical), topic, &payload);
 }
 
-/// The answer to `$esc/hello`, the same for all connections. `has_auth`: clients need an identity.
+/// Encodes the response to `$esc/hello`, which is the same for all connections. `has_auth` is whether access control is
+/// enabled.
 pub(super) fn hello_answer(options: &TcpOptions, has_auth: bool) -> Vec<u8> {
     #[derive(Serialize)]
     struct Payload<'a> {
@@ -108,7 +115,8 @@ pub(super) fn hello_answer(options: &TcpOptions, has_auth: bool) -> Vec<u8> {
     answer
 }
 
-/// The answer to a client without an identity: only how to get one. What else the engine can do tells its version.
+/// Appends the `$esc/hello` response for an unauthenticated client. It lists only `auth`, because the full feature list
+/// would reveal the engine's version.
 pub(super) fn greeting_of_strangers(out: &mut Vec<u8>) {
     #[derive(Serialize)]
     struct Payload {
@@ -118,18 +126,18 @@ pub(super) fn greeting_of_strangers(out: &mut Vec<u8>) {
     append(out, control::OK.as_bytes(), &Payload { version: PROTOCOL_VERSION, features: [AUTH_FEATURE] });
 }
 
-/// What a control frame asks for.
+/// A parsed control request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Request {
-    /// With the notices that the client understands.
+    /// A `$esc/hello` request, with the notices that the client supports.
     Hello(Notices),
-    /// For the delivery agent.
+    /// A subscription request, which the delivery agent handles.
     Subscription(Result<ClientRequest, Refused>),
-    /// Part of the protocol, and not served.
+    /// A protocol topic that this engine does not accept as a request.
     Unsupported,
-    /// A known topic whose payload is not what it asks for, and why.
+    /// A known topic with an invalid payload. Holds the error message.
     Bad(String),
-    /// No topic of the protocol.
+    /// A topic that the protocol does not define.
     Unknown,
 }
 
@@ -144,7 +152,7 @@ pub(super) fn request(topic: &[u8], payload: &[u8]) -> Request {
     }
 }
 
-/// The refusal of a request that is certain before its payload has arrived; `None` if there is none.
+/// Returns the error for a request that can be refused before its payload has arrived, or `None` if it may be valid.
 pub(super) fn request_begun(topic: &[u8], payload_bytes: usize) -> Option<Request> {
     match topic {
         topic if topic == HELLO || SUBSCRIPTION.contains(&topic) => {
@@ -156,10 +164,10 @@ pub(super) fn request_begun(topic: &[u8], payload_bytes: usize) -> Option<Reques
 }
 
 fn payload_too_long(topic: &[u8]) -> String {
-    format!("the payload of {} is above {PAYLOAD_BYTES_MAX} bytes", String::from_utf8_lossy(topic))
+    format!("the payload of {} exceeds {PAYLOAD_BYTES_MAX} bytes", String::from_utf8_lossy(topic))
 }
 
-/// Reads the payload of `$esc/hello`. Unknown keys, which later clients may send, are ignored.
+/// Parses the payload of `$esc/hello`. Ignores unknown keys, which newer clients may send.
 fn hello(payload: &[u8]) -> Result<Notices, String> {
     #[derive(Deserialize)]
     struct Hello<'a> {
@@ -180,7 +188,7 @@ fn hello(payload: &[u8]) -> Result<Notices, String> {
     Ok(Notices::of(hello.features.iter().map(|name| &**name)))
 }
 
-/// Text from a client, made safe to quote.
+/// Sanitizes and truncates text from a client, so that it can be quoted in a response.
 fn harmless(text: &str) -> String {
     let mut kept = String::new();
     for character in text.chars().map(|c| if c.is_control() { ' ' } else { c }) {
@@ -195,20 +203,20 @@ fn harmless(text: &str) -> String {
 
 fn describe(reason: MalformedReason) -> &'static str {
     match reason {
-        MalformedReason::LengthShort => "the length field counts fewer bytes than a header has",
-        MalformedReason::LengthLimit => "the length field is above the frame limit",
-        MalformedReason::TopicEmpty => "the topic has no bytes",
-        MalformedReason::TopicBeyond => "the topic reaches past the end of its frame",
+        MalformedReason::LengthShort => "the length field is smaller than a frame header",
+        MalformedReason::LengthLimit => "the length field exceeds the frame size limit",
+        MalformedReason::TopicEmpty => "the topic is empty",
+        MalformedReason::TopicBeyond => "the topic extends past the end of its frame",
         MalformedReason::TopicLimit => "the topic is longer than the limit",
         MalformedReason::TopicUtf8 => "the topic is not UTF-8",
         MalformedReason::TopicNul => "the topic contains a NUL",
         MalformedReason::TopicWildcard => "a published topic has `+` or `#` as a level",
         MalformedReason::ReservedFlag => "a reserved flag is set",
-        MalformedReason::MissingField => "a flag announces a field for which the frame has no room",
-        MalformedReason::ReservedTopic => "no such topic of the protocol",
+        MalformedReason::MissingField => "the frame is too short for a field that its flags announce",
+        MalformedReason::ReservedTopic => "the topic is reserved, but not defined by the protocol",
         MalformedReason::StreamTruncated => "the stream ended inside a frame",
-        MalformedReason::ControlPayload => "the payload is not what its topic asks for",
-        // Not of streams.
+        MalformedReason::ControlPayload => "the payload is not valid for its topic",
+        // These reasons apply only to datagrams.
         MalformedReason::LengthBeyond
         | MalformedReason::TrailingBytes
         | MalformedReason::EmptyDatagram
@@ -281,7 +289,7 @@ mod tests {
     fn no_answer_is_longer_than_the_bound() {
         let text = "\\u0001\\\"".repeat(400);
         let Request::Bad(message) = request(b"$esc/hello", format!("{{\"version\":\"{text}\"}}").as_bytes()) else {
-            panic!("accepted a text as the version")
+            panic!("accepted a string as the version")
         };
         let mut out = Vec::new();
         Fault { code: "bad_request", message, at_byte: u64::MAX }.encode(&mut out, true);

@@ -1,9 +1,11 @@
-//! Schedules connections: which one is served when, deadlines, and changes of the engine's state.
+//! The TCP agent's duty cycle: schedules connections, enforces deadlines, and follows the engine's state.
 //!
-//! Connections that can be served are on the ready list, each at most once, and take turns with a byte budget. A connection that found
-//! no credit or no slot comes before later ones; otherwise the first on the ready list would take everything in every cycle. Deadlines
-//! need no timers: each housekeeping checks a bounded number of connections, so among very many connections an idle timeout may come
-//! some seconds late.
+//! A connection that has work is on the ready list, at most once. Ready connections are served round-robin within a
+//! byte budget. A connection that ran out of credit or slots is served before newer ones, because otherwise the first
+//! ready connection would use up everything in every cycle.
+//!
+//! Deadlines use no timers. Instead, each housekeeping round checks a bounded number of connections. With very many
+//! connections, an idle timeout may therefore fire a few seconds late.
 
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -24,28 +26,31 @@ use crate::runtime::agent::{Blocking, Cycle};
 use crate::runtime::clock::Nanos;
 use crate::subscribe::Message;
 
-/// How often a busy runner asks the kernel for readiness.
+/// Interval at which a busy runner polls epoll for readiness.
 const HARVEST_INTERVAL_NS: Nanos = 50_000;
-/// Connections served in one duty cycle.
+/// Maximum number of connections served per duty cycle.
 const CYCLE_SERVES: usize = 128;
-/// Bytes read in one duty cycle: four slots, which stay in L2 until the next stage has read them.
+/// Maximum number of bytes read per duty cycle. This is four slots, which stay in the L2 cache until the next stage
+/// reads them.
 const CYCLE_BYTES: usize = 256 << 10;
-/// Connections looked at in one housekeeping: some microseconds.
+/// Maximum number of connections checked per housekeeping round, which takes a few microseconds.
 const SWEEP_CONNECTIONS: usize = 1024;
-/// Interval between checks whether a class is still full, which no descriptor announces.
+/// Interval for polling whether a class is still full. No file descriptor signals this.
 const CLASS_RETRY_NS: Nanos = 100_000;
-/// Interval between checks for a free large slot, which no descriptor announces either.
+/// Interval for polling for a free large slot. No file descriptor signals this.
 const LARGE_RETRY_NS: Nanos = 1_000_000;
-/// Interval between checks of connections' deadlines.
+/// Interval between checks of the connections' deadlines.
 const SWEEP_RETRY_NS: Nanos = 10_000_000;
-/// Interval between checks whether users may publish again, and whether the delivery agent takes requests. Both cost nothing: a user's
-/// allowance adds up meanwhile, and the delivery agent has requests for longer than that.
+/// Interval for retrying connections that hit a user's rate limit or a full request queue at the delivery agent. The
+/// delay costs no throughput: the user's allowance accumulates meanwhile, and the delivery agent has more work queued
+/// than that.
 const RETRY_NS: Nanos = 1_000_000;
-/// Free reassembly memory from which on connections are read again that had found none.
+/// Amount of free reassembly memory that is required to resume a connection that ran out of it.
 const REASSEMBLY_RETRY_BYTES: usize = 64 << 10;
 
 impl TcpBackend {
-    /// Serves one connection, taken from a list, and puts it on the list for what it needs next. Returns that, and the bytes processed.
+    /// Serves a connection that was popped from the list `from`, and puts it on the list for its next step. Returns the
+    /// outcome and the number of bytes processed.
     fn serve(&mut self, index: u32, from: List, intake: &mut Intake) -> (Outcome, usize) {
         let now = self.now;
         let Some(connection) = self.connections.get_mut(index) else { return (Outcome::Idle, 0) };
@@ -77,7 +82,8 @@ impl TcpBackend {
             }
             Outcome::LaneFull(lane) => self.lists.push(List::Full(lane), index),
             Outcome::NoAckRoom => self.lists.push(List::AckRoom, index),
-            // In front, so that one client with many requests does not take all the room that becomes free.
+            // Only a connection that made no progress goes to the front, so that one busy client cannot take all the
+            // freed capacity.
             Outcome::NoRequestRoom if bytes == 0 => self.lists.push_front(List::Retry, index),
             Outcome::RateUsedUp | Outcome::NoRequestRoom => self.lists.push(List::Retry, index),
             Outcome::Close => self.close(index, intake),
@@ -85,8 +91,8 @@ impl TcpBackend {
         (outcome, bytes)
     }
 
-    /// Serves the connections that wait for room while there is any, then the ready ones, each at most once. Returns how many made
-    /// progress.
+    /// Serves the connections that are waiting for capacity while any remains, then the ready connections, each at most
+    /// once. Returns the number that made progress.
     fn serve_ready(&mut self, intake: &mut Intake) -> usize {
         let (mut served, mut bytes) = (0, 0);
         self.reader.large_queued = ClassSet::default();
@@ -111,7 +117,8 @@ impl TcpBackend {
         served
     }
 
-    /// Serves connections that wait for a large slot, in the order of their deadlines, while there are slots or a deadline has passed.
+    /// Serves the connections that are waiting for a large slot in deadline order, as long as a slot is free or a
+    /// deadline has passed.
     fn serve_waiting(&mut self, intake: &mut Intake) -> usize {
         let mut served = 0;
         self.reader.room_is_queued = !self.lists.is_empty(List::Room);
@@ -128,8 +135,8 @@ impl TcpBackend {
         served
     }
 
-    /// The class of the connection that has waited longest for a large slot, among those that could have one now or whose deadline has
-    /// passed, with that deadline. `None`: that connection is gone, or waits for something else by now.
+    /// Returns the class and deadline of the next connection to get a large slot: the longest waiter that can take a
+    /// slot now or has timed out. The deadline is `None` if that connection has closed or no longer needs a slot.
     fn next_for_large(&mut self) -> Option<(Class, Option<Nanos>)> {
         let mut next: Option<(Class, Option<Nanos>)> = None;
         for class in Class::ALL {
@@ -143,7 +150,7 @@ impl TcpBackend {
         next
     }
 
-    /// Puts connections that waited for a class on the ready list, once the class is no longer full.
+    /// Moves the connections that were waiting for a class to the ready list once that class is no longer full.
     fn resume_classes(&mut self) {
         self.reader.refresh_progress();
         for lane in Lane::all().filter(|lane| !self.reader.is_full(*lane)) {
@@ -154,7 +161,8 @@ impl TcpBackend {
         }
     }
 
-    /// Puts connections that wait to be retried on the ready list, now and then. They are held back again if nothing has changed.
+    /// Periodically moves the connections on the retry list to the ready list. They return to the retry list if they
+    /// are still blocked.
     fn resume_retries(&mut self) {
         if self.lists.is_empty(List::Retry) || self.now < self.retries_due {
             return;
@@ -166,8 +174,8 @@ impl TcpBackend {
         }
     }
 
-    /// Receives acknowledgements from the agents that end events, and sends them to the clients, also while paused. Returns the number of
-    /// acknowledgements received and connections served.
+    /// Receives acks from the agents that complete events and sends them to the clients, even while the engine is
+    /// paused. Returns the number of acks received plus the number of connections served.
     fn acknowledge(&mut self, intake: &mut Intake) -> usize {
         let mut work = 0;
         if self.reader.acks.are_in_flight() {
@@ -215,7 +223,7 @@ impl TcpBackend {
     }
 
     pub(super) fn close(&mut self, index: u32, intake: &mut Intake) {
-        // Closing the socket takes it out of the epoll set.
+        // Closing the socket removes it from the epoll set.
         off_data_path(|| {
             if let Some(mut connection) = self.connections.remove(index) {
                 if connection.write_lock.is_some() {
@@ -226,7 +234,7 @@ impl TcpBackend {
         });
     }
 
-    /// Tells the delivery agent, which has a copy of the socket, that the connection is closed here.
+    /// Notifies the delivery agent, which holds a duplicate of the socket, that this agent has closed the connection.
     #[cold]
     fn leave_subscriber(&self, connection: &Connection) {
         let _ = epoll::delete(&self.epoll, &connection.socket);
@@ -239,7 +247,7 @@ impl TcpBackend {
         }
     }
 
-    /// Looks at the next connections for deadlines that have passed.
+    /// Checks the next batch of connections for expired deadlines.
     fn sweep(&mut self, intake: &mut Intake, now: Nanos) {
         let count = self.connections.capacity();
         for _ in 0..count.min(SWEEP_CONNECTIONS) {
@@ -273,7 +281,7 @@ impl TcpBackend {
                 connection,
                 intake,
                 now,
-                "it has not authenticated within access.auth_timeout_ms",
+                "it did not authenticate within access.auth_timeout_ms",
             );
             self.lists.push(List::Ready, index);
             return;
@@ -298,13 +306,13 @@ impl TcpBackend {
         if connection.large.is_some() {
             self.watch_until = now + LINGER_NS;
             if connection.is_large_late(now) {
-                // Bytes that have arrived meanwhile count, so the reader reads before it decides.
+                // More data may have arrived in the meantime, so let the reader read before it gives up.
                 connection.readable = true;
                 self.lists.push(List::Ready, index);
                 return;
             }
         }
-        // A connection that waits for the engine is not idle.
+        // A connection that is waiting for the engine does not count as idle.
         let waits = has_turn
             || self.lists.has(List::Retry, index)
             || connection.write_lock.is_some()
@@ -318,7 +326,7 @@ impl TcpBackend {
         }
     }
 
-    /// Starts a drain: from now on only bytes that are in the sockets already are read.
+    /// Starts a drain. From now on, only data that is already in the sockets is read.
     fn start_draining(&mut self, intake: &mut Intake) {
         self.listener = None;
         off_data_path(|| self.close_listeners(|_| true, intake));
@@ -331,16 +339,18 @@ impl TcpBackend {
                 self.close(index, intake);
                 continue;
             }
-            // Their number must be known beforehand: as long as a client sends, no read would find the socket empty.
+            // Record the number of unread bytes now. If the client keeps sending, reads would never find the socket
+            // empty.
             let unread = rustix::io::ioctl_fionread(&connection.socket).unwrap_or(0);
             let unread = usize::try_from(unread).unwrap_or(0);
             connection.drain_left = Some(unread);
             if connection.origin.is_some() {
-                // Its relay ends the stream behind what the client had sent.
+                // The TLS relay closes the stream after the data that the client had already sent.
                 connection.drain_left = Some(usize::MAX);
             }
             if let Some(lines) = &mut connection.lines {
-                // It ends its own stream, because the frames that it makes are longer than the bytes that it reads.
+                // A line input stops by itself, because the frames that it produces are longer than the bytes that it
+                // reads.
                 off_data_path(|| lines.stop(&connection.socket));
                 connection.drain_left = None;
             }
@@ -350,7 +360,7 @@ impl TcpBackend {
         }
     }
 
-    /// Moves all deadlines by the length of the pause.
+    /// Extends all deadlines by the duration of the pause.
     fn resume(&mut self) {
         let now = self.now;
         for index in 0..self.connections.capacity() as u32 {
@@ -414,7 +424,7 @@ impl Backend for TcpBackend {
     }
 
     fn drained(&self) -> bool {
-        // Acknowledgements of closed connections are awaited, too, because the ledger counts them.
+        // Also wait for the acks of closed connections, because the ledger counts them.
         self.listener.is_none()
             && self.inbox.is_none()
             && self.connections.is_empty()

@@ -1,13 +1,18 @@
-//! What the engine knows of a TCP client, where clients need an identity.
+//! Authentication and authorization of TCP clients, if access control is enabled.
 //!
-//! - **Thread**: the ingest agent's. **In**: requests by which clients authenticate, and the frames that a scan finds. **Out**: the
-//!   frames that their client may publish.
-//! - **Overload**: a client without an identity has a deadline, and may send little until then. A user's rate holds its connections back
-//!   as a full class does: they are read later, and nothing is lost.
-//! - **Invariant**: each event that is found is accepted or refused, and a refused one that asks for an acknowledgement gets it.
 //!
-//! Rights are looked up when a client authenticates. An event costs a comparison of its topic with that of the last one, or with its own
-//! user's filters; it allocates nothing and takes no lock. Without identities a connection has no gate, which is all that a scan looks at.
+//! - **Thread**: the TCP agent's runner.
+//! - **Input**: authentication requests, and the frames that a scan finds.
+//! - **Output**: the frames that the client is allowed to publish.
+//! - **Overload**: an unauthenticated client has a deadline, and may send only small frames until then. A user's rate
+//!   limit applies backpressure in the same way as a full class: the connections are read later, and nothing is lost.
+//! - **Invariant**: every event is either accepted or refused. A refused event is still acknowledged if it requested an
+//!   ack.
+//!
+//!
+//! Permissions are looked up when a client authenticates. Each event's topic is then compared with the previous topic
+//! or, if it differs, with the user's filters. This neither allocates nor locks. Without access control, connections
+//! have no [`Gate`], and that is the only check that a scan makes.
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::ControlFlow;
@@ -30,37 +35,38 @@ use crate::server::access::{AccessControl, Credential, Denied, Identity};
 use crate::subscribe::{Message, SubscriptionLink};
 
 pub(super) const AUTH: &[u8] = eventstream_protocol::control::AUTH.as_bytes();
-/// The longest frame of a client without an identity: a request with the longest payload, and room for its head.
+/// Maximum frame size for an unauthenticated client: the largest request payload, plus space for the header.
 const STRANGER_FRAME_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + 256;
-/// Topics up to this length are remembered.
+/// Maximum length of a topic whose permission check is cached.
 const TOPIC_BYTES_KEPT: usize = 1024;
-/// A client without an identity has asked for something.
+/// The error code for a request or event from an unauthenticated client.
 pub(super) const AUTH_REQUIRED: &str = "auth_required";
 const AUTH_FAILED: &str = "auth_failed";
 
-/// An event that was refused, and whose client asks for an acknowledgement.
+/// A refused event that requested an ack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RefusedRequest {
-    /// Its place among the frames of its scan that ask.
+    /// The event's index among the frames in its scan that request an ack.
     pub(super) place: u64,
     pub(super) id: [u8; 16],
 }
 
-/// Of one connection.
+/// The authentication state of one connection.
 #[derive(Debug)]
 pub(super) struct Gate {
     access: Arc<AccessControl>,
     credential: Credential,
     identity: Option<Arc<Identity>>,
-    /// Of the users that the identity was looked up among.
+    /// The version of the user directory in which the identity was looked up.
     version: u32,
-    /// The client has had an identity.
+    /// Whether the client has ever been authenticated.
     was_known: bool,
-    /// When a client that has no identity by then is refused.
+    /// The time by which the client must authenticate.
     deadline: Nanos,
-    /// The identity has changed since the last scan.
+    /// Whether the identity has changed since the last scan.
     is_new: bool,
-    /// The topic that was published last, and whether that is allowed: most events follow one of the same topic.
+    /// The most recently published topic. Its permission check is cached in `is_topic_allowed`, because consecutive
+    /// events usually share a topic.
     topic: Vec<u8>,
     is_topic_allowed: bool,
 }
@@ -94,7 +100,7 @@ impl Gate {
         self.identity.as_ref()
     }
 
-    /// Whether a client without an identity has used up its time.
+    /// Returns whether the client has missed its authentication deadline.
     pub(super) fn is_late(&self, now: Nanos) -> bool {
         self.is_stranger() && now >= self.deadline
     }
@@ -103,12 +109,12 @@ impl Gate {
         self.deadline
     }
 
-    /// Moves the deadline by a time in which nothing was read.
+    /// Extends the deadline by `by`, to account for a period in which the engine read nothing.
     pub(super) fn postpone(&mut self, by: Nanos) {
         self.deadline += by;
     }
 
-    /// Whether the user has used up its rate.
+    /// Returns whether the user has reached its rate limit.
     pub(super) fn is_held_back(&self, event_bytes: u32, now: Nanos) -> bool {
         self.identity.as_ref().is_some_and(|identity| identity.credit(event_bytes, now) == 0)
     }
@@ -117,7 +123,8 @@ impl Gate {
         std::mem::take(&mut self.is_new)
     }
 
-    /// Writes lowered priorities into the frames themselves, which subscribers and the log get a copy of.
+    /// Writes capped priorities back into the frame bytes, because subscribers and the log receive copies of those
+    /// bytes.
     pub(super) fn write_priorities(&self, bytes: &mut [u8], frames: &[ParsedFrame]) {
         if self.identity.as_ref().is_none_or(|identity| identity.max_priority() == Priority::Critical) {
             return;
@@ -137,7 +144,7 @@ impl Gate {
     }
 
     fn may_publish(&mut self, identity: &Identity, topic: &[u8]) -> bool {
-        // No topic is empty, as is the one that is remembered at first.
+        // The cached topic starts out empty, which never matches because topics cannot be empty.
         if self.topic != topic {
             self.is_topic_allowed = identity.may_publish(topic);
             self.topic.clear();
@@ -151,12 +158,12 @@ impl Gate {
 
 impl Fault {
     fn auth_required(at_byte: u64) -> Self {
-        let message = "this engine serves clients with a token or a certificate that it knows".to_owned();
+        let message = "authentication is required: connect with a valid token or client certificate".to_owned();
         Self { code: AUTH_REQUIRED, message, at_byte }
     }
 }
 
-/// The address of the client itself.
+/// Returns the client's IP address, even if the connection is relayed.
 fn address_of(connection: &Connection) -> Option<IpAddr> {
     let named = match &connection.origin {
         Some(origin) => getpeername(origin),
@@ -165,8 +172,8 @@ fn address_of(connection: &Connection) -> Option<IpAddr> {
     named.ok().flatten().and_then(|address| SocketAddr::try_from(address).ok()).map(|address| address.ip())
 }
 
-/// Serves the requests by which a client authenticates, and refuses all others of one that has not. `Continue`: the request is to be
-/// served like any other client's. `Break`: it was served, or ends the stream.
+/// Handles authentication requests, and refuses all other requests from an unauthenticated client. Returns `Continue`
+/// if the request should be handled normally, and `Break` if it was handled here or closes the connection.
 #[cold]
 pub(super) fn control(
     view: &FrameView<'_>,
@@ -182,7 +189,7 @@ pub(super) fn control(
             if fault.is_none()
                 && let Some(out) = connection.answer()
             {
-                // With what a stranger is not told.
+                // Send the full hello response, which unauthenticated clients do not get.
                 out.extend_from_slice(hello_answer);
             }
             ControlFlow::Break(fault)
@@ -199,13 +206,14 @@ pub(super) fn control(
             _ => ControlFlow::Continue(()),
         },
         _ => {
-            gate.access.refused(address_of(connection), "it has neither a token nor a certificate that a user has");
+            gate.access
+                .refused(address_of(connection), "authentication failed: no token or certificate matches a user");
             ControlFlow::Break(Some(Fault::auth_required(frame_at)))
         }
     }
 }
 
-/// Reads a token, and gives the connection the identity of its user.
+/// Parses a `$esc/auth` request, and assigns the identity of the token's user to the connection.
 fn authenticate(
     payload: &[u8],
     at_byte: u64,
@@ -217,16 +225,16 @@ fn authenticate(
         token: String,
     }
     let Some(gate) = &connection.gate else { return Ok(()) };
-    // The parser's own message may quote the token.
+    // Do not pass on the parser's error message, because it may quote the token.
     let auth = Some(payload).filter(|payload| payload.len() <= PAYLOAD_BYTES_MAX).map(serde_json::from_slice::<Auth>);
     let Some(Ok(Auth { token })) = auth else {
-        let message = "$esc/auth: expected an object with a text named token".to_owned();
+        let message = "$esc/auth: expected a JSON object with a string field named token".to_owned();
         return Err(Fault { code: "bad_request", message, at_byte });
     };
     let address = address_of(connection);
     let (credential, identity) = gate.access.authenticate(&token, address).map_err(|denied| match denied {
         Denied::UnknownToken => {
-            let message = "the engine does not know this token".to_owned();
+            let message = "the token does not match any user".to_owned();
             Fault { code: AUTH_FAILED, message, at_byte }
         }
         Denied::TooManyFailures => {
@@ -241,14 +249,14 @@ fn authenticate(
     Ok(())
 }
 
-/// Tells the delivery agent what a subscriber may read from now on.
+/// Sends a subscriber's new identity to the delivery agent, which enforces its read permissions.
 fn tell_delivery(connection: &Connection, identity: &Arc<Identity>, link: Option<&SubscriptionLink>) {
     if let (Some(link), Some(_)) = (link, &connection.write_lock) {
         link.send_surely(Message::Identified { connection: connection.number.into(), identity: identity.clone() });
     }
 }
 
-/// Looks the client up again if users have changed.
+/// Looks up the client's identity again if the users have been reloaded.
 fn follow(connection: &mut Connection, link: Option<&SubscriptionLink>) {
     let is_current = |gate: &Gate| gate.version == gate.access.version();
     if connection.gate.as_ref().is_none_or(|gate| is_current(gate)) {
@@ -256,22 +264,22 @@ fn follow(connection: &mut Connection, link: Option<&SubscriptionLink>) {
     }
     off_data_path(|| {
         let Some(gate) = &mut connection.gate else { return };
-        // Read first: if it changes meanwhile, the next look finds out.
+        // Read the version before the identity, so that a concurrent reload is detected on the next call.
         gate.version = gate.access.version();
         let had_identity = !gate.is_stranger();
         let identity = gate.access.identify(&gate.credential);
         gate.set(gate.credential.clone(), identity.clone());
-        // One that has none any more is delivered nothing, while it still gets its acknowledgements.
+        // A client that has lost its identity receives no more events, but still receives its acks.
         if let Some(identity) = identity.or_else(|| had_identity.then(|| Arc::new(Identity::nobody()))) {
             tell_delivery(connection, &identity, link);
         }
     });
 }
 
-/// A scan of a connection with a gate.
+/// Scans the bytes of a connection that is subject to access control.
 #[inline(never)]
 pub(super) fn scan(bytes: &[u8], connection: &mut Connection, context: Context<'_>) -> Scan {
-    // What comes after a reload is judged by it.
+    // Frames that arrive after a reload must be checked against the new users.
     follow(connection, context.subscriptions);
     let identity = connection.gate.as_mut().and_then(|gate| {
         gate.is_new = false;
@@ -284,7 +292,8 @@ pub(super) fn scan(bytes: &[u8], connection: &mut Connection, context: Context<'
     }
 }
 
-/// A client without an identity may say hello and authenticate. Its first event ends the stream.
+/// Scans the bytes of an unauthenticated client, which may only send hello and authenticate. Any event closes the
+/// connection.
 fn of_stranger(bytes: &[u8], connection: &mut Connection, mut context: Context<'_>) -> Scan {
     context.credit = 0;
     let mut found = find(bytes, connection, context.reborrow());
@@ -298,19 +307,21 @@ fn of_stranger(bytes: &[u8], connection: &mut Connection, mut context: Context<'
         context.counters.add(Counter::TCP_FRAMES_REFUSED, 1);
         let at_byte = connection.position + found.consumed as u64;
         found.stop = Stop::Fatal(off_data_path(|| {
-            gate.access.refused(address_of(connection), "it has neither a token nor a certificate that a user has");
+            gate.access
+                .refused(address_of(connection), "authentication failed: no token or certificate matches a user");
             Fault::auth_required(at_byte)
         }));
     }
     found
 }
 
-/// Leaves out the events that a user may not publish.
+/// Scans the bytes of an authenticated user, and filters out the events that the user may not publish.
 fn of_user(bytes: &[u8], connection: &mut Connection, mut context: Context<'_>, identity: &Identity) -> Scan {
     let now = context.now;
-    // What was in the sockets when a drain began is taken in at any rate.
+    // Rate limits do not apply to the data that was already in the socket when a drain started.
     if connection.drain_left.is_none() {
-        // A connection of a user that has nothing left is not scanned, but another connection of the user may have been faster.
+        // Allow at least one event. The user had allowance before this scan, but another connection may have used it
+        // since.
         context.credit = context.credit.min(identity.credit(connection.frame_bytes, now).max(1));
     }
     let parser = context.parser.capped_at(identity.max_priority());
@@ -340,7 +351,7 @@ fn of_user(bytes: &[u8], connection: &mut Connection, mut context: Context<'_>, 
 }
 
 impl Reader {
-    /// Closes the connection of a client that has no identity, or none any more.
+    /// Closes the connection of a client that has not authenticated, or whose user was removed.
     #[cold]
     pub(super) fn refuse_stranger(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos, why: &str) {
         if let Some(gate) = &c.gate {
@@ -352,7 +363,7 @@ impl Reader {
 }
 
 impl TcpBackend {
-    /// Serves only clients that this knows.
+    /// Requires clients to authenticate against `access`.
     pub(crate) fn guarded_by(mut self, access: Arc<AccessControl>) -> Self {
         self.reader.expect_identities();
         self.access_version = access.version();
@@ -360,7 +371,7 @@ impl TcpBackend {
         self
     }
 
-    /// Gives a new connection its gate. `is_own`: it comes from within this process.
+    /// Attaches a [`Gate`] to a new connection. In-process connections (`is_own`) are exempt.
     pub(super) fn guard(&mut self, connection: &mut Connection, is_own: bool) {
         let Some(access) = self.access.as_ref().filter(|_| !is_own) else { return };
         let names = connection.origin.as_ref().and_then(|origin| origin.certificate_names());
@@ -372,8 +383,8 @@ impl TcpBackend {
         connection.gate = Some(Box::new(gate));
     }
 
-    /// Notes a client that has yet to authenticate. At most half of the connections are for such: for one more, the one that has waited
-    /// longest is closed, so that clients that stall keep nobody out.
+    /// Tracks a connection that has not authenticated yet. Such connections may use at most half of the connection
+    /// limit. Beyond that, the oldest is closed, so that stalled clients cannot lock others out.
     pub(super) fn note_stranger(&mut self, index: u32, intake: &mut Intake) {
         let Some(number) = self.stranger_at(index) else { return };
         let most = (self.max_connections / 2).max(1);
@@ -390,13 +401,13 @@ impl TcpBackend {
         self.strangers.push_back((index, number));
     }
 
-    /// The number of a connection whose client has no identity.
+    /// Returns the number of the connection at `index`, if it has not authenticated.
     fn stranger_at(&mut self, index: u32) -> Option<u32> {
         let connection = self.connections.get_mut(index)?;
         connection.gate.as_ref().is_some_and(|gate| gate.is_stranger()).then_some(connection.number)
     }
 
-    /// Looks whether users have changed, and gives connections the rights that they have now, also those that say nothing.
+    /// After the users are reloaded, updates the permissions of all connections, including idle ones.
     pub(super) fn follow_access(&mut self, intake: &mut Intake) {
         let Some(version) = self.access.as_ref().map(|access| access.version()) else { return };
         if version == self.access_version {

@@ -1,10 +1,13 @@
-//! Connections that another thread has accepted, and relays over a socket pair: how they reach the agent.
+//! Passes connections to a TCP agent from another thread, which accepts them and relays them over socket pairs.
 //!
-//! - **Threads**: the relay's, and the ingest agent's. **In**: one end of a socket pair for each client. **Out**: connections like those
-//!   that the agent accepts itself.
-//! - **Overload**: connections wait in a bounded channel; when that is full, the relay closes further ones.
 //!
-//! An eventfd stands in the agent's epoll set where the port's socket was. So a port that is not relayed costs nothing more.
+//! - **Threads**: the relay thread and the TCP agent's runner.
+//! - **Input**: one end of a socket pair per client.
+//! - **Output**: connections that the agent serves like those that it accepts itself.
+//! - **Overload**: connections wait in a bounded channel. When it is full, the relay closes new connections.
+//!
+//!
+//! An eventfd replaces the listening socket in the agent's epoll set, so ports that are not relayed have no extra cost.
 
 use std::net::TcpListener;
 use std::os::fd::{AsFd, OwnedFd};
@@ -16,18 +19,18 @@ use rustix::event::{EventfdFlags, epoll, eventfd};
 use super::{Admission, LISTENER, TcpBackend};
 use crate::nic::TcpOrigin;
 
-/// Connections that may wait for the agent.
+/// Maximum number of connections that may be queued for the agent.
 const WAITING_MAX: usize = 1024;
 
-/// A connection for the agent.
+/// An accepted connection to pass to a TCP agent.
 #[derive(Debug)]
 pub struct Accepted {
     pub socket: OwnedFd,
-    /// The client's connection, if `socket` is one end of a pair. `None` as well for clients in this process.
+    /// The client's TCP connection, if `socket` relays it. `None` for direct connections and in-process clients.
     pub origin: Option<TcpOrigin>,
 }
 
-/// Gives connections to an agent.
+/// Passes connections to a TCP agent.
 #[derive(Clone, Debug)]
 pub struct Handover {
     waiting: SyncSender<Accepted>,
@@ -35,24 +38,24 @@ pub struct Handover {
 }
 
 impl Handover {
-    /// False: too many connections wait already, or the engine drains.
+    /// Queues a connection for the agent. Returns `false` if the queue is full or the engine is draining.
     pub fn give(&self, accepted: Accepted) -> bool {
         let is_given = self.waiting.try_send(accepted).is_ok();
-        // A full counter (EAGAIN) announces as well.
+        // Ignore EAGAIN: an eventfd whose counter is full is already readable.
         let _ = rustix::io::write(&*self.announcement, &1u64.to_ne_bytes());
         is_given
     }
 }
 
-/// A port whose connections another thread accepts.
+/// A listening port whose connections are accepted by another thread.
 pub struct RelayedPort {
     pub listener: TcpListener,
-    /// What its clients wait for, if anything.
+    /// If set, clients must not be accepted until admission is opened.
     pub admission: Option<Admission>,
     pub to: Handover,
 }
 
-/// The agent's end.
+/// The TCP agent's end of a [`Handover`].
 pub(super) struct Inlet {
     pub(super) waiting: Receiver<Accepted>,
     pub(super) announcement: Arc<OwnedFd>,
@@ -65,10 +68,10 @@ fn channel() -> rustix::io::Result<(Handover, Inlet)> {
 }
 
 impl TcpBackend {
-    /// Leaves accepting to another thread, which gets the port.
+    /// Detaches the listening socket from this agent, and returns it so that another thread can accept connections.
     pub fn relayed(mut self) -> Result<(Self, RelayedPort), String> {
         let failed = |error: rustix::io::Errno| format!("cannot relay TCP port {}: {error}", self.local_port);
-        let again = || format!("TCP port {} is relayed already, or closed", self.local_port);
+        let again = || format!("TCP port {} is already relayed or is closed", self.local_port);
         let listener = self.listener.take().ok_or_else(again)?;
         epoll::delete(&self.epoll, &listener).map_err(failed)?;
         let (to, inlet) = channel().map_err(failed)?;

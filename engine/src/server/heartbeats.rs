@@ -1,9 +1,12 @@
-//! Sends heartbeats to the clients that announced `heartbeat`, so that they can tell a quiet engine from a lost one.
+//! Sends heartbeats to clients that announced `heartbeat`, so that they can distinguish an idle engine from an
+//! unreachable one.
 //!
-//! - **Thread**: the ingest agent's. Heartbeats continue while the engine is paused or applies backpressure.
-//! - **Overload**: a heartbeat is never queued. It is skipped if other output is pending, which is a sign of life too.
-//! - **Invariant**: a cluster node stops reading a publisher that may have failed over. The events left in its socket were sent to
-//!   another node, and reading them after the deduplication window would log them twice.
+//!
+//! - **Thread**: the TCP agent's runner. Heartbeats continue while the engine is paused or applies backpressure.
+//! - **Overload**: heartbeats are never queued. One is skipped if other output is pending, since that also shows that
+//!   the engine is alive.
+//! - **Invariant**: a cluster node stops reading from a publisher that may have failed over. The events left in its
+//!   socket were resent to another node, and reading them after the deduplication window would log them twice.
 
 use std::collections::VecDeque;
 use std::os::fd::AsFd;
@@ -22,15 +25,15 @@ use crate::replication::NodeLink;
 use crate::runtime::clock::Nanos;
 
 const INTERVAL_NS: Nanos = 1_000_000_000;
-/// Silence after which a client with several addresses fails over.
+/// How long a client with several addresses waits for a heartbeat before it fails over.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Heartbeats {
-    /// Due time and index of each connection, earliest first.
+    /// The due time and index of each connection, earliest first.
     schedule: VecDeque<(Nanos, u32)>,
     cluster: Option<NodeLink>,
     frame: Vec<u8>,
-    /// The frame of a node that cannot serve the replicated stream.
+    /// The heartbeat frame that is sent while this node cannot serve the replicated stream.
     unavailable_frame: Vec<u8>,
 }
 
@@ -70,7 +73,7 @@ impl TcpBackend {
 
     #[cold]
     fn send_heartbeat(&mut self, index: u32, due: Nanos, intake: &mut Intake) {
-        // The index may belong to a later connection by now.
+        // The index may have been reused for a newer connection.
         let connection = self.connections.get_mut(index).filter(|connection| connection.heartbeat_due == Some(due));
         let Some(connection) = connection else { return };
         if matches!(connection.phase, Phase::Closing { .. }) {
@@ -82,12 +85,13 @@ impl TcpBackend {
         }
         send(connection, if cluster.as_ref().is_none_or(NodeLink::is_serving) { frame } else { unavailable_frame });
         connection.heartbeat_due = Some(self.now + INTERVAL_NS);
-        // Takes the slot of the entry that was just removed, so it does not allocate.
+        // This reuses the capacity of the entry that was just removed, so it does not allocate.
         schedule.push_back((self.now + INTERVAL_NS, index));
     }
 }
 
-/// Whether a publisher has missed enough heartbeats to give up the connection: this process was frozen, or the network is cut.
+/// Returns whether a publisher may have missed enough heartbeats to fail over, because this process was frozen or the
+/// network is down.
 fn may_have_failed_over(connection: &Connection, late_ns: Nanos) -> bool {
     let is_subscriber = connection.write_lock.is_some();
     let is_cut_off = || {
@@ -99,7 +103,7 @@ fn may_have_failed_over(connection: &Connection, late_ns: Nanos) -> bool {
 }
 
 fn send(connection: &mut Connection, frame: &[u8]) {
-    // Nothing else writes pending responses while the engine is paused.
+    // Flush here, because nothing else writes pending responses while the engine is paused.
     let waited = connection.waits_for_write_lock;
     connection.flush();
     if connection.out.is_empty() && !connection.acks.is_mid_frame() && connection.may_write() {

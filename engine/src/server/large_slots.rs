@@ -1,10 +1,13 @@
-//! The slots for frames above an ordinary slot, and the classes whose frames are in them.
+//! The pool of large slots, for frames that do not fit in a regular slot. It tracks which class uses each slot.
 //!
-//! - **Thread**: the ingest agent's. **In**: [`LargeSlots::take`] for a frame that was announced. **Out**: the slot, filled,
-//!   to be published or given back.
-//! - **Overload**: [`LargeSlots::take`] returns no slot. [`duty`](super::duty) keeps the connections that wait for one.
-//! - **Invariant**: a class that has a slot leaves one to each class that has none, from three slots on. However slow one
-//!   class is, frames of the others find a slot in the end.
+//!
+//! - **Thread**: the TCP agent's runner.
+//! - **Input**: a call to [`LargeSlots::take`] once a large frame's header has arrived.
+//! - **Output**: a slot, which the caller fills and then publishes or returns.
+//! - **Overload**: [`LargeSlots::take`] returns `None`, and [`duty`](super::duty) queues the connections that need a
+//!   slot.
+//! - **Invariant**: if there are at least three slots, a class that already holds one leaves a slot for each class that
+//!   holds none. One slow class therefore cannot starve the others.
 
 use crate::frame::Class;
 use crate::memory::{FramePool, OpenSlot, Peer, Slot};
@@ -14,13 +17,13 @@ use crate::runtime::clock::Nanos;
 enum Use {
     Free,
     Filling(Class),
-    /// On its way as an event, or by now free again.
+    /// The frame was published as an event. The slot may have been released since.
     Published(Class),
 }
 
 pub(super) struct LargeSlots {
     pool: FramePool,
-    /// By slot.
+    /// The state of each slot, indexed by slot.
     uses: Box<[Use]>,
 }
 
@@ -33,7 +36,7 @@ impl LargeSlots {
         &self.pool
     }
 
-    /// Whether a frame of the class could have a slot now.
+    /// Returns whether a slot is currently available for a frame of `class`.
     pub(super) fn may_take(&mut self, class: Class) -> bool {
         self.pool.reclaim();
         if self.pool.slots() < Class::ALL.len() {
@@ -65,13 +68,13 @@ impl LargeSlots {
         self.pool.bytes_mut(slot)
     }
 
-    /// Gives back a slot that holds no event.
+    /// Returns an unpublished slot to the pool.
     pub(super) fn give_back(&mut self, slot: Slot) {
         self.uses[slot.index() as usize] = Use::Free;
         self.pool.give_back(slot);
     }
 
-    /// Opens a filled slot and has its events published.
+    /// Opens a filled slot and calls `publish` to create its events.
     pub(super) fn publish(&mut self, slot: Slot, now: Nanos, publish: impl FnOnce(&mut FramePool, &mut OpenSlot)) {
         let used = &mut self.uses[slot.index() as usize];
         if let Use::Filling(class) = *used {
@@ -110,7 +113,7 @@ mod tests {
         taken.extend(take(Class::Realtime, 1));
         taken.extend(take(Class::Transactional, 1));
         taken.extend(take(Class::Transactional, 0));
-        // The first of realtime's comes back: one is free, and kept for realtime.
+        // Return the realtime class's only slot. It is now free, but reserved for that class.
         large.give_back(taken.remove(6));
         assert!(large.take(Class::Batch).is_none() && large.take(Class::Transactional).is_none());
         taken.push(large.take(Class::Realtime).unwrap());

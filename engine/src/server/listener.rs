@@ -1,8 +1,12 @@
-//! The listening socket: binding it, and accepting a bounded number of connections a duty cycle.
+//! Binds the listening socket and accepts a bounded number of connections per duty cycle.
 //!
-//! - **Thread**: the ingest agent's. **In**: connections the kernel completed. **Out**: non-blocking sockets.
-//! - **Overload**: out of descriptors or memory, it pauses: the backlog keeps what came, and nothing spins. It is
-//!   watched edge-triggered, so a backlog that is left alone (pause, drain) does not keep the runner awake.
+//!
+//! - **Thread**: the TCP agent's runner.
+//! - **Input**: connections from the kernel's accept queue.
+//! - **Output**: non-blocking sockets.
+//! - **Overload**: if file descriptors or memory run out, accepting pauses instead of spinning, and connections wait in
+//!   the backlog. The socket is edge-triggered, so a backlog that is ignored during a pause or drain does not keep the
+//!   runner awake.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -19,15 +23,17 @@ use crate::runtime::clock::Nanos;
 
 const LOG_TARGET: &str = "eventstream::ingest::tcp::listener";
 
-/// Connections that the kernel queues between two duty cycles. It caps this at `net.core.somaxconn` (4096 by default).
+/// The listen backlog, which holds connections between duty cycles. The kernel caps it at `net.core.somaxconn` (4096 by
+/// default).
 pub(super) const BACKLOG: i32 = 4096;
-/// How long accepting pauses after the process or the host ran out of descriptors or memory.
+/// How long to pause accepting after the process or the host runs out of file descriptors or memory.
 const EXHAUSTED_PAUSE_NS: Nanos = 100_000_000;
 
-/// Interval between checks whether the engine accepts clients.
+/// Interval for polling whether admission has been opened.
 const CLOSED_PAUSE_NS: Nanos = 5_000_000;
 
-/// Whether the engine accepts clients. Until then they wait in the kernel's backlog, so that many clients at once do not delay the start.
+/// A flag that allows the engine to accept clients. Until it is set, clients wait in the kernel's backlog, so that a
+/// burst of connections does not delay startup.
 #[derive(Clone, Debug, Default)]
 pub struct Admission(Arc<AtomicBool>);
 
@@ -44,35 +50,35 @@ impl Admission {
 pub(super) struct Listener {
     source: Source,
     port: u16,
-    /// The backlog may hold something: set by epoll, cleared by finding it empty.
+    /// Whether the backlog may be non-empty. Set by epoll, and cleared when `accept` would block.
     ready: bool,
     not_before: Nanos,
-    /// Absent once it is open.
+    /// The admission flag to wait for. `None` once it is open.
     admission: Option<Admission>,
 }
 
-/// Where connections come from.
+/// The source of a listener's connections.
 enum Source {
     Port(OwnedFd),
-    /// Another thread accepts them.
+    /// Another thread accepts the connections and passes them on.
     Relay(Inlet),
 }
 
 impl Listener {
-    /// Takes connections from `inlet` instead of the port. Returns the port's socket, and what its clients wait for. `None`: it does so
-    /// already.
+    /// Switches to taking connections from `inlet`. Returns the new listener, the listening socket and its admission
+    /// flag, or `None` if the listener is already relayed.
     pub(super) fn relayed(self, inlet: Inlet) -> Option<(Self, OwnedFd, Option<Admission>)> {
         let Source::Port(socket) = self.source else { return None };
         let admission = self.admission.clone();
         Some((Self { source: Source::Relay(inlet), ..self }, socket, admission))
     }
 
-    /// Listens for the `agent`-th of `agents` that share the port.
+    /// Binds the listener for agent number `agent`, out of `agents` that share the port.
     pub(super) fn bind(address: IpAddr, port: u16, agent: u32, agents: u32) -> Result<Self, String> {
         match Self::try_bind(address, port, agent, agents) {
             Err(Errno::AFNOSUPPORT | Errno::ADDRNOTAVAIL) if address == Ipv6Addr::UNSPECIFIED => {
                 if agent == 0 {
-                    tracing::warn!(target: LOG_TARGET, "the host has no IPv6: TCP clients are served over IPv4 only");
+                    tracing::warn!(target: LOG_TARGET, "the host has no IPv6; accepting TCP clients over IPv4 only");
                 }
                 Self::bind(Ipv4Addr::UNSPECIFIED.into(), port, agent, agents)
             }
@@ -86,12 +92,12 @@ impl Listener {
         let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
         // Without this, connections in TIME_WAIT would hold the port for a minute after a restart.
         sockopt::set_socket_reuseaddr(&socket, true)?;
-        // The first one must not share the port while it binds it: another engine may have it.
+        // The first agent binds without SO_REUSEPORT, so that it fails if another engine is using the port.
         if agent > 0 {
             sockopt::set_socket_reuseport(&socket, true)?;
         }
         if address.is_ipv6() {
-            // One socket for both families, whatever net.ipv6.bindv6only says.
+            // Accept both IPv4 and IPv6, regardless of net.ipv6.bindv6only.
             sockopt::set_ipv6_v6only(&socket, false)?;
         }
         rustix::net::bind(&socket, &SocketAddr::new(address, port))?;
@@ -119,14 +125,15 @@ impl Listener {
         self.ready = true;
     }
 
-    /// When accepting goes on if the backlog may hold something.
+    /// Returns when to try accepting again, or `None` if the backlog is empty.
     pub(super) fn due(&self) -> Option<Nanos> {
         self.ready.then_some(self.not_before)
     }
 
-    /// The next connection, if there is one and nothing is short.
+    /// Accepts the next connection. Returns `None` if there is none, or if accepting is paused.
     ///
-    /// Also returns the peer's address, unless the connection is relayed. `getpeername` would fail if the peer has already reset it.
+    /// Also returns the peer's address, unless the connection is relayed. A later `getpeername` would fail if the peer
+    /// had already reset the connection.
     pub(super) fn accept(&mut self, now: Nanos) -> Option<(Accepted, Option<SocketAddr>)> {
         let _ = self.admission.take_if(|admission| admission.is_open());
         if self.ready && self.admission.is_some() {
@@ -149,9 +156,10 @@ impl Listener {
                 Err(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM) => {
                     self.not_before = now + EXHAUSTED_PAUSE_NS;
                 }
-                // Errors of the one connection that was next (accept(2) names them); it is gone.
+                // These errors affect only the connection being accepted, which is now gone. See accept(2).
                 Err(Errno::CONNABORTED | Errno::INTR | Errno::PROTO | Errno::PERM) => {}
-                // Linux passes pending network errors of the new socket on: neither fatal nor worth a spin.
+                // Linux returns pending network errors of the new socket here. They are not fatal, but back off to
+                // avoid spinning.
                 Err(_) => self.not_before = now + EXHAUSTED_PAUSE_NS,
             }
         }

@@ -1,8 +1,9 @@
-//! Lists of connections: ready ones, and those that wait for something.
+//! The scheduling lists, which hold the connections that are ready and those that are waiting for a resource.
 //!
-//! - **Thread**: the ingest agent's. Memory grows only when a connection is accepted.
-//! - **Invariant**: each slab index is on a list at most once, even after another connection has taken the index. The index of a closed
-//!   connection is skipped when its turn comes.
+//!
+//! - **Thread**: the TCP agent's runner. The lists allocate only when a connection is accepted.
+//! - **Invariant**: each slab index is on a given list at most once, even after the index is reused. The index of a
+//!   closed connection is skipped when it is popped.
 
 use std::collections::VecDeque;
 
@@ -11,21 +12,21 @@ use crate::queue::Lane;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum List {
-    /// Can be served now.
+    /// Connections that can be served now.
     Ready,
-    /// Waits for credit or a slot, which all connections share.
+    /// Connections waiting for credit or a slot, both of which all connections share.
     Room,
-    /// Has acknowledgements to send.
+    /// Connections with acks to send.
     AcksToSend,
-    /// Waits until other connections have fewer outstanding acknowledgements: its next frame requests one.
+    /// Connections whose next frame requests an ack, waiting for other connections to free ack entries.
     AckRoom,
-    /// Has something to write, while the delivery agent is writing an event to it.
+    /// Connections with output to write, waiting for the delivery agent to release the write lock.
     WriteLock,
-    /// Waits for what nothing announces: its user's rate, or room for its request to the delivery agent.
+    /// Connections that are polled because they hit a user's rate limit or a full request queue at the delivery agent.
     Retry,
-    /// Waits for a large slot for a frame of a class, by deadline.
+    /// Connections waiting for a large slot for this class, in deadline order.
     Large(Class),
-    /// Waits until a class, or the cluster, is no longer full.
+    /// Connections waiting until this class, or the cluster, is no longer full.
     Full(Lane),
 }
 
@@ -55,12 +56,12 @@ const _: () = assert!(List::COUNT <= u16::BITS as usize);
 #[derive(Debug, Default)]
 pub(super) struct Lists {
     queues: [VecDeque<u32>; List::COUNT],
-    /// By connection index, the lists that it is on.
+    /// A bit mask of the lists that each connection is on, indexed by connection.
     listed: Vec<u16>,
 }
 
 impl Lists {
-    /// Makes room for this many connections on every list.
+    /// Reserves capacity for `connections` entries on every list.
     pub(super) fn reserve(&mut self, connections: usize) {
         self.listed.resize(connections.max(self.listed.len()), 0);
         for queue in &mut self.queues {
@@ -72,7 +73,7 @@ impl Lists {
         self.listed.get(index as usize).is_some_and(|listed| listed & list.bit() != 0)
     }
 
-    /// Returns whether that is a change.
+    /// Sets or clears a connection's bit for `list`. Returns whether it changed.
     fn set(&mut self, list: List, index: u32, on: bool) -> bool {
         let Some(listed) = self.listed.get_mut(index as usize) else { return false };
         let before = *listed;
@@ -86,7 +87,7 @@ impl Lists {
         }
     }
 
-    /// Puts a connection back in front, because it could not be served after all.
+    /// Puts a connection back at the front of a list, because it could not be served.
     pub(super) fn push_front(&mut self, list: List, index: u32) {
         if self.set(list, index, true) {
             self.queues[list.index()].push_front(index);

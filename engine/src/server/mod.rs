@@ -1,22 +1,29 @@
-//! The TCP server for clients: thousands of connections on one thread. [`tls`] terminates TLS in front of it, and [`access`]
-//! authenticates its clients.
+//! The TCP server, which serves thousands of client connections on one thread. [`tls`] terminates TLS in front of it,
+//! and [`access`] authenticates its clients.
 //!
-//! - **Thread**: the ingest agent's. **In**: byte streams, watched by an epoll set of our own, edge-triggered.
-//!   **Out**: events, through the [`Intake`], pointing into the slots the kernel wrote the bytes to.
-//! - **Overload**: the engine never drops a TCP client's events for lack of room: it stops reading the client. That holds for credit
-//!   (events accepted and not yet taken by a worker), free slots, room for unfinished frames and the dispatcher's queue. Connections with
-//!   unread bytes take turns, each with a byte budget. Those that wait for credit or a slot get it in the order in which they came.
-//! - **Slow classes**: a class is full when its events hold a quarter of the credits, or when its worker pins its part of a quarter of the
-//!   slots. The dispatcher reports this, and no further frame of the class is read. Connections whose next frame is of that class wait,
-//!   all others go on. Events on the way to the dispatcher, which may be of that class too, hold an eighth of either at most. So two
-//!   classes that stand still hold three quarters at most, and the third always has the rest. Large slots are
-//!   [shared out](large_slots) separately. Events of a stalled worker block nobody: the dispatcher dead-letters what exceeds its share.
-//! - **Invariant**: `frames found = accepted + control + refused + malformed`. A frame counts as found when it is whole, or when
-//!   its stream is refused or ends inside it. A frame that was never read is in no count.
 //!
-//! [`listener`] accepts connections, [`slab`] and [`connection`] hold their state. [`duty`] schedules them by the [`lists`] that they are
-//! on, [`reader`] serves one, and [`scan`] finds the frames in its bytes. [`reassembly`] buffers unfinished frames between two reads,
-//! [`control`] answers control frames, [`gate`] knows what clients may do, and [`acks`] sends acknowledgements.
+//! - **Thread**: the TCP agent's runner.
+//! - **Input**: byte streams, polled with a dedicated edge-triggered epoll set.
+//! - **Output**: events, passed to the [`Intake`]. They point into the slots that the kernel wrote the bytes to.
+//! - **Overload**: the engine never drops a TCP client's events for lack of capacity. It applies backpressure by not
+//!   reading from the client. This happens when it runs out of credit (which limits the events accepted but not yet
+//!   taken by a worker), free slots, reassembly memory, or space in the dispatcher's queue. Readable connections are
+//!   served round-robin, each with a byte budget. Credit and slots go to waiting connections in FIFO order.
+//! - **Slow classes**: a class is full when its events hold a quarter of the credits, or when its worker holds its
+//!   share of a quarter of the slots. The dispatcher reports this, and the agent stops reading frames of that class.
+//!   Connections whose next frame is of that class wait, and all others continue. Events queued for the dispatcher,
+//!   which may also be of that class, hold at most an eighth of the credits or slots. Two stalled classes therefore
+//!   hold at most three quarters, which leaves the rest for the third. Large slots are [allocated](large_slots)
+//!   separately. A stalled worker blocks no client, because the dispatcher dead-letters the events that exceed its
+//!   share.
+//! - **Invariant**: `frames found = accepted + control + refused + malformed`. A frame counts as found once it is
+//!   complete, or when its stream is refused or closes in the middle of it. A frame that was never read is not counted.
+//!
+//!
+//! [`listener`] accepts connections, and [`slab`] and [`connection`] hold their state. [`duty`] schedules connections
+//! using [`lists`], [`reader`] serves one connection, and [`scan`] finds the frames in its bytes. [`reassembly`]
+//! buffers partial frames between reads, [`control`] responds to control frames, [`gate`] enforces permissions, and
+//! [`acks`] sends acknowledgements.
 
 pub(crate) mod access;
 mod acks;
@@ -75,55 +82,56 @@ use crate::subscribe::SubscriptionLink;
 
 const LOG_TARGET: &str = "eventstream::ingest::tcp";
 
-/// Readiness events taken from the kernel at once.
+/// Maximum number of events returned by one `epoll_wait`.
 const HARVEST_EVENTS: usize = 128;
-/// Connections accepted in one duty cycle.
+/// Maximum number of connections accepted per duty cycle.
 const CYCLE_ACCEPTS: usize = 64;
-/// Connections over the limit that may wait for their refusal to be read.
+/// Maximum number of connections beyond the limit that are kept open so that their clients can read the refusal.
 const REFUSED_WAITING_MAX: usize = 64;
 
-/// Silence of a client after which the kernel sends a keepalive probe.
+/// Idle time after which the kernel sends the first keepalive probe.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(15);
 /// Interval between keepalive probes.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
-/// Unanswered keepalive probes after which the kernel closes the connection.
+/// Number of unanswered keepalive probes after which the kernel closes the connection.
 const KEEPALIVE_TRIES: u32 = 3;
 
-/// Epoll data of the listener and the inbox. The inputs' listeners count down from there.
+/// The epoll token of the listener. The tokens of the inbox and the inputs' listeners count down from it.
 const LISTENER: u64 = u64::MAX;
 const INBOX: u64 = LISTENER - 1;
 
-/// How many events may be on their way to the workers.
+/// Limits the number of events in flight between a TCP agent and the workers.
 #[derive(Clone, Debug)]
 pub struct Credits {
-    /// Events accepted and not settled, at most.
+    /// Maximum number of events that are accepted but not yet settled.
     pub limit: u64,
-    /// From the dispatcher.
+    /// The dispatcher's progress reports.
     pub feedback: Arc<Feedback>,
 }
 
 impl Credits {
-    /// A class is full once its events hold this many credits. That is more than can arrive before the next look, so a class with a
-    /// working handler is seldom full.
+    /// Returns the number of credits at which a class counts as full. This exceeds what can arrive between two checks,
+    /// so a class with a healthy handler is rarely full.
     pub const fn of_a_class(&self) -> u64 {
         at_least_one(self.limit / 4)
     }
 
-    /// Events that may be on their way to the dispatcher.
+    /// Returns the maximum number of events that may be queued for the dispatcher.
     const fn ahead(&self) -> u64 {
         at_least_one(self.limit / 8)
     }
 
-    /// Credits that no event holds.
+    /// Returns the number of unused credits.
     fn free(&self, accepted: u64, progress: &Progress) -> u64 {
         self.limit.saturating_sub(accepted.saturating_sub(progress.settled))
     }
 
-    /// Events that may be accepted now.
+    /// Returns the number of events that may be accepted now.
     fn left(&self, accepted: u64, progress: &Progress) -> u64 {
         let ahead = accepted.saturating_sub(progress.dispatched);
         let left = self.ahead().saturating_sub(ahead);
-        // The dispatcher returns credits soon, and waiting for them costs less than system calls for the last few.
+        // Wait instead of using the last few credits. The dispatcher returns more soon, and small reads waste system
+        // calls.
         if left <= self.ahead() / 8 { 0 } else { left.min(self.free(accepted, progress)) }
     }
 }
@@ -132,76 +140,79 @@ const fn at_least_one(count: u64) -> u64 {
     if count == 0 { 1 } else { count }
 }
 
-/// Predicts a frame's class from topic hash, shape and topic. The dispatcher decides; a reload may change the class meanwhile.
+/// Predicts a frame's class from its topic hash, shape and topic. The dispatcher makes the final decision, since a
+/// reload may change the class in between.
 pub type ClassOf = Box<dyn Fn(u32, Shape, &[u8]) -> Class + Send>;
 
-/// How TCP is served by one agent.
+/// The settings of one TCP agent.
 #[derive(Clone, Debug)]
 pub struct TcpOptions {
     pub address: IpAddr,
-    /// 0: any free one.
+    /// The port to listen on. 0 selects any free port.
     pub port: u16,
-    /// The agent's place among those that listen on the port, and how many these are.
+    /// This agent's index among the `agents` agents that listen on the port.
     pub agent: u32,
     pub agents: u32,
     pub max_connections: usize,
-    /// Bytes read from one connection before the next one gets its turn.
+    /// Maximum number of bytes read from one connection before the next one is served.
     pub connection_budget_bytes: usize,
     /// How long a connection waits for a large slot.
     pub large_wait_ns: Nanos,
-    /// Time that a connection with a large slot has for every 64 KiB of the frame.
+    /// Time allowed for receiving each 64 KiB of a large frame.
     pub large_fill_ns: Nanos,
     /// How long a client may leave its acknowledgements unread.
     pub ack_wait_ns: Nanos,
-    /// How long connections may stay open in a drain to get their outstanding acknowledgements.
+    /// How long connections may stay open during a drain to receive their outstanding acks.
     pub drain_wait_ns: Nanos,
-    /// Memory for bytes of unfinished frames, and of frames that wait for credit, over all connections.
+    /// Total reassembly memory for all connections. It holds partial frames, and frames that are waiting for credit.
     pub carry_bytes: usize,
-    /// Time without received bytes after which a connection is closed; `None`: never.
+    /// Idle time after which a connection is closed. `None` disables the timeout.
     pub idle_timeout_ns: Option<Nanos>,
-    /// The largest value of a frame's length field; the same as the parser's.
+    /// Maximum value of a frame's length field. Must match the parser's limit.
     pub max_frame_bytes: u32,
-    /// Announced to clients in the answer to `$esc/hello`.
+    /// The deduplication window, as announced in the response to `$esc/hello`.
     pub dedup_window_ms: u64,
-    /// Announced to clients, too.
+    /// The run ID, as announced in the response to `$esc/hello`.
     pub run_id: String,
-    /// The identity of the event log, announced likewise; `None` without one.
+    /// The event log's ID, as announced in the response to `$esc/hello`. `None` if there is no log.
     pub log_id: Option<String>,
     pub credits: Credits,
-    /// To the delivery agent, which serves subscriptions.
+    /// The link to the delivery agent, which serves subscriptions.
     pub subscriptions: Option<SubscriptionLink>,
 }
 
-/// Sets up a client's socket. One that refuses an option works all the same.
+/// Sets the options of a client's socket. Errors are ignored, because the socket works without them.
 fn prepare(client: &impl AsFd) {
-    // Answers are sent at once.
+    // Send responses without delay.
     let _ = sockopt::set_tcp_nodelay(client, true);
-    // Keepalive finds a client that vanished within half a minute, also without an idle timeout: it may have a durable subscription
-    // that another client waits for. A client that answers probes but does not read stays connected.
+    // Keepalive detects a dead client within 30 seconds, even without an idle timeout. This matters because it may hold
+    // a durable subscription that another client is waiting for. A client that responds to probes but does not read
+    // stays connected.
     let _ = sockopt::set_socket_keepalive(client, true);
     let _ = sockopt::set_tcp_keepidle(client, KEEPALIVE_AFTER);
     let _ = sockopt::set_tcp_keepintvl(client, KEEPALIVE_EVERY);
     let _ = sockopt::set_tcp_keepcnt(client, KEEPALIVE_TRIES);
 }
 
-/// The error frame with which a client is refused before it has a connection.
+/// Encodes the error frame for a client that is refused before it reaches a TCP agent.
 pub fn refusal(code: &'static str, message: String) -> Vec<u8> {
     let mut frame = Vec::new();
     Fault { code, message, at_byte: 0 }.encode(&mut frame, true);
     frame
 }
 
-/// Receives from all connections of one listener.
+/// The ingest backend that reads from all connections of one listener.
 pub struct TcpBackend {
     epoll: OwnedFd,
     last_harvest: Nanos,
-    /// Gone once the engine drains.
+    /// The client listener. `None` once the engine is draining.
     listener: Option<Listener>,
-    /// Of inputs; a place stays while others have theirs.
+    /// The listeners of TCP inputs. Removing one leaves a `None`, so that the other indexes stay valid.
     line_listeners: Vec<Option<LineListener>>,
     changes: Changes<TcpChange>,
     handshakes: Handshakes,
-    /// Connections of inputs that have finished their handshakes. `None` once a drain has stopped waiting for them.
+    /// The queue of input connections that have finished their handshakes. `None` once a drain has stopped waiting for
+    /// them.
     inbox: Option<Inbox>,
     is_inbox_ready: bool,
     local_port: u16,
@@ -214,27 +225,31 @@ pub struct TcpBackend {
     state: State,
     paused_at: Nanos,
     drain_wait_ns: Nanos,
-    /// When the last connections are closed, once the engine drains.
+    /// During a drain, the time at which the remaining connections are closed.
     drain_deadline: Option<Nanos>,
     now: Nanos,
-    /// Until this time some connection has a deadline, so the runner must not sleep for long.
+    /// The latest deadline of any connection. Until then, the runner must wake up regularly.
     watch_until: Nanos,
     sweep_next: u32,
-    /// Absent where clients need no identity.
+    /// Client authentication and permissions, or `None` if access control is disabled.
     access: Option<Arc<AccessControl>>,
     access_version: u32,
-    /// Index and number of connections whose clients had no identity, the oldest first.
+    /// The index and number of each connection that was unauthenticated when it was accepted, oldest first.
     strangers: VecDeque<(u32, u32)>,
-    /// When the connections that wait to be retried are served again.
+    /// The time at which the connections on the retry list are next served.
     retries_due: Nanos,
 }
 
 impl TcpBackend {
-    /// Binds and listens. Slots of `large` take the frames that do not fit a slot of the intake's pool.
+    /// Binds the port and starts listening. The `large` pool holds frames that do not fit in a slot of the intake's
+    /// pool.
     pub fn bind(options: TcpOptions, large: FramePool, class_of: ClassOf, acks: AckInlet) -> Result<Self, String> {
         let frame_bytes = options.max_frame_bytes as usize + LENGTH_BYTES;
         if large.slot_bytes() < frame_bytes {
-            return Err(format!("large slots of {} bytes cannot hold frames of {frame_bytes}", large.slot_bytes()));
+            return Err(format!(
+                "large slots of {} bytes cannot hold frames of {frame_bytes} bytes",
+                large.slot_bytes()
+            ));
         }
         let listener = Listener::bind(options.address, options.port, options.agent, options.agents)?;
         let watch = || {
@@ -245,7 +260,7 @@ impl TcpBackend {
             epoll::add(&set, &inbox, epoll::EventData::new_u64(INBOX), flags)?;
             rustix::io::Result::Ok((set, inbox))
         };
-        let (epoll, inbox) = watch().map_err(|error| format!("cannot watch TCP port {}: {error}", listener.port()))?;
+        let (epoll, inbox) = watch().map_err(|error| format!("cannot poll TCP port {}: {error}", listener.port()))?;
         Ok(Self {
             epoll,
             last_harvest: 0,
@@ -276,7 +291,7 @@ impl TcpBackend {
         })
     }
 
-    /// Events of these topics go to the cluster, whose acknowledgements come over the last link.
+    /// Sets the replicated topics. The cluster's acks for them arrive on the last ack ring.
     pub(crate) fn with_replicated(mut self, topics: Option<Topics>) -> Self {
         if topics.is_some() {
             self.reader.acks.expect_cluster();
@@ -291,34 +306,34 @@ impl TcpBackend {
         self
     }
 
-    /// Accepts no connection before `admission` is open.
+    /// Delays accepting connections until `admission` is open.
     pub fn admitted_by(mut self, admission: Admission) -> Self {
         self.listener.iter_mut().for_each(|listener| listener.wait_for(admission.clone()));
         self
     }
 
-    /// How control changes the listeners of inputs.
+    /// Returns the queue through which the control thread changes the inputs' listeners.
     pub fn changes(&self) -> Changes<TcpChange> {
         self.changes.clone()
     }
 
-    /// The port that was bound.
+    /// Returns the bound port.
     pub fn local_port(&self) -> u16 {
         self.local_port
     }
 
-    /// The pool of slots for frames above a slot: it needs its place among the [`Frames`](crate::memory::Frames).
+    /// Returns the pool of large slots, which must be registered in [`Frames`](crate::memory::Frames).
     pub fn large_pool(&self) -> &FramePool {
         self.reader.large.pool()
     }
 
-    /// Outstanding acknowledgements: requested, and neither sent nor given up. A term of the ledger.
+    /// Returns the ledger's gauge of outstanding acks: those requested but not yet sent or discarded.
     pub fn outstanding_acks_gauge(&self) -> Arc<AtomicU64> {
         self.reader.acks.outstanding_gauge()
     }
 
-    /// Takes readiness from the kernel; edges must be taken even when nothing may be read, or the set stays readable
-    /// and the runner awake.
+    /// Collects readiness events from epoll. This must run even when reading is paused, or the epoll set would stay
+    /// readable and keep the runner awake.
     fn harvest(&mut self) {
         self.last_harvest = self.now;
         let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
@@ -348,7 +363,7 @@ impl TcpBackend {
             if connection.acks.has_queued() {
                 self.lists.push(List::AcksToSend, index);
             }
-            // Otherwise it is only writable, which matters if answers wait to be written.
+            // If the socket is only writable, serve it only if responses are pending.
             if connection.readable || !connection.out.is_empty() {
                 self.lists.push(List::Ready, index);
             }
@@ -379,7 +394,7 @@ impl TcpBackend {
         Ok(connection)
     }
 
-    /// Serves a new client.
+    /// Sets up a newly accepted client connection, or refuses it if a limit has been reached.
     fn admit(&mut self, accepted: Accepted, intake: &mut Intake) {
         match &accepted.origin {
             Some(client) => prepare(client),
@@ -402,14 +417,14 @@ impl TcpBackend {
             .counters
             .add(if refused { Counter::TCP_CONNECTIONS_REFUSED } else { Counter::TCP_CONNECTIONS_OPENED }, 1);
         let is_relayed = self.listener.as_ref().is_some_and(Listener::is_relayed);
-        // A relay names the client; what comes without one is from within this process.
+        // The relay always passes the client's connection, so one without an origin comes from this process.
         let is_own = is_relayed && connection.origin.is_none();
         self.guard(&mut connection, is_own);
         if refused {
             connection.refused = true;
             self.reader.refuse(&mut connection, self.refusal(), self.now);
         }
-        // Here, so that the lists never grow while bytes are taken in.
+        // Reserve now, so that the lists never allocate on the data path.
         self.lists.reserve(self.connections.capacity());
         if let Some(index) = self.connections.insert(connection) {
             if refused {
@@ -419,7 +434,7 @@ impl TcpBackend {
         }
     }
 
-    /// Warns once; the counter shows further refusals.
+    /// Warns that file descriptors are running out. Logs only once; further refusals are only counted.
     #[cold]
     fn warn_about_descriptors(&self) {
         static WARNED: Once = Once::new();
@@ -437,14 +452,17 @@ impl TcpBackend {
     #[cold]
     fn refusal(&self) -> Fault {
         let message = match &self.access {
-            // Strangers are not told how busy the engine is.
-            Some(_) => "the engine serves no more connections".to_owned(),
-            None => format!("{} connections are open, as many as tcp.max_connections allows", self.connections.len()),
+            // Do not reveal the engine's load to unauthenticated clients.
+            Some(_) => "the engine is not accepting more connections".to_owned(),
+            None => format!(
+                "{} connections are open, which is the limit set by tcp.max_connections",
+                self.connections.len()
+            ),
         };
         Fault { code: "too_many_connections", message, at_byte: 0 }
     }
 
-    /// Sends a refusal and closes the socket at once. A reset may destroy the refusal before the client reads it.
+    /// Sends a refusal and closes the socket immediately. A reset may discard the refusal before the client reads it.
     #[cold]
     fn refuse_at_once(&self, socket: &OwnedFd) {
         let mut frame = Vec::new();

@@ -1,11 +1,13 @@
-//! Serves one connection: reads its socket into the agent's slot, and publishes whole frames there as events.
+//! Serves one connection: reads from its socket into the agent's open slot, and publishes complete frames as events.
 //!
-//! - **Thread**: the ingest agent's. **In**: a connection that may have bytes. **Out**: events, through the [`Intake`];
-//!   answers to the client; what is to become of the connection.
-//! - **Overload**: without credit, slot or room for an unfinished frame nothing is read, and the kernel's window
-//!   stops the sender. Bytes that were read ahead of the credit wait in the connection's reassembly buffer, in order.
-//! - **Invariant**: only bytes of published frames are sealed in a slot. What follows them there has been copied to
-//!   the connection's reassembly buffer before another connection is served, and is overwritten by the next read.
+//!
+//! - **Thread**: the TCP agent's runner.
+//! - **Input**: a connection that may be readable.
+//! - **Output**: events for the [`Intake`], responses to the client, and the connection's next step.
+//! - **Overload**: nothing is read without credit, a slot and reassembly memory, so TCP flow control stops the sender.
+//!   Bytes that were read beyond the available credit wait in the connection's reassembly buffer, in order.
+//! - **Invariant**: only the bytes of published frames are sealed in a slot. Any bytes after them are copied to the
+//!   connection's reassembly buffer before another connection is served, and the next read overwrites them.
 
 mod ending;
 mod large;
@@ -33,51 +35,54 @@ use crate::replication::Topics;
 use crate::runtime::clock::Nanos;
 use crate::subscribe::SubscriptionLink;
 
-/// An open slot is closed at this age: an event's arrival is a u32 of nanoseconds after its slot's.
+/// Maximum age of an open slot. An event's arrival time is stored as a `u32` offset in nanoseconds from that of its
+/// slot.
 const SLOT_AGE_NS: Nanos = 1_000_000_000;
-/// A slot is closed when less than this part of it is left, because reading so few bytes is not worth a system call.
+/// A slot is closed when less than `1 / SMALLEST_READ_PART` of it is free, because a smaller read is not worth a system
+/// call.
 const SMALLEST_READ_PART: usize = 16;
-/// The least a read asks for when credit is short.
+/// Minimum read size when credit is low.
 const READ_BYTES_MIN: usize = 512;
-/// The part of the slots that may hold events on their way to the dispatcher.
+/// At most `1 / SLOTS_AHEAD` of the slots may hold events that are queued for the dispatcher.
 const SLOTS_AHEAD: usize = 8;
-/// Frames published at once: what a slot of 64 KiB can hold of the smallest.
+/// Maximum number of frames published at once, which is the number of minimum-size frames in a 64 KiB slot.
 const FRAMES_MAX: usize = Parser::max_frames(64 << 10);
-/// Time that a client has to read the last answer and to close its connection.
+/// Time allowed for a client to read the last response and close its connection.
 pub(super) const LINGER_NS: Nanos = 2_000_000_000;
-/// Bytes that a client may send in that time. A client that may have acknowledgements to read has no such limit.
+/// Maximum number of bytes discarded from a closing connection. The limit does not apply if the client may have acks to
+/// read.
 const LINGER_BYTES: usize = 16 << 20;
-/// Bytes discarded by one system call.
+/// Maximum number of bytes discarded per system call.
 const DISCARD_BYTES: usize = 64 << 10;
 
-/// What a connection needs next after it was served.
+/// The next step for a connection after it has been served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// Nothing to do until epoll announces something.
+    /// The connection has nothing to do until epoll reports an event.
     Idle,
-    /// There is more to do: its byte budget is used up.
+    /// The connection used up its byte budget and has more to process.
     Again,
-    /// It waits for credit or a free slot.
+    /// The connection is waiting for credit or a free slot.
     NoRoom,
-    /// It waits for a large slot for a frame of this class.
+    /// The connection is waiting for a large slot for a frame of this class.
     NoLarge(Class),
-    /// It waits until the class of its next frame, or the cluster, is no longer full.
+    /// The connection is waiting until the class of its next frame, or the cluster, is no longer full.
     LaneFull(Lane),
-    /// It waits until other connections have fewer outstanding acknowledgements.
+    /// The connection is waiting for other connections to free ack entries.
     NoAckRoom,
-    /// Its user has used up a rate.
+    /// The connection's user has reached a rate limit.
     RateUsedUp,
-    /// It waits until the delivery agent takes its next request.
+    /// The connection is waiting for space in the delivery agent's request queue.
     NoRequestRoom,
     Close,
 }
 
-/// Bytes that were read with `MSG_PEEK`: they are in the slot, and still in the socket.
+/// Bytes that were read with `MSG_PEEK`. They are in the slot, but also still in the socket.
 struct Peeked {
-    /// The number of bytes before them, from the reassembly buffer.
+    /// Number of bytes from the reassembly buffer that precede the peeked bytes.
     front: usize,
     count: usize,
-    /// The socket held no more.
+    /// Whether the peek returned everything that was in the socket.
     all: bool,
 }
 
@@ -93,34 +98,34 @@ pub(super) struct Reader {
     pub(super) acks: Acks,
     open: Option<OpenSlot>,
     frames: Vec<ParsedFrame>,
-    /// Buffer for bytes that are discarded; with MSG_TRUNC the kernel writes nothing to it.
+    /// Buffer for discarding bytes. With `MSG_TRUNC`, the kernel does not write to it.
     discard: Box<[u8]>,
     hello_answer: Vec<u8>,
-    /// The same for engines whose clients need an identity.
+    /// The hello response to use if access control is enabled.
     hello_answer_with_auth: Vec<u8>,
-    /// Frames of the last scan that were refused, and request an acknowledgement.
+    /// The frames of the last scan that were refused and requested an ack.
     refused: Vec<RefusedRequest>,
     class_of: ClassOf,
     pub(super) replicated: Option<Topics>,
     pub(super) subscriptions: Option<SubscriptionLink>,
     credits: Credits,
-    /// Events accepted so far.
+    /// Total number of events accepted.
     accepted: u64,
     /// The dispatcher's last report.
     progress: Progress,
-    /// For each closed slot that may hold events on their way to the dispatcher, the number of events accepted when it was closed.
+    /// For each closed slot that may still hold undispatched events, the value of `accepted` when it was closed.
     ahead: VecDeque<u64>,
     stalled: bool,
-    /// Events were published and the dispatcher has not been woken since.
+    /// Whether events were published since the dispatcher was last woken.
     published: bool,
     budget_bytes: usize,
     large_wait_ns: Nanos,
     large_fill_ns: Nanos,
-    /// An earlier connection waits for credit or a slot.
+    /// Whether another connection is already waiting for credit or a slot.
     pub(super) room_is_queued: bool,
-    /// Classes for which an earlier connection waits for a large slot.
+    /// The classes for which another connection is already waiting for a large slot.
     pub(super) large_queued: ClassSet,
-    /// Time of the current duty cycle.
+    /// The start time of the current duty cycle.
     now: Nanos,
 }
 
@@ -166,20 +171,20 @@ impl Reader {
         })
     }
 
-    /// Clients need an identity: makes room for what they are refused.
+    /// Enables access control: advertises `auth`, and preallocates the list of refused frames.
     pub(super) fn expect_identities(&mut self) {
         self.hello_answer = std::mem::take(&mut self.hello_answer_with_auth);
         self.refused.reserve(FRAMES_MAX);
     }
 
-    /// On the agent's thread, before the first duty cycle.
+    /// Initializes the reader on the agent's thread, before the first duty cycle.
     pub(super) fn start(&mut self, intake: &Intake) {
         self.ahead.reserve(intake.pool.slots() + 1);
-        // A thread's first use of the topic table allocates.
+        // Use the topic table once now, because its first use on a thread allocates.
         (self.class_of)(0, Shape::default(), b"");
     }
 
-    /// Reads the dispatcher's report on its progress.
+    /// Reads the dispatcher's latest progress report.
     pub(super) fn refresh_progress(&mut self) {
         self.progress = self.credits.feedback.read();
         while self.ahead.front().is_some_and(|accepted| *accepted <= self.progress.dispatched) {
@@ -195,7 +200,7 @@ impl Reader {
         std::mem::take(&mut self.published)
     }
 
-    /// Closes the open slot if it is too old; without `now` at any age.
+    /// Closes the open slot if it is too old. If `now` is `None`, closes it regardless of age.
     pub(super) fn close_slot(&mut self, intake: &mut Intake, now: Option<Nanos>) {
         let is_due =
             |open: &OpenSlot| now.is_none_or(|now| now.saturating_sub(intake.pool.arrival_ns(open)) >= SLOT_AGE_NS);
@@ -213,7 +218,7 @@ impl Reader {
         self.acks.housekeeping();
     }
 
-    /// Serves a connection up to its byte budget. Returns what it needs next, and the number of bytes processed.
+    /// Serves a connection up to its byte budget. Returns its next step and the number of bytes processed.
     pub(super) fn serve(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos) -> (Outcome, usize) {
         self.now = now;
         self.refresh_progress();
@@ -234,7 +239,7 @@ impl Reader {
         (outcome, self.budget_bytes - left)
     }
 
-    /// Writes answers and acknowledgements as far as the socket takes them, never one inside the other.
+    /// Writes as many responses and acks as the socket accepts, without interleaving their frames.
     pub(super) fn flush(&mut self, c: &mut Connection, intake: &mut Intake) {
         if !c.may_write() {
             return;
@@ -251,19 +256,19 @@ impl Reader {
         c.has_written();
     }
 
-    /// Sends the acknowledgements of a connection without reading it.
+    /// Sends a connection's acks without reading from it.
     pub(super) fn flush_acks(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos) {
         self.now = now;
         self.flush(c, intake);
     }
 
-    /// What the connection waits for if it may not be read because of its acknowledgements; `None` if it may.
+    /// Returns what the connection must wait for if its pending acks block reading, or `None` if it may be read.
     fn held_by_acks(&mut self, c: &mut Connection, intake: &mut Intake) -> Option<Outcome> {
         if c.acks.has_queued() {
             self.flush(c, intake);
         }
         c.held_by_acks |= c.acks.has_queued();
-        // It is served again when its own acknowledgements arrive or are sent.
+        // The connection is served again when its own acks arrive or are sent.
         if c.acks.has_queued() || (c.held_by_acks && self.acks.share_left(&c.acks) == 0) {
             return Some(Outcome::Idle);
         }
@@ -289,7 +294,7 @@ impl Reader {
             }
             c.waits_for = None;
         }
-        // A drain takes in what has come, and a large frame that has begun is not to stall.
+        // Rate limits do not apply during a drain, or in the middle of a large frame, which must not stall.
         if let Some(gate) = &c.gate
             && (c.has_pending() || c.readable)
             && c.drain_left.is_none()
@@ -309,7 +314,7 @@ impl Reader {
             return self.reserve_large(c, intake, now);
         }
         if !c.readable || c.drain_left == Some(0) {
-            // The end of a relayed stream comes from its relay.
+            // For a relayed connection, wait until the relay closes the stream.
             let draining = c.drain_left.is_some() && c.origin.is_none();
             return if draining { self.finish_for_drain(c, intake) } else { Step::Done(Outcome::Idle) };
         }
@@ -322,12 +327,12 @@ impl Reader {
         self.read(c, intake, now, left)
     }
 
-    /// The number of events that may still be accepted.
+    /// Returns the number of events that may still be accepted.
     fn credit(&self) -> u64 {
         self.credits.left(self.accepted, &self.progress)
     }
 
-    /// Whether the current connection may publish events now.
+    /// Returns whether the current connection may publish events now.
     fn has_credit(&mut self, intake: &mut Intake) -> bool {
         let stalled = self.credits.free(self.accepted, &self.progress) == 0;
         if stalled && !self.stalled {
@@ -337,13 +342,14 @@ impl Reader {
         self.credit() > 0 && !self.room_is_queued
     }
 
-    /// Makes the connection wait, because the class of its next frame is full.
+    /// Pauses the connection because the destination of its next frame is full.
     fn wait_for_lane(&self, c: &mut Connection, intake: &mut Intake, lane: Lane) {
         c.waits_for = Some(lane);
         intake.counters.add(Counter::TCP_CLASS_WAITS, 1);
     }
 
-    /// Makes sure that the open slot is young enough and has `room` left, or opens another one. False: no slot is free.
+    /// Ensures that the open slot is recent enough and has `room` bytes free, opening a new one if necessary. Returns
+    /// `false` if no slot is available.
     fn ensure_slot(&mut self, intake: &mut Intake, room: usize, now: Nanos) -> bool {
         let slot_bytes = intake.pool.slot_bytes();
         self.close_slot(intake, Some(now));
@@ -353,12 +359,12 @@ impl Reader {
         self.close_slot(intake, None);
         let may_open = self.ahead.len() < (intake.pool.slots() / SLOTS_AHEAD).max(1);
         let slot = may_open.then(|| intake.pool.acquire()).flatten();
-        // Connections share the slot, so it has no peer; events tell them apart by number.
+        // The slot has no peer, because connections share it. Each event carries its connection number instead.
         self.open = slot.map(|slot| intake.pool.open(slot, now, Peer::NONE));
         self.open.is_some()
     }
 
-    /// Reads once, behind the buffered bytes, and publishes the frames that are whole now.
+    /// Reads once from the socket, appending to the buffered bytes, and publishes the frames that are now complete.
     fn read(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos, left: &mut usize) -> Step {
         let slot_bytes = intake.pool.slot_bytes();
         let (front, needed) = (c.partial.len(), c.needed.max(LENGTH_BYTES));
@@ -369,10 +375,11 @@ impl Reader {
         let Some(open) = self.open.as_mut() else { return Step::Done(Outcome::NoRoom) };
         let room = slot_bytes - open.sealed() - front;
         let missing = needed.saturating_sub(front).max(1);
-        // By the connection's typical frame, so that a read seldom brings more frames than may be published.
+        // Size the read by the connection's typical frame, so that it rarely returns more frames than the credit
+        // allows.
         let by_credit = usize::try_from(by_credit).unwrap_or(usize::MAX);
         let want = (*left).min(by_credit).max(missing).min(room).min(c.drain_left.unwrap_or(usize::MAX));
-        // Any part of the bytes may have to be buffered.
+        // Only peek if the reassembly buffer could not hold everything, since any part of the read may need buffering.
         let peek = !self.reassembly.can_hold(&c.partial, front + want);
         let flags = if peek { RecvFlags::PEEK } else { RecvFlags::empty() };
         let received = c.receive(&mut intake.pool.spare_mut(open)[front..front + want], flags);
@@ -397,7 +404,8 @@ impl Reader {
         count_received(c, intake, count);
         let bytes = &mut intake.pool.spare_mut(open)[..front + count];
         if front + count < needed {
-            // Not whole yet: only the new bytes are copied, so each byte of a frame is copied once, however small the reads.
+            // The frame is still incomplete. Copy only the new bytes, so that each byte is copied once even with tiny
+            // reads.
             self.reassembly.append(&mut c.partial, &bytes[front..]);
             c.needed = needed;
             intake.counters.add(Counter::REASSEMBLY_COPIED_BYTES, count as u64);
@@ -414,7 +422,7 @@ impl Reader {
     }
 }
 
-/// Counts bytes that were taken from the socket.
+/// Counts bytes that were consumed from the socket.
 fn count_received(c: &mut Connection, intake: &mut Intake, count: usize) {
     intake.counters.add(Counter::BYTES_RECEIVED, count as u64);
     c.drain_left = c.drain_left.map(|left| left.saturating_sub(count));

@@ -1,10 +1,14 @@
-//! Reassembly buffers: the bytes of a connection between two reads. That is an unfinished frame, or whole frames that wait for credit.
+//! Reassembly buffers, which hold a connection's bytes between two reads: either a partial frame, or complete frames
+//! that are waiting for credit.
 //!
-//! - **Thread**: the ingest agent's. **In**: the tail of a read. **Out**: the front of the next one.
-//! - **Overload**: all buffers lie in one region, allocated at the start. The reader asks [`ReassemblyPool::can_hold`]
-//!   before it takes bytes from the kernel, and leaves them there if the answer is no.
-//! - **Invariant**: a buffer without bytes has no memory. Nothing is allocated or freed after the start, however many
-//!   connections have an unfinished frame at once.
+//!
+//! - **Thread**: the TCP agent's runner.
+//! - **Input**: the unprocessed tail of a read.
+//! - **Output**: the bytes that precede the next read.
+//! - **Overload**: all buffers share one region, which is allocated at startup. The reader calls
+//!   [`ReassemblyPool::can_hold`] before it reads, and leaves the bytes in the socket if they would not fit.
+//! - **Invariant**: an empty buffer holds no memory. Nothing is allocated from the heap or freed after startup,
+//!   regardless of how many connections have a partial frame.
 
 mod buddy;
 
@@ -12,16 +16,17 @@ use std::collections::TryReserveError;
 
 use self::buddy::{Buddy, Extent, order_of};
 
-/// The region's unit of allocation: ten thousand connections that each sent part of a small frame stay below 3 MiB.
+/// The allocation unit of the region. At this size, 10,000 connections with a small partial frame each use less than 3
+/// MiB.
 const BLOCK_BYTES: usize = 256;
 
-/// The buffer of one connection.
+/// The reassembly buffer of one connection.
 #[derive(Debug, Default)]
 pub(super) struct ReassemblyBuffer {
     extent: Option<Extent>,
-    /// Where in the extent the unconsumed bytes begin.
+    /// Offset of the first unconsumed byte within the extent.
     start: usize,
-    /// Where in the extent they end.
+    /// Offset just past the last byte within the extent.
     end: usize,
 }
 
@@ -34,18 +39,18 @@ impl ReassemblyBuffer {
         self.len() == 0
     }
 
-    /// The number of bytes that the extent holds.
+    /// Returns the size of the buffer's extent, in bytes.
     fn capacity(&self) -> usize {
         self.extent.as_ref().map_or(0, |extent| extent.blocks() * BLOCK_BYTES)
     }
 
-    /// Where its memory begins in the region.
+    /// Returns the byte offset of the buffer's extent within the region.
     fn position(&self) -> usize {
         self.extent.as_ref().map_or(0, |extent| extent.first() * BLOCK_BYTES)
     }
 }
 
-/// The region that all buffers of an agent lie in.
+/// The memory region that all reassembly buffers of a TCP agent share.
 #[derive(Debug)]
 pub(super) struct ReassemblyPool {
     memory: Box<[u8]>,
@@ -57,12 +62,13 @@ impl ReassemblyPool {
         let blocks = bytes / BLOCK_BYTES;
         let mut memory = Vec::new();
         memory.try_reserve_exact(blocks * BLOCK_BYTES)?;
-        // Not zeros: the allocator could provide those without touching a page, and the data path would pay for each first touch.
+        // Fill with a nonzero value to prefault the pages. The allocator could return zeros without touching them,
+        // which would move the page faults to the data path.
         memory.resize(blocks * BLOCK_BYTES, !0);
         Ok(Self { memory: memory.into(), blocks: Buddy::new(blocks) })
     }
 
-    /// Whether `buffer` could grow to `bytes`.
+    /// Returns whether `buffer` can grow to `bytes` bytes.
     pub(super) fn can_hold(&self, buffer: &ReassemblyBuffer, bytes: usize) -> bool {
         buffer.capacity() >= bytes || self.blocks.has(order_of(bytes.div_ceil(BLOCK_BYTES)))
     }
@@ -74,7 +80,9 @@ impl ReassemblyPool {
     /// Appends `bytes` to `buffer`.
     ///
     /// # Panics
-    /// When there is no room: callers must check [`can_hold`](Self::can_hold) first, because bytes of a stream must not be lost.
+    ///
+    /// Panics if there is not enough memory, because stream data must never be dropped. Callers must check
+    /// [`can_hold`](Self::can_hold) first.
     pub(super) fn append(&mut self, buffer: &mut ReassemblyBuffer, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
@@ -95,14 +103,14 @@ impl ReassemblyPool {
         buffer.end += bytes.len();
     }
 
-    /// Moves the bytes to the start of the memory at `position`.
+    /// Moves the buffer's contents to the offset `position` in the region.
     fn shift(&mut self, buffer: &mut ReassemblyBuffer, position: usize) {
         let from = buffer.position();
         self.memory.copy_within(from + buffer.start..from + buffer.end, position);
         (buffer.start, buffer.end) = (0, buffer.len());
     }
 
-    /// Takes `count` bytes off the front. An empty buffer gives its memory back.
+    /// Removes `count` bytes from the front of `buffer`, and frees its memory if it becomes empty.
     pub(super) fn consume(&mut self, buffer: &mut ReassemblyBuffer, count: usize) {
         buffer.start += count.min(buffer.len());
         if buffer.is_empty()
@@ -116,7 +124,7 @@ impl ReassemblyPool {
         self.consume(buffer, buffer.len());
     }
 
-    /// The number of allocated bytes.
+    /// Returns the number of allocated bytes.
     #[cfg(test)]
     pub(super) fn used_bytes(&self) -> usize {
         self.memory.len() - self.blocks.free() * BLOCK_BYTES
@@ -154,13 +162,13 @@ mod tests {
         pool.append(&mut buffers[0], &[1; 1000]);
         pool.append(&mut buffers[1], &[2; 1000]);
         assert!(!pool.can_hold(&buffers[2], 1));
-        assert!(pool.can_hold(&buffers[1], 1024), "it has that room already");
+        assert!(pool.can_hold(&buffers[1], 1024), "the buffer already has this capacity");
         pool.clear(&mut buffers[0]);
         assert!(pool.can_hold(&buffers[2], 1));
         pool.append(&mut buffers[2], &[3; 1]);
         assert_eq!(pool.used_bytes(), 1024 + 256);
         buffers.iter_mut().for_each(|buffer| pool.clear(buffer));
-        assert!(pool.can_hold(&buffers[0], 2048), "what came back in parts is one again");
+        assert!(pool.can_hold(&buffers[0], 2048), "freed extents are merged");
     }
 
     #[test]
@@ -173,7 +181,7 @@ mod tests {
         assert!(pool.used_bytes() < 3 << 20);
         let mut large: Vec<ReassemblyBuffer> = (0..200).map(|_| ReassemblyBuffer::default()).collect();
         large.iter_mut().for_each(|buffer| pool.append(buffer, &[6; 64 << 10]));
-        // Most of the small ones end: the others are as close together as they were.
+        // Free most of the small buffers. The remaining ones must still be packed together.
         small.iter_mut().enumerate().filter(|(number, _)| number % 100 > 0).for_each(|(_, buffer)| pool.clear(buffer));
         large.iter_mut().for_each(|buffer| pool.clear(buffer));
         assert_eq!(pool.used_bytes(), 100 * BLOCK_BYTES);

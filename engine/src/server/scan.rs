@@ -1,11 +1,14 @@
-//! Finds what is in the bytes of a stream: frames to publish, requests to answer, or the fault that ends it.
+//! Scans the bytes of a stream for frames to publish, requests to respond to, and fatal errors.
 //!
-//! - **Thread**: the ingest agent's. **In**: bytes of one connection, from the start of a frame. **Out**: the places of
-//!   frames, answers in the connection's buffer, and how far the bytes were used up.
-//! - **Overload**: stops before the first frame that has no credit, whose class is full, or that asks for one acknowledgement
-//!   too many, and before the first request that has no room, for itself or its answer; what lies behind is looked at again later.
-//! - **Invariant**: each frame passed is counted as found, and as one of accepted (by the code that publishes it), control, refused (by
-//!   [`gate`]) or malformed.
+//!
+//! - **Thread**: the TCP agent's runner.
+//! - **Input**: the bytes of one connection, starting at a frame boundary.
+//! - **Output**: the positions of the frames, responses in the connection's buffer, and the number of bytes consumed.
+//! - **Overload**: the scan stops before the first frame that has no credit, belongs to a full class, or would exceed
+//!   the limit on outstanding acks. It also stops before a request if there is no space for the request or its
+//!   response. The remaining bytes are scanned again later.
+//! - **Invariant**: every consumed frame is counted as found, and as exactly one of accepted (by the code that
+//!   publishes it), control, refused (by [`gate`]) or malformed.
 
 use std::ops::ControlFlow;
 
@@ -25,52 +28,53 @@ use crate::subscribe::{Message, NotSent, SubscriptionLink, WriteLock};
 
 #[derive(Debug)]
 pub(super) enum Stop {
-    /// The last frame is not whole. Parsing can go on once `needed` bytes of it are there; its length is `whole`.
+    /// The last frame is incomplete. Its total size is `whole`, and parsing can continue once `needed` bytes have
+    /// arrived.
     Incomplete { needed: usize, whole: usize },
-    /// No more frames may be published now.
+    /// There is no credit for more frames.
     NoCredit,
-    /// The next frame's class, or the cluster, has its share of slots, credits or acknowledgements.
+    /// The next frame's class, or the cluster, has used up its share of slots, credits or acks.
     LaneFull(Lane),
     /// The next frame requests an acknowledgement, and too many are outstanding.
     NoAckRoom,
-    /// The client has to read its answers first.
+    /// The response buffer is full, so the client must read its responses first.
     OutFull,
-    /// The next frame is a request for the delivery agent, which has too many waiting.
+    /// The next frame is a request for the delivery agent, whose queue is full.
     NoRequestRoom,
-    /// The stream ends here.
+    /// A fatal error that closes the connection.
     Fatal(Fault),
 }
 
 #[derive(Debug)]
 pub(super) struct Scan {
-    /// Bytes used up.
+    /// Number of bytes consumed.
     pub(super) consumed: usize,
-    /// The number of found frames that request an acknowledgement.
+    /// Number of frames found that request an ack.
     pub(super) asking: u64,
-    /// Of those, frames of replicated topics.
+    /// Number of frames found that request an ack and belong to replicated topics.
     pub(super) asking_cluster: u64,
     pub(super) stop: Stop,
 }
 
-/// What a scan needs of the agent.
+/// The parts of the TCP agent's state that a scan uses.
 pub(super) struct Context<'a> {
     pub(super) parser: &'a Parser,
     pub(super) counters: &'a mut Counters,
-    /// Replaced by the frames found; at most as many as it has room for, so it never grows.
+    /// Receives the frames that the scan finds. The scan stops at the vector's capacity, so it never reallocates.
     pub(super) frames: &'a mut Vec<ParsedFrame>,
     pub(super) credit: u64,
-    /// How many of the frames may request an acknowledgement.
+    /// Maximum number of frames that may request an ack.
     pub(super) ack_room: u64,
-    /// Classes of which no frame may be taken in.
+    /// The classes that are full. The scan stops at a frame of such a class.
     pub(super) full: ClassSet,
     pub(super) class_of: &'a ClassOf,
-    /// Replicated topics, and how many of their frames may request an acknowledgement.
+    /// The replicated topics, and the maximum number of their frames that may request an ack.
     pub(super) replicated: Option<(&'a Topics, u64)>,
-    /// A frame that needs more is a large one.
+    /// Size of a regular slot. A bigger frame needs a large slot.
     pub(super) slot_bytes: usize,
     pub(super) hello_answer: &'a [u8],
     pub(super) subscriptions: Option<&'a SubscriptionLink>,
-    /// Takes the refused frames that request an acknowledgement.
+    /// Receives the refused frames that request an ack.
     pub(super) refused: &'a mut Vec<RefusedRequest>,
     pub(super) now: Nanos,
 }
@@ -81,13 +85,13 @@ impl Context<'_> {
     }
 }
 
-/// Looks through `bytes`, the first of which is at the connection's position, for what its client may ask for.
+/// Scans `bytes`, which start at the connection's position, and enforces the client's permissions.
 #[inline]
 pub(super) fn scan(bytes: &[u8], connection: &mut Connection, context: Context<'_>) -> Scan {
     if connection.gate.is_some() { gate::scan(bytes, connection, context) } else { find(bytes, connection, context) }
 }
 
-/// Looks through `bytes`, whatever the client may do.
+/// Scans `bytes` without checking publish permissions.
 pub(super) fn find(bytes: &[u8], connection: &mut Connection, context: Context<'_>) -> Scan {
     let Context {
         parser,
@@ -107,7 +111,8 @@ pub(super) fn find(bytes: &[u8], connection: &mut Connection, context: Context<'
     let most = frames.capacity().min(usize::try_from(credit).unwrap_or(usize::MAX));
     let (mut at, mut asking, mut asking_cluster) = (0, 0, 0);
     let stop = loop {
-        // Usually no frame needs a look of its own: there is room for it, even if all ask for an acknowledgement.
+        // Fast path: no class is full and nothing is replicated, so frames need no individual checks as long as all
+        // their acks would fit.
         if full.is_empty() && replicated.is_none() {
             let before = frames.len();
             at = parser.plain_frames(bytes, at, frames, most.min(before.saturating_add((ack_room - asking) as usize)));
@@ -172,7 +177,7 @@ pub(super) fn find(bytes: &[u8], connection: &mut Connection, context: Context<'
                 }
                 at += whole;
                 if connection.gate.as_mut().is_some_and(|gate| gate.take_news()) {
-                    // What follows is judged by the rights that the client has now.
+                    // Stop here, so that the following frames are checked against the client's new permissions.
                     break Stop::NoCredit;
                 }
             }
@@ -187,22 +192,22 @@ pub(super) fn find(bytes: &[u8], connection: &mut Connection, context: Context<'
     Scan { consumed: at, asking, asking_cluster, stop }
 }
 
-/// A frame that is refused, or that its stream's end cuts off.
+/// Counts a frame that is malformed, or was truncated by the end of its stream.
 #[cold]
 pub(super) fn count_malformed(counters: &mut Counters, reason: MalformedReason) {
     counters.add(Counter::TCP_FRAMES_FOUND, 1);
     counters.add(Counter::tcp_malformed(reason), 1);
 }
 
-/// Shape of a frame of which header and topic are there, and the frame as far as it is.
+/// Returns the shape and a view of a partial frame whose header and topic have arrived.
 fn begun(bytes: &[u8]) -> Option<(Shape, FrameView<'_>)> {
     let (_, body) = bytes.split_first_chunk::<LENGTH_BYTES>()?;
     let shape = Shape::from_header(*body.first_chunk()?);
     Some((shape, FrameView::new(body, shape)))
 }
 
-/// Refuses a request without its payload, if it can be. `begun` is what is there of its frame, which has `whole` bytes:
-/// the topic at least.
+/// Refuses a partial request if it is already known to be invalid. `begun` holds the received part of the frame,
+/// including at least the topic, and `whole` is the frame's total size.
 #[cold]
 fn refuse_begun(begun: &[u8], whole: usize, frame_at: u64, counters: &mut Counters) -> Option<Fault> {
     let (shape, view) = self::begun(begun)?;
@@ -211,7 +216,7 @@ fn refuse_begun(begun: &[u8], whole: usize, frame_at: u64, counters: &mut Counte
     refuse(asked, &view, frame_at, counters)
 }
 
-/// Counts a request that ends the stream, and says why it does; `None` for any other.
+/// Counts an invalid request and returns its fatal error. Returns `None` for any other request.
 #[cold]
 fn refuse(asked: Request, view: &FrameView<'_>, frame_at: u64, counters: &mut Counters) -> Option<Fault> {
     let topic_at = frame_at + (LENGTH_BYTES + view.topic_offset()) as u64;
@@ -229,14 +234,14 @@ fn refuse(asked: Request, view: &FrameView<'_>, frame_at: u64, counters: &mut Co
     }
 }
 
-/// Answers a request with an error; the stream goes on.
+/// Responds to a request with a non-fatal error.
 fn answer_error(connection: &mut Connection, code: &'static str, message: String, at_byte: u64) {
     if let Some(out) = connection.answer() {
         Fault { code, message, at_byte }.encode(out, false);
     }
 }
 
-/// Passes a request on to the delivery agent. The first request of a connection is preceded by its socket.
+/// Forwards a request to the delivery agent. Before a connection's first request, also sends a duplicate of its socket.
 fn forward_request(
     link: &SubscriptionLink,
     request: Result<ClientRequest, Refused>,
@@ -250,17 +255,17 @@ fn forward_request(
         link.try_send(Message::Opened { connection: number, socket, turn: lock.clone() })?;
         connection.write_lock = Some(lock);
         if let Some(identity) = connection.gate.as_ref().and_then(|gate| gate.identity()) {
-            // Without it the client could read everything.
+            // This message must not be dropped, because the client could otherwise read every topic.
             link.send_surely(Message::Identified { connection: number, identity: identity.clone() });
         }
         announce(link, connection);
     }
-    // The delivery agent writes its own answers, which must not overtake those to earlier requests, such as the greeting.
+    // The delivery agent writes its own responses, which must not overtake earlier ones such as the hello response.
     connection.flush();
     link.try_send(Message::Requested { connection: number, at_byte, request })
 }
 
-/// Tells the delivery agent which notices a client understands, if it knows the client.
+/// Sends the notices that a client supports to the delivery agent, if the client has subscribed.
 fn announce(link: &SubscriptionLink, connection: &Connection) {
     if connection.write_lock.is_some() && !connection.notices.is_empty() {
         // If this message is lost, the client gets the older notices instead.
@@ -268,7 +273,7 @@ fn announce(link: &SubscriptionLink, connection: &Connection) {
     }
 }
 
-/// Answers a request, or says why the scan stops at it.
+/// Handles a control request. Returns the reason if the scan must stop at it.
 #[cold]
 fn control(
     view: &FrameView<'_>,
@@ -301,14 +306,15 @@ fn control(
                 Some(Ok(())) => {}
                 Some(Err(NotSent::Full)) => return Some(Stop::NoRequestRoom),
                 Some(Err(NotSent::Failed)) => {
-                    let message = "the engine is ending, or has no descriptor left; try again".to_owned();
+                    let message =
+                        "the engine is shutting down or has run out of file descriptors; try again".to_owned();
                     answer_error(connection, "busy", message, frame_at);
                 }
-                None => answer_error(connection, "unsupported", format!("{} is not served", view.topic()), frame_at),
+                None => answer_error(connection, "unsupported", format!("{} is not supported", view.topic()), frame_at),
             }
         }
         Request::Unsupported => {
-            answer_error(connection, "unsupported", format!("{} is not served", view.topic()), frame_at);
+            answer_error(connection, "unsupported", format!("{} is not supported", view.topic()), frame_at);
         }
     }
     counters.add(Counter::TCP_FRAMES_FOUND, 1);

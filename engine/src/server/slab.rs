@@ -1,13 +1,15 @@
-//! The connections of an agent, found by epoll's key and by the connection number in events.
+//! A slab of a TCP agent's connections, which can be looked up by epoll key or by the connection number in events.
 //!
-//! - **Thread**: the ingest agent's. Memory grows only when a connection is accepted, up to a fixed number of entries.
-//! - **Invariant**: a key never means two connections. An entry that is used again has another generation, so a late readiness event
-//!   for the old connection finds nothing. An entry is not used again before the last acknowledgement for its old connection has come,
-//!   so none goes to the new one.
+//!
+//! - **Thread**: the TCP agent's runner. The slab allocates only when a connection is accepted, up to a fixed number of
+//!   entries.
+//! - **Invariant**: a key never refers to two connections. A reused entry has a new generation, so a late readiness
+//!   event for the old connection is ignored. An entry is not reused until the last ack for its old connection has
+//!   arrived, so no ack can reach the wrong client.
 
 use super::connection::Connection;
 
-/// Generation and index of an entry, as epoll returns them.
+/// The generation and index of a slab entry, used as the epoll token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Key(u64);
 
@@ -33,8 +35,8 @@ impl Key {
     }
 }
 
-/// Connection numbers in events, never zero. A number consists of generation and index, so it recurs only after an entry has been
-/// reused as often as there are generations. The remainder of a division by the number of agents is the agent.
+/// Maps slab keys to the nonzero connection numbers that events carry. A number combines generation and index, so it
+/// repeats only when an entry's generation wraps around. The number modulo the agent count is the agent's index.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Numbering {
     agent: u32,
@@ -44,7 +46,7 @@ pub(super) struct Numbering {
 }
 
 impl Numbering {
-    /// For `limit` entries.
+    /// Creates the numbering for a slab of at most `limit` entries.
     fn new(limit: usize, agent: u32, agents: u32) -> Self {
         let index_bits = usize::BITS - limit.leading_zeros();
         let generations = (u32::MAX / agents) >> index_bits;
@@ -65,7 +67,7 @@ impl Numbering {
 struct Entry {
     generation: u32,
     connection: Option<Box<Connection>>,
-    /// Outstanding acknowledgements of a former connection in this entry.
+    /// Number of acks still outstanding for the closed connection that last used this entry.
     late_acks: u32,
 }
 
@@ -79,7 +81,7 @@ pub(super) struct Slab {
 }
 
 impl Slab {
-    /// For the `agent`-th of `agents`.
+    /// Creates the slab for agent number `agent`, out of `agents`.
     pub(super) fn new(limit: usize, agent: u32, agents: u32) -> Self {
         let numbering = Numbering::new(limit, agent, agents);
         Self { entries: Vec::new(), free: Vec::new(), limit, live: 0, numbering }
@@ -93,12 +95,12 @@ impl Slab {
         self.live == 0
     }
 
-    /// The number of entries, used or free.
+    /// Returns the number of entries, whether used or free.
     pub(super) fn capacity(&self) -> usize {
         self.entries.len()
     }
 
-    /// The key the next connection will have; `None` when all entries are taken.
+    /// Returns the key for the next connection, or `None` if the slab is full.
     pub(super) fn next_key(&mut self) -> Option<Key> {
         if self.free.is_empty() {
             if self.entries.len() >= self.limit {
@@ -111,7 +113,7 @@ impl Slab {
         Some(Key::new(self.entries[index as usize].generation, index))
     }
 
-    /// Puts a connection where [`next_key`](Self::next_key) said.
+    /// Inserts a connection into the entry that [`next_key`](Self::next_key) returned.
     pub(super) fn insert(&mut self, connection: Box<Connection>) -> Option<u32> {
         let index = self.free.pop()?;
         self.entries[index as usize].connection = Some(connection);
@@ -123,7 +125,7 @@ impl Slab {
         self.entries.get_mut(index as usize)?.connection.as_deref_mut()
     }
 
-    /// The connection `key` was made for and its index, unless it is gone.
+    /// Returns the index and connection for `key`, or `None` if that connection has closed.
     pub(super) fn find(&mut self, key: Key) -> Option<(u32, &mut Connection)> {
         let entry = self.entries.get_mut(key.index() as usize)?;
         if entry.generation != key.generation() {
@@ -144,8 +146,8 @@ impl Slab {
         Some(connection)
     }
 
-    /// The connection that an acknowledgement is for, and its index. `None`: the connection is closed, and the acknowledgement no longer
-    /// counts as outstanding.
+    /// Returns the index and connection that an ack belongs to. If the connection has closed, returns `None` and counts
+    /// the ack as no longer outstanding.
     pub(super) fn find_for_ack(&mut self, number: u32) -> Option<(u32, &mut Connection)> {
         let index = self.numbering.index(number);
         let entry = self.entries.get_mut(index as usize)?;

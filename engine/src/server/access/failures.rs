@@ -1,6 +1,7 @@
-//! Failed attempts to authenticate, by address.
+//! Tracks failed authentication attempts per client address.
 //!
-//! No attempt finds a token of 256 random bits: the limit is there so that a client that goes on trying costs next to nothing.
+//! A random 256-bit token cannot be guessed. The purpose of the limit is to make repeated failed attempts cheap for the
+//! engine.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -11,9 +12,9 @@ use super::LOG_EVERY;
 const LOG_TARGET: &str = "eventstream::access::failures";
 
 const WINDOW: Duration = Duration::from_secs(60);
-/// Addresses that are remembered. A client with more of them is not held up by a limit for each.
+/// Maximum number of tracked addresses. A per-address limit would not stop a client that has more addresses than this.
 const ADDRESSES_MAX: usize = 4096;
-/// An IPv6 host mostly has all addresses of such a network.
+/// Mask for an IPv6 /64 prefix. A single host usually controls the whole prefix.
 const NETWORK: u128 = !0 << 64;
 
 struct Failed {
@@ -21,12 +22,12 @@ struct Failed {
     since: Instant,
 }
 
-/// One clock and one list for all that authenticate clients.
+/// The failure counts and the log rate limit, shared by all threads that authenticate clients.
 #[derive(Default)]
 pub struct Failures {
     addresses: HashMap<IpAddr, Failed>,
     logged_at: Option<Instant>,
-    /// Refusals since then that were not logged.
+    /// Number of refusals that were not logged since `logged_at`.
     unlogged: u64,
 }
 
@@ -38,7 +39,7 @@ fn network(address: IpAddr) -> IpAddr {
 }
 
 impl Failures {
-    /// Whether the address may not try any more. `most`: failures within a minute; 0: any number.
+    /// Returns whether `address` has reached the limit of `most` failures per minute. A limit of 0 means unlimited.
     pub fn are_too_many(&self, address: Option<IpAddr>, most: u32, now: Instant) -> bool {
         let known = address.and_then(|address| self.addresses.get(&network(address)));
         most > 0 && known.is_some_and(|failed| failed.count >= most && now.duration_since(failed.since) < WINDOW)
@@ -59,7 +60,8 @@ impl Failures {
         failed.count = failed.count.saturating_add(1);
     }
 
-    /// Logs a refusal, unless one was logged within the last minute: any host that reaches a port could fill the log otherwise.
+    /// Logs a refused client, at most once per minute. Without the limit, any host that can reach a port could flood
+    /// the log.
     pub fn log_refusal(&mut self, client: Option<IpAddr>, why: &str) {
         if self.logged_at.is_some_and(|at| at.elapsed() < LOG_EVERY) {
             self.unlogged += 1;

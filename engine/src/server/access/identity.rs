@@ -1,4 +1,4 @@
-//! One user's rights, as the data path asks for them.
+//! The permissions and rate limits of one user, in the form that the data path checks.
 
 use std::sync::Arc;
 
@@ -11,11 +11,12 @@ use crate::frame::Priority;
 use crate::runtime::clock::Nanos;
 use crate::subscribe::Permissions;
 
-/// What a client may do. All connections of a user share it, and so its rates.
+/// A client's permissions and rate limits. All connections of a user share one identity, and therefore share the rate
+/// limits.
 #[derive(Debug)]
 pub struct Identity {
     name: Box<str>,
-    /// Everything is allowed: for clients in this process, and anonymous ones.
+    /// Whether everything is allowed. Set for in-process and anonymous clients.
     is_unlimited: bool,
     publish: Vec<TopicFilter>,
     subscribe: Vec<TopicFilter>,
@@ -57,7 +58,7 @@ impl Identity {
         Self { is_unlimited: true, ..Self::without_rights(name) }
     }
 
-    /// Of a client whose user has been removed.
+    /// Returns the identity for clients whose user has been removed. It has no permissions.
     pub fn nobody() -> Self {
         Self { is_removed: true, ..Self::without_rights("nobody") }
     }
@@ -92,13 +93,13 @@ impl Identity {
         self.max_priority
     }
 
-    /// Whether it may do this over the admin port.
+    /// Returns whether the user may perform `action` on the admin port.
     pub fn may_administer(&self, action: AdminAction) -> bool {
         self.is_unlimited || self.admin.contains(&action)
     }
 
-    /// Whether it may change the running engine over the admin port. Anonymous clients may not, even where they are allowed everything else:
-    /// a browser can be made to send a request for anybody.
+    /// Returns whether the user may change the running engine through the admin port. Anonymous clients never may, even
+    /// if they are allowed everything else, because any web page can make a browser send such a request.
     pub const fn may_control(&self) -> bool {
         self.may_control
     }
@@ -107,7 +108,7 @@ impl Identity {
         self.is_unlimited || self.publish.iter().any(|filter| filter.matches(topic))
     }
 
-    /// Events that may be taken in now, given the size of a typical one.
+    /// Returns the number of events that the rate limits allow now, assuming events of `event_bytes` each.
     pub fn credit(&self, event_bytes: u32, now: Nanos) -> u64 {
         let by_bytes = |rate: &Rate| match rate.left(now) {
             0 => 0,
@@ -117,7 +118,7 @@ impl Identity {
         by_events.min(self.bytes.as_ref().map_or(u64::MAX, by_bytes))
     }
 
-    /// Counts what was taken in against the rates.
+    /// Charges accepted events and bytes against the rate limits.
     pub fn charge(&self, events: u64, bytes: u64, now: Nanos) {
         for (rate, count) in [(&self.events, events), (&self.bytes, bytes)] {
             if let Some(rate) = rate.as_ref().filter(|_| count > 0) {

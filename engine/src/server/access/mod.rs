@@ -1,14 +1,15 @@
-//! Identities of clients, and their rights.
+//! Client authentication and permissions.
 //!
 //! ```text
-//!   file of users ─► Directory ─► AccessControl ─┬─► TCP agents: an identity for each connection
-//!                                                └─► admin port: one for each request
+//!   users file ─► Directory ─► AccessControl ─┬─► TCP agents: one identity per connection
+//!                                             └─► admin port: one identity per request
 //! ```
 //!
-//! - **Threads**: TCP agents and the admin port ask, control replaces the directory at a reload.
-//! - **Overload**: failed attempts are bounded for each address; see [`failures`].
-//! - **Invariant**: an identity is looked up when a client authenticates and after a reload, never for an event. Tokens are kept only as
-//!   their SHA-256, and no message contains one.
+//! - **Threads**: the TCP agents and the admin port look up identities. The control thread replaces the directory on
+//!   reload.
+//! - **Overload**: failed attempts are limited per address; see [`failures`].
+//! - **Invariant**: an identity is looked up when a client authenticates and after a reload, never per event. Only the
+//!   SHA-256 hash of a token is stored, and no message contains a token.
 
 mod failures;
 mod identity;
@@ -35,10 +36,10 @@ pub use token::{Token, hash_of};
 
 const LOG_TARGET: &str = "eventstream::access";
 
-/// The least time between two messages about refused clients, or refused events.
+/// Minimum interval between log messages about refused clients, and between those about refused events.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// What a client has shown.
+/// The credential that a client has presented.
 #[derive(Clone, Default)]
 pub enum Credential {
     #[default]
@@ -58,26 +59,26 @@ impl std::fmt::Debug for Credential {
     }
 }
 
-/// Why a token is refused.
+/// The reason why a token was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Denied {
     UnknownToken,
-    /// The address has failed too often within the last minute.
+    /// Too many attempts from this address failed within the last minute.
     TooManyFailures,
 }
 
-/// Users as they were read, and can be put in force.
+/// The users loaded from the users file, indexed by credential.
 pub struct Directory {
     by_token: HashMap<TokenHash, Arc<Identity>>,
     by_certificate: HashMap<Box<str>, Arc<Identity>>,
-    /// For clients without an identity, where they are allowed.
+    /// The identity of unauthenticated clients, if anonymous access is allowed.
     anonymous: Option<Arc<Identity>>,
     auth_timeout: Duration,
     max_failures: u32,
 }
 
 impl Directory {
-    /// Reads the users of a configuration that has a file of them. The reason on failure names file, line and rule.
+    /// Loads the users from `access.users_file`. The error names the file, the line and the rule that was violated.
     pub fn load(config: &Config) -> Result<Self, String> {
         let Some(path) = &config.access.users_file else { return Err("access.users_file is not set".to_owned()) };
         let users = config::load_users(path);
@@ -99,7 +100,7 @@ impl Directory {
         Self { by_token, by_certificate, anonymous, auth_timeout, max_failures }
     }
 
-    /// Puts them in force for clients that are to come.
+    /// Creates an [`AccessControl`] that authenticates clients against these users.
     pub fn guard(self) -> Result<Arc<AccessControl>, String> {
         AccessControl::new(self).map(Arc::new)
     }
@@ -108,23 +109,23 @@ impl Directory {
         let (tokens, certificates) = (self.by_token.len(), self.by_certificate.len());
         tracing::info!(
             target: LOG_TARGET, tokens, certificates, allow_anonymous = self.anonymous.is_some(),
-            "clients need an identity"
+            "client authentication is enabled"
         );
     }
 }
 
-/// Gives clients their identities. Shared by all that serve some.
+/// Authenticates clients. Shared by all threads that serve clients.
 pub struct AccessControl {
     directory: ArcSwap<Directory>,
-    /// Of the directory: it changes with each reload.
+    /// The version of the directory, incremented on each reload.
     version: AtomicU32,
-    /// For clients in this process, which may do everything.
+    /// The token for in-process clients, which have all permissions.
     own_token: Token,
     own: Arc<Identity>,
     failures: Mutex<Failures>,
     counters: Mutex<Counters>,
     block: Arc<CounterBlock>,
-    /// When the next refused event may be logged.
+    /// The earliest time at which another refused event may be logged.
     next_log_ns: AtomicU64,
 }
 
@@ -154,26 +155,27 @@ impl AccessControl {
         })
     }
 
-    /// From now on clients have these rights, also those that are connected.
+    /// Replaces the users. The new permissions also apply to clients that are already connected.
     pub fn reload(&self, directory: Directory) {
         directory.announce();
         self.directory.store(Arc::new(directory));
-        // Release: paired with the Acquire in `version`. An agent that sees the new number finds the new directory.
+        // Release: paired with the Acquire in `version`. An agent that sees the new version also sees the new
+        // directory.
         self.version.fetch_add(1, Ordering::Release);
     }
 
-    /// As long as this is the same, so is the identity of each credential.
+    /// Returns the directory's version. While it is unchanged, each credential maps to the same identity.
     #[inline]
     pub fn version(&self) -> u32 {
         self.version.load(Ordering::Acquire)
     }
 
-    /// What is counted here.
+    /// Returns the authentication counters.
     pub fn counters(&self) -> Arc<CounterBlock> {
         self.block.clone()
     }
 
-    /// The token of clients in this process.
+    /// Returns the token for in-process clients.
     pub fn own_token(&self) -> &Token {
         &self.own_token
     }
@@ -182,24 +184,24 @@ impl AccessControl {
         self.directory.load().auth_timeout
     }
 
-    /// The identity with this credential. `None`: the client is not to be served.
+    /// Returns the identity for `credential`, or `None` if the client must be refused.
     pub fn identify(&self, credential: &Credential) -> Option<Arc<Identity>> {
         let directory = self.directory.load();
         let found = match credential {
             Credential::Nothing => None,
             Credential::Token(hash) if *hash == self.own_token.hash() => return Some(self.own.clone()),
-            // A token that is gone does not become an anonymous client.
+            // A revoked token does not fall back to anonymous access.
             Credential::Token(hash) => return directory.by_token.get(hash).cloned(),
             Credential::Certificate(names) => names.iter().find_map(|name| directory.by_certificate.get(name.as_str())),
         };
         found.or(directory.anonymous.as_ref()).cloned()
     }
 
-    /// Looks a token up that came from this address.
+    /// Authenticates a token that was sent from the address `from`.
     pub fn authenticate(&self, token: &str, from: Option<IpAddr>) -> Result<(Credential, Arc<Identity>), Denied> {
         let most = self.directory.load().max_failures;
         if lock(&self.failures).are_too_many(from, most, Instant::now()) {
-            lock(&self.failures).log_refusal(from, "too many failed attempts from its address");
+            lock(&self.failures).log_refusal(from, "too many failed authentication attempts from its address");
             self.count_failure();
             return Err(Denied::TooManyFailures);
         }
@@ -208,13 +210,13 @@ impl AccessControl {
             Some(identity) => Ok((credential, identity)),
             None => {
                 lock(&self.failures).add(from, Instant::now());
-                self.refused(from, "it has a token that no user has");
+                self.refused(from, "authentication failed: the token does not match any user");
                 Err(Denied::UnknownToken)
             }
         }
     }
 
-    /// Notes a client that is refused because the engine does not know it.
+    /// Logs and counts a client that was refused because it is not authenticated.
     pub fn refused(&self, from: Option<IpAddr>, why: &str) {
         lock(&self.failures).log_refusal(from, why);
         self.count_failure();
@@ -226,12 +228,12 @@ impl AccessControl {
         counters.flush();
     }
 
-    /// Logs that an event was refused, once a minute at most. `now` is the engine's clock.
+    /// Logs a refused event, at most once per minute. `now` is a time on the engine's clock.
     #[cold]
     pub fn log_refused_event(&self, identity: &Identity, topic: &[u8], now: Nanos) {
         let next = self.next_log_ns.load(Ordering::Relaxed);
         let after = now + LOG_EVERY.as_nanos() as Nanos;
-        // Relaxed: it only decides which thread logs.
+        // Relaxed: this only selects which thread logs.
         if now < next || self.next_log_ns.compare_exchange(next, after, Ordering::Relaxed, Ordering::Relaxed).is_err() {
             return;
         }
@@ -241,7 +243,8 @@ impl AccessControl {
                 target: LOG_TARGET,
                 user = identity.name(),
                 ?topic,
-                "refused an event: its publisher may not publish to this topic. `tcp_frames_refused` counts them"
+                "refused an event because the user is not allowed to publish to this topic; see the \
+                 `tcp_frames_refused` counter"
             );
         });
     }
@@ -280,7 +283,7 @@ mod tests {
         let version = access.version();
         access.reload(directory("users: []", &open));
         assert_ne!(access.version(), version);
-        assert_eq!(name(access.identify(&credential)), None, "its user is gone");
+        assert_eq!(name(access.identify(&credential)), None, "the token's user was removed");
         for stranger in [certificate(&["b.example"]), Credential::Nothing] {
             assert_eq!(name(access.identify(&stranger)).as_deref(), Some("anonymous"));
         }

@@ -1,8 +1,8 @@
-//! Sets of durable names, as users list them in `durable_names`.
+//! Matches the names of durable subscriptions against a user's `durable_names` list.
 
 use std::collections::HashSet;
 
-/// Exact names, and prefixes that were written with a final `*`.
+/// A set of exact names and of prefixes, which are written with a trailing `*`.
 #[derive(Debug, Default)]
 pub struct NameSet {
     exact: HashSet<Box<str>>,

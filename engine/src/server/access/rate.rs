@@ -1,42 +1,43 @@
-//! A rate that several connections share, on any threads, without a lock.
+//! A lock-free rate limiter that connections on any thread can share.
 //!
-//! A leaky bucket in one word, as a time: when all of the allowance is there again (the generic cell rate algorithm, ITU-T I.371). What is
-//! taken moves that time ahead.
+//! This is the generic cell rate algorithm (ITU-T I.371), a leaky bucket whose state is one timestamp: the time at
+//! which the full allowance is available again. Consuming allowance moves that time forward.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::runtime::clock::Nanos;
 
-/// The allowance that unused time adds up to: that of a second.
+/// The burst size: unused allowance accumulates for at most one second.
 const SECOND_NS: Nanos = 1_000_000_000;
 
 #[derive(Debug)]
 pub struct Rate {
     per_s: u64,
-    /// By the engine's clock.
+    /// The time at which the full allowance is available again, on the engine's clock.
     whole_at: AtomicU64,
 }
 
 impl Rate {
-    /// `per_s` is above zero.
+    /// Creates a limiter for `per_s` units per second, which must be greater than zero.
     pub const fn new(per_s: u64) -> Self {
         Self { per_s, whole_at: AtomicU64::new(0) }
     }
 
-    /// How much may be taken now.
+    /// Returns the allowance that is available now.
     pub fn left(&self, now: Nanos) -> u64 {
-        // Relaxed: a count that orders nothing.
+        // Relaxed: this value does not synchronize other data.
         let missing_ns = self.whole_at.load(Ordering::Relaxed).saturating_sub(now);
         let left = u128::from(SECOND_NS.saturating_sub(missing_ns)) * u128::from(self.per_s) / u128::from(SECOND_NS);
         u64::try_from(left).unwrap_or(u64::MAX)
     }
 
-    /// Takes so much, also more than is left: then there is nothing for as long as that takes to come back.
+    /// Consumes `count` units. If that exceeds the allowance, nothing is available until the deficit has been
+    /// recovered.
     pub fn take(&self, count: u64, now: Nanos) {
         let ns = (u128::from(count) * u128::from(SECOND_NS)).div_ceil(u128::from(self.per_s.max(1)));
         let ns = u64::try_from(ns).unwrap_or(u64::MAX);
         let later = |whole_at: u64| Some(whole_at.max(now).saturating_add(ns));
-        // Always succeeds: `later` never declines.
+        // This cannot fail, because `later` always returns `Some`.
         let _ = self.whole_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
     }
 }
@@ -56,8 +57,9 @@ mod tests {
                 rate.take(count, now);
                 taken += count;
             }
-            // Ten seconds, and what was saved up before. Each taking rounds the time up by less than a nanosecond.
-            assert!((10 * per_s..=11 * per_s).contains(&taken), "{taken} at {per_s} a second");
+            // Expect ten seconds of allowance plus the initial burst. Each `take` rounds the time up by less than a
+            // nanosecond.
+            assert!((10 * per_s..=11 * per_s).contains(&taken), "took {taken} at {per_s} per second");
         }
     }
 

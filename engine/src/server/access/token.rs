@@ -1,4 +1,4 @@
-//! Tokens: 256 random bits as text, of which the engine keeps only the SHA-256.
+//! Access tokens. A token is 256 random bits encoded as text, and the engine stores only its SHA-256 hash.
 
 use eventstream_protocol::TOKEN_PREFIX;
 use ring::digest::{SHA256, digest};
@@ -6,7 +6,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 
 use crate::config::{TokenHash, hex_of};
 
-/// A token in the clear. It is shown once and stored nowhere.
+/// A plaintext token. It is displayed once and never stored.
 pub struct Token(String);
 
 impl std::fmt::Debug for Token {
@@ -15,7 +15,7 @@ impl std::fmt::Debug for Token {
     }
 }
 
-/// What the engine knows a token by.
+/// Returns the SHA-256 hash by which the engine identifies `token`.
 pub fn hash_of(token: &str) -> TokenHash {
     let mut hash = TokenHash::default();
     hash.copy_from_slice(digest(&SHA256, token.as_bytes()).as_ref());
@@ -25,7 +25,9 @@ pub fn hash_of(token: &str) -> TokenHash {
 impl Token {
     pub fn random() -> Result<Self, String> {
         let mut bits = TokenHash::default();
-        SystemRandom::new().fill(&mut bits).map_err(|_| "the system gives no random numbers".to_owned())?;
+        SystemRandom::new()
+            .fill(&mut bits)
+            .map_err(|_| "cannot get random numbers from the operating system".to_owned())?;
         Ok(Self(format!("{TOKEN_PREFIX}{}", hex_of(&bits))))
     }
 

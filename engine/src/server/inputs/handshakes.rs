@@ -1,9 +1,11 @@
-//! Reads the PROXY header and performs the TLS handshake of an input's connection, then returns it to the agent that accepted it.
+//! Reads the PROXY header and performs the TLS handshake for an input's connection, then returns the connection to the
+//! agent that accepted it.
 //!
-//! - **Thread**: `tcp-inputs`, on the CPUs that the data threads leave free. It starts with the first input that needs it, and also
-//!   decrypts the inputs' TLS connections.
-//! - **Overload**: TLS handshakes are limited as those of clients are. A PROXY header has no timeout, because only trusted proxies
-//!   send one, and some wait for the sender's first bytes.
+//!
+//! - **Thread**: `tcp-inputs`, which runs on the CPUs that the data threads do not use. It is started when the first
+//!   input needs it, and also decrypts the inputs' TLS connections.
+//! - **Overload**: TLS handshakes have the same limits as on the client port. There is no timeout for a PROXY header,
+//!   because only trusted proxies send one, and some of them wait for the sender's first bytes.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -28,7 +30,7 @@ use crate::metrics::{CounterBlock, Counters};
 use crate::server::Accepted;
 use crate::server::tls::{self, InputTls, Prepared, Refused, RelayHandle, Server};
 
-/// The agents' handle to the thread.
+/// The TCP agents' handle to the handshake thread.
 #[derive(Clone, Default)]
 pub(crate) struct Handshakes(Arc<HandshakeState>);
 
@@ -38,7 +40,7 @@ struct HandshakeState {
     tls_by_port: ArcSwap<HashMap<u16, Arc<InputTls>>>,
 }
 
-/// The control thread's handle. Dropping it stops the thread.
+/// Owns the handshake thread on behalf of the control thread. Dropping it stops the handshake thread.
 pub(crate) struct HandshakeThread {
     handshakes: Handshakes,
     cpus: Vec<u32>,
@@ -50,7 +52,7 @@ pub(crate) struct HandshakeThread {
 pub(crate) struct InputCertificates(Vec<(u16, Prepared)>);
 
 impl InputCertificates {
-    /// Reads the files. An error names the key and the file.
+    /// Loads the certificate files. The error names the configuration key and the file.
     pub fn load(config: &Config) -> Result<Self, String> {
         let load = |(index, input): (usize, &Input)| {
             let loaded = Prepared::load(input.stream.tls.as_ref()?, &format!("inputs[{index}].tls"), &config.places);
@@ -82,7 +84,7 @@ impl HandshakeThread {
         Ok(certificates)
     }
 
-    /// Uses these certificates from now on.
+    /// Uses these certificates for new connections.
     pub fn apply(&self, certificates: InputCertificates) {
         let current = self.handshakes.0.tls_by_port.load_full();
         let tls = |(port, settings)| match current.get(&port) {
@@ -95,11 +97,11 @@ impl HandshakeThread {
         self.handshakes.0.tls_by_port.store(Arc::new(certificates.0.into_iter().map(tls).collect()));
     }
 
-    /// Closes the remaining connections, and waits for the thread.
+    /// Closes the remaining connections and joins the thread.
     pub fn stop(&mut self) {
         if let Some((stop, thread)) = self.thread.take() {
             drop(stop);
-            // The panic hook has logged a thread that panicked.
+            // If the thread panicked, the panic hook has already logged it.
             let _ = thread.join();
         }
     }
@@ -112,7 +114,7 @@ impl Drop for HandshakeThread {
 }
 
 impl Handshakes {
-    /// Starts the handshakes of a connection from `peer`.
+    /// Starts the PROXY and TLS handshakes for a connection from `peer`.
     pub(super) fn start(&self, socket: OwnedFd, peer: SocketAddr, entry: InputEntry, ticket: Ticket) {
         let Some(runtime) = self.0.runtime.get() else {
             return entry.refuse_connection(peer.into(), Refusal::TooManyConnections);
@@ -131,7 +133,7 @@ async fn shake_hands(socket: OwnedFd, mut sender: Sender, tls: Option<Arc<InputT
         sender.proxy = Some(sender.address);
         sender.address = source.unwrap_or(sender.address);
         if !input.allow.contains(sender.address.ip()) {
-            // The proxy's health checks send no data, and are not refusals.
+            // The proxy's health checks send no data, and do not count as refusals.
             if socket.peek(&mut [0]).await.is_ok_and(|count| count > 0) {
                 sender.refuse(Refusal::NotAllowed);
             }
@@ -153,7 +155,7 @@ async fn shake_hands(socket: OwnedFd, mut sender: Sender, tls: Option<Arc<InputT
     }
 }
 
-/// Returns `None` if the connection closes without a byte, as a port check does.
+/// Reads the PROXY header. Returns `None` if the connection closes without sending anything, as a health check does.
 async fn read_proxy_header(socket: &mut TcpStream) -> Option<Header> {
     let mut bytes = Vec::new();
     loop {
@@ -165,7 +167,7 @@ async fn read_proxy_header(socket: &mut TcpStream) -> Option<Header> {
     }
 }
 
-/// A connection during its handshakes.
+/// A sender's connection whose handshakes are in progress.
 struct Sender {
     entry: InputEntry,
     address: SocketAddr,

@@ -8,7 +8,7 @@ use rustix::event::{EventfdFlags, eventfd};
 use super::InputConnection;
 
 struct Queue {
-    /// `None` once the inbox is closed.
+    /// The queued connections, or `None` once the inbox is closed.
     connections: Mutex<Option<Vec<InputConnection>>>,
     /// An eventfd in the agent's epoll set.
     signal: OwnedFd,
@@ -20,10 +20,10 @@ impl Queue {
     }
 }
 
-/// The agent's end.
+/// The TCP agent's end of the queue.
 pub(in crate::server) struct Inbox(Arc<Queue>);
 
-/// The handshake thread's end, for one connection.
+/// The handshake thread's handle for delivering one connection.
 pub(super) struct Ticket(Arc<Queue>);
 
 impl Inbox {
@@ -45,7 +45,7 @@ impl Inbox {
         self.0.lock().as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Takes the last connections. Later ones are refused.
+    /// Closes the inbox and returns the remaining connections. Later deliveries are refused.
     pub(super) fn close(self) -> Vec<InputConnection> {
         self.0.lock().take().unwrap_or_default()
     }
@@ -58,10 +58,10 @@ impl AsFd for Inbox {
 }
 
 impl Ticket {
-    /// Returns false if the inbox is closed.
+    /// Queues a connection for the agent. Returns `false` if the inbox is closed.
     pub(super) fn deliver(&self, connection: InputConnection) -> bool {
         let is_open = self.0.lock().as_mut().map(|connections| connections.push(connection)).is_some();
-        // A full counter (EAGAIN) signals as well.
+        // Ignore EAGAIN: an eventfd whose counter is full is already readable.
         let _ = rustix::io::write(&self.0.signal, &1u64.to_ne_bytes());
         is_open
     }

@@ -1,4 +1,4 @@
-//! TCP inputs: their listeners, and the admission of their connections.
+//! The listeners of TCP inputs, and the checks that admit their connections.
 //!
 //! ```text
 //!  accept ─► allow ───────────────────────────────────────► connection with `Lines`
@@ -6,8 +6,8 @@
 //!            (handshake thread)
 //! ```
 //!
-//! - **Thread**: the ingest agent's. The control thread adds, changes and removes inputs with [`TcpChange`].
-//! - **Invariant**: a connection is either read through [`Lines`], or counted as refused and closed unread.
+//! - **Thread**: the TCP agent's runner. The control thread adds, changes and removes inputs with [`TcpChange`].
+//! - **Invariant**: a connection is either read through [`Lines`], or counted as refused and closed without being read.
 
 mod handshakes;
 mod inbox;
@@ -34,7 +34,7 @@ use crate::runtime::descriptors;
 
 const LOG_TARGET: &str = "eventstream::ingest::tcp::line_ports";
 
-/// Time that a drain waits for handshakes in progress. A sender behind a proxy may have sent its messages already.
+/// How long a drain waits for handshakes in progress. A sender behind a proxy may already have sent its messages.
 const DRAIN_HANDSHAKES_NS: Nanos = 500_000_000;
 
 /// A change to an agent's inputs.
@@ -54,7 +54,7 @@ pub struct LineListener {
 }
 
 impl LineListener {
-    /// Binds an input's port once for each agent. The error is a message for the operator.
+    /// Binds one listener per agent to an input's port. Returns a message for the operator on failure.
     pub fn bind(input: &Input, address: IpAddr, agents: usize, admission: &Admission) -> Result<Vec<Self>, String> {
         let entry = InputEntry::unpublished(input);
         let agents = agents as u32;
@@ -71,7 +71,7 @@ impl LineListener {
     }
 }
 
-/// A connection whose next bytes are messages.
+/// An input's connection that has finished its handshakes and is ready to be read.
 struct InputConnection {
     accepted: Accepted,
     entry: InputEntry,
@@ -84,14 +84,14 @@ impl TcpBackend {
     #[cold]
     pub(super) fn change(&mut self, change: TcpChange, intake: &mut Intake) {
         match change {
-            TcpChange::Add(_) if self.listener.is_none() => {} // the engine drains
+            TcpChange::Add(_) if self.listener.is_none() => {} // The engine is draining.
             TcpChange::Add(new) => {
                 let index = self.line_listeners.iter().position(Option::is_none).unwrap_or(self.line_listeners.len());
                 let data = epoll::EventData::new_u64(INBOX - 1 - index as u64);
                 let flags = epoll::EventFlags::IN | epoll::EventFlags::ET;
                 if let Err(error) = epoll::add(&self.epoll, new.listener.as_fd(), data, flags) {
                     let port = new.listener.port();
-                    return tracing::error!(target: LOG_TARGET, port, %error, "the port of an input cannot be watched: it is not served");
+                    return tracing::error!(target: LOG_TARGET, port, %error, "cannot poll the port of an input; the input will not accept connections");
                 }
                 if index == self.line_listeners.len() {
                     self.line_listeners.push(None);
@@ -123,7 +123,8 @@ impl TcpBackend {
         }
     }
 
-    /// Closes listeners, after accepting their backlog: those senders are connected, and may have sent messages.
+    /// Closes the matching listeners. Accepts their backlog first, because those senders are already connected and may
+    /// have sent messages.
     #[cold]
     pub(super) fn close_listeners(&mut self, is_closed: impl Fn(&LineListener) -> bool, intake: &mut Intake) {
         for index in 0..self.line_listeners.len() {
@@ -192,7 +193,7 @@ impl TcpBackend {
         };
         intake.counters.add(Counter::TCP_CONNECTIONS_OPENED, 1);
         let mut lines = Box::new(Lines::new(entry, sender.into(), proxy.map(Peer::from), relay));
-        // A reload or a drain may have begun since the connection was accepted.
+        // A reload or a drain may have started since the connection was accepted.
         match self.line_listeners.iter().flatten().find(|known| known.is_for(lines.port())) {
             Some(known) => lines.reconfigure(&known.entry, &connection.socket),
             None => lines.stop(&connection.socket),

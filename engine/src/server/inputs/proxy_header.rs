@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 const V1_SIGNATURE: &[u8] = b"PROXY ";
-/// Maximum length of a version 1 header, with its CR LF.
+/// Maximum length of a version 1 header, including the CRLF.
 const V1_BYTES_MAX: usize = 107;
 const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 /// Length of the signature, the command, the address family and the length field.
@@ -13,7 +13,8 @@ const V2_FIXED_BYTES: usize = 16;
 pub(super) enum Header {
     /// The header has at least this many more bytes.
     Incomplete(usize),
-    /// The sender's address. `None` if the proxy does not know it, or made the connection itself for a health check.
+    /// The header is complete. Holds the sender's address, or `None` if the proxy did not supply one or opened the
+    /// connection itself for a health check.
     Complete(Option<SocketAddr>),
     Invalid,
 }
@@ -64,7 +65,8 @@ fn version_2(bytes: &[u8]) -> Header {
     source.map_or(Header::Invalid, |source| Header::Complete(Some(source)))
 }
 
-/// Reads the source from two addresses of `N` bytes and two ports. Extensions (TLVs) after them are ignored.
+/// Reads the source address from a body that holds two `N`-byte addresses and two ports. Ignores any extensions (TLVs)
+/// after them.
 fn source<const N: usize>(body: &[u8]) -> Option<SocketAddr>
 where
     IpAddr: From<[u8; N]>,
@@ -77,7 +79,7 @@ where
 mod tests {
     use super::*;
 
-    /// Reads a header as the caller does, at most `step` bytes at a time. Returns it and the unread bytes.
+    /// Reads a header as the real caller does, at most `step` bytes at a time. Returns the header and the unread bytes.
     fn read(stream: &[u8], step: usize) -> (Header, &[u8]) {
         let mut length = 0;
         loop {

@@ -1,7 +1,7 @@
-//! Ends connections: after the client's end of stream, after a reset, or by closing them with an error.
+//! Closes connections, whether after EOF, after a reset, or with an error.
 //!
-//! If a stream ends inside a frame, that frame counts as found and as malformed (`stream_truncated`). Before a connection closes, whole
-//! frames that were read are published, and their acknowledgements are sent.
+//! If a stream closes in the middle of a frame, that frame counts as found and as malformed (`stream_truncated`).
+//! Before a connection closes, the complete frames that were read are published, and their acks are sent.
 
 use rustix::net::{RecvFlags, Shutdown};
 
@@ -15,7 +15,7 @@ use crate::metrics::{Counter, MalformedReason};
 use crate::runtime::clock::Nanos;
 
 impl Reader {
-    /// Handles the end of the client's stream.
+    /// Handles EOF from the client.
     pub(super) fn ended(&mut self, c: &mut Connection, intake: &mut Intake) -> Step {
         if c.drain_left.is_some() && c.origin.is_some() {
             return self.finish_for_drain(c, intake);
@@ -30,14 +30,15 @@ impl Reader {
         if c.out.is_empty() && !c.acks.is_outstanding() {
             return Step::Done(Outcome::Close);
         }
-        // The client may have closed only its sending side: it still gets its answers.
+        // The client may have closed only its sending side, so it still gets its responses.
         c.phase = Phase::Finishing;
         Step::Go
     }
 
-    /// Stops reading a connection because the engine drains. The client still gets its acknowledgements.
+    /// Stops reading from a connection because the engine is draining. The client still receives its acks.
     pub(super) fn finish_for_drain(&mut self, c: &mut Connection, intake: &mut Intake) -> Step {
-        // Acknowledgements that were written may still be on their way, and the reset that answers further bytes would destroy them.
+        // Recently written acks may still be in transit. If the client sends more data after the close, the resulting
+        // reset would discard them.
         let may_be_unread = c.acks.has_requested() && self.now.saturating_sub(c.last_active) < LINGER_NS;
         if !c.acks.is_outstanding() && !may_be_unread {
             return self.close_now(c, intake);
@@ -58,7 +59,7 @@ impl Reader {
         Step::Go
     }
 
-    /// Ends a connection whose client leaves its acknowledgements unread.
+    /// Closes a connection whose client has not read its acks in time.
     #[cold]
     pub(in super::super) fn acks_unread(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos) {
         self.now = now;
@@ -75,13 +76,13 @@ impl Reader {
         self.close_with_error(c, Fault { code: "acks_unread", message, at_byte: c.position });
     }
 
-    /// Closes a connection without an error frame: it was reset, or the engine drains.
+    /// Closes a connection without sending an error frame, because it was reset or the engine is draining.
     pub(super) fn close_now(&mut self, c: &mut Connection, intake: &mut Intake) -> Step {
         self.count_truncated(c, intake);
         Step::Done(Outcome::Close)
     }
 
-    /// Counts the unfinished frame of a stream that has ended.
+    /// Counts a closed stream's partial frame as truncated, and releases its buffers.
     pub(super) fn count_truncated(&mut self, c: &mut Connection, intake: &mut Intake) {
         if c.is_inside_frame() {
             count_malformed(&mut intake.counters, MalformedReason::StreamTruncated);
@@ -89,7 +90,7 @@ impl Reader {
         self.release(c);
     }
 
-    /// Gives back the agent's memory that the connection holds.
+    /// Releases the connection's reassembly buffer and large slot.
     pub(in crate::server) fn release(&mut self, c: &mut Connection) {
         self.reassembly.clear(&mut c.partial);
         if let Some(large) = c.large.take() {
@@ -100,7 +101,7 @@ impl Reader {
         c.waits_for_reassembly_room = false;
     }
 
-    /// Ends a stream with its one error frame. The caller has counted the reason.
+    /// Closes a connection with a final error frame. The caller must already have counted the error.
     pub(super) fn close_with_error(&mut self, c: &mut Connection, fault: Fault) -> Step {
         self.release(c);
         off_data_path(|| {
@@ -115,16 +116,16 @@ impl Reader {
     fn start_closing(&mut self, c: &mut Connection) {
         let deadline = self.now + LINGER_NS;
         c.phase = Phase::Closing { deadline, discard_left: LINGER_BYTES, shut: false };
-        // The next read must find out again whether the client has closed its side.
+        // Force another read, to detect whether the client has closed its side.
         c.readable = true;
     }
 
-    /// Closes a connection that was silent for too long.
+    /// Closes a connection that has exceeded the idle timeout.
     pub(in super::super) fn expire(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos) {
         let at_byte = c.position;
         intake.counters.add(Counter::TCP_CONNECTIONS_IDLE, 1);
         if let Some(lines) = &mut c.lines {
-            // Lingering would read and discard the messages that the sender writes next.
+            // Do not linger, because that would read and discard the sender's next messages.
             off_data_path(|| lines.stop(&c.socket));
             (c.readable, c.last_active) = (true, now);
             return;
@@ -136,20 +137,20 @@ impl Reader {
         self.close_with_error(c, Fault { code: "idle", message, at_byte });
     }
 
-    /// Reads a connection no further, and closes it with an error that is not about its bytes.
+    /// Stops reading from a connection, and closes it with an error that is not caused by malformed data.
     pub(in super::super) fn end_with(&mut self, c: &mut Connection, intake: &mut Intake, fault: Fault, now: Nanos) {
         self.now = now;
         self.count_truncated(c, intake);
         self.close_with_error(c, fault);
     }
 
-    /// Refuses a connection that is over the limit.
+    /// Refuses a connection that exceeds the connection limit.
     pub(in super::super) fn refuse(&mut self, c: &mut Connection, fault: Fault, now: Nanos) {
         self.now = now;
         self.close_with_error(c, fault);
     }
 
-    /// Releases everything that a closed connection held, and counts what it left unfinished.
+    /// Releases a closed connection's resources, and counts its partial frame and unsent acks.
     pub(in super::super) fn forget(&mut self, c: &mut Connection, intake: &mut Intake) {
         self.count_truncated(c, intake);
         self.acks.give_up(&mut c.acks, &mut intake.counters);
@@ -158,7 +159,7 @@ impl Reader {
         }
     }
 
-    /// Writes the remaining answers, closes the engine's side, and discards further bytes.
+    /// Writes the remaining responses, shuts down the sending side, and discards incoming bytes.
     pub(super) fn linger(&mut self, c: &mut Connection, left: &mut usize) -> Step {
         c.flush();
         let Phase::Closing { deadline, mut discard_left, shut } = c.phase else { return Step::Go };
@@ -177,7 +178,7 @@ impl Reader {
                 Ok(count) => {
                     *left -= count.min(*left);
                     discard_left = discard_left.saturating_sub(count);
-                    // A reset would destroy acknowledgements that the client has not read, so those clients get all of the time.
+                    // A reset would discard unread acks, so clients that requested acks get the full linger time.
                     (discard_left == 0 && !c.acks.has_requested()).then_some(Outcome::Close)
                 }
                 Err(rustix::io::Errno::AGAIN) => {

@@ -1,10 +1,14 @@
-//! Frames larger than a slot: a large slot is reserved once length and topic have arrived, and filled over many reads.
+//! Receives frames that are larger than a regular slot. A large slot is reserved once the frame's length and topic have
+//! arrived, and is filled over several reads.
 //!
-//! While none is free, the connection is not read; after a deadline it is closed with an error. A connection with a large slot must keep
-//! filling it, or a few clients that announce frames and stall would keep all slots. Each [`FILL_STEP_BYTES`] give it the whole
-//! time again, fewer bytes give their share, and unused time does not add up. Only time in which the client sends nothing counts, not
-//! time in which a whole frame waits for credit or for its class. Nor can a client keep a slot by leaving answers unread: without room for an
-//! answer no slot is reserved, and until the frame is whole no answer is added.
+//! If no large slot is free, the connection is not read, and is closed with an error after a timeout.
+//!
+//! A connection must keep filling its slot, or a few stalled clients could hold all slots. Every [`FILL_STEP_BYTES`]
+//! received restart the timeout, and fewer bytes extend it proportionally. Unused time does not accumulate. The timeout
+//! does not run while a complete frame waits for credit or for its class.
+//!
+//! A client also cannot hold a slot by not reading its responses. A slot is reserved only if there is space for a
+//! response, and no response is added until the frame is complete.
 
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
@@ -21,21 +25,22 @@ use crate::metrics::{Counter, MalformedReason};
 use crate::queue::{ClassSet, Lane};
 use crate::runtime::clock::Nanos;
 
-/// What must come of a large frame within the time for it. The configuration documents the rate that follows.
+/// Number of bytes of a large frame that must arrive per `tcp.large_fill_ms`. The configuration documents the resulting
+/// minimum rate.
 const FILL_STEP_BYTES: u64 = 64 << 10;
 
 impl Reader {
     pub(super) fn reserve_large(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos) -> Step {
         let needed = c.whole;
         if needed > self.large.pool().slot_bytes() {
-            // The parser's limit is above what the large slots were made for.
+            // The parser's frame limit exceeds the size of the large slots.
             count_malformed(&mut intake.counters, MalformedReason::LengthLimit);
             return self.close_with_error(c, Fault::malformed(MalformedReason::LengthLimit, c.position));
         }
         let class = c.large_class;
         let lane = if c.is_large_replicated { Lane::Replicated } else { Lane::Class(class) };
         if self.is_full(lane) {
-            // Waiting for the class does not count as waiting for a slot.
+            // Time spent waiting for the class does not count towards the slot timeout.
             c.large_deadline = None;
             self.wait_for_lane(c, intake, lane);
             return Step::Go;
@@ -54,7 +59,7 @@ impl Reader {
         Step::Go
     }
 
-    /// Whether this connection is the next for a large slot: no earlier one waits whose class may take it.
+    /// Returns whether this connection is next in line for a large slot, meaning that no earlier waiter could take it.
     fn has_turn_for_large(&mut self, class: Class) -> bool {
         let queued = self.large_queued;
         !queued.has(class) && !Class::ALL.into_iter().any(|other| queued.has(other) && self.large.may_take(other))
@@ -101,7 +106,7 @@ impl Reader {
         }
     }
 
-    /// Takes the slot from a connection whose large frame has stalled, and closes the connection.
+    /// Releases the slot of a stalled large frame, and closes the connection.
     #[cold]
     fn large_stalled(&mut self, c: &mut Connection, intake: &mut Intake) -> Step {
         let (filled, needed) = c.large.as_ref().map_or((0, 0), |large| (large.filled, large.needed));
@@ -110,15 +115,15 @@ impl Reader {
         let patience = self.large_fill_ns / 1_000_000;
         let message = off_data_path(|| {
             format!(
-                "a frame of {needed} bytes stalled after {filled}: every {FILL_STEP_BYTES} bytes of a large frame must \
-                 come within {patience} ms"
+                "a frame of {needed} bytes stalled after {filled} bytes: every {FILL_STEP_BYTES} bytes of a large \
+                 frame must arrive within {patience} ms"
             )
         });
         let at_byte = c.position + filled as u64;
         self.close_with_error(c, Fault { code: "large_frame_stalled", message, at_byte })
     }
 
-    /// The frame is whole and there is credit for it.
+    /// Publishes a complete large frame. The caller has checked that there is credit for it.
     pub(super) fn publish_large(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos) -> Step {
         let Some(mut large) = c.large.take() else { return Step::Go };
         if self.is_full(large.lane) {

@@ -1,4 +1,4 @@
-//! Publishes frames from a slot or a reassembly buffer as events, and buffers the rest.
+//! Publishes the complete frames in a slot or a reassembly buffer as events, and buffers the remaining bytes.
 
 use rustix::net::RecvFlags;
 
@@ -39,8 +39,8 @@ impl Reader {
         scan(&intake.pool.spare_mut(open)[..length], c, context)
     }
 
-    /// Publishes the frames that a scan found in the next bytes of the open slot. Returns the number of bytes sealed: none if there was no
-    /// event, so that the next read overwrites them.
+    /// Publishes the frames that a scan found in the open slot. Returns the number of bytes sealed. That is 0 if there
+    /// were no events, so that the next read overwrites the bytes.
     pub(super) fn publish(&mut self, c: &mut Connection, intake: &mut Intake, scan: &Scan, now: Nanos) -> usize {
         let Scan { consumed, asking, asking_cluster, .. } = *scan;
         self.acks.add_to_cluster(asking_cluster);
@@ -68,7 +68,8 @@ impl Reader {
         consumed
     }
 
-    /// Notes the acknowledgements that the frames of a scan request, and queues those of refused frames. Returns the ordinal of the first.
+    /// Registers the ack requests of a scan, and queues the acks for refused frames. Returns the ordinal of the first
+    /// request.
     pub(super) fn add_ack_requests(&mut self, c: &mut Connection, intake: &mut Intake, asking: u64) -> u64 {
         if asking == 0 {
             return 0;
@@ -90,7 +91,8 @@ impl Reader {
         intake.counters.add(Counter::EVENTS_ACCEPTED, events.wrapping_add(miscount()));
     }
 
-    /// Copies the rest of a read, `offset` behind the slot's sealed end, to the reassembly buffer.
+    /// Copies the remainder of a read to the reassembly buffer. It starts `offset` bytes after the sealed part of the
+    /// slot.
     pub(super) fn buffer_tail(&mut self, c: &mut Connection, intake: &mut Intake, offset: usize, length: usize) {
         let Some(open) = self.open.as_mut() else { return };
         let tail = &intake.pool.spare_mut(open)[offset..offset + length];
@@ -98,7 +100,7 @@ impl Reader {
         intake.counters.add(Counter::REASSEMBLY_COPIED_BYTES, length as u64);
     }
 
-    /// Notes why a scan stopped, and what the connection waits for.
+    /// Records on the connection why a scan stopped, and returns the next step.
     pub(super) fn stopped(&mut self, c: &mut Connection, intake: &mut Intake, stop: Stop) -> Step {
         (c.needed, c.whole) = match stop {
             Stop::Incomplete { needed, whole } => (needed, whole),
@@ -120,7 +122,7 @@ impl Reader {
         Step::Go
     }
 
-    /// Publishes whole frames from the reassembly buffer, which were read ahead of the credit.
+    /// Publishes complete frames that were left in the reassembly buffer for lack of credit.
     pub(super) fn publish_buffered(
         &mut self,
         c: &mut Connection,
@@ -147,7 +149,7 @@ impl Reader {
             refused: &mut self.refused,
             now,
         };
-        // The scan reads them in the buffer: only what may be published now is copied to the slot.
+        // Scan the buffer in place, and copy only the frames that can be published now to the slot.
         let scan = scan(self.reassembly.bytes(&buffer), c, context);
         let consumed = scan.consumed;
         if let Some(open) = self.open.as_mut().filter(|_| !self.frames.is_empty()) {
@@ -160,8 +162,8 @@ impl Reader {
         self.stopped(c, intake, scan.stop)
     }
 
-    /// Takes from the socket only what can be published at once, because there is no room to buffer anything. The rest stays there until
-    /// more arrives or there is room.
+    /// Consumes only the peeked bytes that can be published immediately, because there is no reassembly memory. The
+    /// rest stays in the socket until more data arrives or memory is freed.
     pub(super) fn publish_peeked(
         &mut self,
         c: &mut Connection,
@@ -177,7 +179,8 @@ impl Reader {
         let mut from_socket = consumed.saturating_sub(front);
         while from_socket > 0 {
             let length = from_socket.min(self.discard.len());
-            // These bytes are in the slot already. This agent is the socket's only reader, so they are the same.
+            // Discard the bytes that were peeked into the slot. They are the same bytes, because this agent is the
+            // socket's only reader.
             match c.receive(&mut self.discard[..length], RecvFlags::TRUNC) {
                 Ok(taken) if taken > 0 => {
                     count_received(c, intake, taken);
@@ -192,22 +195,23 @@ impl Reader {
             Stop::Incomplete { needed, .. } if *needed <= intake.pool.slot_bytes() => {
                 let is_end = all && c.hangup;
                 if is_end {
-                    // The rest of the frame can never come.
+                    // The client has closed the stream, so the frame can never be completed.
                     count_malformed(&mut intake.counters, MalformedReason::StreamTruncated);
                     let end = c.position + (front + count - consumed) as u64;
                     return self.close_with_error(c, Fault::malformed(MalformedReason::StreamTruncated, end));
                 }
                 c.waits_for_reassembly_room = all;
             }
-            // Whole frames, or the start of a large one, are still in the socket.
+            // The socket still holds complete frames, or the start of a large frame.
             _ => c.readable = true,
         }
         self.stopped(c, intake, scan.stop)
     }
 }
 
-/// Writes the frame's ordinal over the length field of each frame that asks for an acknowledgement. The length is no longer
-/// needed, and every copy of the event includes the field. Frames that were `refused` are not among these, and have ordinals, too.
+/// Overwrites the length field of each frame that requests an ack with the frame's ordinal. The length is no longer
+/// needed, and every copy of the event includes the field. The `refused` frames are not in `frames`, but also use up
+/// ordinals.
 #[cold]
 pub(super) fn write_ordinals(bytes: &mut [u8], frames: &[ParsedFrame], first: u64, refused: &[RefusedRequest]) {
     let asking = frames.iter().filter(|frame| frame.shape.has(FLAG_ACK));

@@ -1,14 +1,19 @@
-//! A buddy allocator for blocks of a region. It knows which blocks are free, and touches none of the memory.
+//! A buddy allocator for the blocks of a region. It only tracks which blocks are free, and never touches the memory. It
+//! hands out extents of 2^order adjacent blocks, each aligned to its length.
 //!
-//! - **Thread**: its owner's. Nothing is allocated after [`Buddy::new`].
-//! - **In, out**: extents of 2^order adjacent blocks, each at a multiple of its length.
-//! - **Overload**: `None` when no extent of that length is free; [`Buddy::has`] checks that beforehand in constant time.
-//! - **Invariant**: a node of the tree holds the length of the longest free extent beneath it. Two free halves are one extent.
 //!
-//! An extent is taken from the most crowded part that has one, so that small extents gather and long ones stay whole.
+//! - **Thread**: its owner's. It does not allocate after [`Buddy::new`].
+//! - **Overload**: returns `None` if no extent of the requested length is free. [`Buddy::has`] checks this in constant
+//!   time.
+//! - **Invariant**: each tree node holds the length of the longest free extent below it. Two free halves merge into one
+//!   extent.
+//!
+//!
+//! Extents are allocated from the fullest subtree that fits, so that small extents stay together and large ones are not
+//! fragmented.
 
-/// A extent of blocks. Move-only: it owns its blocks.
-#[must_use = "a extent that is dropped is lost"]
+/// A run of adjacent blocks. The type is move-only, because it owns the blocks.
+#[must_use = "dropping an extent leaks its blocks"]
 #[derive(Debug)]
 pub(super) struct Extent {
     first: u32,
@@ -16,33 +21,33 @@ pub(super) struct Extent {
 }
 
 impl Extent {
-    /// The first block.
+    /// Returns the index of the first block.
     pub(super) fn first(&self) -> usize {
         self.first as usize
     }
 
-    /// How many blocks.
+    /// Returns the number of blocks.
     pub(super) fn blocks(&self) -> usize {
         1 << self.order
     }
 }
 
-/// Order of the shortest extent with at least `blocks` blocks.
+/// Returns the order of the smallest extent that has at least `blocks` blocks.
 pub(super) fn order_of(blocks: usize) -> u8 {
     blocks.max(1).next_power_of_two().trailing_zeros() as u8
 }
 
 #[derive(Debug)]
 pub(super) struct Buddy {
-    /// A binary tree, the root at 1 and the blocks at its leaves: the order of the longest free extent beneath, plus one; zero
-    /// when there is none. What is beneath a extent in use is as it was when it was taken.
+    /// A binary tree with its root at index 1 and one leaf per block. Each node holds the order of the longest free
+    /// extent below it plus one, or zero if there is none. Nodes below an allocated extent are not updated.
     longest: Box<[u8]>,
-    /// Of the root: the tree has 2^order leaves.
+    /// The order of the root. The tree has 2^order leaves.
     order: u8,
 }
 
 impl Buddy {
-    /// All of `blocks` are free.
+    /// Creates an allocator with `blocks` free blocks.
     pub(super) fn new(blocks: usize) -> Self {
         let order = order_of(blocks);
         let leaves = 1 << order;
@@ -55,13 +60,13 @@ impl Buddy {
         tree
     }
 
-    /// What a node of `order` has to say by what its halves do.
+    /// Computes the value of a node of the given order from its two children.
     fn join(&self, node: usize, order: u8) -> u8 {
         let (left, right) = (self.longest[2 * node], self.longest[2 * node + 1]);
         if left == order && right == order { order + 1 } else { left.max(right) }
     }
 
-    /// Whether a extent of 2^order blocks is free.
+    /// Returns whether an extent of 2^order blocks is free.
     pub(super) fn has(&self, order: u8) -> bool {
         self.longest[1] > order
     }
@@ -89,7 +94,7 @@ impl Buddy {
         self.tell_above(node, order);
     }
 
-    /// A node of `order` has changed.
+    /// Updates the ancestors of a node that has changed.
     fn tell_above(&mut self, mut node: usize, mut order: u8) {
         while node > 1 {
             (node, order) = (node / 2, order + 1);
@@ -100,7 +105,7 @@ impl Buddy {
         }
     }
 
-    /// Free blocks, counted one by one.
+    /// Counts the free blocks by walking the tree.
     #[cfg(test)]
     pub(super) fn free(&self) -> usize {
         fn beneath(tree: &Buddy, node: usize, order: u8) -> usize {
@@ -130,7 +135,7 @@ mod tests {
                     let order = random.u8(..7);
                     let (has, taken) = (buddy.has(order), buddy.take(order));
                     assert_eq!(has, taken.is_some());
-                    // Room for one more is there whenever a whole aligned stretch is unused.
+                    // An allocation must succeed whenever an aligned range of that size is unused.
                     let stretch = |used: &[bool]| used.len() == 1 << order && !used.contains(&true);
                     assert_eq!(has, used.chunks(1 << order).any(stretch), "{blocks} blocks, order {order}");
                     let Some(extent) = taken else { continue };
@@ -154,7 +159,7 @@ mod tests {
     fn small_runs_gather_and_leave_long_ones_whole() {
         let mut buddy = Buddy::new(64);
         let small: Vec<Extent> = (0..16).map(|_| buddy.take(0).unwrap()).collect();
-        assert!(buddy.has(5), "sixteen blocks of one quarter");
+        assert!(buddy.has(5), "the sixteen blocks are packed into one quarter");
         let mut kept = Vec::new();
         for (number, extent) in small.into_iter().enumerate() {
             if number % 4 == 0 { kept.push(extent) } else { buddy.give_back(extent) }

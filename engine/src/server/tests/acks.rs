@@ -1,4 +1,4 @@
-//! Each frame that asks gets one acknowledgement, whatever happens to others.
+//! Tests that every frame that requests an ack gets exactly one, regardless of other frames and connections.
 
 use std::net::Shutdown;
 
@@ -8,7 +8,7 @@ use crate::runtime::agent::Blocking;
 
 const ACK_BYTES: usize = 26;
 
-/// An answer as a client reads it.
+/// An ack as decoded by a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Answer {
     pub(super) status: u8,
@@ -17,7 +17,7 @@ pub(super) struct Answer {
     pub(super) id: [u8; 16],
 }
 
-/// Frames that ask.
+/// Encodes numbered frames that request an ack.
 fn asking(numbers: std::ops::Range<usize>) -> Vec<u8> {
     numbers.flat_map(|number| with_flag(frame("t", format!("{number:08}").as_bytes()))).collect()
 }
@@ -27,15 +27,15 @@ pub(super) fn with_flag(mut frame: Vec<u8>) -> Vec<u8> {
     frame
 }
 
-/// A client that takes the frames of its stream apart.
+/// A test client that decodes the frames that it receives.
 pub(super) struct Reading {
     pub(super) client: TcpStream,
     bytes: Vec<u8>,
     pub(super) ended: bool,
-    /// How many each frame had.
+    /// Number of acks in each received ack frame.
     frames: Vec<usize>,
     pub(super) answers: Vec<Answer>,
-    /// Of other topics.
+    /// The received frames other than acks, as topic and JSON payload.
     pub(super) others: Vec<(String, serde_json::Value)>,
 }
 
@@ -45,7 +45,7 @@ impl Reading {
         Self { client, bytes: Vec::new(), ended: false, frames: Vec::new(), answers: Vec::new(), others: Vec::new() }
     }
 
-    /// Reads what there is.
+    /// Reads and decodes all available data.
     pub(super) fn read(&mut self) {
         let mut part = [0; 65_536];
         loop {
@@ -121,7 +121,7 @@ fn answers_of_one_cycle_share_a_frame() {
     bench.answers = false;
     let mut reading = Reading::new(bench.connect());
     reading.client.write_all(&asking(0..12)).unwrap();
-    bench.until("all that ask", |bench| bench.asked.len() == 12);
+    bench.until("all ack requests", |bench| bench.asked.len() == 12);
     bench.asked.reverse();
     bench.answer(5);
     until_answered(&mut bench, &mut reading, 5);
@@ -139,7 +139,7 @@ fn each_connection_gets_its_own_acknowledgements() {
     for (index, reading) in readings.iter_mut().enumerate() {
         reading.client.write_all(&asking(0..index + 1)).unwrap();
     }
-    bench.until("all that ask", |bench| bench.asked.len() == 6);
+    bench.until("all ack requests", |bench| bench.asked.len() == 6);
     bench.answer(6);
     for (index, reading) in readings.iter_mut().enumerate() {
         until_answered(&mut bench, reading, index + 1);
@@ -172,14 +172,14 @@ fn a_client_that_ends_its_side_gets_all_acknowledgements_before_the_close() {
     stream.extend(frame("$esc/hello", br#"{"version":1}"#));
     reading.client.write_all(&stream).unwrap();
     reading.client.shutdown(Shutdown::Write).unwrap();
-    bench.until("all that ask", |bench| bench.asked.len() == 3);
+    bench.until("all ack requests", |bench| bench.asked.len() == 3);
     bench.settle();
     reading.read();
     assert!(!reading.ended && reading.answers.is_empty());
-    assert_eq!(bench.backend.blocking(), Blocking::Allowed, "nothing to do but wait");
+    assert_eq!(bench.backend.blocking(), Blocking::Allowed, "the agent has no work while it waits");
     bench.answer(3);
     until_answered(&mut bench, &mut reading, 3);
-    bench.until("the end", |_| {
+    bench.until("EOF", |_| {
         reading.read();
         reading.ended
     });
@@ -196,12 +196,12 @@ fn acknowledgements_come_before_the_error_that_ends_a_stream() {
     let mut bad = frame("t", b"x");
     bad[4] |= 0x08;
     reading.client.write_all(&[asking(0..2), bad].concat()).unwrap();
-    bench.until("all that ask", |bench| bench.asked.len() == 2);
+    bench.until("all ack requests", |bench| bench.asked.len() == 2);
     bench.settle();
     reading.read();
     assert!(reading.others.is_empty(), "{:?}", reading.others);
     bench.answer(2);
-    bench.until("the end", |_| {
+    bench.until("EOF", |_| {
         reading.read();
         reading.ended
     });
@@ -216,23 +216,23 @@ fn only_acknowledgements_for_a_closed_connection_are_undeliverable() {
     bench.answers = false;
     let mut gone = bench.connect();
     gone.write_all(&asking(0..5)).unwrap();
-    bench.until("all that ask", |bench| bench.asked.len() == 5);
+    bench.until("all ack requests", |bench| bench.asked.len() == 5);
     rustix::net::sockopt::set_socket_linger(&gone, Some(Duration::ZERO)).unwrap();
     drop(gone);
     bench.until_closed(1);
-    // A new connection, which would get the same entry if it were free.
+    // This new connection would reuse the slab entry if it were free.
     let mut reading = Reading::new(bench.connect());
     reading.client.write_all(&asking(5..6)).unwrap();
-    bench.until("one more that asks", |bench| bench.asked.len() == 6);
+    bench.until("one more ack request", |bench| bench.asked.len() == 6);
     bench.answer(6);
     until_answered(&mut bench, &mut reading, 1);
     assert_eq!(reading.ordinals(), [0]);
     assert_eq!(bench.count(Counter::ACKS_UNDELIVERABLE), 5);
-    // Now it is.
+    // The entry is free now, so the next connection reuses it.
     let places = bench.backend.connections.capacity();
     let mut late = Reading::new(bench.connect());
     late.client.write_all(&asking(6..7)).unwrap();
-    bench.until("the last that asks", |bench| bench.asked.len() == 1);
+    bench.until("the last ack request", |bench| bench.asked.len() == 1);
     assert_eq!(bench.backend.connections.capacity(), places);
     bench.answer(1);
     until_answered(&mut bench, &mut late, 1);
@@ -247,9 +247,9 @@ fn no_more_ask_than_there_is_room_for_and_the_others_go_on() {
     for reading in &mut readings {
         reading.client.write_all(&asking(0..6)).unwrap();
     }
-    bench.until("all there is room for", |bench| bench.asked.len() == 16);
+    bench.until("as many ack requests as fit", |bench| bench.asked.len() == 16);
     bench.settle();
-    assert_eq!(bench.asked.len(), 16, "a quarter for each of four, and none for the fifth");
+    assert_eq!(bench.asked.len(), 16, "four connections get a quarter each, and the fifth gets none");
     let mut other = bench.connect();
     other.write_all(&numbered(0..100)).unwrap();
     bench.until_taken(116);
@@ -262,7 +262,7 @@ fn no_more_ask_than_there_is_room_for_and_the_others_go_on() {
     bench.check();
 }
 
-/// Asks until the engine reads no more, and reads nothing.
+/// Sends ack requests without reading any acks, until the engine stops reading. Returns the number of frames sent.
 fn fill(bench: &mut Bench, client: &mut TcpStream) -> u64 {
     client.set_nonblocking(true).unwrap();
     let stream = asking(0..1000);
@@ -284,9 +284,9 @@ fn fill(bench: &mut Bench, client: &mut TcpStream) -> u64 {
 fn a_client_that_leaves_acknowledgements_unread_is_not_read_until_it_reads() {
     let mut bench = Setup { ack_depth: 1024, ..Setup::default() }.start();
     let mut reading = Reading::new(bench.connect());
-    // The kernel's buffers are filled in both directions.
+    // Fill the kernel's socket buffers in both directions.
     let written = fill(&mut bench, &mut reading.client);
-    assert!(bench.count(Counter::ACKS_ASKED) < written, "{written} are not all read");
+    assert!(bench.count(Counter::ACKS_ASKED) < written, "the engine should not have read all {written} frames");
     assert!(bench.backend.blocking() != Blocking::Forbidden);
     let mut other = Reading::new(bench.connect());
     other.client.write_all(&asking(0..10)).unwrap();
@@ -305,10 +305,10 @@ fn a_client_that_never_reads_acknowledgements_is_closed_with_an_error() {
     let mut reading = Reading::new(bench.connect());
     fill(&mut bench, &mut reading.client);
     bench.now += 3_000_000_000;
-    bench.until("the final_error", |bench| bench.count(Counter::TCP_ACKS_UNREAD) == 1);
+    bench.until("the unread-acks timeout", |bench| bench.count(Counter::TCP_ACKS_UNREAD) == 1);
     assert!(bench.count(Counter::ACKS_UNDELIVERABLE) > 0);
-    // It reads after all: a stream of whole frames, with the error as the last.
-    bench.until("the end", |_| {
+    // When the client finally reads, it gets complete frames, and the last one is the error.
+    bench.until("EOF", |_| {
         reading.read();
         reading.ended
     });
@@ -327,7 +327,7 @@ fn a_pause_acknowledges_events_accepted_before_it() {
     bench.answers = false;
     let mut reading = Reading::new(bench.connect());
     reading.client.write_all(&asking(0..3)).unwrap();
-    bench.until("all that ask", |bench| bench.asked.len() == 3);
+    bench.until("all ack requests", |bench| bench.asked.len() == 3);
     bench.set(State::Paused);
     reading.client.write_all(&asking(3..4)).unwrap();
     bench.answer(3);
@@ -344,19 +344,19 @@ fn a_drain_acknowledges_accepted_events_and_then_closes() {
     bench.answers = false;
     let mut reading = Reading::new(bench.connect());
     reading.client.write_all(&asking(0..3)).unwrap();
-    bench.until("all that ask", |bench| bench.asked.len() == 3);
+    bench.until("all ack requests", |bench| bench.asked.len() == 3);
     reading.client.write_all(&asking(3..5)).unwrap();
     std::thread::sleep(Duration::from_millis(20));
     bench.set(State::Draining);
-    bench.until("the rest", |bench| bench.asked.len() == 5);
+    bench.until("the remaining ack requests", |bench| bench.asked.len() == 5);
     assert!(!bench.backend.drained());
     bench.answer(5);
     until_answered(&mut bench, &mut reading, 5);
-    bench.until("the end", |_| {
+    bench.until("EOF", |_| {
         reading.read();
         reading.ended
     });
-    // Were it to be reset now, answers that are still under way would not arrive.
+    // The connection must stay open, because a reset could discard acks that are still in transit.
     assert!(!bench.backend.drained());
     drop(reading);
     bench.until("the end of the drain", |bench| bench.backend.drained());
@@ -368,10 +368,10 @@ fn a_drain_does_not_reset_a_client_whose_answers_were_just_written() {
     let mut bench = Setup::default().start();
     let mut reading = Reading::new(bench.connect());
     reading.client.write_all(&asking(0..3)).unwrap();
-    bench.until("the answers", |bench| bench.count(Counter::ACKS_SENT) == 3);
+    bench.until("the acks", |bench| bench.count(Counter::ACKS_SENT) == 3);
     bench.set(State::Draining);
     bench.settle();
-    // A closed socket would answer the first write with a reset, and the second would fail.
+    // If the engine had closed the socket, the first write would trigger a reset and the second would fail.
     for number in 3..5 {
         reading.client.write_all(&asking(number..number + 1)).unwrap();
         bench.settle();
@@ -414,7 +414,7 @@ fn a_drain_waits_only_so_long_for_a_client_that_does_not_read() {
 fn a_warm_stream_that_asks_allocates_nothing() {
     use crate::memory::{data_path_allocations, on_data_path};
     if data_path_allocations().is_none() {
-        return; // only a build that counts can tell
+        return; // This test needs the counting allocator.
     }
     let mut bench = Setup { slots: 16, ..Setup::default() }.start();
     let mut reading = Reading::new(bench.connect());

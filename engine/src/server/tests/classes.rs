@@ -1,4 +1,4 @@
-//! Classes that hold their share: which connections wait, which go on, and how many events may be on their way.
+//! Tests backpressure from full classes: which connections wait, which continue, and how many events may be in flight.
 
 use super::*;
 use crate::runtime::agent::Blocking;
@@ -17,7 +17,7 @@ fn batch(numbers: std::ops::Range<usize>) -> Vec<u8> {
 
 #[test]
 fn a_full_class_holds_up_those_whose_next_frame_is_one_of_it() {
-    // Once with room to keep what was read, once without.
+    // Run once with enough reassembly memory to buffer the frames, and once without.
     for carry_bytes in [1 << 20, 128] {
         let mut setup = Setup::default();
         setup.options.carry_bytes = carry_bytes;
@@ -36,7 +36,7 @@ fn a_full_class_holds_up_those_whose_next_frame_is_one_of_it() {
         bench.set_full(&[Class::Realtime, Class::Transactional]);
         bench.until_taken(905);
         bench.settle();
-        assert_eq!(bench.payloads()[903..], names(3..5), "its next one is transactional");
+        assert_eq!(bench.payloads()[903..], names(3..5), "the next frame is transactional");
         bench.set_full(&[]);
         bench.until_taken(909);
         assert_eq!(bench.payloads()[905..], names(5..9));
@@ -54,10 +54,10 @@ fn a_large_frame_of_a_full_class_takes_no_slot_and_its_time_does_not_run() {
     let mut clients = [bench.connect(), bench.connect(), bench.connect()];
     for client in &mut clients {
         client.set_nonblocking(true).unwrap();
-        // As much of it as the kernel takes.
+        // Write as much of the frame as the kernel accepts.
         let _ = client.write(&frame("t", &[7; 100_000])).unwrap();
     }
-    bench.until("all wait", |bench| bench.count(Counter::TCP_CLASS_WAITS) == 3);
+    bench.until("all connections to wait", |bench| bench.count(Counter::TCP_CLASS_WAITS) == 3);
     bench.now += 10_000_000_000;
     bench.settle();
     assert_eq!(bench.backend.large_pool().free(), 2);
@@ -75,10 +75,10 @@ fn a_whole_large_frame_waits_for_its_class() {
     let mut client = bench.connect();
     let large = frame("t", &[7; 20_000]);
     client.write_all(&large[..15_000]).unwrap();
-    bench.until("it has a slot", |bench| bench.backend.large_pool().free() == 1);
+    bench.until("the frame to get a large slot", |bench| bench.backend.large_pool().free() == 1);
     bench.set_full(&[Class::Transactional]);
     client.write_all(&large[15_000..]).unwrap();
-    bench.until("it waits", |bench| bench.count(Counter::TCP_CLASS_WAITS) == 1);
+    bench.until("the connection to wait for its class", |bench| bench.count(Counter::TCP_CLASS_WAITS) == 1);
     bench.now += 60_000_000_000;
     bench.settle();
     assert!(bench.taken.is_empty() && bench.count(Counter::TCP_LARGE_FRAMES_STALLED) == 0);
@@ -95,7 +95,7 @@ fn events_on_their_way_to_the_dispatcher_are_bounded() {
         setup.options.credits.limit = limit;
         setup.start()
     };
-    // The dispatcher takes nothing for a while.
+    // Step the agent while the dispatcher consumes nothing.
     let run_ahead = |bench: &mut Bench, stream: &[u8]| {
         let mut client = bench.connect();
         client.write_all(stream).unwrap();
@@ -115,7 +115,7 @@ fn events_on_their_way_to_the_dispatcher_are_bounded() {
     let mut bench = start(64, 1 << 20);
     let stream: Vec<u8> = (0..40).flat_map(|number: u8| frame("t", &[number; 3000])).collect();
     let _client = run_ahead(&mut bench, &stream);
-    assert_eq!(bench.count(Counter::EVENTS_ACCEPTED), 8, "one in each of an eighth of the slots");
+    assert_eq!(bench.count(Counter::EVENTS_ACCEPTED), 8, "one event per slot, in an eighth of the slots");
     bench.until_taken(40);
     bench.check();
 }

@@ -1,4 +1,4 @@
-//! Streams of clients that send what they like, in pieces of any size.
+//! Fuzzes the server with mutated streams, split into chunks of random size.
 
 use super::gate::directory;
 use super::*;
@@ -21,14 +21,14 @@ fn samples() -> Vec<Vec<u8>> {
     samples
 }
 
-/// Has the bench read streams to their end. What it answers is frames of the protocol.
+/// Feeds `count` fuzzed streams to the server, and checks that its responses are valid control frames.
 fn read_all(bench: &mut Bench, count: u64) {
     let parser = Parser::new(Limits { frame_bytes: 1 << 16, topic_bytes: 255 }, Transport::Tcp, Priority::Critical, 7);
     fuzz::inputs(count, &samples(), |stream, random| {
         let closed = bench.count(Counter::TCP_CONNECTIONS_CLOSED);
         let mut client = bench.connect();
         for piece in stream.chunks(1 + random.usize(..=stream.len())) {
-            // Fails once the engine has closed the connection.
+            // This fails once the engine has closed the connection.
             let _ = client.write_all(piece);
             bench.step();
         }
@@ -40,9 +40,9 @@ fn read_all(bench: &mut Bench, count: u64) {
         while !rest.is_empty() {
             match parser.stream(rest) {
                 Ok(StreamStep::Control(frame)) => rest = &rest[4 + frame.length as usize..],
-                // A reset takes the end of what was on its way.
+                // A reset can truncate the last response.
                 Ok(StreamStep::Incomplete(_)) => break,
-                other => panic!("{other:?} in the answers {answers:?}"),
+                other => panic!("{other:?} in the responses {answers:?}"),
             }
         }
     });

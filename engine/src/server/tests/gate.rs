@@ -1,4 +1,4 @@
-//! Clients that need an identity, in whatever pieces their bytes come.
+//! Tests authentication and permissions, with streams split at arbitrary points.
 
 use super::acks::{Reading, until_answered, with_flag};
 use super::*;
@@ -11,7 +11,7 @@ struct Guarded {
     token: Token,
 }
 
-/// One user with these rights, such as `publish: [a]`.
+/// Creates a directory with one user that has the given permissions, such as `publish: [a]`.
 pub(super) fn directory(token: &Token, rights: &str) -> Directory {
     let users = format!("users: [{{name: a, token_sha256: '{}', {rights}}}]", hex_of(&token.hash()));
     Directory::new(config::parse_users(&users, "users").unwrap(), &config::Access::default())
@@ -29,12 +29,12 @@ impl Guarded {
         frame("$esc/auth", format!("{{\"token\":\"{}\"}}", self.token.as_str()).as_bytes())
     }
 
-    /// Writes, and steps until all of it was received.
+    /// Writes `bytes`, and steps the server until it has received all of them.
     fn write(&mut self, client: &mut TcpStream, bytes: &[u8]) {
         let before = self.bench.count(Counter::BYTES_RECEIVED);
         client.write_all(bytes).unwrap();
         self.bench
-            .until("what was written", |bench| bench.count(Counter::BYTES_RECEIVED) == before + bytes.len() as u64);
+            .until("the written bytes", |bench| bench.count(Counter::BYTES_RECEIVED) == before + bytes.len() as u64);
     }
 }
 
@@ -74,10 +74,10 @@ fn what_comes_after_a_reload_is_judged_by_it() {
     assert_eq!(guarded.bench.payloads(), ["a", "b"]);
     guarded.bench.check();
 
-    // Without its user the client is told so, and closed.
+    // Once its user is removed, the client gets an error and is disconnected.
     let other = Token::random().unwrap();
     guarded.access.reload(directory(&other, "publish: [b]"));
-    guarded.bench.until("the end", |_| {
+    guarded.bench.until("EOF", |_| {
         reading.read();
         reading.ended
     });
@@ -94,7 +94,7 @@ fn a_rate_holds_back_and_a_drain_takes_in_what_had_come() {
     guarded.bench.until_taken(10);
     guarded.bench.settle();
     let taken = guarded.bench.taken.len();
-    assert!((10..100).contains(&taken), "{taken} in less than a tenth of a second of the stepped time");
+    assert!((10..100).contains(&taken), "accepted {taken} events in less than 0.1 s of simulated time");
     guarded.bench.now += 1_000_000_000;
     guarded.bench.until("more", |bench| bench.taken.len() > taken);
     guarded.bench.set(State::Draining);

@@ -1,8 +1,8 @@
-//! Frames above a slot: which connection gets a large slot, waits for one, or loses it.
+//! Tests how large slots are assigned, waited for and reclaimed.
 
 use super::*;
 
-/// What `Setup` gives a connection for every 64 KiB of its large frame.
+/// The time that `Setup` allows for each 64 KiB of a large frame.
 const FILL_NS: u64 = 4_000_000_000;
 
 #[test]
@@ -67,7 +67,7 @@ fn a_large_frame_waits_for_credit_too() {
     bench.check();
 }
 
-/// A bench with one large slot, a frame for it, and a client that has sent the first part.
+/// Returns a server with one large slot, a client that has sent the first part of a large frame, and that frame.
 fn half_sent(setup: Setup) -> (Bench, TcpStream, Vec<u8>) {
     let mut bench = Setup { large_slots: 1, ..setup }.start();
     let mut client = bench.connect();
@@ -78,7 +78,7 @@ fn half_sent(setup: Setup) -> (Bench, TcpStream, Vec<u8>) {
     (bench, client, big)
 }
 
-/// Bytes of the two small frames before the large one, and of its first part.
+/// Total size of the two small frames that precede the large one.
 const BEFORE: u64 = 32;
 const HALF: usize = 50_000;
 
@@ -114,7 +114,8 @@ fn a_connection_that_stalls_loses_its_large_slot() {
 #[test]
 fn a_slow_sender_that_goes_on_is_not_cut_off() {
     let (mut bench, mut slow, big) = half_sent(Setup::default());
-    // 25,000 bytes buy three eighths of the time. It takes a third, over and over.
+    // Each chunk of 25,000 bytes extends the deadline by three eighths of the timeout, and takes only a third to
+    // arrive.
     for part in big[HALF..].chunks(25_000) {
         bench.now += FILL_NS / 3;
         let before = bench.count(Counter::BYTES_RECEIVED);
@@ -130,7 +131,7 @@ fn a_slow_sender_that_goes_on_is_not_cut_off() {
 #[test]
 fn a_trickle_is_no_progress_and_no_time_is_saved_up() {
     let (mut bench, mut trickling, big) = half_sent(Setup::default());
-    // As fast as can be up to here, and then a byte now and then.
+    // After the fast first part, send only an occasional byte.
     let started = bench.now;
     for byte in &big[HALF..HALF + 20] {
         bench.settle_briefly();
@@ -233,7 +234,7 @@ fn an_announced_length_alone_takes_no_slot() {
     bench.check();
 }
 
-/// A topic so long that not even header and topic fit a slot.
+/// The topic is so long that the header and topic alone do not fit in a regular slot.
 #[test]
 fn a_topic_longer_than_a_slot_is_judged_in_a_large_one() {
     for (topic, reason) in [("t".repeat(5000), None), ("t".repeat(5000) + "/+", Some(MalformedReason::TopicWildcard))] {

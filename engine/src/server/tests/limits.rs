@@ -1,4 +1,4 @@
-//! What happens when something is short: credit, slots, carries, connections, patience.
+//! Tests the server when it runs out of credit, slots, reassembly memory or connections, and when timeouts expire.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn credit_stalls_and_resumes_in_order() {
     second.write_all(&numbered(500..1000)).unwrap();
     bench.until_taken(10);
     bench.settle();
-    assert_eq!(bench.taken.len(), 10, "no more than the credit");
+    assert_eq!(bench.taken.len(), 10, "no more events are accepted than the credit allows");
     assert_eq!(bench.count(Counter::TCP_CREDIT_STALLS), 1);
     assert_eq!(bench.backend.blocking(), crate::runtime::agent::Blocking::Forbidden);
     let mut rounds = 1;
@@ -113,7 +113,7 @@ fn unfinished_frames_without_room_stay_in_the_kernel() {
 #[test]
 fn a_stream_without_room_is_read_again_and_its_end_is_noticed() {
     let mut setup = Setup::default();
-    setup.options.carry_bytes = 128; // below the smallest buffer: nothing can ever be carried
+    setup.options.carry_bytes = 128; // This is smaller than one block, so nothing can ever be buffered.
     let mut bench = setup.start();
     let stream = [numbered(0..50), frame("t", &[3; 3000]), frame("t", &[4; 20_000]), numbered(50..99)].concat();
     let mut client = bench.connect();
@@ -149,7 +149,7 @@ fn a_connection_over_the_limit_is_refused_with_an_error() {
     assert_eq!(bench.count(Counter::TCP_CONNECTIONS_REFUSED), 1);
     drop(served);
     bench.until_closed(2);
-    bench.until("the refused one", |bench| bench.backend.connections.is_empty());
+    bench.until("the refused connection to close", |bench| bench.backend.connections.is_empty());
     let mut again = bench.connect();
     again.write_all(&numbered(7..8)).unwrap();
     bench.until_taken(3);
@@ -189,7 +189,7 @@ fn a_client_that_never_reads_does_not_delay_others() {
     let end = Instant::now() + Duration::from_secs(10);
     let mut refusals = 0;
     while refusals < 200 {
-        assert!(Instant::now() < end, "everything was taken");
+        assert!(Instant::now() < end, "the engine never stopped reading");
         match refuses_writes.write(&hellos) {
             Ok(_) => refusals = 0,
             Err(_) => refusals += 1,
@@ -197,12 +197,12 @@ fn a_client_that_never_reads_does_not_delay_others() {
         bench.step();
     }
     let (answered, waits) = (bench.count(Counter::TCP_FRAMES_CONTROL), bench.backend.lists.is_empty(List::Ready));
-    assert!(waits, "it is not served in vain");
+    assert!(waits, "a blocked connection must not stay on the ready list");
     other.write_all(&numbered(0..5)).unwrap();
     bench.until_taken(5);
-    // Once it reads, it is read.
+    // Once the client reads its responses, the engine resumes reading its requests.
     let mut part = vec![0; 1 << 20];
-    bench.until("more answers", |bench| {
+    bench.until("more responses", |bench| {
         let _ = refuses_writes.read(&mut part);
         bench.count(Counter::TCP_FRAMES_CONTROL) > answered + 5000
     });
@@ -218,13 +218,13 @@ fn an_unread_closing_error_ends_at_its_deadline() {
     client.write_all(&[0; 64]).unwrap();
     bench.until("the refusal", |bench| bench.malformed(MalformedReason::LengthShort) == 1);
     bench.settle();
-    assert_eq!(bench.count(Counter::TCP_CONNECTIONS_CLOSED), 0, "it may still read");
+    assert_eq!(bench.count(Counter::TCP_CONNECTIONS_CLOSED), 0, "the client must have time to read the error");
     bench.now += 2_000_000_000;
     bench.until_closed(1);
     bench.check();
 }
 
-/// Many streams with everything short at once: whatever is scarce, each arrives whole and in order.
+/// Runs several streams with every resource scarce at once. Each stream must arrive complete and in order.
 #[test]
 fn everything_short_at_once_loses_nothing() {
     let mut random = fastrand::Rng::with_seed(1);
@@ -233,7 +233,7 @@ fn everything_short_at_once_loses_nothing() {
         setup.options.credits.limit = [3, 40, 1000][round % 3];
         setup.options.carry_bytes = [300, 6000, 100_000][(round + 1) % 3];
         setup.options.connection_budget_bytes = 1 + random.usize(..5000);
-        // The test's clock runs faster than its bytes.
+        // Disable the timeouts, because the simulated clock runs faster than the data arrives.
         setup.options.large_wait_ns = 1 << 60;
         setup.options.large_fill_ns = 1 << 60;
         let mut bench = setup.start();

@@ -1,4 +1,4 @@
-//! The backend on loopback, stepped by hand, with a consumer in place of the dispatcher.
+//! Test fixture: a TCP backend on loopback that is stepped manually, with a simple consumer in place of the dispatcher.
 
 mod acks;
 mod classes;
@@ -27,7 +27,7 @@ use crate::runtime::State;
 use crate::runtime::agent::Cycle;
 use crate::server::access::AccessControl;
 
-/// Small, so that tests meet its end often.
+/// A small slot size, so that tests often cross slot boundaries.
 const SLOT_BYTES: usize = 4096;
 const LARGE_BYTES: usize = 256 << 10;
 const MAX_FRAME: u32 = 200_000;
@@ -38,19 +38,19 @@ struct Bench {
     events: mpsc::Consumer<Event>,
     frames: Frames,
     feedback: Arc<Feedback>,
-    /// What the dispatcher would tell.
+    /// The progress that the dispatcher would report.
     progress: Progress,
     state: State,
-    /// Stepped time: deadlines pass when a test says so.
+    /// The simulated time. Deadlines expire only when a test advances it.
     now: u64,
     taken: Vec<Taken>,
-    /// Whether taken events are released at once.
+    /// Whether consumed events are released immediately.
     releases: bool,
     held: Vec<Event>,
     acks: AckSender,
-    /// Events that ask and have no answer.
+    /// The ack requests that have not been acknowledged yet.
     asked: Vec<AckRequest>,
-    /// Whether they get one at once.
+    /// Whether ack requests are acknowledged immediately.
     answers: bool,
 }
 
@@ -97,7 +97,7 @@ impl Default for Setup {
 }
 
 impl Setup {
-    /// What a bench is around.
+    /// Builds the backend and the components that it connects to.
     fn parts(self) -> (TcpBackend, Intake, mpsc::Consumer<Event>, Frames, AckSender) {
         let spec = PoolSpec { slot_bytes: SLOT_BYTES, reliable: true };
         let pool = FramePool::new(0, Region::map(self.slots * SLOT_BYTES).unwrap(), &spec);
@@ -170,7 +170,7 @@ impl Bench {
         self.backend.state_changed(&mut self.intake, state);
     }
 
-    /// What the agent does in one round.
+    /// Runs one duty cycle and one housekeeping round, without consuming events.
     fn step_only(&mut self) -> usize {
         let cycle = Cycle { now: self.now, busy: false };
         let mut work = self.intake.push_pending();
@@ -191,7 +191,7 @@ impl Bench {
         work
     }
 
-    /// The consumer: what a worker would see.
+    /// Consumes the published events, as the dispatcher and a worker would.
     fn take(&mut self) {
         while let Some(event) = self.events.take() {
             let view = self.frames.view(&event);
@@ -210,7 +210,7 @@ impl Bench {
         }
     }
 
-    /// Acknowledges the first `count` frames that ask.
+    /// Acknowledges the first `count` pending ack requests.
     fn answer(&mut self, count: usize) {
         for asked in self.asked.drain(..count.min(self.asked.len())) {
             self.acks.acknowledge(asked, AckStatus::PROCESSED);
@@ -225,7 +225,7 @@ impl Bench {
         self.held.drain(..).for_each(|event| releaser.release(event));
     }
 
-    /// Steps until `is_there`; the kernel delivers on loopback in its own time.
+    /// Steps the server until `is_there` returns true, because loopback delivery is asynchronous.
     fn until(&mut self, what: &str, mut is_there: impl FnMut(&mut Self) -> bool) {
         let end = Instant::now() + Duration::from_secs(10);
         while !is_there(self) {
@@ -240,7 +240,7 @@ impl Bench {
         self.until("events", |bench| bench.taken.len() >= count);
     }
 
-    /// Steps for a while; nothing is expected to come of it.
+    /// Steps the server for a while, so that a test can check that nothing happens.
     fn settle(&mut self) {
         for _ in 0..40 {
             self.step();
@@ -248,7 +248,7 @@ impl Bench {
         }
     }
 
-    /// Long enough for one write to cross loopback.
+    /// Steps the server just long enough for one write to cross loopback.
     fn settle_briefly(&mut self) {
         for _ in 0..3 {
             self.step();
@@ -273,9 +273,9 @@ impl Bench {
         all.filter(|(.., count)| *count > 0).collect()
     }
 
-    /// What the ledger asks for, and that no slot is lost once nothing is on its way.
+    /// Checks that the ledger balances and that no slot has leaked.
     fn check(&mut self) {
-        // A connection that may have more to read opens a slot to look; that one grows old like any other.
+        // A connection that may be readable opens a slot to try a read. Advance the clock so that this slot expires.
         self.step();
         self.now += 2_000_000_000;
         self.step();
@@ -331,11 +331,11 @@ fn names(numbers: std::ops::Range<usize>) -> Vec<String> {
     numbers.map(|number| format!("{number:08}")).collect()
 }
 
-/// Steps the bench while the client reads to the end; what it got, as topics and JSON.
+/// Steps the server while the client reads until EOF. Returns the responses as topic and JSON payload.
 fn answers(bench: &mut Bench, client: &mut TcpStream) -> Vec<(String, serde_json::Value)> {
     client.set_nonblocking(true).unwrap();
     let mut bytes = Vec::new();
-    bench.until("the end of the answers", |_| {
+    bench.until("EOF after the responses", |_| {
         let mut part = [0; 4096];
         match client.read(&mut part) {
             Ok(0) => true,
@@ -363,7 +363,7 @@ fn parse_answers(mut bytes: &[u8]) -> Vec<(String, serde_json::Value)> {
     found
 }
 
-/// The one answer, which must be an error.
+/// Reads until EOF, asserts that the only response is an error, and returns it.
 fn the_error(bench: &mut Bench, client: &mut TcpStream) -> serde_json::Value {
     let answers = answers(bench, client);
     assert_eq!(answers.len(), 1, "{answers:?}");

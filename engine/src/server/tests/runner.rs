@@ -1,4 +1,4 @@
-//! The backend under a real runner that sleeps when it can: no wake-up is missed.
+//! Tests the backend on a real runner that sleeps when idle, to check that no wakeup is missed.
 
 use super::*;
 use crate::ingest::IngestAgent;
@@ -78,14 +78,14 @@ fn a_sleeping_runner_is_woken_by_each_frame() {
     client.set_nodelay(true).unwrap();
     let start = Instant::now();
     for number in 0..50 {
-        // Long enough for the runner to fall asleep.
+        // Wait long enough for the runner to go to sleep.
         std::thread::sleep(Duration::from_millis(2));
         let stream = numbered(number..number + 1);
         client.write_all(&stream[..9]).unwrap();
         client.write_all(&stream[9..]).unwrap();
         running.take(1);
     }
-    // A missed wake-up would cost what the runner sleeps at most: 100 ms each.
+    // Each missed wakeup would cost 100 ms, the runner's maximum sleep.
     assert!(start.elapsed() < Duration::from_secs(4), "{:?}", start.elapsed());
     running.shutdown.request();
     running.handle.wake();
@@ -118,7 +118,7 @@ fn many_senders_pause_resume_and_drain() {
     running.handle.wake();
     let end = Instant::now() + Duration::from_secs(10);
     while !running.drain.is_drained() {
-        assert!(Instant::now() < end, "the drain does not end");
+        assert!(Instant::now() < end, "the drain did not finish");
         std::thread::sleep(Duration::from_millis(1));
     }
     drop(clients);
@@ -128,7 +128,7 @@ fn many_senders_pause_resume_and_drain() {
     assert!(running.handle.join());
 }
 
-/// Needs a build that counts; in any other it shows no more than that the stream arrives.
+/// Needs the counting allocator, and is skipped without it.
 #[test]
 fn a_warm_stream_allocates_nothing() {
     use crate::memory::{data_path_allocations, on_data_path};

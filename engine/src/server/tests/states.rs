@@ -1,4 +1,4 @@
-//! Pausing, resuming and draining, and what the runner is told meanwhile.
+//! Tests pausing, resuming and draining, and whether the runner may sleep in each state.
 
 use super::*;
 use crate::runtime::agent::Blocking;
@@ -34,7 +34,7 @@ fn an_idle_backend_lets_its_runner_sleep() {
     client.write_all(&[0]).unwrap();
     let end = Instant::now() + Duration::from_secs(5);
     while !is_readable(&bench) {
-        assert!(Instant::now() < end, "new bytes do not wake the runner");
+        assert!(Instant::now() < end, "new data did not wake the runner");
     }
 }
 
@@ -56,7 +56,11 @@ fn a_drain_reads_what_has_arrived_and_ends() {
     bench.set(State::Draining);
     bench.until("the end of the drain", |bench| bench.backend.drained());
     assert_eq!(bench.payloads(), names(0..1500));
-    assert_eq!(bench.malformed(MalformedReason::StreamTruncated), 1, "the two bytes");
+    assert_eq!(
+        bench.malformed(MalformedReason::StreamTruncated),
+        1,
+        "the two trailing bytes count as a truncated frame"
+    );
     assert!(TcpStream::connect((Ipv4Addr::LOCALHOST, bench.backend.local_port())).is_err());
     bench.check();
 }
@@ -144,7 +148,10 @@ fn nobody_is_accepted_before_the_engine_says_so() {
         bench.step();
     }
     assert_eq!((bench.taken.len(), bench.backend.connections.len()), (0, 0));
-    assert!(matches!(bench.backend.blocking(), Blocking::Until(_)), "it looks again soon, and does not spin");
+    assert!(
+        matches!(bench.backend.blocking(), Blocking::Until(_)),
+        "the listener must poll again soon, without spinning"
+    );
     admission.open();
     bench.now += 5_000_000;
     bench.until_taken(3);

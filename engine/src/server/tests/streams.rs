@@ -1,4 +1,4 @@
-//! What streams may look like: any split, any size, and any nonsense.
+//! Tests streams that are split at any point, have frames of any size, or are malformed.
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn one_byte_at_a_time() {
     assert!(bench.taken.iter().all(|taken| taken.connection == bench.taken[0].connection));
     assert_ne!(bench.taken[0].connection, 0);
     bench.check();
-    assert_eq!(bench.backend.reader.reassembly.used_bytes(), 0, "an idle connection holds no carry");
+    assert_eq!(bench.backend.reader.reassembly.used_bytes(), 0, "an idle connection holds no reassembly memory");
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn garbage_ends_one_connection_and_no_other() {
     good.write_all(&numbered(0..10)).unwrap();
     let whole = numbered(10..15);
     let mut garbage = frame("t", b"x");
-    garbage[4] |= 0x08; // a reserved flag
+    garbage[4] |= 0x08; // Set a reserved flag.
     bad.write_all(&[whole.clone(), garbage, vec![0xff; 100_000]].concat()).unwrap();
     let error = the_error(&mut bench, &mut bad);
     assert_eq!(error["code"], "malformed");
@@ -102,7 +102,7 @@ fn pipelined_batches_fill_slot_after_slot() {
 fn frames_around_the_size_of_a_slot() {
     let mut bench = Setup::default().start();
     let mut client = bench.connect();
-    // Length field, head, topic length and a topic of one byte come on top.
+    // These are payload sizes. The length field, head byte, topic length and one-byte topic add to them.
     let sizes: Vec<_> = (SLOT_BYTES - 12..SLOT_BYTES + 4).chain([10_000, 150_000, 1]).collect();
     for size in &sizes {
         let mut stream = frame("t", &vec![*size as u8; *size]);
@@ -140,7 +140,7 @@ fn requests_are_answered_between_events() {
     let mut client = bench.connect();
     let mut stream = frame("$esc/hello", br#"{"version": 1, "client": "test"}"#);
     stream.extend(numbered(0..1));
-    // Later clients say more, and may say it again.
+    // Newer clients may send a second hello, with additional keys.
     stream.extend(frame("$esc/hello", br#"{"version": 1, "colour": "blue", "features": ["taken_over"]}"#));
     stream.extend(frame("$esc/subscribe", b"{}"));
     stream.extend(numbered(1..2));

@@ -1,7 +1,8 @@
-//! Accepts clients on a port, lets each do its handshake, and gives those that succeed to the TCP agent.
+//! Accepts TLS clients on a port, performs their handshakes, and passes the successful ones to the TCP agent.
 //!
-//! - **Overload**: unfinished handshakes are bounded in number, time and memory. A new client takes the place of the one that has been at it
-//!   longest, so that clients that stall cannot keep others out.
+//!
+//! - **Overload**: pending handshakes are limited in number, duration and memory. At the limit, a new client evicts the
+//!   oldest pending handshake, so that stalled clients cannot lock others out.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -25,21 +26,21 @@ use crate::server::{self as tcp, Accepted, Admission, Handover};
 
 const LOG_TARGET: &str = "eventstream::tls::accept";
 
-/// How often a thread looks whether the engine admits clients, and how long it waits when it is out of descriptors or memory.
+/// Interval for polling whether admission has been opened.
 const CLOSED_PAUSE: Duration = Duration::from_millis(5);
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves clients that have finished their handshake.
+/// The server that receives clients after their TLS handshake.
 pub trait Server: Send + Sync + 'static {
-    /// Takes a client over. False: too many wait already, or it serves no more.
+    /// Takes over a client's connection. Returns `false` if the server's queue is full or the server has stopped.
     fn take(&self, accepted: Accepted) -> bool;
-    /// What a client without TLS is told, in the clear.
+    /// Returns the plaintext error to send to a client that connects without TLS.
     fn tls_required() -> Vec<u8>;
-    /// Notes a failed handshake. Returns whether to count and log it.
+    /// Records a failed handshake. Returns whether the caller should count and log it.
     fn note_refusal(&self, _why: &Refused) -> bool {
         true
     }
-    /// Returns the handle on which the relay reports how the connection closed, if the server needs to know.
+    /// Returns the handle through which the relay reports how the connection closed, if the server needs that.
     fn relay_handle(&self) -> Option<RelayHandle> {
         None
     }
@@ -51,19 +52,19 @@ impl Server for Handover {
     }
 
     fn tls_required() -> Vec<u8> {
-        tcp::refusal("tls_required", "this port takes clients with TLS only".to_owned())
+        tcp::refusal("tls_required", "this port requires TLS".to_owned())
     }
 }
 
-/// A port, and what serves its clients.
+/// A listening port and the server for its clients.
 pub struct Port<S> {
     pub listener: std::net::TcpListener,
-    /// What its clients wait for, if anything.
+    /// If set, clients must not be accepted until admission is opened.
     pub admission: Option<Admission>,
     pub to: S,
 }
 
-/// The unfinished handshakes of one port, oldest first.
+/// The pending handshakes of one port, oldest first.
 #[derive(Default)]
 pub(super) struct UnfinishedHandshakes(Mutex<VecDeque<oneshot::Sender<()>>>);
 
@@ -84,7 +85,7 @@ impl UnfinishedHandshakes {
     }
 }
 
-/// Serves the port until the engine has ended, and every client with it.
+/// Serves the port until the engine has shut down and all clients have disconnected or timed out.
 pub async fn serve<S: Server + Clone>(port: Port<S>, shared: Arc<Shared>, mut stage: watch::Receiver<Stage>) {
     let mut clients = JoinSet::new();
     let (end, mut drain) = (ended(stage.clone()), stage.clone());
@@ -94,7 +95,7 @@ pub async fn serve<S: Server + Clone>(port: Port<S>, shared: Arc<Shared>, mut st
             _ = drain.changed() => {}
         }
         while clients.join_next().await.is_some() {}
-        // Its last clients may go before the engine drains.
+        // Keep waiting, because the last clients may disconnect before the drain has finished.
         let _ = stage.wait_for(|stage| matches!(stage, Stage::Ending(_))).await;
     };
     tokio::select! {
@@ -103,7 +104,7 @@ pub async fn serve<S: Server + Clone>(port: Port<S>, shared: Arc<Shared>, mut st
     }
 }
 
-/// Waits for the time at which the last clients are left alone.
+/// Waits for the shutdown deadline, at which the remaining clients are dropped.
 async fn ended(mut stage: watch::Receiver<Stage>) {
     let end = stage.wait_for(|stage| matches!(stage, Stage::Ending(_))).await.map(|stage| *stage);
     if let Ok(Stage::Ending(at)) = end {
@@ -120,7 +121,9 @@ async fn accept<S: Server + Clone>(
     let Port { listener, admission, to } = port;
     let listener = match TcpListener::from_std(listener) {
         Ok(listener) => listener,
-        Err(error) => return tracing::error!(target: LOG_TARGET, %error, "cannot watch the TLS port: it is not served"),
+        Err(error) => {
+            return tracing::error!(target: LOG_TARGET, %error, "cannot poll the TLS port; it will not accept connections");
+        }
     };
     while admission.as_ref().is_some_and(|admission| !admission.is_open()) {
         tokio::time::sleep(CLOSED_PAUSE).await;
@@ -133,7 +136,8 @@ async fn accept<S: Server + Clone>(
                     let evicted = unfinished.add(shared);
                     clients.spawn(serve_client(socket, client, shared.clone(), to.clone(), stage.clone(), evicted));
                 }
-                // Of the one connection that was next, or of the process: then its clients wait in the kernel.
+                // The error affects either one connection or the whole process. In the latter case, clients wait in the
+                // backlog.
                 Err(_) => tokio::time::sleep(EXHAUSTED_PAUSE).await,
             },
             Some(_) = clients.join_next(), if !clients.is_empty() => {}
@@ -189,12 +193,12 @@ pub(super) async fn serve_client<S: Server>(
         Ok(engine) => Relay::new(client, engine, handle),
         Err(why) => return refuse(&why),
     };
-    // A drain waits for the handshakes of inputs until their servers are dropped.
+    // Drop the server now, because a drain treats an input's handshake as pending until then.
     drop(to);
     relay.run(stage).await;
 }
 
-/// Gives the server one end of a socket pair. Returns the other.
+/// Creates a socket pair, passes one end to the server, and returns the other.
 fn hand_over(client: &Client, to: &impl Server) -> Result<UnixStream, Refused> {
     let pair = StdUnixStream::pair().and_then(|(ours, theirs)| {
         ours.set_nonblocking(true)?;

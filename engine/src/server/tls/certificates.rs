@@ -1,4 +1,4 @@
-//! Reads certificates, and makes of them what a handshake needs. Runs at the start and for each reload, never for a client.
+//! Loads certificates and builds the TLS server settings. Runs at startup and on each reload, never per client.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,21 +20,21 @@ use crate::config::{Places, Tls, TlsVersion};
 
 const LOG_TARGET: &str = "eventstream::tls::certificates";
 
-/// What a handshake needs.
+/// The settings for TLS handshakes on one port.
 pub struct Settings {
     pub server: Arc<ServerConfig>,
     pub handshake_timeout: Duration,
     pub max_handshakes: usize,
-    /// When the engine's certificate expires.
+    /// The expiry time of the server certificate.
     expires: SystemTime,
-    /// Checks client certificates, if they are required.
+    /// The verifier for client certificates, if they are required.
     verifier: Option<Arc<dyn ClientCertVerifier>>,
     min_version: TlsVersion,
-    /// The section of the configuration that they are from.
+    /// Name of the configuration section that these settings came from.
     pub section: String,
 }
 
-/// The results of a handshake on which its acceptance depends.
+/// The handshake results that determine whether a connection is acceptable.
 #[derive(Debug)]
 pub struct Negotiated {
     pub version: Option<ProtocolVersion>,
@@ -57,25 +57,27 @@ impl Settings {
     pub fn announce(&self) {
         let left = self.expires.duration_since(SystemTime::now()).unwrap_or_default();
         let days = left.as_secs() / 86_400;
-        let client_certificates = if self.verifier.is_some() { "required" } else { "not asked for" };
+        let client_certificates = if self.verifier.is_some() { "required" } else { "not required" };
         let section = self.section.as_str();
         let clients = match section {
             "tls" => "TCP clients".to_owned(),
             "admin.tls" => "clients of the admin port".to_owned(),
             _ => format!("senders to {}", section.trim_end_matches(".tls")),
         };
-        tracing::info!(target: LOG_TARGET, expires_in_days = days, client_certificates, "{clients} need TLS");
+        tracing::info!(target: LOG_TARGET, expires_in_days = days, client_certificates, "TLS is required for {clients}");
         if left < EXPIRES_SOON {
             tracing::warn!(
                 target: LOG_TARGET,
                 days,
-                "the certificate of {section}.cert_file expires soon, and clients will refuse it: replace the file, then `eventstream reload`"
+                "the certificate in {section}.cert_file expires soon, and clients will then reject it: replace \
+                 the file, then run `eventstream reload`"
             );
         }
     }
 }
 
-/// Reads the files of a section with TLS. An error names the key with its place, the file, and what is wrong.
+/// Loads the certificate files of a TLS section. The error names the configuration key and its location, the file, and
+/// the problem.
 pub fn load(tls: &Tls, section: &str, places: &Places) -> Result<Settings, String> {
     let Tls { cert_file: Some(cert_file), key_file: Some(key_file), .. } = tls else {
         return Err(format!("{section}.cert_file and {section}.key_file are not set"));
@@ -119,7 +121,8 @@ pub fn load(tls: &Tls, section: &str, places: &Places) -> Result<Settings, Strin
     })
 }
 
-/// The names in a verified certificate: its DNS names, mail addresses and URIs, or its common name if it has none of them.
+/// Returns the names in a verified certificate: its DNS names, email addresses and URIs, or its common name if it has
+/// none of those.
 pub fn names_in(certificate: &CertificateDer<'_>) -> Vec<String> {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return Vec::new() };
     let alternatives = parsed.subject_alternative_name().ok().flatten();

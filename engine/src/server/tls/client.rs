@@ -1,6 +1,7 @@
-//! One client's side of a relay: its socket, and the state of its encryption.
+//! The client side of a TLS relay: the TCP socket and its TLS state.
 //!
-//! - **Invariant**: a client that has nothing under way holds no buffer but rustls' own small ones.
+//!
+//! - **Invariant**: an idle client holds no buffers except the small ones inside rustls.
 
 use std::io::{self, ErrorKind, IoSlice, Write};
 use std::sync::Arc;
@@ -14,29 +15,31 @@ use tokio::net::TcpStream;
 use super::certificates::names_in;
 use super::troubles::Refused;
 
-/// Read at once: four of the largest records. Smaller reads cost more system calls than decrypting them does.
+/// The read size, which fits four maximum-size TLS records. With smaller reads, the system calls would cost more than
+/// the decryption.
 const READ_BYTES: usize = 64 << 10;
-/// Time that a client has to end its side after the engine has. The engine itself gives as much to clients without TLS.
+/// Time allowed for a client to close its side after the engine has closed its own. Plaintext clients get the same
+/// time.
 const LINGER: Duration = Duration::from_secs(2);
-/// The first byte of a TLS record that begins a handshake, and the first one of its version.
+/// The first two bytes of a TLS handshake record: the content type and the major version.
 const HANDSHAKE: [u8; 2] = [22, 3];
-/// The first bytes of the PROXY protocol's two versions.
+/// The first two bytes of a PROXY protocol header, for versions 1 and 2.
 const PROXY_HEADERS: [[u8; 2]; 2] = [*b"PR", *b"\r\n"];
 
 pub struct Client {
     pub socket: Arc<TcpStream>,
     pub tls: ServerConnection,
-    /// Records that were read, decrypted up to `taken`.
+    /// TLS records read from the socket. The first `taken` bytes have been decrypted.
     records: Vec<u8>,
     taken: usize,
-    /// Bytes that are still to be read, once the engine drains.
+    /// During a drain, the number of bytes that remain to be read.
     left: Option<usize>,
-    /// The client has ended its side, or nothing more is to be read.
+    /// Whether the client has closed its side, or a drain has read everything it needs to.
     pub has_ended: bool,
     pub has_sent_close_notify: bool,
 }
 
-/// What a look at the socket brought.
+/// The result of one attempt to read from the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Received {
     Something,
@@ -44,7 +47,7 @@ pub enum Received {
     End,
 }
 
-/// Writes without waiting.
+/// Adapts a tokio `TcpStream` to non-blocking [`Write`].
 struct Unblocked<'a>(&'a TcpStream);
 
 impl Write for Unblocked<'_> {
@@ -64,7 +67,7 @@ impl Write for Unblocked<'_> {
 impl Client {
     pub fn new(socket: TcpStream, config: Arc<ServerConfig>) -> Result<Self, Refused> {
         let mut tls = ServerConnection::new(config).map_err(Refused::Handshake)?;
-        // The relay takes no more from the engine before this is written.
+        // No limit is needed, because the relay reads from the engine only after this buffer has been written.
         tls.set_buffer_limit(None);
         Ok(Self {
             socket: Arc::new(socket),
@@ -77,7 +80,7 @@ impl Client {
         })
     }
 
-    /// Decrypts a portion of what the client has sent. Only when all plaintext before it has been taken.
+    /// Reads and decrypts more data from the client. Call this only after all earlier plaintext has been consumed.
     pub fn receive(&mut self) -> io::Result<Received> {
         if self.has_ended {
             return Ok(Received::End);
@@ -107,7 +110,7 @@ impl Client {
         Ok(Received::Something)
     }
 
-    /// Sends the records that wait, as far as the socket takes them. True: all of them.
+    /// Sends as many pending TLS records as the socket accepts. Returns whether all were sent.
     pub fn send(&mut self) -> io::Result<bool> {
         while self.tls.wants_write() {
             match self.tls.write_tls(&mut Unblocked(&self.socket)) {
@@ -119,7 +122,7 @@ impl Client {
         Ok(true)
     }
 
-    /// Reads what the socket holds now, and then takes it for the end.
+    /// Limits further reads to the bytes that are in the socket now, after which the stream counts as closed.
     pub fn end_behind_what_is_there(&mut self) {
         let unread = rustix::io::ioctl_fionread(&*self.socket).unwrap_or(0);
         self.left = Some(usize::try_from(unread).unwrap_or(0));
@@ -149,12 +152,13 @@ impl Client {
         }
     }
 
-    /// The names in the certificate that the client has shown.
+    /// Returns the names in the client's certificate, if it presented one.
     pub fn certificate_names(&self) -> Option<Arc<[String]>> {
         self.tls.peer_certificates()?.first().map(|certificate| names_in(certificate).into())
     }
 
-    /// Sends the reason for a refusal: what rustls has queued, or `plain` bytes.
+    /// Sends the reason for a refusal and closes the connection. The reason is `plain`, or the alert that rustls has
+    /// queued if `plain` is empty.
     pub async fn dismiss(mut self, plain: &[u8]) {
         match plain {
             [] => _ = self.send(),
@@ -163,8 +167,8 @@ impl Client {
         self.part().await;
     }
 
-    /// Ends the engine's side, and waits for the client to end its own. Bytes that it sends meanwhile are discarded: left unread, they
-    /// would reset the connection, and with it destroy what the client has yet to read.
+    /// Shuts down the sending side and waits for the client to close. Incoming bytes are discarded meanwhile, because
+    /// closing with unread data would reset the connection and discard output that the client has not read yet.
     pub async fn part(self) {
         let _ = rustix::net::shutdown(&*self.socket, Shutdown::Write);
         let ended = async {
@@ -177,7 +181,7 @@ impl Client {
                 }
             }
         };
-        // An error says that it had the time to read.
+        // A timeout is fine: the client has had enough time to read.
         let _ = tokio::time::timeout(LINGER, ended).await;
     }
 }

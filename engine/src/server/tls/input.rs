@@ -1,4 +1,5 @@
-//! TLS for TCP inputs (RFC 5425). It uses the handshake and the relay of clients, on connections that an agent has accepted.
+//! TLS for TCP inputs (RFC 5425). Reuses the handshake and relay of the client port, for connections that a TCP agent
+//! has accepted.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,12 +27,13 @@ impl InputTls {
         Self { shared, unfinished: UnfinishedHandshakes::default(), relays: Mutex::default() }
     }
 
-    /// Uses these settings from now on, and stops the connections that they would not accept.
+    /// Applies new settings, and closes the connections that they would not accept.
     pub fn reload(&self, settings: Prepared) {
         self.shared.reload(without_tickets(settings));
         let settings = self.shared.settings.load();
         let relays: Vec<_> = self.relays().iter().filter_map(Weak::upgrade).collect();
-        // A handshake in progress has the old settings, and cannot be judged yet. Its sender has sent no messages.
+        // Also close handshakes in progress. They use the old settings and cannot be checked yet, and their senders
+        // have sent no messages.
         let is_refused = |relay: &Arc<RelayState>| !relay.negotiated.get().is_some_and(|done| settings.accepts(done));
         relays.into_iter().filter(is_refused).for_each(|relay| RelayHandle(relay).stop());
     }
@@ -51,7 +53,7 @@ impl InputTls {
 
     fn add(&self, relay: &Arc<RelayState>) {
         let mut relays = self.relays();
-        // Only when the list would grow, so that the cost per connection is constant.
+        // Prune only when the list is about to grow, so that the amortized cost per connection is constant.
         if relays.len() == relays.capacity() {
             relays.retain(|relay| relay.strong_count() > 0);
             let count = relays.len();
@@ -61,14 +63,14 @@ impl InputTls {
     }
 }
 
-/// Senders never read. If one closes its socket with an unread session ticket in it, its kernel resets the connection and discards the
-/// messages that it has not sent yet.
+/// Disables TLS 1.3 session tickets, because senders never read. If a sender closes its socket with an unread ticket in
+/// it, its kernel resets the connection and discards any unsent messages.
 fn without_tickets(mut settings: Prepared) -> Prepared {
     Arc::make_mut(&mut settings.0.server).send_tls13_tickets = 0;
     settings
 }
 
-/// Connects the relay of one sender with the agent that reads it.
+/// A handle shared between one sender's TLS relay and the agent that reads from it.
 #[derive(Clone, Debug)]
 pub struct RelayHandle(Arc<RelayState>);
 
@@ -80,7 +82,7 @@ struct RelayState {
 }
 
 impl RelayHandle {
-    /// Records the results of the handshake, for later reloads.
+    /// Records the handshake results, so that a reload can check them against new settings.
     pub(super) fn set_negotiated(&self, tls: &rustls::ServerConnection) {
         let chain = tls.peer_certificates().unwrap_or_default().to_vec();
         self.0.negotiated.get_or_init(|| Negotiated { version: tls.protocol_version(), chain });

@@ -1,16 +1,19 @@
-//! TLS for TCP clients and those of the admin port: encrypts and decrypts beside the data threads, so that those serve every client alike.
+//! TLS termination for the TCP port and the admin port. Encryption and decryption run outside the data threads, which
+//! therefore handle TLS and plaintext clients identically.
 //!
 //! ```text
 //!  client ══ TLS ══ [ accept ─► handshake ─► relay ] ── socket pair ── TCP agent
 //! ```
 //!
-//! - **Threads**: one for each TCP agent, on the CPUs that the data threads leave free; for the admin port, its own. **In**: the agent's port.
-//!   **Out**: one end of a socket pair for each client that has finished its handshake.
-//! - **Overload**: nothing is read ahead. While the agent does not read, the relay does not either, and the client's window closes.
-//! - **Invariant**: what the agent looks at besides the bytes is the client's own: keepalive, the age of its last ACK, and the end of
-//!   each side of the stream.
+//! - **Threads**: one per TCP agent, on the CPUs that the data threads do not use. The admin port uses its own thread.
+//! - **Input**: the agent's listening port.
+//! - **Output**: one end of a socket pair for each client that has finished its handshake.
+//! - **Overload**: the relay does not read ahead. When the agent stops reading, so does the relay, and the client's TCP
+//!   window closes.
+//! - **Invariant**: the connection state that the agent observes is that of the client's real connection: keepalive,
+//!   the time since the last ACK, and whether each side is closed.
 //!
-//! The kernel's TLS would need no relay, but decrypts in the thread that reads, which is the data path's.
+//! Kernel TLS would avoid the relay, but it decrypts on the reading thread, which is a data thread.
 
 mod accept;
 mod certificates;
@@ -44,24 +47,24 @@ use troubles::Troubles;
 
 const LOG_TARGET: &str = "eventstream::tls";
 
-/// How far the engine's end has come.
+/// The progress of the engine's shutdown, as seen by the TLS tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     Serving,
-    /// What clients have sent until now is still taken in.
+    /// Data that clients have already sent is still relayed.
     Draining,
-    /// Clients get what the engine has written, until this time.
+    /// The engine's remaining output is sent to clients until this deadline.
     Ending(Instant),
 }
 
-/// What all threads share.
+/// The settings, counters and refusal log that all TLS tasks share.
 struct Shared {
     settings: ArcSwap<Settings>,
     counters: Arc<Mutex<Counters>>,
     troubles: Troubles,
 }
 
-/// The threads. Dropped, they end at once.
+/// The TLS threads of the TCP port. Dropping this stops them immediately.
 pub struct TlsThreads {
     shared: Arc<Shared>,
     block: Arc<CounterBlock>,
@@ -70,11 +73,11 @@ pub struct TlsThreads {
     local: Option<Handover>,
 }
 
-/// Settings that were read, and can be put in force.
+/// TLS settings that have been loaded and are ready to be applied.
 pub struct Prepared(Settings);
 
 impl Prepared {
-    /// Reads the certificates that a section of the configuration names. The reason on failure names file and key.
+    /// Loads the certificates of a configuration section. The error names the file and the configuration key.
     pub fn load(tls: &Tls, section: &str, places: &Places) -> Result<Self, String> {
         certificates::load(tls, section, places).map(Self)
     }
@@ -98,7 +101,7 @@ impl Shared {
     }
 }
 
-/// TLS for a port that is served by tasks of a runtime, as the admin port is.
+/// TLS termination that runs as tasks on an existing runtime. Used for the admin port.
 pub struct TlsTasks {
     shared: Arc<Shared>,
     block: Arc<CounterBlock>,
@@ -111,24 +114,24 @@ impl TlsTasks {
         Self { shared, block, stage: watch::channel(Stage::Serving).0 }
     }
 
-    /// What the tasks count.
+    /// Returns the TLS counters.
     pub fn counters(&self) -> Arc<CounterBlock> {
         self.block.clone()
     }
 
-    /// Serves a port, on the runtime of the caller, until that ends.
+    /// Spawns a task on the caller's runtime that serves `port` until the runtime shuts down.
     pub fn serve<S: Server + Clone>(&self, port: Port<S>) {
         tokio::spawn(accept::serve(port, self.shared.clone(), self.stage.subscribe()));
     }
 
-    /// From now on new connections have these settings. Open ones stay as they are.
+    /// Applies new settings to future connections. Open connections are not affected.
     pub fn reload(&self, settings: Prepared) {
         self.shared.reload(settings);
     }
 }
 
 impl TlsThreads {
-    /// Serves these ports, on these CPUs.
+    /// Starts one thread per port, restricted to `cpus`.
     pub fn start(ports: Vec<RelayedPort>, settings: Prepared, cpus: &[u32]) -> Result<Self, String> {
         let (shared, block) = Shared::new(settings);
         let (stage, _) = watch::channel(Stage::Serving);
@@ -142,22 +145,22 @@ impl TlsThreads {
         Ok(started)
     }
 
-    /// What the threads count.
+    /// Returns the TLS counters.
     pub fn counters(&self) -> Arc<CounterBlock> {
         self.block.clone()
     }
 
-    /// The way to a TCP agent for clients in this process, which need no TLS.
+    /// Returns the handle through which in-process clients reach a TCP agent without TLS.
     pub fn local(&self) -> Option<&Handover> {
         self.local.as_ref()
     }
 
-    /// From now on new connections have these settings. Open ones stay as they are.
+    /// Applies new settings to future connections. Open connections are not affected.
     pub fn reload(&self, settings: Prepared) {
         self.shared.reload(settings);
     }
 
-    /// Accepts no more clients, and ends their streams behind what they have sent.
+    /// Stops accepting clients, and closes each inbound stream after the data that the client has already sent.
     pub fn drain(&self) {
         self.stage.send_if_modified(|stage| {
             let is_serving = *stage == Stage::Serving;
@@ -166,11 +169,11 @@ impl TlsThreads {
         });
     }
 
-    /// Waits until clients have what the engine has written, but not for long for those that do not read.
+    /// Stops the threads once clients have received the engine's remaining output, waiting at most `patience`.
     pub fn end(&mut self, patience: Duration) {
         self.stage.send_replace(Stage::Ending(Instant::now() + patience));
         for thread in self.threads.drain(..) {
-            // The panic hook has logged a thread that panicked.
+            // If a thread panicked, the panic hook has already logged it.
             let _ = thread.join();
         }
     }

@@ -1,4 +1,4 @@
-//! TLS between the nodes of a cluster.
+//! Loads the TLS settings for connections between cluster nodes.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -12,7 +12,8 @@ use rustls::version::TLS13;
 use super::certificates::{certificates, check_time, key, provider};
 use crate::config::{ClusterTls, Places};
 
-/// Reads the files, and returns when the certificate expires. An error names the key with its place, the file, and what is wrong. `None`: there is no TLS.
+/// Loads the cluster's certificate files. Returns the settings and the certificate's expiry time, or `None` if TLS is
+/// not configured. The error names the configuration key and its location, the file, and the problem.
 pub fn load(tls: &ClusterTls, places: &Places) -> Result<Option<(PeerTls, SystemTime)>, String> {
     let ClusterTls { cert_file: Some(cert_file), key_file: Some(key_file), ca_file: Some(ca_file) } = tls else {
         return Ok(None);
@@ -26,7 +27,7 @@ pub fn load(tls: &ClusterTls, places: &Places) -> Result<Option<(PeerTls, System
     let mut roots = RootCertStore::empty();
     for authority in certificates(ca_file).map_err(|why| wrong("ca_file", ca_file, why))? {
         let added = roots.add(authority);
-        added.map_err(|error| wrong("ca_file", ca_file, format!("is not the certificate of an authority: {error}")))?;
+        added.map_err(|error| wrong("ca_file", ca_file, format!("is not a valid CA certificate: {error}")))?;
     }
     let unusable = |error: rustls::Error| wrong("key_file", key_file, error.to_string());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone().into(), provider()).build();

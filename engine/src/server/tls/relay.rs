@@ -1,10 +1,13 @@
-//! Passes bytes between a client and its TCP agent, in both directions, until both have ended.
+//! Relays data in both directions between a TLS client and its TCP agent, until both sides have closed.
 //!
-//! - **In**: records from the client, plain bytes from the agent. **Out**: the same the other way round.
-//! - **Overload**: each direction reads only when what it read before is written.
 //!
-//! This drives rustls by hand: the usual adapters to asynchronous streams keep a buffer for each direction of each idle client, and read
-//! 4 KiB at a time.
+//! - **Input**: TLS records from the client, and plaintext from the agent.
+//! - **Output**: plaintext for the agent, and TLS records for the client.
+//! - **Overload**: each direction reads more only after the previous data has been written.
+//!
+//!
+//! This module drives rustls directly, because the usual async adapters keep a buffer per direction for every idle
+//! client, and read only 4 KiB at a time.
 
 use std::cell::RefCell;
 use std::io::{self, BufRead as _, ErrorKind, Write as _};
@@ -17,35 +20,35 @@ use tokio::sync::watch;
 use super::client::{Client, Received};
 use super::{RelayHandle, Stage};
 
-/// Bytes taken from the engine at once.
+/// Maximum number of bytes read from the engine at once.
 const TAKE_BYTES: usize = 64 << 10;
-/// Steps of one client before others get their turn: some hundred KiB.
+/// Number of steps after which a relay yields to other clients. This amounts to a few hundred KiB.
 const TURN_STEPS: usize = 64;
 
 thread_local! {
-    /// Between two waits only one relay of a thread uses it.
+    /// A read buffer shared by all relays on a thread. It is never held across an await point.
     static TAKEN: RefCell<Box<[u8]>> = RefCell::new(vec![0; TAKE_BYTES].into());
 }
 
-/// What a direction needs before it can go on.
+/// The condition that one direction of the relay is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wait {
     ForClient,
     ForEngine,
-    /// Only its next turn.
+    /// There is more to do after yielding to other clients.
     ForTurn,
-    /// It has ended.
+    /// This direction has closed.
     Over,
 }
 
 pub struct Relay {
     client: Client,
     engine: UnixStream,
-    /// The engine reads no more.
+    /// Whether the engine has stopped reading, so that the client's data is discarded.
     discards: bool,
     is_shut: bool,
     engine_has_ended: bool,
-    /// The client has something to read. A drain does not wait for others to end their side.
+    /// Whether anything was sent to the client. If not, a drain does not wait for the client to close.
     has_answered: bool,
     handle: Option<RelayHandle>,
 }
@@ -55,17 +58,17 @@ impl Relay {
         Self { client, engine, discards: false, is_shut: false, engine_has_ended: false, has_answered: false, handle }
     }
 
-    /// Until both directions have ended, or one has failed.
+    /// Relays data until both directions have closed or one has failed.
     pub async fn run(mut self, mut stage: watch::Receiver<Stage>) {
         let mut drains = false;
         loop {
             let (Ok(inbound), Ok(outbound)) = (self.take_in(), self.hand_out()) else {
-                // The client may have broken the protocol: then there is an alert for it.
+                // If the client violated the TLS protocol, send it the queued alert.
                 let _ = self.client.send();
                 return;
             };
             if outbound == Wait::Over {
-                // The engine waits for the end of this stream, too.
+                // Close the socket pair now, because the engine is waiting for EOF on it.
                 drop(self.engine);
                 if drains && !self.has_answered {
                     return;
@@ -86,10 +89,10 @@ impl Relay {
         }
     }
 
-    /// From the client to the engine.
+    /// Relays data from the client to the engine.
     fn take_in(&mut self) -> io::Result<Wait> {
         for _ in 0..TURN_STEPS {
-            // An error says that there is no plaintext now, or never again.
+            // An error means that no plaintext is available, either for now or for good.
             while let Ok(plaintext @ [_, ..]) = self.client.tls.reader().fill_buf() {
                 let count = match self.engine.try_write(plaintext) {
                     _ if self.discards => plaintext.len(),
@@ -119,7 +122,7 @@ impl Relay {
         Ok(Wait::ForTurn)
     }
 
-    /// From the engine to the client.
+    /// Relays data from the engine to the client.
     fn hand_out(&mut self) -> io::Result<Wait> {
         for _ in 0..TURN_STEPS {
             if !self.client.send()? {
@@ -157,7 +160,8 @@ fn interest(reads: bool, writes: bool) -> Option<Interest> {
     }
 }
 
-/// Ready as well when the socket has failed: the next attempt tells.
+/// Waits until the socket is ready. Also returns if it has failed, in which case the next read or write reports the
+/// error.
 async fn client_ready(socket: &TcpStream, interest: Option<Interest>) {
     match interest {
         Some(interest) => _ = socket.ready(interest).await,

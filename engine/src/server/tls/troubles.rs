@@ -1,4 +1,5 @@
-//! Logs why clients are refused, at a limited rate: any host that reaches the port could fill the log otherwise.
+//! Logs why TLS clients were refused. The messages are rate-limited, because any host that can reach the port could
+//! otherwise flood the log.
 
 use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
@@ -8,28 +9,28 @@ use rustls::{AlertDescription, CertificateError, Error};
 
 const LOG_TARGET: &str = "eventstream::tls::troubles";
 
-/// The least time between two messages of one kind.
+/// Minimum interval between two messages of the same kind.
 const EVERY: Duration = Duration::from_secs(60);
 
-/// Why a client was refused.
+/// The reason why a TLS client was refused.
 #[derive(Debug)]
 pub enum Refused {
-    /// Its first bytes are no TLS.
+    /// The client's first bytes are not a TLS handshake.
     Plain,
-    /// It starts with a PROXY protocol header.
+    /// The client sent a PROXY protocol header.
     Proxy,
-    /// It closed the connection without sending a byte.
+    /// The client closed the connection without sending anything.
     NoData,
     Handshake(Error),
-    /// It ended the connection during the handshake.
+    /// The client closed the connection during the handshake.
     Gone,
     TooSlow,
     NoDescriptors,
-    /// The TCP agent has not taken up the clients before it.
+    /// The TCP agent's queue of new connections is full.
     Busy,
 }
 
-/// When each kind was last logged, and how many were not since.
+/// The rate limit state for each kind of refusal: when it was last logged, and how many were suppressed since.
 #[derive(Default)]
 pub struct Troubles([Mutex<Logged>; 3]);
 
@@ -40,7 +41,7 @@ struct Logged {
 }
 
 impl Troubles {
-    /// Logs the refusal, unless one of its kind was logged within the last minute.
+    /// Logs a refusal, unless one of the same kind was logged within the last minute.
     pub fn log(&self, client: SocketAddr, refused: &Refused, section: &str) {
         let kind = match refused {
             Refused::Plain | Refused::Proxy => 0,
@@ -60,7 +61,7 @@ impl Troubles {
                 target: LOG_TARGET,
                 %client,
                 since_last_message = more,
-                "refused a TCP client without TLS: `{section}` is configured, so clients need TLS options"
+                "refused a TCP client without TLS: `{section}` is configured, so clients must connect with TLS"
             ),
             Refused::NoDescriptors => tracing::warn!(
                 target: LOG_TARGET,
@@ -82,34 +83,36 @@ impl Troubles {
 fn reason(refused: &Refused, section: &str) -> String {
     match refused {
         Refused::TooSlow => {
-            format!("its TLS handshake took longer than {section}.handshake_timeout_ms, or others needed its place")
+            format!(
+                "its TLS handshake took longer than {section}.handshake_timeout_ms, or was evicted by newer handshakes"
+            )
         }
-        Refused::Busy => "too many clients came at once, or the engine drains".to_owned(),
-        Refused::Proxy => "it starts with a PROXY protocol header, which only an input's `proxies` may send".to_owned(),
-        Refused::NoData | Refused::Gone => "it ended the connection during the TLS handshake".to_owned(),
+        Refused::Busy => "too many clients connected at once, or the engine is draining".to_owned(),
+        Refused::Proxy => "it sent a PROXY protocol header, which only an input's `proxies` may send".to_owned(),
+        Refused::NoData | Refused::Gone => "it closed the connection during the TLS handshake".to_owned(),
         Refused::Handshake(Error::NoCertificatesPresented) => {
-            format!("it has no certificate, and {section}.client_ca_file asks for one")
+            format!("it sent no certificate, but {section}.client_ca_file requires one")
         }
         Refused::Handshake(Error::InvalidCertificate(error)) => match error {
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
                 "its certificate has expired".to_owned()
             }
             CertificateError::UnknownIssuer => {
-                format!("its certificate is of no authority in {section}.client_ca_file")
+                format!("its certificate was not issued by a CA in {section}.client_ca_file")
             }
             CertificateError::Other(error) if error.to_string().contains("UnsupportedCertVersion") => {
-                "its certificate is X.509 version 1; issue it again with an extension, such as subjectAltName"
-                    .to_owned()
+                "its certificate is X.509 version 1; reissue it with an extension, such as subjectAltName".to_owned()
             }
-            error => format!("its certificate is not accepted: {error}"),
+            error => format!("its certificate was rejected: {error}"),
         },
         Refused::Handshake(Error::AlertReceived(alert)) => match alert {
             AlertDescription::UnknownCA => {
                 format!(
-                    "it does not know the authority of the certificate in {section}.cert_file: give the client that authority's"
+                    "it does not trust the CA that issued {section}.cert_file: configure the client with that \
+                     CA's certificate"
                 )
             }
-            alert => format!("it refused the certificate in {section}.cert_file, or the connection: {alert:?}"),
+            alert => format!("it rejected the certificate in {section}.cert_file, or aborted the handshake: {alert:?}"),
         },
         Refused::Handshake(Error::PeerIncompatible(why)) => {
             format!("it has no TLS version or cipher in common with the engine ({why:?}); see {section}.min_version")
