@@ -1,10 +1,14 @@
-//! Takes events that nodes bring to this one as the leader: sorts out duplicates, and hands the others to the lane's worker.
+//! The admission agent. On the leader, it receives the events that nodes forward, drops duplicates, and passes the rest
+//! to the replication worker.
 //!
-//! - **Thread**: the cluster's. **In**: batches from each node, this one included; answers to claims; acknowledgements of the worker.
-//!   **Out**: events for the worker; an answer for each batch.
-//! - **Overload**: it takes a bounded number of batches. The others stay with their nodes.
-//! - **Invariants**: from each node, events reach the worker in order. All events between here and raft have claims of one term. A batch that cannot
-//!   be logged is given up whole, and its node brings it to the next leader.
+//!
+//! - **Thread**: the replication runner.
+//! - **Input**: batches from every node, including this one; responses to id claims; acks from the worker.
+//! - **Output**: events for the worker, and one response per batch.
+//! - **Overload**: the number of open batches is bounded. Further batches wait on the nodes that sent them.
+//! - **Invariants**: the events from each node reach the worker in order. All events between this agent and raft were
+//!   claimed in the same term. A batch that cannot be logged is returned as a whole, and its node resends it to the
+//!   next leader.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,41 +35,43 @@ use crate::runtime::waker::Waker;
 
 const LOG_TARGET: &str = "eventstream::cluster::admission";
 
-/// Batches that are open at a time: two of the largest that hold a slot each, and some that wait for claims.
+/// Maximum number of open batches. Allows for two maximum-size batches that hold a slot each, plus some that are
+/// waiting for claims.
 const OPEN_MAX: usize = 32;
-/// How soon to ask again about an event whose first copy is under way, or to look again for room.
+/// Delay before retrying the claim for an event whose first copy is still in flight, or retrying when there was no
+/// capacity.
 const RETRY_NS: Nanos = 1_000_000;
 
-/// What the agent is made of.
+/// The parameters for creating an [`Admission`] agent.
 pub struct AdmissionSpec {
     pub node: NodeLink,
-    /// Comes when the node has started.
+    /// Delivers the queue of forwarded batches once the cluster node has started.
     pub forwarded: Receiver<ForwardedEvents>,
     pub pool: FramePool,
     pub parser: Parser,
     pub scope: IdScope,
-    /// To the lane's worker.
+    /// The ring to the replication worker.
     pub ring: spsc::Producer<Event>,
-    /// From the worker, and from the agent that writes dead letters.
+    /// The ack rings from the worker and from the dead letter agent.
     pub acks: Vec<spsc::Consumer<Ack>>,
-    /// Events that may be at the worker: each of these links has room for all their acknowledgements.
+    /// Maximum number of events in flight at the worker. Each ack ring must have at least this capacity.
     pub places: u32,
     pub lane: Lane,
-    /// Of this agent's runner.
+    /// The waker of this agent's runner.
     pub waker: Waker,
 }
 
-/// A batch that is not answered yet.
+/// A batch that has not been responded to yet.
 struct Open {
-    /// Gone once it was given up.
+    /// The forwarded request, or `None` once the batch has been returned to its node.
     forwarded: Option<Forwarded>,
     frames: Vec<ParsedFrame>,
     progress: BatchProgress,
     statuses: Statuses,
-    /// Events that have not ended.
+    /// Number of events that have not completed.
     left: usize,
     is_claiming: bool,
-    /// When to claim again for events whose first copies are under way.
+    /// The time at which to retry the claims of events whose first copy is still in flight.
     claim_at: Nanos,
 }
 
@@ -84,25 +90,25 @@ impl Open {
     }
 }
 
-/// Ids that were asked for, with their batch and places there.
+/// An outstanding claim request: the ids, their batch, and their indexes within it.
 struct Claiming {
     batch: u64,
     events: Vec<u32>,
     ids: Vec<EventId>,
 }
 
-/// The agent.
+/// The agent that admits forwarded events on the leader.
 pub struct Admission {
     spec: AdmissionSpec,
     forwarded: Option<ForwardedEvents>,
-    /// By number, from `first` on.
+    /// The open batches, in order. The front batch has the number `first`.
     open: VecDeque<Open>,
     first: u64,
-    /// Batch and event of each ordinal that is at the worker.
+    /// The batch number and event index of each event at the worker, indexed by ordinal.
     places: Vec<(u64, u32)>,
     free: Vec<u32>,
     claims: Answers<Claiming, Vec<Claim>>,
-    /// Claims that the node has not taken back yet, by term.
+    /// Claims that still have to be released to the node, with their terms.
     releases: Vec<(u64, Vec<EventId>)>,
     waiting_events: u64,
     waiting: Arc<AtomicU64>,
@@ -133,12 +139,12 @@ impl Admission {
         &self.counters
     }
 
-    /// Events that are not at the worker yet.
+    /// Returns the gauge of events that have not reached the worker yet.
     pub fn waiting_gauge(&self) -> Arc<AtomicU64> {
         self.waiting.clone()
     }
 
-    /// Takes batches that have come.
+    /// Opens newly arrived batches. Returns the number of events in them.
     fn take_in(&mut self) -> usize {
         self.forwarded = self.forwarded.take().or_else(|| self.spec.forwarded.try_recv().ok());
         let mut count = 0;
@@ -153,7 +159,7 @@ impl Admission {
                 tracing::error!(
                     target: LOG_TARGET,
                     bytes,
-                    "a node has sent events that this one does not understand; they are lost. This is a defect, please report it"
+                    "cannot parse the events that a node forwarded; they are lost. This is a bug, please report it"
                 );
                 forwarded.answer(Vec::new().into());
                 continue;
@@ -180,7 +186,7 @@ impl Admission {
         count
     }
 
-    /// Claims the ids of a batch's events. Those without one need no claim.
+    /// Claims the ids of a batch's events. Events without an id need no claim.
     fn claim(&mut self, at: usize) {
         let (Some(batch), Some(handle)) = (self.open.get_mut(at), self.spec.node.get()) else { return };
         let mut claiming = Claiming { batch: self.first + at as u64, events: Vec::new(), ids: Vec::new() };
@@ -197,18 +203,18 @@ impl Admission {
         batch.is_claiming = true;
         let ids = claiming.ids.clone();
         let promise = self.claims.promise(claiming);
-        // If the node has no room for it, the promise says so.
+        // If the node's queue is full, the promise is dropped and yields `None`.
         let _ = handle.ask(Request::Claim { ids, arrival, answer: Box::new(move |claims| promise.keep(claims)) });
     }
 
-    /// Takes answers to claims.
+    /// Processes the responses to claim requests.
     fn hear_claims(&mut self) -> usize {
         let mut count = 0;
         while let Ok((Claiming { batch: number, events, ids }, claims)) = self.claims.receiver.try_recv() {
             let at = number.checked_sub(self.first).map_or(usize::MAX, |at| at as usize);
             let batch = self.open.get_mut(at).filter(|batch| batch.forwarded.is_some());
             let Some(batch) = batch else {
-                // It was given up meanwhile.
+                // The batch was returned in the meantime, so release its new claims.
                 for (claim, id) in claims.into_iter().flatten().zip(ids) {
                     if let Claim::New { term } = claim {
                         self.releases.push((term, vec![id]));
@@ -248,7 +254,7 @@ impl Admission {
         count
     }
 
-    /// Lets a batch go back to its node. What is at the worker ends there.
+    /// Returns a batch to the node that sent it. Events that are already at the worker still complete there.
     fn give_up(&mut self, at: usize) {
         let Some(batch) = self.open.get_mut(at) else { return };
         let claimed =
@@ -263,7 +269,7 @@ impl Admission {
         self.counters.add(Counter::NODE_EVENTS_ENDED, waiting.len() as u64);
     }
 
-    /// Hands events to the worker, batch by batch.
+    /// Passes admitted events to the worker, one batch at a time.
     fn push(&mut self) -> usize {
         let mut count = 0;
         for at in 0..self.open.len() {
@@ -274,7 +280,7 @@ impl Admission {
                 continue;
             }
             let admitted: Vec<usize> = batch.progress.at(Stage::Admitted).collect();
-            // Later batches of the same node must not overtake one that waits for its first claims.
+            // Later batches from the same node must not overtake a batch that is still waiting for its claims.
             if batch.is_claiming {
                 break;
             }
@@ -288,7 +294,7 @@ impl Admission {
         count
     }
 
-    /// False: there is no room now.
+    /// Passes the given events of one batch to the worker. Returns `false` if there is no capacity for them yet.
     fn push_events(&mut self, at: usize, admitted: &[usize]) -> bool {
         let Self { spec, open, places, free, first, .. } = self;
         let (batch, count) = (&mut open[at], admitted.len());
@@ -314,7 +320,7 @@ impl Admission {
             let topic = frame.topic_hash & (UNNAMED_TOPICS - 1);
             let route = Route { shape, topic, connection: FORWARDED, arrival_delta_ns: 0 };
             let pushed = spec.ring.push(maker.make(frame.offset, frame.length, route));
-            debug_assert!(pushed.is_ok(), "there was room for all");
+            debug_assert!(pushed.is_ok(), "capacity was checked for all events");
         }
         drop(maker);
         spec.ring.publish();
@@ -323,7 +329,7 @@ impl Admission {
         true
     }
 
-    /// Takes note of what the worker has done.
+    /// Processes the acks from the worker and the dead letter agent.
     fn hear(&mut self) -> usize {
         let mut count = 0;
         for link in 0..self.spec.acks.len() {
@@ -335,7 +341,7 @@ impl Admission {
                 let Some(batch) = self.open.get_mut(at) else { continue };
                 batch.end(event as usize, told);
                 if told.ended() != Ended::Well || told == AckStatus::RETURNED {
-                    // A copy of it is taken as new.
+                    // Release the claim, so that a retransmission is treated as a new event.
                     self.releases.push((batch.progress.term(), vec![id]));
                 }
                 if told == AckStatus::RETURNED {
@@ -347,7 +353,7 @@ impl Admission {
         count
     }
 
-    /// Answers batches whose events have all ended.
+    /// Responds to the batches whose events have all completed.
     fn answer(&mut self) {
         for batch in self.open.iter_mut().filter(|batch| batch.left == 0) {
             if let Some(forwarded) = batch.forwarded.take() {
@@ -359,7 +365,7 @@ impl Admission {
         }
     }
 
-    /// Gives back claims that nothing comes of.
+    /// Releases the claims of events that will not be logged.
     fn release(&mut self) {
         let Some(handle) = self.spec.node.get() else { return };
         while let Some((term, ids)) = self.releases.pop() {

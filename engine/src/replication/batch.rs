@@ -1,13 +1,14 @@
-//! What nodes send each other: frames as they are on the wire, and two bytes for each as the answer.
+//! The format of forwarded batches. A request is a sequence of frames in wire format, and the response has a two-byte
+//! status per frame.
 
 use crate::acks::AckStatus;
 use crate::frame::LENGTH_BYTES;
 
-/// A batch is sent before it becomes larger. A frame above that goes alone.
+/// Maximum size of a batch. A larger frame is sent in a batch by itself.
 pub const BATCH_BYTES: usize = 128 << 10;
 
-/// The status of an event that waited too long to be checked for duplicates. Its node makes it a dead letter. Only a node that reports
-/// how long its events waited gets this status, and a client never does.
+/// The status of an event that waited too long to be checked for duplicates. The forwarding node dead-letters the
+/// event. This status is sent only to nodes that report how long their events waited, and never to clients.
 pub const EXPIRED: AckStatus = AckStatus { status: 0, reason: 1 };
 
 /// Appends a frame, given as the bytes after its length field.
@@ -29,12 +30,12 @@ pub const fn frame_bytes(body: usize) -> usize {
     LENGTH_BYTES + body
 }
 
-/// What became of a batch's events, in their order.
+/// The statuses of a batch's events, in batch order.
 #[derive(Debug, Default)]
 pub struct Statuses(Vec<u8>);
 
 impl Statuses {
-    /// Without any status.
+    /// Creates a response for `events` events, with all statuses unset.
     pub fn new(events: usize) -> Self {
         Self(vec![0; 2 * events])
     }
@@ -49,7 +50,7 @@ impl Statuses {
         self.0
     }
 
-    /// The status of an event in an answer. One that is missing says that the leader did not understand the event.
+    /// Returns the status of one event in a response. A missing status means that the leader could not parse the event.
     pub fn of(answer: &[u8], event: usize) -> AckStatus {
         match answer.get(2 * event..2 * event + 2) {
             Some([status, reason]) if (*status, *reason) != (0, 0) => AckStatus { status: *status, reason: *reason },

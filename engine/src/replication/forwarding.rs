@@ -1,9 +1,13 @@
-//! Brings events of replicated topics to the cluster's leader, and its answers to the publishers.
+//! The forwarding agent. It sends the events of replicated topics to the cluster's leader, and acknowledges them to
+//! publishers when the leader responds.
 //!
-//! - **Thread**: the cluster's. **In**: a ring from each dispatcher; answers. **Out**: batches for the leader; acknowledgements.
-//! - **Overload**: above `cluster.buffer_bytes` of unanswered events it takes no more from the rings.
-//! - **Invariant**: an event taken is answered by a leader, or becomes a dead letter here: when the engine ends and no leader answers, or
-//!   when it has waited too long for the leader to check its id.
+//!
+//! - **Thread**: the replication runner.
+//! - **Input**: one ring from each dispatcher, and the leader's responses.
+//! - **Output**: batches for the leader, and acks.
+//! - **Overload**: stops reading the rings while the unacknowledged events exceed `cluster.buffer_bytes`.
+//! - **Invariant**: every event that is read either gets a response from a leader or is dead-lettered locally. An event
+//!   is dead-lettered if no leader responds during shutdown, or if it waited too long for the leader to check its id.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,46 +33,48 @@ use crate::runtime::waker::Waker;
 use crate::runtime::{State, StateCell};
 use crate::storage::{DeadLetterSender, Sent};
 
-/// Events taken from a ring in one go.
+/// Maximum number of events read from one ring per duty cycle.
 const BURST: usize = 1024;
-/// While this number of batches is unanswered, events wait until they fill one.
+/// Maximum number of outstanding batches at which partial batches are still sent. Beyond this, events wait until they
+/// fill a batch.
 const SMALL_BATCHES: usize = 8;
-/// How soon to offer a batch again for which there was no room, or no node.
+/// Delay before resubmitting a batch when the node's queue was full or the node had not started.
 const RETRY_NS: Nanos = 1_000_000;
-/// All events of a batch count as being as old as its first, so it takes none that are more than this younger.
+/// Maximum age difference between the events in a batch. All events in a batch are treated as being as old as the
+/// first.
 const BATCH_SPAN_NS: Nanos = 100_000_000;
-/// The text of the dead letter of an expired event.
+/// The explanation stored in the dead letter of an expired event.
 const EXPIRED_TEXT: &str = "waited too long for the cluster's leader to check its id; it may be in the stream already";
 
-/// What the agent is made of.
+/// The parameters for creating a [`Forwarding`] agent.
 pub struct ForwardingSpec {
-    /// One from each dispatcher.
+    /// The input rings, one per dispatcher.
     pub rings: Vec<spsc::Consumer<Event>>,
     pub frames: Frames,
     pub node: NodeLink,
     pub lane: Lane,
     pub acks: AckSender,
     pub dead_letters: DeadLetterSender,
-    /// For events that become dead letters.
+    /// The frame pool for events that are dead-lettered.
     pub pool: FramePool,
     pub parser: Parser,
-    /// Set while nothing is taken from the rings.
+    /// Set while the agent has stopped reading the rings because its buffer is full.
     pub waits: Arc<AtomicBool>,
     pub buffer_bytes: usize,
     pub state: StateCell,
-    /// How long a drain waits for answers.
+    /// How long to wait for the leader's responses during a drain.
     pub drain_wait_ns: Nanos,
-    /// Of this agent's runner.
+    /// The waker of this agent's runner.
     pub waker: Waker,
 }
 
-/// Events on their way to the leader.
+/// A batch of events that is being filled.
 #[derive(Default)]
 struct Batch {
     frames: Vec<u8>,
-    /// One for each event.
+    /// The ack request of each event, if it has one.
     requests: Vec<Option<AckRequest>>,
-    /// Of its first event.
+    /// The arrival time of the batch's first event.
     date: Date,
 }
 
@@ -78,33 +84,34 @@ impl Batch {
     }
 }
 
-/// A batch that was handed to the node.
+/// A closed batch that is queued for the node or awaiting a response.
 struct Sending {
     frames: Bytes,
     requests: Vec<Option<AckRequest>>,
     date: Date,
-    /// The leader has refused these events as too old.
+    /// Whether the leader rejected these events as too old.
     is_expired: bool,
 }
 
-/// The agent.
+/// The agent that forwards replicated events to the leader.
 pub struct Forwarding {
     spec: ForwardingSpec,
     releaser: Releaser,
     filling: Batch,
-    /// Batches that the node has not taken yet, oldest first.
+    /// Batches that the node has not accepted yet, oldest first.
     queued: VecDeque<Sending>,
     input_clock: InputClock,
     log_time_ns: u64,
-    /// By number, from `first` on. `None`: answered.
+    /// The sent batches, in order. The front batch has the number `first`. An entry becomes `None` when its response
+    /// arrives.
     sent: VecDeque<Option<Sending>>,
     first: u64,
-    /// Batches in `sent` that are not answered.
+    /// Number of batches in `sent` that are awaiting a response.
     unanswered: usize,
-    /// To become dead letters, from this event on.
+    /// Batches to dead-letter, each with the index of the next event to process.
     given_up: VecDeque<(Sending, usize)>,
     answers: Answers<u64, Bytes>,
-    /// Of all events above.
+    /// Total size of all events that this agent holds.
     held_bytes: usize,
     held_events: u64,
     held: Arc<AtomicU64>,
@@ -140,12 +147,12 @@ impl Forwarding {
         &self.counters
     }
 
-    /// Events that no leader has answered yet.
+    /// Returns the gauge of events that are awaiting a response from a leader.
     pub fn held_gauge(&self) -> Arc<AtomicU64> {
         self.held.clone()
     }
 
-    /// Takes events off the rings as far as there is memory, and their frames return to their pools at once.
+    /// Copies events from the rings into batches until the buffer is full. Their slots are released immediately.
     fn take_in(&mut self, date: Date) -> usize {
         let mut count = 0;
         for ring in 0..self.spec.rings.len() {
@@ -182,7 +189,7 @@ impl Forwarding {
         }
     }
 
-    /// Hands batches to the node for as long as it takes them.
+    /// Submits queued batches to the node until its queue is full.
     fn offer(&mut self) {
         while let Some(handle) = self.spec.node.get()
             && let Some(batch) = self.queued.pop_front()
@@ -198,11 +205,12 @@ impl Forwarding {
         }
     }
 
-    /// Takes answers. Returns the number of events that have ended.
+    /// Processes the leader's responses. Returns the number of events that completed.
     fn hear(&mut self) -> usize {
         let mut count = 0;
         while let Ok((number, answer)) = self.answers.receiver.try_recv() {
-            // A batch that was refused had no place, and is offered again only after this.
+            // A batch that the node refused has no entry in `sent`, so its dropped promise is ignored here before the
+            // batch is resubmitted.
             let place = number.checked_sub(self.first).and_then(|at| self.sent.get_mut(at as usize));
             let Some(batch) = place.and_then(Option::take) else { continue };
             self.unanswered -= 1;
@@ -243,7 +251,8 @@ impl Forwarding {
         self.held_events -= events as u64;
     }
 
-    /// In a drain, lets another node lead, and after some time gives up what no leader has answered.
+    /// During a drain, requests a leadership transfer. After `drain_wait_ns`, gives up on the events that have no
+    /// response.
     fn drain(&mut self) {
         if self.spec.state.get() != State::Draining {
             return;
@@ -253,7 +262,7 @@ impl Forwarding {
             Some(at) => at,
             None => {
                 if let Some(handle) = self.spec.node.get() {
-                    // If it has no room for that, the node hands over when it ends.
+                    // If the node's queue is full, it transfers leadership when it stops instead.
                     let _ = handle.ask(Request::HandOver);
                 }
                 *self.give_up_at.insert(self.now + self.spec.drain_wait_ns)
@@ -267,7 +276,7 @@ impl Forwarding {
         }
     }
 
-    /// Makes dead letters of events that no leader will answer.
+    /// Dead-letters the events that will not get a response from a leader.
     fn bury(&mut self) -> usize {
         let mut count = 0;
         while let Some((mut batch, from)) = self.given_up.pop_front() {
@@ -283,19 +292,19 @@ impl Forwarding {
         count
     }
 
-    /// The same for those events of a batch, from `from` on, for which there is room.
+    /// Dead-letters as many events of `batch` as fit, starting at index `from`. Returns their number.
     fn bury_some(&mut self, batch: &mut Sending, from: usize) -> usize {
         let count = self.spec.dead_letters.fits(batch.requests.len() - from, self.now);
         let slot = if count > 0 { self.spec.pool.acquire() } else { None };
         let Some(mut slot) = slot else { return 0 };
         let (mut frames, requests) = (Vec::new(), &mut batch.requests[from..from + count]);
-        // They were parsed before.
+        // This cannot fail, because the frames were already parsed at ingest.
         let _ = self.spec.parser.datagram(&batch.frames, &mut frames);
         let frames = &frames[from..from + count];
         let bytes = self.spec.pool.bytes_mut(&mut slot);
         bytes[..batch.frames.len()].copy_from_slice(&batch.frames);
         for (frame, request) in frames.iter().zip(&*requests) {
-            // As TCP agents leave it there.
+            // Store the ordinal in the length field, as the TCP agents do.
             let ordinal = request.as_ref().map_or(0, AckRequest::ordinal);
             let at = frame.offset as usize - LENGTH_BYTES;
             bytes[at..at + LENGTH_BYTES].copy_from_slice(&ordinal.to_be_bytes());
@@ -321,7 +330,7 @@ impl Forwarding {
             };
             let letter = (Class::Transactional, reason, None);
             let status = match spec.dead_letters.send(event, letter, self.now, counters, releaser) {
-                // The agent that writes it acknowledges it.
+                // The dead letter agent acknowledges the event after writing it.
                 Sent::Later => continue,
                 Sent::Kept(_) => AckStatus::dead_lettered(reason),
                 Sent::Lost(reason, _) => AckStatus::lost(reason),

@@ -1,7 +1,9 @@
-//! Whether this node can serve the replicated stream, and the cause if it cannot. `/readyz`, `top`, `doctor`, `cluster status`, the
-//! metrics and clients' heartbeats all report what this module finds.
+//! Determines whether this node can serve the replicated stream, and if not, why. `/readyz`, `top`, `doctor`, `cluster
+//! status`, the metrics and client heartbeats all report this result.
 //!
-//! - **Threads**: the cluster's thread watches progress in its housekeeping, without locks. Any thread may read the result.
+//!
+//! - **Threads**: the replication runner tracks progress during housekeeping, without locks. Any thread may read the
+//!   result.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -19,13 +21,13 @@ const LOG_TARGET: &str = "eventstream::cluster::health";
 /// Time without progress after which a node counts as stalled. Raft ticks at least every 1.2 s.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 
-// Relaxed: each field stands alone.
+// Relaxed ordering is enough, because the fields are independent.
 #[derive(Default)]
 pub(super) struct Health {
-    /// Why the node has not started: it waits (`Ok`), or has failed (`Err`).
+    /// The reason why the node has not started: `Ok` if it is waiting, `Err` if it failed.
     startup: Mutex<Option<Result<String, String>>>,
     tls: OnceLock<PeerTls>,
-    /// Seconds since the UNIX epoch; 0 without TLS.
+    /// Expiry time of the node's certificate, in seconds since the Unix epoch, or 0 without TLS.
     certificate_expires_s: AtomicU64,
     first_look: OnceLock<Instant>,
     applied_entry: AtomicU64,
@@ -35,7 +37,7 @@ pub(super) struct Health {
 }
 
 impl Health {
-    /// Notes whether the node makes progress.
+    /// Updates the stall detector from the node's latest status.
     pub fn watch(&self, status: &Status) {
         let now = Instant::now();
         let now_ms = now.duration_since(*self.first_look.get_or_init(|| now)).as_millis() as u64;
@@ -49,7 +51,7 @@ impl Health {
         if self.is_stalled.swap(is_stalled, Ordering::Relaxed) != is_stalled {
             off_data_path(|| match is_stalled {
                 true => {
-                    tracing::warn!(target: LOG_TARGET, applied, last = status.last, "the replicated log makes no progress on this node")
+                    tracing::warn!(target: LOG_TARGET, applied, last = status.last, "the replicated log is making no progress on this node")
                 }
                 false => tracing::info!(target: LOG_TARGET, "the replicated log is no longer stalled on this node"),
             });
@@ -60,7 +62,7 @@ impl Health {
         self.startup.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds the certificate's expiry and the node's trouble to a report.
+    /// Adds the certificate's expiry time and the node's current problem, if any, to `report`.
     pub fn complete(&self, mut report: ClusterReport) -> ClusterReport {
         report.certificate_expires_s = Some(self.certificate_expires_s.load(Ordering::Relaxed)).filter(|at| *at > 0);
         let startup = self.startup().clone().filter(|_| report.role == "waiting");
@@ -75,17 +77,18 @@ impl Health {
 }
 
 impl NodeLink {
-    /// Whether events can be logged and read through this node.
+    /// Returns whether events can be written and read through this node.
     pub fn is_serving(&self) -> bool {
         self.has_leader() && !self.health().is_stalled.load(Ordering::Relaxed)
     }
 
-    /// Records why the node has not started: what it waits for, or the error that stopped it.
+    /// Records why the node has not started: `Ok` with what it is waiting for, or `Err` with the error that stopped it.
     pub fn note_startup(&self, state: Result<String, String>) {
         *self.health().startup() = Some(state);
     }
 
-    /// Uses these certificates for new connections between nodes. Returns the settings that later calls update.
+    /// Uses these certificates for new connections between nodes. Returns the shared TLS settings, which later calls
+    /// update in place.
     pub fn use_tls(&self, (tls, expires): (PeerTls, SystemTime)) -> PeerTls {
         let seconds = expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         self.health().certificate_expires_s.store(seconds, Ordering::Relaxed);
@@ -112,20 +115,26 @@ fn trouble(report: &ClusterReport, waits_for: Option<String>, is_stalled: bool) 
         let seconds = STALLED_AFTER.as_secs();
         (
             "stalled",
-            format!("the log is stuck at entry {applied} of {last} for over {seconds} s: a disk or the network hangs"),
+            format!(
+                "the log has been stuck at entry {applied} of {last} for over {seconds} s: a disk or the network is \
+             not responding"
+            ),
         )
     } else if !is_member {
         ("not_member", "this node was removed from the cluster, or was added and is still receiving the log".to_owned())
     } else if report.leader.is_none() {
         let unreachable = report.members.iter().filter(|member| !member.connected).map(|member| {
-            let cause = member.trouble.as_deref().unwrap_or("there is no connection");
+            let cause = member.trouble.as_deref().unwrap_or("not connected");
             format!("node {} at {}: {cause}", member.node, member.address)
         });
         let refused = report.refusals.iter().map(|refusal| format!("refused {refusal}"));
         let causes = unreachable.chain(refused).collect::<Vec<_>>().join("; ");
-        let causes =
-            if causes.is_empty() { "an election is under way, or the others have removed this node" } else { &causes };
-        ("no_leader", format!("this node knows no leader: {causes}"))
+        let causes = if causes.is_empty() {
+            "an election is in progress, or this node was removed from the cluster"
+        } else {
+            &causes
+        };
+        ("no_leader", format!("this node has no leader: {causes}"))
     } else if !report.corruption.is_empty() {
         ("corrupt", format!("no other node has repaired this node's log yet: {}", report.corruption.join("; ")))
     } else {

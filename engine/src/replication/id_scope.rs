@@ -1,7 +1,8 @@
 //! Applies `dedup.scope` to replicated events.
 //!
-//! Admission and the raft thread must derive the same key from an event, and a record does not say whether it came from a client or an
-//! input. So here the topic decides: all topics of an input with ids share one scope, and every other topic has its own.
+//! Admission and the raft thread must derive the same key from an event, but a record does not show whether it came
+//! from a client or from an input. The scope is therefore derived from the topic. All topics of an input with ids share
+//! one scope, and every other topic has its own.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,11 +13,12 @@ use crate::config::{Config, TopicPattern};
 use crate::dedup::Scope;
 use crate::storage::EventRecords;
 
-/// Derives the keys under which this node remembers the ids of replicated events.
+/// Derives the deduplication keys of replicated events.
 #[derive(Clone)]
 pub struct IdScope {
     scope: Scope,
-    /// Inputs with ids at startup: the pattern, and its parts around the sender's address.
+    /// The topic pattern of each input that had ids at startup, and the pattern's literal parts around the sender's
+    /// address.
     inputs: Arc<[(TopicPattern, Vec<String>)]>,
 }
 
@@ -47,7 +49,7 @@ fn expands_to(parts: &[String], topic: &[u8]) -> bool {
     end.is_some_and(<[u8]>::is_empty) && str::from_utf8(source).is_ok_and(|source| source.parse::<IpAddr>().is_ok())
 }
 
-/// Records whose ids the node sees as keys of their scope.
+/// Wraps [`EventRecords`] so that the node sees scoped deduplication keys instead of raw ids.
 #[derive(Clone)]
 pub struct ScopedRecords {
     pub records: EventRecords,

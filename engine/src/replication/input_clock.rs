@@ -1,21 +1,24 @@
-//! Dates the events that the forwarding agent takes, so that the leader can tell how long they have waited.
+//! Estimates the arrival time of the events that the forwarding agent reads, so that the leader can compute how long
+//! they have waited.
 //!
-//! While the process is frozen or the buffer is full, events wait in rings and socket buffers for a time that nothing records. They get the
-//! date of the start of the stall. A date that is too early is safe: the leader then looks further back for duplicates, or refuses the event.
+//! While the process is frozen or the buffer is full, events wait in rings and socket buffers for an unknown time. They
+//! are assigned the time at which the stall began. An estimate that is too early is safe: the leader then searches
+//! further back for duplicates, or rejects the event.
 
 use crate::runtime::clock::Nanos;
 
-/// A runner blocks for 100 ms at most, so a longer pause between two cycles means that the process did not run.
+/// A longer gap between two duty cycles means that the process was frozen, since a runner blocks for at most 100 ms.
 const FROZEN_NS: Nanos = 500_000_000;
-/// Time allowed for reading what has queued up during a stall.
+/// Time allowed for reading the events that queued up during a stall.
 const DRAIN_NS: Nanos = 250_000_000;
-/// The same while the buffer stays full although a leader acknowledges batches. Lasting backpressure must not make events ever older.
+/// Replaces `DRAIN_NS` while the buffer stays full even though a leader is acknowledging batches. This keeps sustained
+/// backpressure from aging events without bound.
 const BUSY_DRAIN_NS: Nanos = 1_000_000_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Date {
     pub clock_ns: Nanos,
-    /// The time of the last entry that this node had applied.
+    /// Timestamp of the last log entry that this node had applied.
     pub log_time_ns: u64,
 }
 
@@ -32,7 +35,8 @@ pub struct InputClock {
 }
 
 impl InputClock {
-    /// Returns the date of the events that are taken in this cycle. `was_full`: the previous cycle left the buffer full.
+    /// Returns the arrival time for the events read in this cycle. `was_full` is whether the previous cycle left the
+    /// buffer full.
     pub fn cycle(&mut self, now: Date, was_full: bool, has_acks: bool) -> Date {
         let last = self.last.replace(now).unwrap_or(now);
         let passed = |since: Nanos| now.clock_ns.saturating_sub(since);
@@ -53,7 +57,7 @@ impl InputClock {
 mod tests {
     use super::*;
 
-    /// Runs a cycle every 100 ms in a range of milliseconds, and returns the last date.
+    /// Runs a cycle every 100 ms over the range `ms`, and returns the last arrival time.
     fn run(clock: &mut InputClock, ms: std::ops::RangeInclusive<u64>, was_full: bool, has_acks: bool) -> u64 {
         let cycle = |ms| clock.cycle(Date { clock_ns: ms * 1_000_000, log_time_ns: ms }, was_full, has_acks);
         ms.step_by(100).map(cycle).fold(0, |_, date| date.log_time_ns)

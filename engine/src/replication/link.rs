@@ -1,4 +1,4 @@
-//! What the agents of the lane share.
+//! State shared by the replication agents.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -26,7 +26,7 @@ impl Topics {
     }
 }
 
-/// The way to this host's node, which starts when the first members have found each other.
+/// A handle to the local cluster node, which starts once the initial members have connected to each other.
 #[derive(Clone, Default)]
 pub struct NodeLink(Arc<Shared>);
 
@@ -34,7 +34,7 @@ pub struct NodeLink(Arc<Shared>);
 struct Shared {
     handle: OnceLock<Handle>,
     maintenance: Arc<Maintenance>,
-    /// As the forwarding agent saw it last.
+    /// Whether the cluster had a leader when the forwarding agent last checked.
     has_leader: AtomicBool,
     health: Health,
 }
@@ -52,12 +52,12 @@ impl NodeLink {
         self.0.maintenance.clone()
     }
 
-    /// Applies the retention of a configuration to the replicated stream.
+    /// Applies the retention settings in `config` to the replicated stream.
     pub fn set_retention(&self, config: &Config) {
         self.0.maintenance.set_retention(retention(config));
     }
 
-    /// Whether events can be logged, as far as this node knows.
+    /// Returns whether the cluster had a leader at this node's last check.
     pub fn has_leader(&self) -> bool {
         self.0.has_leader.load(Ordering::Relaxed)
     }
@@ -108,7 +108,7 @@ impl NodeLink {
         }
     }
 
-    /// Notes whether there is a leader.
+    /// Refreshes the cached leader status and the stall detector.
     pub fn look(&self) {
         let status = self.get().map(|handle| handle.status());
         status.iter().for_each(|status| self.0.health.watch(status));
@@ -117,7 +117,8 @@ impl NodeLink {
     }
 }
 
-/// The default age does not apply: earlier releases kept the replicated stream by size alone, and an upgrade must delete nothing.
+/// Returns the retention of the replicated stream. The default age limit does not apply, because earlier releases
+/// limited this stream by size only, and an upgrade must not delete events.
 fn retention(config: &Config) -> Retention {
     let age = config.storage.policy.retention_age;
     let is_set = config.places.has("storage.retention_age_ms") || age != Storage::default().policy.retention_age;
@@ -125,16 +126,17 @@ fn retention(config: &Config) -> Retention {
     Retention { bytes: config.cluster.retention_bytes, age_ns }
 }
 
-/// What the agents of the cluster's thread know of each other.
+/// State shared between the agents on the replication runner.
 #[derive(Clone, Debug, Default)]
 pub struct Lane {
     term: Arc<AtomicU64>,
     is_closed: Arc<AtomicBool>,
 }
 
-// Relaxed: the agents share a thread.
+// Relaxed ordering is enough, because the agents share a thread.
 impl Lane {
-    /// The term of the claims on all events between admission and raft. Events of two terms are never there together.
+    /// Returns the term in which the events between admission and raft were claimed. Events of different terms are
+    /// never in flight together.
     pub fn term(&self) -> u64 {
         self.term.load(Ordering::Relaxed)
     }
@@ -143,7 +145,8 @@ impl Lane {
         self.term.store(term, Ordering::Relaxed);
     }
 
-    /// The engine drains, and none of its own events waits for a leader. Other nodes keep theirs for the next one.
+    /// Returns whether admission is closed: the engine is draining and none of its own events is waiting for a leader.
+    /// Other nodes then keep their events for the next leader.
     pub fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
     }

@@ -1,19 +1,21 @@
-//! The way of events of replicated topics through the cluster.
+//! The pipeline that carries the events of replicated topics through the cluster.
 //!
 //! ```text
 //!  dispatcher ─► forwarding ─► the leader, whichever node that is ─► admission ─► worker ─► proposer ─► raft
 //!     ▲              │                                                   │           handler    │
-//!  publisher ◄───────┴────────────────── answers ◄───────────────────────┴───────────────◄──────┘
+//!  publisher ◄───────┴─────────────────── acks ◄─────────────────────────┴───────────────◄──────┘
 //! ```
 //!
-//! Every node runs all of it, and the leader forwards to itself. So an event takes the same way wherever it comes in, and after a change of
-//! leader the unanswered ones simply go the same way once more.
+//! Every node runs the whole pipeline, and the leader forwards to itself. An event therefore takes the same path on
+//! every node. After a leader change, unacknowledged events are simply forwarded again.
 //!
-//! - **Thread**: one for all four, beside the data threads. Raft, its disk and its connections have threads of their own, in
-//!   `eventstream-cluster`.
-//! - **Overload**: events that are not answered stay in memory up to `cluster.buffer_bytes`. Then the lane's ring fills: TCP clients with a
-//!   replicated event next are not read, and datagrams become dead letters.
-//! - **Invariant**: these topics share no ring, worker, file or sync with others, so a cluster that stands still stops nothing else.
+//! - **Thread**: the four agents share one runner, separate from the data threads. Raft, its disk I/O and its
+//!   connections run on their own threads, in `eventstream-cluster`.
+//! - **Overload**: unacknowledged events are buffered in memory, up to `cluster.buffer_bytes`. After that, the rings
+//!   from the dispatchers fill up. The engine stops reading from TCP clients whose next event is replicated, and
+//!   dead-letters replicated datagrams.
+//! - **Invariant**: replicated topics share no ring, worker, file or fsync with other topics, so a stalled cluster does
+//!   not block other traffic.
 
 mod admission;
 mod batch;
@@ -37,5 +39,5 @@ pub use operator::{ClusterNodeReport, ClusterOverview};
 pub use proposer::{ENTRY_BYTES_MIN, Proposer};
 pub use verify::{NodeRead, VerifyStep};
 
-/// The name of the lane of replicated topics: that of its thread, its data folder and its ends of links.
+/// The name of the replication pipeline, used for its thread, its data directory and its queues.
 pub const NAME: &str = "cluster";

@@ -1,4 +1,5 @@
-//! Where durable subscriptions and groups of the replicated stream are: the leader serves them, and logs their positions.
+//! Stores the positions of durable subscriptions and consumer groups on the replicated stream. The leader serves these
+//! subscriptions and writes their positions to the raft log.
 
 use std::io;
 use std::sync::mpsc::{Receiver, channel};
@@ -10,21 +11,24 @@ use eventstream_cluster::{Refused, Role};
 use super::link::NodeLink;
 use crate::subscribe::{LeaderCall, Positions, Saving, SharedPositions};
 
-/// A leader without a majority stops leading sooner or later. Until then nothing can be kept.
+/// Timeout for loading or saving positions. A leader that has lost its quorum cannot save anything, and eventually
+/// steps down.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// How long a leader may take to commit the first entry of its term, and the interval between looks.
+/// How long to wait for a new leader to commit the first entry of its term.
 const FIRST_COMMIT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(5);
 
 impl NodeLink {
-    /// Waits while this node has just been elected, and does not know yet what the leaders before it have kept.
+    /// Blocks while this node is a newly elected leader that has not yet applied the positions saved by earlier
+    /// leaders.
     pub fn wait_for_names(&self) -> Result<(), String> {
         let until = Instant::now() + FIRST_COMMIT;
         let is_new = |status: &Status| status.role == Role::Leader && status.applied.term != status.term;
         while self.get().is_some_and(|node| is_new(&node.status())) {
             if Instant::now() >= until {
                 return Err(
-                    "this node has been elected, and no majority has confirmed its log yet; try again".to_owned()
+                    "this node was just elected leader, and a majority has not confirmed its log yet; try again"
+                        .to_owned(),
                 );
             }
             std::thread::sleep(PAUSE);
@@ -56,14 +60,14 @@ impl SharedPositions for NodeLink {
     }
 
     fn begin_save(&self, term: u64, changed: Positions) -> io::Result<Saving> {
-        let node = self.get().ok_or_else(|| failed("this node is no member"))?;
+        let node = self.get().ok_or_else(|| failed("this node is not a member of the cluster"))?;
         let (answer, answered) = channel();
         let count = changed.len();
         for (name, position) in changed {
             let answer = answer.clone();
             let answer = Box::new(move |proposed| drop(answer.send(proposed)));
             let asked = node.ask(Request::Keep { term, name, position, answer });
-            asked.map_err(|_| failed("the node has too much to do"))?;
+            asked.map_err(|_| failed("the node is overloaded"))?;
         }
         Ok(Box::new(move |patience| wait_for(&answered, count, patience)))
     }
@@ -86,21 +90,22 @@ fn failed(why: &str) -> io::Error {
     io::Error::other(why)
 }
 
-/// Waits until `count` positions are logged.
+/// Waits until `count` positions have been committed.
 fn wait_for(answered: &Receiver<Proposed>, count: usize, patience: Duration) -> io::Result<()> {
     let until = Instant::now() + patience;
     for _ in 0..count {
         let left = until.saturating_duration_since(Instant::now());
         match answered.recv_timeout(left) {
-            // It is logged already.
+            // `Pointless` means that the position is already in the log.
             Ok(Proposed::Replicated(_) | Proposed::Refused(Refused::Pointless(_))) => {}
             Ok(Proposed::Refused(Refused::TooLarge)) => {
-                let message = "there are more names than the cluster keeps; delete unused ones";
+                let message =
+                    "the cluster's limit on durable subscriptions and groups has been reached; delete unused ones";
                 return Err(io::Error::new(io::ErrorKind::QuotaExceeded, message));
             }
-            Ok(Proposed::Refused(Refused::Busy)) => return Err(failed("the cluster has too much to log")),
-            Ok(Proposed::Refused(_) | Proposed::TermLost) => return Err(failed("this node has stopped leading")),
-            Err(_) => return Err(failed("no majority answers")),
+            Ok(Proposed::Refused(Refused::Busy)) => return Err(failed("the cluster's log is overloaded")),
+            Ok(Proposed::Refused(_) | Proposed::TermLost) => return Err(failed("this node is no longer the leader")),
+            Err(_) => return Err(failed("timed out waiting for a majority of the nodes")),
         }
     }
     Ok(())

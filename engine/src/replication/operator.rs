@@ -1,6 +1,7 @@
-//! What operators ask of the cluster, through any of its nodes.
+//! Operator commands for the cluster, which can be run through any node.
 //!
-//! - **Thread**: the caller's, which waits up to [`PATIENCE`] and one more answer.
+//!
+//! - **Thread**: the caller's. A call blocks for up to [`PATIENCE`], plus the time for one more response.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -14,20 +15,22 @@ use serde::{Deserialize, Serialize};
 use super::link::NodeLink;
 use crate::metrics::{ClusterMember, ClusterReport};
 
-/// How long the leader is looked for, and asked again: longer than most elections take.
+/// How long to keep looking for a leader and retrying a request. Longer than most elections take.
 const PATIENCE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(50);
-/// Raft silently gives a transfer up after an election timeout, for which one slow write is enough. It is asked again after this time.
+/// Interval at which a leadership transfer is retried. Raft silently abandons a transfer after one election timeout,
+/// which a single slow write can cause.
 const TRANSFER_AGAIN: Duration = Duration::from_millis(1500);
 
-/// A member, with what it says of itself.
+/// A cluster member and the state that it reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterNodeReport {
-    /// As the node that was asked sees it.
+    /// The member as seen by the queried node.
     #[serde(flatten)]
     pub member: ClusterMember,
-    /// `leader`, `candidate`, `follower` or `learner`; absent, like all below, if the node did not answer.
+    /// `leader`, `candidate`, `follower` or `learner`. If the node did not respond, this is absent and the following
+    /// fields are unset.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub role: Option<String>,
     pub term: u64,
@@ -35,29 +38,29 @@ pub struct ClusterNodeReport {
     pub committed_entry: u64,
     pub applied_entry: u64,
     pub next_offset: u64,
-    /// Of its latest 1,024 writes, with their `fdatasync`.
+    /// The 99th percentile latency of the node's last 1,024 writes, including `fdatasync`, in microseconds.
     pub write_p99_us: u64,
-    /// Of the log up to the entry that was compared.
+    /// Checksum of the node's log up to the compared entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checksum: Option<u32>,
 }
 
-/// All members.
+/// The state of all cluster members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterOverview {
     pub leader: Option<u64>,
-    /// Why no event can be logged now.
+    /// The reason why events cannot currently be written, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
-    /// The last entry that all nodes have applied, if checksums were asked for.
+    /// The last entry that all nodes have applied. Present only if checksums were requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compared_entry: Option<u64>,
     pub nodes: Vec<ClusterNodeReport>,
 }
 
 impl NodeLink {
-    /// Asks all members for their state. Works without a leader.
+    /// Queries the state of all members. Works without a leader.
     pub fn overview(&self) -> ClusterOverview {
         let report = self.report();
         let answers = self.get().map(|handle| handle.operator().ask(&ids(&report), None)).unwrap_or_default();
@@ -70,7 +73,8 @@ impl NodeLink {
         ClusterOverview { leader: report.leader, trouble, compared_entry: None, nodes }
     }
 
-    /// The same with checksums of what all of them have applied.
+    /// Like [`overview`](Self::overview), but also collects each node's checksum of the entries that all nodes have
+    /// applied.
     pub fn compare(&self) -> Result<ClusterOverview, String> {
         self.member()?;
         let mut overview = self.overview();
@@ -87,27 +91,27 @@ impl NodeLink {
         Ok(overview)
     }
 
-    /// Logs an entry without events, and gives the time that it took.
+    /// Commits an empty entry and returns how long that took.
     pub fn probe(&self) -> Result<Duration, String> {
         let begun = Instant::now();
         self.ask_leader(&What::Probe(true)).map_err(message)?;
         Ok(begun.elapsed())
     }
 
-    /// Lets a new node receive the log. It does no harm if the cluster has it.
+    /// Adds a node as a learner. Does nothing if it is already a member.
     pub fn add(&self, node: u64, address: String) -> Result<(), String> {
         let handle = self.member()?;
         let directory = handle.operator().newcomer(node, &address)?;
         let status = handle.status();
         let known = status.members.get(&node);
-        // A node that has lost its disk has another directory, and is not the member.
+        // A node that has lost its disk has a new directory ID, and does not count as the same member.
         if known.is_some_and(|member| (member.directory, &member.address) == (directory, &address)) {
             return Ok(());
         }
         self.ask_leader(&What::Add(Newcomer { node, address, directory })).map_err(message)
     }
 
-    /// Gives a node a vote. False: it has not caught up yet.
+    /// Promotes a learner to voter. Returns `false` if it has not caught up yet.
     pub fn promote(&self, node: u64) -> Result<bool, String> {
         if self.report().members.iter().any(|member| member.node == node && member.votes) {
             return Ok(true);
@@ -119,29 +123,31 @@ impl NodeLink {
         }
     }
 
-    /// Takes a node out, and waits until the others remember it through a power cut. Before that they may need its vote.
+    /// Removes a node, and waits until the removal is durable on the other nodes. Until then, they may still need its
+    /// vote after a power failure.
     pub fn remove(&self, node: u64) -> Result<(), String> {
         if self.report().node == node {
             return Err(format!(
-                "this is node {node}, which would not learn that it is out: run the command on another node"
+                "this is node {node}, which cannot confirm its own removal: run the command on another node"
             ));
         }
         let removal = What::Remove(node);
         self.ask_leader(&removal).map_err(message)?;
         match self.ask_leader(&removal) {
-            // The others remember it, or it was added again in between.
+            // The removal is durable, or the node was added again in the meantime.
             Err(Objection::Refused(_)) | Ok(()) => Ok(()),
             Err(Objection::Later(why)) => Err(format!(
-                "node {node} is out, but may still be needed after a power cut ({why}): let it run, and look at `eventstream cluster status`"
+                "node {node} was removed, but may still be needed after a power failure ({why}): leave it \
+                 running, and check `eventstream cluster status`"
             )),
         }
     }
 
-    /// Lets another node lead, or this one. Gives the new leader.
+    /// Transfers leadership to node `to`, or to any other node if `to` is `None`. Returns the new leader.
     pub fn transfer_lead(&self, to: Option<u64>) -> Result<u64, String> {
         let before = self.report().leader;
         if to.is_some() && to == before {
-            return Err(format!("node {} leads already", to.unwrap_or_default()));
+            return Err(format!("node {} is already the leader", to.unwrap_or_default()));
         }
         let transfer = What::TransferLead(to.unwrap_or(0));
         self.ask_leader(&transfer).map_err(message)?;
@@ -150,9 +156,9 @@ impl NodeLink {
             let report = self.report();
             let other = report.leader.filter(|leader| Some(*leader) != before);
             if other.is_some_and(|leader| to.is_none_or(|to| to == leader)) || begun.elapsed() >= PATIENCE {
-                return other.ok_or_else(|| "no other node has taken the lead".to_owned());
+                return other.ok_or_else(|| "no other node has become the leader".to_owned());
             }
-            // Events wait during each attempt, so a node that is away gets only one.
+            // Each attempt delays events, so do not retry if the target is unreachable.
             let may_lead = |node| to.map_or(Some(node) != before, |to| to == node);
             let is_there =
                 report.members.iter().any(|member| member.votes && member.connected && may_lead(member.node));
@@ -170,7 +176,7 @@ impl NodeLink {
         })
     }
 
-    /// Asks the leader, whichever node that is, until it decides.
+    /// Sends a request to the current leader, and retries until it is accepted, refused or times out.
     fn ask_leader(&self, what: &What) -> Result<(), Objection> {
         let handle = self.member().map_err(Objection::Refused)?;
         let until = Instant::now() + PATIENCE;
@@ -180,7 +186,7 @@ impl NodeLink {
                     Some((_, Ok(_))) => return Ok(()),
                     Some((_, Err(Objection::Later(why)))) => format!("node {leader}: {why}"),
                     Some((_, Err(refused))) => return Err(refused),
-                    None => "this node is ending".to_owned(),
+                    None => "this node is shutting down".to_owned(),
                 },
                 None => "there is no leader".to_owned(),
             };
@@ -222,7 +228,7 @@ fn node_report(member: &ClusterMember, answer: Result<NodeState, Objection>) -> 
     }
 }
 
-/// Why no node leads, as far as can be told from here.
+/// Explains why there is no leader, based on what this node can observe.
 fn without_leader(nodes: &[ClusterNodeReport]) -> String {
     let voters = nodes.iter().filter(|node| node.member.votes);
     let (there, away): (Vec<_>, Vec<_>) = voters.partition(|node| node.role.is_some());
@@ -230,16 +236,20 @@ fn without_leader(nodes: &[ClusterNodeReport]) -> String {
     if there.len() >= needed {
         return match nodes.iter().find(|node| node.role.as_deref() == Some("leader")) {
             Some(leader) => {
-                format!("node {} leads, but does not reach this node, or has removed it", leader.member.node)
+                format!("node {} is the leader, but cannot reach this node or has removed it", leader.member.node)
             }
-            None => "there is no leader: an election is under way".to_owned(),
+            None => "there is no leader: an election is in progress".to_owned(),
         };
     }
     let away: Vec<String> = away
         .iter()
         .map(|node| format!("node {}: {}", node.member.node, node.member.trouble.as_deref().unwrap_or_default()))
         .collect();
-    format!("there is no leader: {needed} voting nodes are needed, and {} answer ({})", there.len(), away.join("; "))
+    format!(
+        "there is no leader: {needed} voting nodes are needed, but only {} responded ({})",
+        there.len(),
+        away.join("; ")
+    )
 }
 
 #[cfg(test)]
@@ -260,7 +270,8 @@ mod tests {
         let two_away = [node(1, None), node(2, Some("connection refused")), node(3, Some("no route"))];
         assert_eq!(
             without_leader(&two_away),
-            "there is no leader: 2 voting nodes are needed, and 1 answer (node 2: connection refused; node 3: no route)"
+            "there is no leader: 2 voting nodes are needed, but only 1 responded (node 2: connection refused; \
+             node 3: no route)"
         );
     }
 }

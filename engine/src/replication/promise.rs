@@ -1,10 +1,10 @@
-//! Answers of the cluster's threads to an agent.
+//! One-shot replies from the cluster's threads to an agent.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 use crate::runtime::waker::Waker;
 
-/// Where answers arrive, each with its key.
+/// A channel that receives replies, each tagged with its key.
 pub struct Answers<K, T> {
     sender: Sender<(K, Option<T>)>,
     pub receiver: Receiver<(K, Option<T>)>,
@@ -12,19 +12,20 @@ pub struct Answers<K, T> {
 }
 
 impl<K, T> Answers<K, T> {
-    /// `waker` is that of the agent's runner.
+    /// Creates the channel. `waker` wakes the agent's runner when a reply arrives.
     pub fn new(waker: Waker) -> Self {
         let (sender, receiver) = channel();
         Self { sender, receiver, waker }
     }
 
-    /// Expects one answer.
+    /// Creates the sender for one reply, tagged with `key`.
     pub fn promise(&self, key: K) -> Promise<K, T> {
         Promise { sender: self.sender.clone(), key: Some(key), waker: self.waker.clone() }
     }
 }
 
-/// Gives one answer. Dropped, it gives `None`: the node has ended, or took no request.
+/// Sends a single reply. If it is dropped instead, it sends `None`, which means that the node has stopped or did not
+/// accept the request.
 pub struct Promise<K, T> {
     sender: Sender<(K, Option<T>)>,
     key: Option<K>,
@@ -38,7 +39,7 @@ impl<K, T> Promise<K, T> {
 
     fn send(&mut self, answer: Option<T>) {
         if let Some(key) = self.key.take() {
-            // The agent may have ended.
+            // Ignore the error, because the agent may have stopped.
             let _ = self.sender.send((key, answer));
             self.waker.wake();
         }

@@ -1,9 +1,13 @@
-//! Hands the records of the lane's worker to raft, and tells the worker what became of them.
+//! The proposer agent. It submits the replication worker's records to raft, and reports their outcomes to the worker.
 //!
-//! - **Thread**: the cluster's. **In**: batches of records; the node's answers. **Out**: entries; an outcome for each record, in order.
-//! - **Overload**: it has a bounded number of bytes with the node. The worker's feed then fills, and the worker stops.
-//! - **Invariant**: an entry is proposed only in the term of the claims on its events. What is not logged for any other reason than its size is
-//!   given back.
+//!
+//! - **Thread**: the replication runner.
+//! - **Input**: batches of records, and the node's responses.
+//! - **Output**: raft entries, and an outcome for each record, in order.
+//! - **Overload**: the number of bytes in flight at the node is bounded. At the limit, the worker's feed fills up and
+//!   the worker pauses.
+//! - **Invariant**: an entry is proposed only in the term in which its events were claimed. Events that fail to commit
+//!   are returned to their node, unless they were too large.
 
 use std::collections::VecDeque;
 
@@ -18,26 +22,27 @@ use crate::runtime::clock::Nanos;
 use crate::runtime::waker::Waker;
 use crate::storage::{LogConsumer, LogOutcome, Settled, entries_of};
 
-/// The least size of an entry that each node has to take.
+/// Lower bound for the maximum entry size. Every node must accept entries of this size.
 pub const ENTRY_BYTES_MIN: usize = 256 << 10;
-/// Bytes of records that the node has not answered for. More would make each event wait longer and fill no disk better.
+/// Maximum number of proposed bytes awaiting a response. A higher limit would add latency without improving disk
+/// throughput.
 const UNANSWERED_BYTES: usize = 8 << 20;
 
-/// Records of one entry.
+/// A proposed raft entry whose outcome has not been reported to the worker yet.
 struct Open {
     events: u32,
     bytes: usize,
     outcome: Option<LogOutcome>,
 }
 
-/// The agent.
+/// The agent that proposes records to raft.
 pub struct Proposer {
     feed: LogConsumer,
     node: NodeLink,
     lane: Lane,
-    /// The largest entry.
+    /// Maximum size of a raft entry.
     entry_bytes_max: usize,
-    /// In the order of their records, from `first` on.
+    /// The proposed entries, in record order. The front entry has the number `first`.
     open: VecDeque<Open>,
     first: u64,
     unanswered_bytes: usize,
@@ -45,13 +50,13 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// `waker` is that of this agent's runner.
+    /// Creates the agent. `waker` wakes this agent's runner.
     pub fn new(feed: LogConsumer, node: NodeLink, lane: Lane, entry_bytes_max: usize, waker: Waker) -> Self {
         let (open, first, unanswered_bytes) = (VecDeque::new(), 0, 0);
         Self { feed, node, lane, entry_bytes_max, open, first, unanswered_bytes, answers: Answers::new(waker) }
     }
 
-    /// Takes the node's answers, and tells the worker in the order of its records.
+    /// Processes the node's responses, and reports the outcomes to the worker in record order.
     fn settle(&mut self) -> usize {
         while let Ok((number, proposed)) = self.answers.receiver.try_recv() {
             let outcome = match proposed {
@@ -70,14 +75,14 @@ impl Proposer {
             self.first += 1;
             self.unanswered_bytes -= bytes;
             let pushed = self.feed.settled.push(Settled { count: events, kept });
-            debug_assert!(pushed.is_ok(), "no more is outstanding than the ring has room for");
+            debug_assert!(pushed.is_ok(), "the ring has capacity for all outstanding entries");
             count += events as usize;
         }
         self.feed.settled.publish();
         count
     }
 
-    /// Proposes what the worker has handed over.
+    /// Proposes the records that the worker has submitted.
     fn propose(&mut self) -> usize {
         let mut count = 0;
         while self.unanswered_bytes < UNANSWERED_BYTES
@@ -91,7 +96,7 @@ impl Proposer {
                 count += events as usize;
                 let answer = Box::new(move |proposed| promise.keep(proposed));
                 let request = Request::Propose { term, records: records.to_vec(), events, answer };
-                // Without a node, or room for the request, the promise is dropped, and the events go back.
+                // If the node has not started or its queue is full, the promise is dropped and the events are returned.
                 let _ = self.node.get().map(|handle| handle.ask(request));
             }
             self.feed.give_back(batch);

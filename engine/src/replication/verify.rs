@@ -1,6 +1,9 @@
-//! One step of `cluster verify`: every node reads the same range of entries from its disk, and the checksums are compared.
+//! One step of `cluster verify`: every node reads the same range of entries from its disk, and the checksums are
+//! compared.
 //!
-//! - **Thread**: the caller's, which waits for the nodes. A step covers a bounded number of bytes, so the command takes many.
+//!
+//! - **Thread**: the caller's, which blocks until the nodes respond. Each step covers a bounded number of bytes, so the
+//!   command runs many steps.
 
 use eventstream_cluster::transport::Objection;
 use eventstream_cluster::transport::wire::ReadRange;
@@ -11,7 +14,7 @@ use super::link::NodeLink;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifyStep {
-    /// The nodes that were to read in this step.
+    /// The result of each node that took part in this step.
     pub nodes: Vec<(u64, NodeRead)>,
     /// The entry at which the next step begins. `None` after the last one.
     pub next: Option<u64>,
@@ -32,7 +35,7 @@ pub enum NodeRead {
 }
 
 impl NodeLink {
-    /// Verifies entries from `from` on, and none after `until`. Only `nodes` take part.
+    /// Verifies the next range of entries on `nodes`, starting at `from` and ending no later than `until`.
     pub fn verify(&self, nodes: &[u64], from: u64, until: u64) -> Result<VerifyStep, String> {
         let operator = self.get().ok_or("this node is not a member of a cluster yet")?.operator();
         let failed = |(Objection::Later(why) | Objection::Refused(why))| NodeRead::Failed(why);
@@ -52,7 +55,7 @@ impl NodeLink {
             let read = match state.map(|state| state.read) {
                 Err(objection) => failed(objection),
                 Ok(None) => NodeRead::Unsupported,
-                // Retention has deleted the start of the range meanwhile.
+                // Retention deleted the start of the range in the meantime.
                 Ok(Some(read)) if read.first != first || read.last < first => continue,
                 Ok(Some(read)) => {
                     last = last.min(read.last);
@@ -69,7 +72,8 @@ impl NodeLink {
     }
 }
 
-/// Returns the next range that each node has either completely or not at all. `kept`: each node with its first and last entry.
+/// Returns the next range of entries that each node stores either completely or not at all. `kept` lists each node with
+/// its first and last entry.
 fn next_range(kept: &[(u64, u64, u64)], from: u64, until: u64) -> Option<(u64, u64)> {
     let left = || kept.iter().filter(|(_, oldest, applied)| *applied >= from.max(*oldest));
     let first = left().map(|(_, oldest, _)| from.max(*oldest)).min().filter(|first| *first <= until)?;
