@@ -7,7 +7,7 @@ use std::{env, fs, io};
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=build.rs");
-    // A cross build brings its own libraries.
+    // A cross build supplies its own libraries.
     if let Ok(directory) = env::var("OUT_DIR")
         && env::var("TARGET") == env::var("HOST")
     {

@@ -1,19 +1,20 @@
-//! Bytes that nobody chose, for the decoders that strangers reach: valid samples, damaged in a few places.
+//! A mutation fuzzer for the decoders that unauthenticated clients can reach. It corrupts valid samples in a few
+//! places.
 //!
-//! An ordinary test run tries the same inputs each time, for a second or two. Two variables change that:
+//! By default, each test runs the same inputs every time, for a second or two. Two environment variables override this:
 //!
 //! ```sh
-//! FUZZ_SECONDS=600 cargo test --package eventstream --lib fuzzed     # new inputs, for so long in each test
-//! FUZZ_SEED=4711 cargo test --package eventstream --lib fuzzed       # the input that a failed test has named
+//! FUZZ_SECONDS=600 cargo test --package eventstream --lib fuzzed     # run each test on new inputs for 600 s
+//! FUZZ_SEED=4711 cargo test --package eventstream --lib fuzzed       # rerun the input that a failed test printed
 //! ```
 //!
-//! The parser of frames has a fuzzer of its own, which sees what its inputs reach: `tests/fuzz`.
+//! The frame parser has a separate, coverage-guided fuzzer in `tests/fuzz`.
 
 use std::time::{Duration, Instant, SystemTime};
 
 use fastrand::Rng;
 
-/// Text that decoders look for.
+/// Tokens that are significant to the decoders.
 const WORDS: [&[u8]; 16] = [
     b"\r\n",
     b"\n",
@@ -32,23 +33,24 @@ const WORDS: [&[u8]; 16] = [
     b"1e999",
     b"\xff\xfe",
 ];
-/// Numbers at which lengths go wrong.
+/// Boundary values for length fields.
 const NUMBERS: [u32; 12] = [0, 1, 2, 3, 0x7f, 0xff, 0x7fff, 0xffff, 0x1_0000, 0x7fff_ffff, 0x8000_0000, u32::MAX];
 
-/// Names the input of a test that fails.
+/// Prints the seed of the current input if the test panics.
 struct Seed(u64);
 
 impl Drop for Seed {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("this input is that of FUZZ_SEED={}", self.0);
+            eprintln!("to reproduce this input, set FUZZ_SEED={}", self.0);
         }
     }
 }
 
-/// Gives `check` `count` inputs, unless the variables say otherwise.
+/// Calls `check` with `count` mutated samples, unless `FUZZ_SEED` or `FUZZ_SECONDS` is set.
 pub fn inputs(count: u64, samples: &[Vec<u8>], mut check: impl FnMut(&[u8], &mut Rng)) {
-    let variable = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
+    let variable =
+        |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("the variable must be a number"));
     let mut run = |number| {
         let seed = Seed(number);
         let mut random = Rng::with_seed(seed.0);
@@ -58,7 +60,7 @@ pub fn inputs(count: u64, samples: &[Vec<u8>], mut check: impl FnMut(&[u8], &mut
     if let Some(seed) = variable("FUZZ_SEED") {
         run(seed);
     } else if let Some(seconds) = variable("FUZZ_SECONDS") {
-        let first = SystemTime::UNIX_EPOCH.elapsed().expect("a clock").as_micros() as u64;
+        let first = SystemTime::UNIX_EPOCH.elapsed().expect("the clock is after the Unix epoch").as_micros() as u64;
         let end = Instant::now() + Duration::from_secs(seconds);
         let tried = (first..).take_while(|_| Instant::now() < end).map(&mut run).count();
         println!("{tried} inputs");

@@ -1,4 +1,4 @@
-//! EventStreamCore: an event streaming engine for UDP floods and ordinary TCP clients.
+//! EventStreamCore: an event streaming engine for high-rate UDP traffic and ordinary TCP clients.
 //!
 //! | module | use it to |
 //! |---|---|
@@ -35,14 +35,14 @@
 //! let mut events = engine.control().events(Subscription::to("sensor/#"))?;
 //! engine.control().publisher()?.publish(Message::new("sensor/temp", "23.5"))?.wait()?;
 //!
-//! let Some(Ok(Item::Event(event))) = events.next() else { panic!("the engine has ended") };
+//! let Some(Ok(Item::Event(event))) = events.next() else { panic!("the engine has stopped") };
 //! assert_eq!((event.topic.as_str(), event.payload.as_slice()), ("sensor/temp", &b"23.5"[..]));
 //! assert!(engine.drain().ledger.balanced);
 //! # Ok(())
 //! # }
 //! ```
 #![forbid(unsafe_code)]
-// Parts of `admin` and `server` serve only the commands.
+// Parts of `admin` and `server` are used only by the CLI.
 #![cfg_attr(not(feature = "cli"), allow(dead_code, unused_imports))]
 
 #[deny(missing_docs)]

@@ -1,5 +1,5 @@
-//! Publishing from the process that the engine runs in: as a client of its TCP port, so that acknowledgements, back-pressure and the
-//! ledger are those of every other client.
+//! Publishes events from the process that embeds the engine. The publisher is an ordinary TCP client, so
+//! acknowledgements, backpressure and the ledger work as they do for any other client.
 //!
 //! ```no_run
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -26,21 +26,22 @@ use eventstream_client::Endpoint;
 use crate::server::access::Token;
 use crate::server::{Accepted, Handover};
 
-/// How long it takes at most to find out that the engine has ended.
+/// How long the publisher tries to reconnect before it concludes that the engine has stopped.
 const GIVE_UP_AFTER: Duration = Duration::from_millis(500);
 
-/// Where a port of this process is reached from within.
+/// Returns the address at which this process can connect to its own listener.
 pub(crate) fn own_address(listening: IpAddr, port: u16) -> SocketAddr {
     let address = match listening {
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
-        // It listens for IPv4 as well, which every host has.
+        // The IPv6 wildcard also accepts IPv4, which is available on every host.
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
         address => address,
     };
     SocketAddr::new(address, port)
 }
 
-/// `handover`: the way to a TCP agent whose port takes TLS clients only. `token`: that of this process, where clients need an identity.
+/// Connects an in-process publisher. If the TCP port requires TLS, `handover` passes a socket directly to a TCP agent.
+/// `token` authenticates this process if access control is enabled.
 pub(crate) fn publisher(
     address: SocketAddr,
     handover: Option<&Handover>,
@@ -57,7 +58,7 @@ pub(crate) fn publisher(
         theirs.set_nonblocking(true)?;
         match handover.give(Accepted { socket: theirs.into(), origin: None }) {
             true => Ok(ours),
-            false => Err(io::Error::new(io::ErrorKind::ConnectionRefused, "the engine has ended or is overloaded")),
+            false => Err(io::Error::new(io::ErrorKind::ConnectionRefused, "the engine has stopped or is overloaded")),
         }
     };
     Publisher::within_process(connect, options)

@@ -1,4 +1,4 @@
-//! Released paths of items that have moved.
+//! Keeps the old public paths of items that have moved.
 
 /// The engine's states, and the controller that switches between them.
 pub mod control {

@@ -1,4 +1,4 @@
-//! The storage crate, and its options as derived from the configuration.
+//! Re-exports the storage crate, and derives its options from the configuration.
 
 pub use eventstream_storage::*;
 
