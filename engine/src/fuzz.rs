@@ -54,7 +54,7 @@ pub fn inputs(count: u64, samples: &[Vec<u8>], mut check: impl FnMut(&[u8], &mut
     let mut run = |number| {
         let seed = Seed(number);
         let mut random = Rng::with_seed(seed.0);
-        let input = damaged(samples, &mut random);
+        let input = mutate(samples, &mut random);
         check(&input, &mut random);
     };
     if let Some(seed) = variable("FUZZ_SEED") {
@@ -69,7 +69,7 @@ pub fn inputs(count: u64, samples: &[Vec<u8>], mut check: impl FnMut(&[u8], &mut
     }
 }
 
-fn damaged(samples: &[Vec<u8>], random: &mut Rng) -> Vec<u8> {
+fn mutate(samples: &[Vec<u8>], random: &mut Rng) -> Vec<u8> {
     let mut bytes = random.choice(samples).unwrap().clone();
     for _ in 0..random.usize(..6) {
         let at = random.usize(..=bytes.len());

@@ -37,7 +37,7 @@ pub use crate::runtime::State;
 pub use crate::storage::format::LetterQueue;
 pub use crate::storage::letters::LetterFilter;
 pub use crate::storage::{LetterControl, ReplayOrder, ReplayStatus};
-use control::{Shared, control_loop};
+use control::{ControlPlane, control_loop};
 
 /// The error returned when the engine fails to start.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub struct EngineBuilder<F> {
 /// A running engine. Dropping it without calling [`drain`](Engine::drain) stops the threads and loses the events in
 /// flight.
 pub struct Engine {
-    shared: Arc<Shared>,
+    shared: Arc<ControlPlane>,
     control: Option<JoinHandle<()>>,
 }
 
@@ -87,7 +87,7 @@ impl Engine {
     /// In debug builds, panics if all events completed but a frame slot was not returned to its pool. This indicates a
     /// bug. The log identifies the slot.
     pub fn drain(mut self) -> Report {
-        let drained = self.shared.by_control(Shared::drain);
+        let drained = self.shared.on_control_thread(ControlPlane::drain);
         self.stop_control();
         debug_assert!(drained.lost_slots == 0, "{} frame slots leaked", drained.lost_slots);
         drained.report
@@ -104,7 +104,7 @@ impl Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        self.shared.by_control(Shared::abandon);
+        self.shared.on_control_thread(ControlPlane::abandon);
         self.stop_control();
     }
 }
@@ -186,9 +186,9 @@ impl<F: HandlerFactory> EngineBuilder<F> {
             );
         }
         let parts = control::Parts { config, plan, clock, run_id, nic, napi, state, built, tls, admin_tls, access };
-        let (errands, for_control) = std::sync::mpsc::channel();
-        let shared = Arc::new(Shared::new(parts, errands));
-        let control = control_loop::spawn(shared.clone(), for_control)?;
+        let (tasks, task_receiver) = std::sync::mpsc::channel();
+        let shared = Arc::new(ControlPlane::new(parts, tasks));
+        let control = control_loop::spawn(shared.clone(), task_receiver)?;
         let engine = Engine { shared, control: Some(control) };
         if !self.holds_clients {
             engine.control().admit_clients();

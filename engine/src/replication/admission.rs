@@ -22,7 +22,7 @@ use eventstream_cluster::{Claim, EventId, Role};
 
 use super::batch::{EXPIRED, Statuses};
 use super::id_scope::IdScope;
-use super::link::{Lane, NodeLink};
+use super::link::{NodeLink, PipelineState};
 use super::promise::Answers;
 use crate::acks::{Ack, AckStatus, Ended, FORWARDED};
 use crate::frame::{FLAG_ACK, FLAG_ID, FrameView, LENGTH_BYTES, ParsedFrame, Parser, Shape, UNNAMED_TOPICS};
@@ -56,13 +56,13 @@ pub struct AdmissionSpec {
     pub acks: Vec<spsc::Consumer<Ack>>,
     /// Maximum number of events in flight at the worker. Each ack ring must have at least this capacity.
     pub places: u32,
-    pub lane: Lane,
+    pub pipeline: PipelineState,
     /// The waker of this agent's runner.
     pub waker: Waker,
 }
 
 /// A batch that has not been responded to yet.
-struct Open {
+struct OpenBatch {
     /// The forwarded request, or `None` once the batch has been returned to its node.
     forwarded: Option<Forwarded>,
     frames: Vec<ParsedFrame>,
@@ -75,7 +75,7 @@ struct Open {
     claim_at: Nanos,
 }
 
-impl Open {
+impl OpenBatch {
     fn id(&self, event: usize, scope: &IdScope) -> Option<EventId> {
         let (frame, events) = (self.frames.get(event)?, &self.forwarded.as_ref()?.events);
         let body = events.get(frame.offset as usize..(frame.offset + frame.length) as usize)?;
@@ -91,7 +91,7 @@ impl Open {
 }
 
 /// An outstanding claim request: the ids, their batch, and their indexes within it.
-struct Claiming {
+struct ClaimRequest {
     batch: u64,
     events: Vec<u32>,
     ids: Vec<EventId>,
@@ -102,12 +102,12 @@ pub struct Admission {
     spec: AdmissionSpec,
     forwarded: Option<ForwardedEvents>,
     /// The open batches, in order. The front batch has the number `first`.
-    open: VecDeque<Open>,
+    open: VecDeque<OpenBatch>,
     first: u64,
     /// The batch number and event index of each event at the worker, indexed by ordinal.
     places: Vec<(u64, u32)>,
     free: Vec<u32>,
-    claims: Answers<Claiming, Vec<Claim>>,
+    claims: Answers<ClaimRequest, Vec<Claim>>,
     /// Claims that still have to be released to the node, with their terms.
     releases: Vec<(u64, Vec<EventId>)>,
     waiting_events: u64,
@@ -145,11 +145,11 @@ impl Admission {
     }
 
     /// Opens newly arrived batches. Returns the number of events in them.
-    fn take_in(&mut self) -> usize {
+    fn receive_batches(&mut self) -> usize {
         self.forwarded = self.forwarded.take().or_else(|| self.spec.forwarded.try_recv().ok());
         let mut count = 0;
         while self.open.len() < OPEN_MAX
-            && !self.spec.lane.is_closed()
+            && !self.spec.pipeline.is_closed()
             && let Some(forwarded) = self.forwarded.as_mut().and_then(ForwardedEvents::try_recv)
         {
             let mut frames = Vec::new();
@@ -172,7 +172,7 @@ impl Admission {
             let term = status.filter(|status| status.role == Role::Leader).map(|status| status.term);
             let have_ids = frames.iter().map(|frame| frame.shape.has(FLAG_ID));
             let progress = BatchProgress::new(have_ids, term.unwrap_or_default());
-            self.open.push_back(Open {
+            self.open.push_back(OpenBatch {
                 forwarded: Some(forwarded),
                 frames,
                 progress,
@@ -181,7 +181,7 @@ impl Admission {
                 is_claiming: false,
                 claim_at: 0,
             });
-            if term.is_some() { self.claim(self.open.len() - 1) } else { self.give_up(self.open.len() - 1) }
+            if term.is_some() { self.claim(self.open.len() - 1) } else { self.return_batch(self.open.len() - 1) }
         }
         count
     }
@@ -189,7 +189,7 @@ impl Admission {
     /// Claims the ids of a batch's events. Events without an id need no claim.
     fn claim(&mut self, at: usize) {
         let (Some(batch), Some(handle)) = (self.open.get_mut(at), self.spec.node.get()) else { return };
-        let mut claiming = Claiming { batch: self.first + at as u64, events: Vec::new(), ids: Vec::new() };
+        let mut claiming = ClaimRequest { batch: self.first + at as u64, events: Vec::new(), ids: Vec::new() };
         for (event, id) in
             batch.progress.at(Stage::Unclaimed).filter_map(|event| Some((event, batch.id(event, &self.spec.scope)?)))
         {
@@ -208,9 +208,9 @@ impl Admission {
     }
 
     /// Processes the responses to claim requests.
-    fn hear_claims(&mut self) -> usize {
+    fn process_claims(&mut self) -> usize {
         let mut count = 0;
-        while let Ok((Claiming { batch: number, events, ids }, claims)) = self.claims.receiver.try_recv() {
+        while let Ok((ClaimRequest { batch: number, events, ids }, claims)) = self.claims.receiver.try_recv() {
             let at = number.checked_sub(self.first).map_or(usize::MAX, |at| at as usize);
             let batch = self.open.get_mut(at).filter(|batch| batch.forwarded.is_some());
             let Some(batch) = batch else {
@@ -248,14 +248,14 @@ impl Admission {
             self.counters.add(Counter::EVENTS_RETURNED, expired);
             self.counters.add(Counter::NODE_EVENTS_ENDED, duplicates + expired);
             if !is_leading {
-                self.give_up(at);
+                self.return_batch(at);
             }
         }
         count
     }
 
     /// Returns a batch to the node that sent it. Events that are already at the worker still complete there.
-    fn give_up(&mut self, at: usize) {
+    fn return_batch(&mut self, at: usize) {
         let Some(batch) = self.open.get_mut(at) else { return };
         let claimed =
             batch.progress.at(Stage::Admitted).filter_map(|event| batch.id(event, &self.spec.scope)).collect();
@@ -276,7 +276,7 @@ impl Admission {
             let batch = &self.open[at];
             let Some(forwarded) = &batch.forwarded else { continue };
             if !forwarded.is_wanted() {
-                self.give_up(at);
+                self.return_batch(at);
                 continue;
             }
             let admitted: Vec<usize> = batch.progress.at(Stage::Admitted).collect();
@@ -298,12 +298,12 @@ impl Admission {
     fn push_events(&mut self, at: usize, admitted: &[usize]) -> bool {
         let Self { spec, open, places, free, first, .. } = self;
         let (batch, count) = (&mut open[at], admitted.len());
-        let is_other_term = spec.lane.term() != batch.progress.term() && free.len() < places.len();
+        let is_other_term = spec.pipeline.term() != batch.progress.term() && free.len() < places.len();
         if is_other_term || free.len() < count || spec.ring.room(count) < count {
             return false;
         }
         let (Some(forwarded), Some(mut slot)) = (&batch.forwarded, spec.pool.acquire()) else { return false };
-        spec.lane.set_term(batch.progress.term());
+        spec.pipeline.set_term(batch.progress.term());
         let bytes = spec.pool.bytes_mut(&mut slot);
         bytes[..forwarded.events.len()].copy_from_slice(&forwarded.events);
         let ordinals = free.split_off(free.len() - count);
@@ -330,7 +330,7 @@ impl Admission {
     }
 
     /// Processes the acks from the worker and the dead letter agent.
-    fn hear(&mut self) -> usize {
+    fn process_acks(&mut self) -> usize {
         let mut count = 0;
         for link in 0..self.spec.acks.len() {
             while let Some(Ack { ordinal, id, told, .. }) = self.spec.acks[link].take() {
@@ -345,7 +345,7 @@ impl Admission {
                     self.releases.push((batch.progress.term(), vec![id]));
                 }
                 if told == AckStatus::RETURNED {
-                    self.give_up(at);
+                    self.return_batch(at);
                 }
             }
             self.spec.acks[link].release();
@@ -399,9 +399,9 @@ impl Agent for Admission {
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
         self.now = cycle.now;
         off_data_path(|| {
-            let mut work = self.hear() + self.hear_claims();
+            let mut work = self.process_acks() + self.process_claims();
             self.claim_again();
-            work += self.take_in() + self.push();
+            work += self.receive_batches() + self.push();
             self.answer();
             self.release();
             work

@@ -20,7 +20,7 @@ use eventstream_cluster::transport::Arrival;
 
 use super::batch::{BATCH_BYTES, EXPIRED, Statuses, frame_bytes, frames_of, push_frame};
 use super::input_clock::{Date, InputClock};
-use super::link::{Lane, NodeLink};
+use super::link::{NodeLink, PipelineState};
 use super::promise::Answers;
 use crate::acks::{AckRequest, AckSender, AckStatus};
 use crate::frame::{Class, FLAG_ACK, LENGTH_BYTES, ParsedFrame, Parser, Shape};
@@ -52,7 +52,7 @@ pub struct ForwardingSpec {
     pub rings: Vec<spsc::Consumer<Event>>,
     pub frames: Frames,
     pub node: NodeLink,
-    pub lane: Lane,
+    pub pipeline: PipelineState,
     pub acks: AckSender,
     pub dead_letters: DeadLetterSender,
     /// The frame pool for events that are dead-lettered.
@@ -79,13 +79,13 @@ struct Batch {
 }
 
 impl Batch {
-    fn close(self) -> Sending {
-        Sending { frames: self.frames.into(), requests: self.requests, date: self.date, is_expired: false }
+    fn close(self) -> ClosedBatch {
+        ClosedBatch { frames: self.frames.into(), requests: self.requests, date: self.date, is_expired: false }
     }
 }
 
 /// A closed batch that is queued for the node or awaiting a response.
-struct Sending {
+struct ClosedBatch {
     frames: Bytes,
     requests: Vec<Option<AckRequest>>,
     date: Date,
@@ -99,17 +99,17 @@ pub struct Forwarding {
     releaser: Releaser,
     filling: Batch,
     /// Batches that the node has not accepted yet, oldest first.
-    queued: VecDeque<Sending>,
+    queued: VecDeque<ClosedBatch>,
     input_clock: InputClock,
     log_time_ns: u64,
     /// The sent batches, in order. The front batch has the number `first`. An entry becomes `None` when its response
     /// arrives.
-    sent: VecDeque<Option<Sending>>,
+    sent: VecDeque<Option<ClosedBatch>>,
     first: u64,
     /// Number of batches in `sent` that are awaiting a response.
     unanswered: usize,
     /// Batches to dead-letter, each with the index of the next event to process.
-    given_up: VecDeque<(Sending, usize)>,
+    abandoned: VecDeque<(ClosedBatch, usize)>,
     answers: Answers<u64, Bytes>,
     /// Total size of all events that this agent holds.
     held_bytes: usize,
@@ -133,7 +133,7 @@ impl Forwarding {
             sent: VecDeque::new(),
             first: 0,
             unanswered: 0,
-            given_up: VecDeque::new(),
+            abandoned: VecDeque::new(),
             held_bytes: 0,
             held_events: 0,
             held: Arc::default(),
@@ -153,7 +153,7 @@ impl Forwarding {
     }
 
     /// Copies events from the rings into batches until the buffer is full. Their slots are released immediately.
-    fn take_in(&mut self, date: Date) -> usize {
+    fn read_rings(&mut self, date: Date) -> usize {
         let mut count = 0;
         for ring in 0..self.spec.rings.len() {
             for _ in 0..self.spec.rings[ring].available(BURST) {
@@ -190,7 +190,7 @@ impl Forwarding {
     }
 
     /// Submits queued batches to the node until its queue is full.
-    fn offer(&mut self) {
+    fn submit(&mut self) {
         while let Some(handle) = self.spec.node.get()
             && let Some(batch) = self.queued.pop_front()
         {
@@ -206,7 +206,7 @@ impl Forwarding {
     }
 
     /// Processes the leader's responses. Returns the number of events that completed.
-    fn hear(&mut self) -> usize {
+    fn process_responses(&mut self) -> usize {
         let mut count = 0;
         while let Ok((number, answer)) = self.answers.receiver.try_recv() {
             // A batch that the node refused has no entry in `sent`, so its dropped promise is ignored here before the
@@ -216,7 +216,7 @@ impl Forwarding {
             self.unanswered -= 1;
             match answer {
                 Some(answer) => count += self.end(batch, &answer),
-                None => self.given_up.push_back((batch, 0)),
+                None => self.abandoned.push_back((batch, 0)),
             }
         }
         while self.sent.pop_front_if(|sent| sent.is_none()).is_some() {
@@ -225,7 +225,7 @@ impl Forwarding {
         count
     }
 
-    fn end(&mut self, batch: Sending, answer: &[u8]) -> usize {
+    fn end(&mut self, batch: ClosedBatch, answer: &[u8]) -> usize {
         let events = batch.requests.len();
         let mut expired = Batch::default();
         for (event, (request, frame)) in batch.requests.into_iter().zip(frames_of(&batch.frames)).enumerate() {
@@ -241,7 +241,7 @@ impl Forwarding {
         self.counters.add(Counter::EVENTS_FORWARDED, forwarded as u64);
         self.forget(batch.frames.len() - expired.frames.len(), forwarded);
         if forwarded < events {
-            self.given_up.push_back((Sending { is_expired: true, ..expired.close() }, 0));
+            self.abandoned.push_back((ClosedBatch { is_expired: true, ..expired.close() }, 0));
         }
         events
     }
@@ -257,7 +257,7 @@ impl Forwarding {
         if self.spec.state.get() != State::Draining {
             return;
         }
-        self.spec.lane.set_closed(self.held_events == 0);
+        self.spec.pipeline.set_closed(self.held_events == 0);
         let give_up_at = match self.give_up_at {
             Some(at) => at,
             None => {
@@ -271,19 +271,19 @@ impl Forwarding {
         if self.now >= give_up_at {
             self.close_batch();
             let sent = self.sent.iter_mut().filter_map(Option::take);
-            self.given_up.extend(sent.chain(self.queued.drain(..)).map(|batch| (batch, 0)));
+            self.abandoned.extend(sent.chain(self.queued.drain(..)).map(|batch| (batch, 0)));
             self.unanswered = 0;
         }
     }
 
     /// Dead-letters the events that will not get a response from a leader.
-    fn bury(&mut self) -> usize {
+    fn dead_letter_abandoned(&mut self) -> usize {
         let mut count = 0;
-        while let Some((mut batch, from)) = self.given_up.pop_front() {
-            let buried = self.bury_some(&mut batch, from);
-            count += buried;
-            if from + buried < batch.requests.len() {
-                self.given_up.push_front((batch, from + buried));
+        while let Some((mut batch, from)) = self.abandoned.pop_front() {
+            let dead_lettered_count = self.dead_letter_from(&mut batch, from);
+            count += dead_lettered_count;
+            if from + dead_lettered_count < batch.requests.len() {
+                self.abandoned.push_front((batch, from + dead_lettered_count));
                 break;
             }
             self.forget(batch.frames.len(), 0);
@@ -293,7 +293,7 @@ impl Forwarding {
     }
 
     /// Dead-letters as many events of `batch` as fit, starting at index `from`. Returns their number.
-    fn bury_some(&mut self, batch: &mut Sending, from: usize) -> usize {
+    fn dead_letter_from(&mut self, batch: &mut ClosedBatch, from: usize) -> usize {
         let count = self.spec.dead_letters.fits(batch.requests.len() - from, self.now);
         let slot = if count > 0 { self.spec.pool.acquire() } else { None };
         let Some(mut slot) = slot else { return 0 };
@@ -353,16 +353,16 @@ impl Agent for Forwarding {
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
         self.now = cycle.now;
         off_data_path(|| {
-            let mut work = self.hear();
+            let mut work = self.process_responses();
             let now = Date { clock_ns: self.now, log_time_ns: self.log_time_ns };
             let date = self.input_clock.cycle(now, self.spec.waits.load(Ordering::Relaxed), work > 0);
-            work += self.take_in(date);
+            work += self.read_rings(date);
             if self.unanswered + self.queued.len() < SMALL_BATCHES {
                 self.close_batch();
             }
-            self.offer();
+            self.submit();
             self.drain();
-            work += self.bury();
+            work += self.dead_letter_abandoned();
             self.spec.acks.publish();
             work
         })
@@ -378,7 +378,7 @@ impl Agent for Forwarding {
     }
 
     fn blocking(&self) -> Blocking {
-        let waits = !self.queued.is_empty() || !self.given_up.is_empty();
+        let waits = !self.queued.is_empty() || !self.abandoned.is_empty();
         let retry = waits.then_some(self.now + RETRY_NS);
         let give_up = self.give_up_at.filter(|at| self.held_events > 0 && *at > self.now);
         retry.into_iter().chain(give_up).min().map_or(Blocking::Allowed, Blocking::Until)

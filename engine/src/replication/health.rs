@@ -29,9 +29,9 @@ pub(super) struct Health {
     tls: OnceLock<PeerTls>,
     /// Expiry time of the node's certificate, in seconds since the Unix epoch, or 0 without TLS.
     certificate_expires_s: AtomicU64,
-    first_look: OnceLock<Instant>,
+    first_check: OnceLock<Instant>,
     applied_entry: AtomicU64,
-    /// When the node last applied an entry or had none to apply, in milliseconds since `first_look`.
+    /// When the node last applied an entry or had none to apply, in milliseconds since `first_check`.
     progress_ms: AtomicU64,
     is_stalled: AtomicBool,
 }
@@ -40,7 +40,7 @@ impl Health {
     /// Updates the stall detector from the node's latest status.
     pub fn watch(&self, status: &Status) {
         let now = Instant::now();
-        let now_ms = now.duration_since(*self.first_look.get_or_init(|| now)).as_millis() as u64;
+        let now_ms = now.duration_since(*self.first_check.get_or_init(|| now)).as_millis() as u64;
         let applied = status.applied.index;
         let is_idle = status.leader.is_none() || applied >= status.last.max(status.committed);
         if self.applied_entry.swap(applied, Ordering::Relaxed) != applied || is_idle {
@@ -152,7 +152,7 @@ mod tests {
     #[test]
     fn a_node_is_stalled_while_entries_wait_and_none_is_applied() {
         let health = Health::default();
-        health.first_look.set(Instant::now().checked_sub(STALLED_AFTER).unwrap()).unwrap();
+        health.first_check.set(Instant::now().checked_sub(STALLED_AFTER).unwrap()).unwrap();
         let is_stalled = |applied, at| {
             health.watch(&Status {
                 at,
@@ -175,6 +175,6 @@ mod tests {
         };
         assert!(is_stalled(0, Instant::now()));
         assert!(!is_stalled(1, Instant::now()));
-        assert!(is_stalled(9, *health.first_look.get().unwrap()), "the raft thread has published no status");
+        assert!(is_stalled(9, *health.first_check.get().unwrap()), "the raft thread has published no status");
     }
 }

@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn what_queued_up_during_a_freeze_is_as_old_as_the_freeze() {
+    fn events_queued_during_a_freeze_get_its_start_time() {
         let mut clock = InputClock::default();
         assert_eq!(run(&mut clock, 0..=1000, false, true), 1000);
         assert_eq!(run(&mut clock, 9000..=9200, false, true), 1000);

@@ -28,10 +28,10 @@ impl Topics {
 
 /// A handle to the local cluster node, which starts once the initial members have connected to each other.
 #[derive(Clone, Default)]
-pub struct NodeLink(Arc<Shared>);
+pub struct NodeLink(Arc<NodeLinkState>);
 
 #[derive(Default)]
-struct Shared {
+struct NodeLinkState {
     handle: OnceLock<Handle>,
     maintenance: Arc<Maintenance>,
     /// Whether the cluster had a leader when the forwarding agent last checked.
@@ -128,13 +128,13 @@ fn retention(config: &Config) -> Retention {
 
 /// State shared between the agents on the replication runner.
 #[derive(Clone, Debug, Default)]
-pub struct Lane {
+pub struct PipelineState {
     term: Arc<AtomicU64>,
     is_closed: Arc<AtomicBool>,
 }
 
 // Relaxed ordering is enough, because the agents share a thread.
-impl Lane {
+impl PipelineState {
     /// Returns the term in which the events between admission and raft were claimed. Events of different terms are
     /// never in flight together.
     pub fn term(&self) -> u64 {

@@ -34,7 +34,7 @@ pub use admission::{Admission, AdmissionSpec};
 pub use batch::BATCH_BYTES;
 pub use forwarding::{Forwarding, ForwardingSpec};
 pub use id_scope::{IdScope, ScopedRecords};
-pub use link::{Lane, NodeLink, Topics};
+pub use link::{NodeLink, PipelineState, Topics};
 pub use operator::{ClusterNodeReport, ClusterOverview};
 pub use proposer::{ENTRY_BYTES_MIN, Proposer};
 pub use verify::{NodeRead, VerifyStep};

@@ -13,16 +13,16 @@ use crate::subscribe::{LeaderCall, Positions, Saving, SharedPositions};
 
 /// Timeout for loading or saving positions. A leader that has lost its quorum cannot save anything, and eventually
 /// steps down.
-const PATIENCE: Duration = Duration::from_millis(500);
+const POSITIONS_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for a new leader to commit the first entry of its term.
-const FIRST_COMMIT: Duration = Duration::from_secs(3);
-const PAUSE: Duration = Duration::from_millis(5);
+const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl NodeLink {
     /// Blocks while this node is a newly elected leader that has not yet applied the positions saved by earlier
     /// leaders.
     pub fn wait_for_names(&self) -> Result<(), String> {
-        let until = Instant::now() + FIRST_COMMIT;
+        let until = Instant::now() + FIRST_COMMIT_TIMEOUT;
         let is_new = |status: &Status| status.role == Role::Leader && status.applied.term != status.term;
         while self.get().is_some_and(|node| is_new(&node.status())) {
             if Instant::now() >= until {
@@ -31,7 +31,7 @@ impl NodeLink {
                         .to_owned(),
                 );
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -51,12 +51,12 @@ impl SharedPositions for NodeLink {
     fn load(&self) -> Option<(u64, Positions)> {
         let (answer, answered) = channel();
         self.get()?.ask(Request::Kept { answer: Box::new(move |kept| drop(answer.send(kept))) }).ok()?;
-        let kept = answered.recv_timeout(PATIENCE).ok()??;
+        let kept = answered.recv_timeout(POSITIONS_TIMEOUT).ok()??;
         Some((kept.term, kept.positions.into_iter().collect()))
     }
 
     fn save(&self, term: u64, changed: Positions) -> io::Result<()> {
-        self.begin_save(term, changed)?(PATIENCE)
+        self.begin_save(term, changed)?(POSITIONS_TIMEOUT)
     }
 
     fn begin_save(&self, term: u64, changed: Positions) -> io::Result<Saving> {
@@ -69,7 +69,7 @@ impl SharedPositions for NodeLink {
             let asked = node.ask(Request::Keep { term, name, position, answer });
             asked.map_err(|_| failed("the node is overloaded"))?;
         }
-        Ok(Box::new(move |patience| wait_for(&answered, count, patience)))
+        Ok(Box::new(move |timeout| wait_for(&answered, count, timeout)))
     }
 
     fn call_leader(&self, request: Vec<u8>) -> Receiver<Result<Vec<u8>, String>> {
@@ -91,16 +91,16 @@ fn failed(why: &str) -> io::Error {
 }
 
 /// Waits until `count` positions have been committed.
-fn wait_for(answered: &Receiver<Proposed>, count: usize, patience: Duration) -> io::Result<()> {
-    let until = Instant::now() + patience;
+fn wait_for(answered: &Receiver<Proposed>, count: usize, timeout: Duration) -> io::Result<()> {
+    let until = Instant::now() + timeout;
     for _ in 0..count {
         let left = until.saturating_duration_since(Instant::now());
         match answered.recv_timeout(left) {
             // `Pointless` means that the position is already in the log.
             Ok(Proposed::Replicated(_) | Proposed::Refused(Refused::Pointless(_))) => {}
             Ok(Proposed::Refused(Refused::TooLarge)) => {
-                let message =
-                    "the cluster's limit on durable subscriptions and groups has been reached; delete unused ones";
+                // Released clients match on "more names" to distinguish this from errors that they retry.
+                let message = "the cluster cannot store more names of durable subscriptions; delete unused ones";
                 return Err(io::Error::new(io::ErrorKind::QuotaExceeded, message));
             }
             Ok(Proposed::Refused(Refused::Busy)) => return Err(failed("the cluster's log is overloaded")),

@@ -1,7 +1,7 @@
 //! Operator commands for the cluster, which can be run through any node.
 //!
 //!
-//! - **Thread**: the caller's. A call blocks for up to [`PATIENCE`], plus the time for one more response.
+//! - **Thread**: the caller's. A call blocks for up to [`LEADER_TIMEOUT`], plus the time for one more response.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -16,11 +16,11 @@ use super::link::NodeLink;
 use crate::metrics::{ClusterMember, ClusterReport};
 
 /// How long to keep looking for a leader and retrying a request. Longer than most elections take.
-const PATIENCE: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(50);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which a leadership transfer is retried. Raft silently abandons a transfer after one election timeout,
 /// which a single slow write can cause.
-const TRANSFER_AGAIN: Duration = Duration::from_millis(1500);
+const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(1500);
 
 /// A cluster member and the state that it reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +67,7 @@ impl NodeLink {
         let nodes = report.members.iter().zip(answers).map(|(member, (_, answer))| node_report(member, answer));
         let nodes: Vec<_> = nodes.collect();
         let trouble = report.trouble.as_ref().map(|trouble| match trouble.reason.as_str() {
-            "no_leader" => without_leader(&nodes),
+            "no_leader" => explain_missing_leader(&nodes),
             _ => trouble.message.clone(),
         });
         ClusterOverview { leader: report.leader, trouble, compared_entry: None, nodes }
@@ -155,18 +155,18 @@ impl NodeLink {
         loop {
             let report = self.report();
             let other = report.leader.filter(|leader| Some(*leader) != before);
-            if other.is_some_and(|leader| to.is_none_or(|to| to == leader)) || begun.elapsed() >= PATIENCE {
+            if other.is_some_and(|leader| to.is_none_or(|to| to == leader)) || begun.elapsed() >= LEADER_TIMEOUT {
                 return other.ok_or_else(|| "no other node has become the leader".to_owned());
             }
             // Each attempt delays events, so do not retry if the target is unreachable.
             let may_lead = |node| to.map_or(Some(node) != before, |to| to == node);
-            let is_there =
+            let is_reachable =
                 report.members.iter().any(|member| member.votes && member.connected && may_lead(member.node));
-            if is_there && report.leader.is_some() && asked.elapsed() >= TRANSFER_AGAIN {
+            if is_reachable && report.leader.is_some() && asked.elapsed() >= TRANSFER_RETRY_INTERVAL {
                 self.ask_leader(&transfer).map_err(message)?;
                 asked = Instant::now();
             }
-            sleep(PAUSE);
+            sleep(POLL_INTERVAL);
         }
     }
 
@@ -179,7 +179,7 @@ impl NodeLink {
     /// Sends a request to the current leader, and retries until it is accepted, refused or times out.
     fn ask_leader(&self, what: &What) -> Result<(), Objection> {
         let handle = self.member().map_err(Objection::Refused)?;
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + LEADER_TIMEOUT;
         loop {
             let refused = match self.report().leader {
                 Some(leader) => match handle.operator().ask(&[leader], Some(what.clone())).pop() {
@@ -193,7 +193,7 @@ impl NodeLink {
             if Instant::now() >= until {
                 return Err(Objection::Later(refused));
             }
-            sleep(PAUSE);
+            sleep(POLL_INTERVAL);
         }
     }
 }
@@ -229,7 +229,7 @@ fn node_report(member: &ClusterMember, answer: Result<NodeState, Objection>) -> 
 }
 
 /// Explains why there is no leader, based on what this node can observe.
-fn without_leader(nodes: &[ClusterNodeReport]) -> String {
+fn explain_missing_leader(nodes: &[ClusterNodeReport]) -> String {
     let voters = nodes.iter().filter(|node| node.member.votes);
     let (there, away): (Vec<_>, Vec<_>) = voters.partition(|node| node.role.is_some());
     let needed = (there.len() + away.len()) / 2 + 1;
@@ -266,10 +266,10 @@ mod tests {
     #[test]
     fn without_a_leader_the_missing_nodes_are_named() {
         let one_away = [node(1, None), node(2, Some("connection refused")), node(3, None)];
-        assert!(without_leader(&one_away).contains("election"));
+        assert!(explain_missing_leader(&one_away).contains("election"));
         let two_away = [node(1, None), node(2, Some("connection refused")), node(3, Some("no route"))];
         assert_eq!(
-            without_leader(&two_away),
+            explain_missing_leader(&two_away),
             "there is no leader: 2 voting nodes are needed, but only 1 responded (node 2: connection refused; \
              node 3: no route)"
         );

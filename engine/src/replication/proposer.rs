@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use eventstream_cluster::Refused;
 use eventstream_cluster::driver::{Proposed, Request};
 
-use super::link::{Lane, NodeLink};
+use super::link::{NodeLink, PipelineState};
 use super::promise::Answers;
 use crate::memory::off_data_path;
 use crate::runtime::agent::{Agent, Blocking, Cycle};
@@ -29,7 +29,7 @@ pub const ENTRY_BYTES_MIN: usize = 256 << 10;
 const UNANSWERED_BYTES: usize = 8 << 20;
 
 /// A proposed raft entry whose outcome has not been reported to the worker yet.
-struct Open {
+struct PendingEntry {
     events: u32,
     bytes: usize,
     outcome: Option<LogOutcome>,
@@ -39,11 +39,11 @@ struct Open {
 pub struct Proposer {
     feed: LogConsumer,
     node: NodeLink,
-    lane: Lane,
+    pipeline: PipelineState,
     /// Maximum size of a raft entry.
     entry_bytes_max: usize,
     /// The proposed entries, in record order. The front entry has the number `first`.
-    open: VecDeque<Open>,
+    open: VecDeque<PendingEntry>,
     first: u64,
     unanswered_bytes: usize,
     answers: Answers<u64, Proposed>,
@@ -51,9 +51,15 @@ pub struct Proposer {
 
 impl Proposer {
     /// Creates the agent. `waker` wakes this agent's runner.
-    pub fn new(feed: LogConsumer, node: NodeLink, lane: Lane, entry_bytes_max: usize, waker: Waker) -> Self {
+    pub fn new(
+        feed: LogConsumer,
+        node: NodeLink,
+        pipeline: PipelineState,
+        entry_bytes_max: usize,
+        waker: Waker,
+    ) -> Self {
         let (open, first, unanswered_bytes) = (VecDeque::new(), 0, 0);
-        Self { feed, node, lane, entry_bytes_max, open, first, unanswered_bytes, answers: Answers::new(waker) }
+        Self { feed, node, pipeline, entry_bytes_max, open, first, unanswered_bytes, answers: Answers::new(waker) }
     }
 
     /// Processes the node's responses, and reports the outcomes to the worker in record order.
@@ -69,7 +75,7 @@ impl Proposer {
             }
         }
         let mut count = 0;
-        while let Some(Open { events, bytes, outcome: Some(kept) }) =
+        while let Some(PendingEntry { events, bytes, outcome: Some(kept) }) =
             self.open.pop_front_if(|open| open.outcome.is_some())
         {
             self.first += 1;
@@ -90,8 +96,8 @@ impl Proposer {
         {
             for (records, events) in entries_of(batch.records(), self.entry_bytes_max) {
                 let promise = self.answers.promise(self.first + self.open.len() as u64);
-                let (bytes, term) = (records.len(), self.lane.term());
-                self.open.push_back(Open { events, bytes, outcome: None });
+                let (bytes, term) = (records.len(), self.pipeline.term());
+                self.open.push_back(PendingEntry { events, bytes, outcome: None });
                 self.unanswered_bytes += bytes;
                 count += events as usize;
                 let answer = Box::new(move |proposed| promise.keep(proposed));

@@ -122,7 +122,7 @@ impl ConnectionAcks {
 }
 
 #[derive(Clone, Copy)]
-struct Place {
+struct AckEntry {
     ack: Option<Ack>,
     /// Index of the next entry in the same list.
     next: u32,
@@ -133,7 +133,7 @@ pub(super) struct Acks {
     links: Vec<spsc::Consumer<Ack>>,
     wanted: AcksWanted,
     is_wanted: bool,
-    places: Box<[Place]>,
+    entries: Box<[AckEntry]>,
     free: u32,
     in_flight: u64,
     queued: u64,
@@ -151,12 +151,12 @@ pub(super) struct Acks {
 impl Acks {
     pub(super) fn new(inlet: AckInlet, ack_wait_ns: Nanos) -> Self {
         let count = inlet.depth as u32;
-        let place = |index: u32| Place { ack: None, next: if index + 1 < count { index + 1 } else { NONE } };
+        let entry = |index: u32| AckEntry { ack: None, next: if index + 1 < count { index + 1 } else { NONE } };
         Self {
             links: inlet.links,
             wanted: inlet.wanted,
             is_wanted: false,
-            places: (0..count).map(place).collect(),
+            entries: (0..count).map(entry).collect(),
             free: if count > 0 { 0 } else { NONE },
             in_flight: 0,
             queued: 0,
@@ -175,12 +175,12 @@ impl Acks {
 
     /// Returns how many more acks all connections together may request.
     pub(super) fn room(&self) -> u64 {
-        self.places.len() as u64 - self.in_flight - self.queued
+        self.entries.len() as u64 - self.in_flight - self.queued
     }
 
     /// Returns how many more acks `connection` may request before it exceeds its share.
     pub(super) fn share_left(&self, connection: &ConnectionAcks) -> u64 {
-        let share = (self.places.len() as u64 / SHARE).max(1);
+        let share = (self.entries.len() as u64 / SHARE).max(1);
         share.saturating_sub(u64::from(connection.in_flight) + u64::from(connection.queued))
     }
 
@@ -203,7 +203,7 @@ impl Acks {
     }
 
     fn cluster_share(&self) -> u64 {
-        (self.places.len() as u64 / SHARE).max(1)
+        (self.entries.len() as u64 / SHARE).max(1)
     }
 
     pub(super) fn add_to_cluster(&mut self, count: u64) {
@@ -253,12 +253,12 @@ impl Acks {
     pub(super) fn queue(&mut self, connection: &mut ConnectionAcks, ack: Ack, counters: &mut Counters) {
         connection.in_flight -= 1;
         let index = self.free;
-        let Some(place) = self.places.get_mut(index as usize).filter(|_| !connection.given_up) else {
+        let Some(entry) = self.entries.get_mut(index as usize).filter(|_| !connection.given_up) else {
             return counters.add(Counter::ACKS_UNDELIVERABLE, 1);
         };
-        self.free = std::mem::replace(&mut place.next, NONE);
-        place.ack = Some(ack);
-        match self.places.get_mut(connection.tail as usize) {
+        self.free = std::mem::replace(&mut entry.next, NONE);
+        entry.ack = Some(ack);
+        match self.entries.get_mut(connection.tail as usize) {
             Some(last) => last.next = index,
             None => connection.head = index,
         }
@@ -318,13 +318,13 @@ impl Acks {
         self.frame.extend_from_slice(TOPIC);
         let mut next = connection.head;
         for _ in 0..connection.sending {
-            let Some(Place { ack: Some(ack), next: behind }) = self.places.get(next as usize) else { break };
+            let Some(AckEntry { ack: Some(ack), next: following }) = self.entries.get(next as usize) else { break };
             // Outstanding ordinals are always among the last 2^32, so the low 32 bits identify them.
             let since = (connection.requested as u32).wrapping_sub(ack.ordinal);
             self.frame.extend_from_slice(&[ack.told.status, ack.told.reason]);
             self.frame.extend_from_slice(&(connection.requested - u64::from(since)).to_be_bytes());
             self.frame.extend_from_slice(&ack.id);
-            next = *behind;
+            next = *following;
         }
     }
 
@@ -332,9 +332,9 @@ impl Acks {
     fn remove_queued(&mut self, connection: &mut ConnectionAcks, count: u32) {
         for _ in 0..count {
             let index = connection.head;
-            let Some(place) = self.places.get_mut(index as usize) else { break };
-            place.ack = None;
-            connection.head = std::mem::replace(&mut place.next, self.free);
+            let Some(entry) = self.entries.get_mut(index as usize) else { break };
+            entry.ack = None;
+            connection.head = std::mem::replace(&mut entry.next, self.free);
             self.free = index;
             connection.queued -= 1;
             self.queued -= 1;

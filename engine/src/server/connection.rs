@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags};
 
 use super::acks::ConnectionAcks;
-use super::control::ANSWER_BYTES_MAX;
+use super::control::RESPONSE_BYTES_MAX;
 use super::gate::Gate;
 use super::reassembly::ReassemblyBuffer;
 use crate::frame::Class;
@@ -28,13 +28,13 @@ use crate::subscribe::client_request::Notices;
 use crate::subscribe::{WriteLock, Writer};
 
 /// Capacity of the response buffer. A request is processed only if there is space for its response.
-const OUT_BYTES_MAX: usize = 4 * ANSWER_BYTES_MAX;
+const OUT_BYTES_MAX: usize = 4 * RESPONSE_BYTES_MAX;
 /// Assumed frame size until the connection has sent some frames.
 const FRAME_BYTES_GUESS: u32 = 64;
 
 /// A frame that is too big for a regular slot and is being read into a large slot.
 #[derive(Debug)]
-pub(super) struct Filling {
+pub(super) struct LargeFrame {
     pub(super) slot: Slot,
     pub(super) lane: Lane,
     pub(super) filled: usize,
@@ -78,7 +78,7 @@ pub(super) struct Connection {
     pub(super) needed: usize,
     /// Total size of the first frame in `partial`, according to its length field.
     pub(super) whole: usize,
-    pub(super) large: Option<Filling>,
+    pub(super) large: Option<LargeFrame>,
     /// The class of the most recent large frame.
     pub(super) large_class: Class,
     pub(super) is_large_replicated: bool,
@@ -87,7 +87,7 @@ pub(super) struct Connection {
     /// The full destination that the connection's next frame is waiting for.
     pub(super) waits_for: Option<Lane>,
     /// Whether a partial frame could not be buffered for lack of reassembly memory. Its bytes are still in the socket.
-    pub(super) waits_for_reassembly_room: bool,
+    pub(super) waits_for_reassembly_memory: bool,
     pub(super) out: Vec<u8>,
     /// The connection's ack queue.
     pub(super) acks: ConnectionAcks,
@@ -137,7 +137,7 @@ impl Connection {
             is_large_replicated: false,
             large_deadline: None,
             waits_for: None,
-            waits_for_reassembly_room: false,
+            waits_for_reassembly_memory: false,
             out: Vec::new(),
             acks: ConnectionAcks::default(),
             held_by_acks: false,
@@ -180,7 +180,7 @@ impl Connection {
     pub(super) fn flush(&mut self) {
         if !self.out.is_empty() && !self.acks.is_mid_frame() && self.may_write() {
             off_data_path(|| self.flush_some());
-            self.has_written();
+            self.release_write_lock();
         }
     }
 
@@ -192,7 +192,7 @@ impl Connection {
     }
 
     /// Releases the write lock, unless a frame is partially written.
-    pub(super) fn has_written(&self) {
+    pub(super) fn release_write_lock(&self) {
         if let Some(lock) = &self.write_lock
             && self.out.is_empty()
             && !self.acks.is_mid_frame()
@@ -220,36 +220,36 @@ impl Connection {
     }
 
     /// Returns whether there is space for another response, flushing the buffer first if necessary.
-    pub(super) fn can_answer(&mut self) -> bool {
-        if self.out.len() + ANSWER_BYTES_MAX > OUT_BYTES_MAX {
+    pub(super) fn can_respond(&mut self) -> bool {
+        if self.out.len() + RESPONSE_BYTES_MAX > OUT_BYTES_MAX {
             self.flush();
         }
         // During a drain, do not wait for a client that is not reading.
-        self.gets_no_answers() || self.drain_left.is_some() || self.out.len() + ANSWER_BYTES_MAX <= OUT_BYTES_MAX
+        self.drops_responses() || self.drain_left.is_some() || self.out.len() + RESPONSE_BYTES_MAX <= OUT_BYTES_MAX
     }
 
     /// Returns whether responses are dropped, because a write failed or the client sends plain lines.
-    fn gets_no_answers(&self) -> bool {
+    fn drops_responses(&self) -> bool {
         self.refuses_writes || self.lines.is_some()
     }
 
     /// Returns the buffer to append a response to, or `None` if the response must be dropped.
     pub(super) fn answer(&mut self) -> Option<&mut Vec<u8>> {
-        let has_room = self.out.len() + ANSWER_BYTES_MAX <= OUT_BYTES_MAX;
-        (has_room && !self.gets_no_answers()).then_some(&mut self.out)
+        let has_room = self.out.len() + RESPONSE_BYTES_MAX <= OUT_BYTES_MAX;
+        (has_room && !self.drops_responses()).then_some(&mut self.out)
     }
 
     /// Queues the final error, even if that exceeds the buffer's limit.
     pub(super) fn queue_final_error(&mut self) {
         let final_error = std::mem::take(&mut self.final_error);
-        if !self.gets_no_answers() {
+        if !self.drops_responses() {
             self.out.extend_from_slice(&final_error);
         }
     }
 
     /// Returns whether the client still has to authenticate.
-    pub(super) fn is_of_stranger(&self) -> bool {
-        self.gate.as_ref().is_some_and(|gate| gate.is_stranger())
+    pub(super) fn is_unauthenticated(&self) -> bool {
+        self.gate.as_ref().is_some_and(|gate| gate.is_unauthenticated())
     }
 
     /// Returns whether a frame has been partially received.

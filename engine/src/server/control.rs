@@ -5,7 +5,7 @@
 //! - **Input**: the topic and payload of a frame whose topic starts with `$esc/`.
 //! - **Output**: one response per request.
 //! - **Invariant**: the response to every request is `$esc/ok` or `$esc/error`. No client input can make a response
-//!   longer than [`ANSWER_BYTES_MAX`].
+//!   longer than [`RESPONSE_BYTES_MAX`].
 
 use std::borrow::Cow;
 
@@ -22,7 +22,7 @@ use crate::subscribe::request::{COUNT, DONE, Refused, SUBSCRIBE, UNSUBSCRIBE};
 
 /// Maximum size of a response. A message consists of fixed text, numbers, and serde's description of a JSON error. That
 /// description quotes at most an unknown key, and is truncated to [`DETAIL_BYTES_MAX`].
-pub(super) const ANSWER_BYTES_MAX: usize = 1024;
+pub(super) const RESPONSE_BYTES_MAX: usize = 1024;
 /// Maximum number of request bytes that a response quotes. JSON escaping at most doubles this, because control
 /// characters, which would take six bytes each, are replaced.
 const DETAIL_BYTES_MAX: usize = 200;
@@ -90,7 +90,7 @@ fn append(out: &mut Vec<u8>, topic: &[u8], payload: &impl Serialize) {
 
 /// Encodes the response to `$esc/hello`, which is the same for all connections. `has_auth` is whether access control is
 /// enabled.
-pub(super) fn hello_answer(options: &TcpOptions, has_auth: bool) -> Vec<u8> {
+pub(super) fn hello_response(options: &TcpOptions, has_auth: bool) -> Vec<u8> {
     #[derive(Serialize)]
     struct Payload<'a> {
         version: u32,
@@ -117,7 +117,7 @@ pub(super) fn hello_answer(options: &TcpOptions, has_auth: bool) -> Vec<u8> {
 
 /// Appends the `$esc/hello` response for an unauthenticated client. It lists only `auth`, because the full feature list
 /// would reveal the engine's version.
-pub(super) fn greeting_of_strangers(out: &mut Vec<u8>) {
+pub(super) fn unauthenticated_hello(out: &mut Vec<u8>) {
     #[derive(Serialize)]
     struct Payload {
         version: u32,
@@ -181,7 +181,7 @@ fn hello(payload: &[u8]) -> Result<Notices, String> {
         return Err(payload_too_long(HELLO));
     }
     let hello: Hello<'_> =
-        serde_json::from_slice(payload).map_err(|error| format!("$esc/hello: {}", harmless(&error.to_string())))?;
+        serde_json::from_slice(payload).map_err(|error| format!("$esc/hello: {}", sanitize(&error.to_string())))?;
     if hello.version != PROTOCOL_VERSION {
         return Err(format!("protocol version {} is not supported; use {PROTOCOL_VERSION}", hello.version));
     }
@@ -189,7 +189,7 @@ fn hello(payload: &[u8]) -> Result<Notices, String> {
 }
 
 /// Sanitizes and truncates text from a client, so that it can be quoted in a response.
-fn harmless(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     let mut kept = String::new();
     for character in text.chars().map(|c| if c.is_control() { ' ' } else { c }) {
         if kept.len() + character.len_utf8() > DETAIL_BYTES_MAX {
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hello_is_read_as_far_as_it_is_known() {
+    fn hello_ignores_unknown_keys_and_features() {
         let ask = |payload: &[u8]| request(b"$esc/hello", payload);
         let none = Notices::default();
         assert_eq!(ask(br#"{"version":1,"client":"a\nb"}"#), Request::Hello(none));
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn fuzzed_requests_get_an_answer_of_about_their_size() {
+    fn fuzzed_requests_get_bounded_responses() {
         let subscribe = r##"{"sub":7,"filter":"a/#","classes":["batch"],"start":{"epoch":1,"offset":2},"durable":"d","take_over":true}"##;
         let requests = [
             ("$esc/hello", r#"{"version":1,"client":"c","features":["taken_over","\u0001"]}"#),
@@ -269,12 +269,12 @@ mod tests {
             match request(topic, payload) {
                 Request::Bad(message) => {
                     Fault { code: "bad_request", message, at_byte: u64::MAX }.encode(&mut out, true);
-                    assert!(out.len() <= ANSWER_BYTES_MAX, "{} bytes", out.len());
+                    assert!(out.len() <= RESPONSE_BYTES_MAX, "{} bytes", out.len());
                 }
                 Request::Subscription(Err((sub, refusal))) => {
                     crate::subscribe::frames::error(&mut out, sub, &refusal, u64::MAX, false);
                     assert!(
-                        out.len() <= 2 * payload.len() + ANSWER_BYTES_MAX,
+                        out.len() <= 2 * payload.len() + RESPONSE_BYTES_MAX,
                         "{} of {} bytes",
                         out.len(),
                         payload.len()
@@ -286,18 +286,18 @@ mod tests {
     }
 
     #[test]
-    fn no_answer_is_longer_than_the_bound() {
+    fn responses_do_not_exceed_the_size_limit() {
         let text = "\\u0001\\\"".repeat(400);
         let Request::Bad(message) = request(b"$esc/hello", format!("{{\"version\":\"{text}\"}}").as_bytes()) else {
             panic!("accepted a string as the version")
         };
         let mut out = Vec::new();
         Fault { code: "bad_request", message, at_byte: u64::MAX }.encode(&mut out, true);
-        assert!(out.len() <= ANSWER_BYTES_MAX, "{} bytes", out.len());
+        assert!(out.len() <= RESPONSE_BYTES_MAX, "{} bytes", out.len());
         for reason in MalformedReason::ALL {
             out.clear();
             Fault::malformed(*reason, u64::MAX).encode(&mut out, true);
-            assert!(out.len() <= ANSWER_BYTES_MAX);
+            assert!(out.len() <= RESPONSE_BYTES_MAX);
         }
     }
 }

@@ -27,7 +27,7 @@ use crate::runtime::clock::Nanos;
 use crate::subscribe::Message;
 
 /// Interval at which a busy runner polls epoll for readiness.
-const HARVEST_INTERVAL_NS: Nanos = 50_000;
+const POLL_INTERVAL_NS: Nanos = 50_000;
 /// Maximum number of connections served per duty cycle.
 const CYCLE_SERVES: usize = 128;
 /// Maximum number of bytes read per duty cycle. This is four slots, which stay in the L2 cache until the next stage
@@ -55,7 +55,7 @@ impl TcpBackend {
         let now = self.now;
         let Some(connection) = self.connections.get_mut(index) else { return (Outcome::Idle, 0) };
         let (outcome, bytes) = self.reader.serve(connection, intake, now);
-        if connection.waits_for_reassembly_room
+        if connection.waits_for_reassembly_memory
             || connection.large.is_some()
             || matches!(connection.phase, Phase::Closing { .. })
             || connection.acks.waits_for_client()
@@ -65,7 +65,7 @@ impl TcpBackend {
         if std::mem::take(&mut connection.waits_for_write_lock) {
             self.lists.push(List::WriteLock, index);
         }
-        if connection.notices.heartbeat && connection.heartbeat_due.is_none() && !connection.is_of_stranger() {
+        if connection.notices.heartbeat && connection.heartbeat_due.is_none() && !connection.is_unauthenticated() {
             self.heartbeats.start(index, connection, now);
         }
         match outcome {
@@ -85,7 +85,7 @@ impl TcpBackend {
             // Only a connection that made no progress goes to the front, so that one busy client cannot take all the
             // freed capacity.
             Outcome::NoRequestRoom if bytes == 0 => self.lists.push_front(List::Retry, index),
-            Outcome::RateUsedUp | Outcome::NoRequestRoom => self.lists.push(List::Retry, index),
+            Outcome::RateLimited | Outcome::NoRequestRoom => self.lists.push(List::Retry, index),
             Outcome::Close => self.close(index, intake),
         }
         (outcome, bytes)
@@ -253,11 +253,11 @@ impl TcpBackend {
         for _ in 0..count.min(SWEEP_CONNECTIONS) {
             let index = if (self.sweep_next as usize) < count { self.sweep_next } else { 0 };
             self.sweep_next = index + 1;
-            self.look_at(index, intake, now);
+            self.check_deadlines(index, intake, now);
         }
     }
 
-    fn look_at(&mut self, index: u32, intake: &mut Intake, now: Nanos) {
+    fn check_deadlines(&mut self, index: u32, intake: &mut Intake, now: Nanos) {
         let has_turn = self.lists.has(List::Ready, index) || self.lists.has(List::Room, index);
         let Some(connection) = self.connections.get_mut(index) else { return };
         if let Phase::Closing { deadline, .. } = connection.phase {
@@ -277,7 +277,7 @@ impl TcpBackend {
             return;
         }
         if connection.phase == Phase::Open && connection.gate.as_ref().is_some_and(|gate| gate.is_late(now)) {
-            self.reader.refuse_stranger(
+            self.reader.refuse_unauthenticated(
                 connection,
                 intake,
                 now,
@@ -294,10 +294,10 @@ impl TcpBackend {
             self.lists.push(List::Ready, index);
             return;
         }
-        if connection.waits_for_reassembly_room {
+        if connection.waits_for_reassembly_memory {
             self.watch_until = now + LINGER_NS;
             if self.reader.reassembly.can_hold(&connection.partial, connection.partial.len() + REASSEMBLY_RETRY_BYTES) {
-                connection.waits_for_reassembly_room = false;
+                connection.waits_for_reassembly_memory = false;
                 connection.readable = true;
                 self.lists.push(List::Ready, index);
             }
@@ -355,7 +355,7 @@ impl TcpBackend {
                 connection.drain_left = None;
             }
             connection.readable = true;
-            connection.waits_for_reassembly_room = false;
+            connection.waits_for_reassembly_memory = false;
             self.lists.push(List::Ready, index);
         }
     }
@@ -384,8 +384,8 @@ impl TcpBackend {
 impl Backend for TcpBackend {
     fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
         self.now = cycle.now;
-        if !cycle.busy || cycle.now.saturating_sub(self.last_harvest) >= HARVEST_INTERVAL_NS {
-            self.harvest();
+        if !cycle.busy || cycle.now.saturating_sub(self.last_poll) >= POLL_INTERVAL_NS {
+            self.poll_readiness();
         }
         self.send_heartbeats(intake);
         let mut work = self.acknowledge(intake);

@@ -22,7 +22,7 @@ use rustix::net::getpeername;
 use serde::Deserialize;
 
 use super::connection::{Connection, Phase};
-use super::control::{Fault, HELLO, PAYLOAD_BYTES_MAX, Request, greeting_of_strangers, request};
+use super::control::{Fault, HELLO, PAYLOAD_BYTES_MAX, Request, request, unauthenticated_hello};
 use super::lists::List;
 use super::scan::{Context, Scan, Stop, find};
 use super::{TcpBackend, reader::Reader};
@@ -36,7 +36,7 @@ use crate::subscribe::{Message, SubscriptionLink};
 
 pub(super) const AUTH: &[u8] = eventstream_protocol::control::AUTH.as_bytes();
 /// Maximum frame size for an unauthenticated client: the largest request payload, plus space for the header.
-const STRANGER_FRAME_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + 256;
+const UNAUTHENTICATED_FRAME_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + 256;
 /// Maximum length of a topic whose permission check is cached.
 const TOPIC_BYTES_KEPT: usize = 1024;
 /// The error code for a request or event from an unauthenticated client.
@@ -92,7 +92,7 @@ impl Gate {
         }
     }
 
-    pub(super) fn is_stranger(&self) -> bool {
+    pub(super) fn is_unauthenticated(&self) -> bool {
         self.identity.is_none()
     }
 
@@ -102,7 +102,7 @@ impl Gate {
 
     /// Returns whether the client has missed its authentication deadline.
     pub(super) fn is_late(&self, now: Nanos) -> bool {
-        self.is_stranger() && now >= self.deadline
+        self.is_unauthenticated() && now >= self.deadline
     }
 
     pub(super) fn deadline(&self) -> Nanos {
@@ -119,7 +119,7 @@ impl Gate {
         self.identity.as_ref().is_some_and(|identity| identity.credit(event_bytes, now) == 0)
     }
 
-    pub(super) fn take_news(&mut self) -> bool {
+    pub(super) fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.is_new)
     }
 
@@ -179,7 +179,7 @@ pub(super) fn control(
     view: &FrameView<'_>,
     frame_at: u64,
     connection: &mut Connection,
-    hello_answer: &[u8],
+    hello_response: &[u8],
     link: Option<&SubscriptionLink>,
 ) -> ControlFlow<Option<Fault>> {
     let Some(gate) = &connection.gate else { return ControlFlow::Continue(()) };
@@ -190,16 +190,16 @@ pub(super) fn control(
                 && let Some(out) = connection.answer()
             {
                 // Send the full hello response, which unauthenticated clients do not get.
-                out.extend_from_slice(hello_answer);
+                out.extend_from_slice(hello_response);
             }
             ControlFlow::Break(fault)
         }
-        _ if !gate.is_stranger() => ControlFlow::Continue(()),
+        _ if !gate.is_unauthenticated() => ControlFlow::Continue(()),
         HELLO => match request(HELLO, view.payload()) {
             Request::Hello(notices) => {
                 connection.notices = notices;
                 if let Some(out) = connection.answer() {
-                    greeting_of_strangers(out);
+                    unauthenticated_hello(out);
                 }
                 ControlFlow::Break(None)
             }
@@ -242,7 +242,7 @@ fn authenticate(
             Fault { code: "too_many_attempts", message, at_byte }
         }
     })?;
-    tell_delivery(connection, &identity, link);
+    notify_delivery(connection, &identity, link);
     if let Some(gate) = &mut connection.gate {
         gate.set(credential, Some(identity));
     }
@@ -250,7 +250,7 @@ fn authenticate(
 }
 
 /// Sends a subscriber's new identity to the delivery agent, which enforces its read permissions.
-fn tell_delivery(connection: &Connection, identity: &Arc<Identity>, link: Option<&SubscriptionLink>) {
+fn notify_delivery(connection: &Connection, identity: &Arc<Identity>, link: Option<&SubscriptionLink>) {
     if let (Some(link), Some(_)) = (link, &connection.write_lock) {
         link.send_surely(Message::Identified { connection: connection.number.into(), identity: identity.clone() });
     }
@@ -266,12 +266,12 @@ fn follow(connection: &mut Connection, link: Option<&SubscriptionLink>) {
         let Some(gate) = &mut connection.gate else { return };
         // Read the version before the identity, so that a concurrent reload is detected on the next call.
         gate.version = gate.access.version();
-        let had_identity = !gate.is_stranger();
+        let had_identity = !gate.is_unauthenticated();
         let identity = gate.access.identify(&gate.credential);
         gate.set(gate.credential.clone(), identity.clone());
         // A client that has lost its identity receives no more events, but still receives its acks.
-        if let Some(identity) = identity.or_else(|| had_identity.then(|| Arc::new(Identity::nobody()))) {
-            tell_delivery(connection, &identity, link);
+        if let Some(identity) = identity.or_else(|| had_identity.then(|| Arc::new(Identity::removed()))) {
+            notify_delivery(connection, &identity, link);
         }
     });
 }
@@ -286,23 +286,23 @@ pub(super) fn scan(bytes: &[u8], connection: &mut Connection, context: Context<'
         gate.identity.clone()
     });
     match identity {
-        None => of_stranger(bytes, connection, context),
+        None => scan_unauthenticated(bytes, connection, context),
         Some(identity) if identity.is_unlimited() => find(bytes, connection, context),
-        Some(identity) => of_user(bytes, connection, context, &identity),
+        Some(identity) => scan_authenticated(bytes, connection, context, &identity),
     }
 }
 
 /// Scans the bytes of an unauthenticated client, which may only send hello and authenticate. Any event closes the
 /// connection.
-fn of_stranger(bytes: &[u8], connection: &mut Connection, mut context: Context<'_>) -> Scan {
+fn scan_unauthenticated(bytes: &[u8], connection: &mut Connection, mut context: Context<'_>) -> Scan {
     context.credit = 0;
     let mut found = find(bytes, connection, context.reborrow());
     let is_refused = match &found.stop {
         Stop::NoCredit => true,
-        Stop::Incomplete { whole, .. } => *whole > STRANGER_FRAME_BYTES_MAX,
+        Stop::Incomplete { whole, .. } => *whole > UNAUTHENTICATED_FRAME_BYTES_MAX,
         _ => false,
     };
-    if let Some(gate) = connection.gate.as_ref().filter(|gate| gate.is_stranger() && is_refused) {
+    if let Some(gate) = connection.gate.as_ref().filter(|gate| gate.is_unauthenticated() && is_refused) {
         context.counters.add(Counter::TCP_FRAMES_FOUND, 1);
         context.counters.add(Counter::TCP_FRAMES_REFUSED, 1);
         let at_byte = connection.position + found.consumed as u64;
@@ -316,7 +316,12 @@ fn of_stranger(bytes: &[u8], connection: &mut Connection, mut context: Context<'
 }
 
 /// Scans the bytes of an authenticated user, and filters out the events that the user may not publish.
-fn of_user(bytes: &[u8], connection: &mut Connection, mut context: Context<'_>, identity: &Identity) -> Scan {
+fn scan_authenticated(
+    bytes: &[u8],
+    connection: &mut Connection,
+    mut context: Context<'_>,
+    identity: &Identity,
+) -> Scan {
     let now = context.now;
     // Rate limits do not apply to the data that was already in the socket when a drain started.
     if connection.drain_left.is_none() {
@@ -333,16 +338,16 @@ fn of_user(bytes: &[u8], connection: &mut Connection, mut context: Context<'_>, 
         let start = frame.offset as usize;
         let body = bytes.get(start..start + frame.length as usize).unwrap_or_default();
         let view = FrameView::new(body, frame.shape);
-        let (is_allowed, asks) = (gate.may_publish(identity, view.topic_bytes()), frame.shape.has(FLAG_ACK));
+        let (is_allowed, requests_ack) = (gate.may_publish(identity, view.topic_bytes()), frame.shape.has(FLAG_ACK));
         if !is_allowed {
             gate.access.log_refused_event(identity, view.topic_bytes(), now);
             let is_replicated = replicated.is_some_and(|(topics, _)| topics.have(view.topic_bytes()));
-            found.asking_cluster -= u64::from(asks && is_replicated);
-            if asks {
+            found.cluster_ack_requests -= u64::from(requests_ack && is_replicated);
+            if requests_ack {
                 refused.push(RefusedRequest { place, id: view.id().unwrap_or_default() });
             }
         }
-        place += u64::from(asks);
+        place += u64::from(requests_ack);
         is_allowed
     });
     counters.add(Counter::TCP_FRAMES_REFUSED, (all - frames.len()) as u64);
@@ -353,7 +358,7 @@ fn of_user(bytes: &[u8], connection: &mut Connection, mut context: Context<'_>, 
 impl Reader {
     /// Closes the connection of a client that has not authenticated, or whose user was removed.
     #[cold]
-    pub(super) fn refuse_stranger(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos, why: &str) {
+    pub(super) fn refuse_unauthenticated(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos, why: &str) {
         if let Some(gate) = &c.gate {
             gate.access.refused(address_of(c), why);
         }
@@ -365,7 +370,7 @@ impl Reader {
 impl TcpBackend {
     /// Requires clients to authenticate against `access`.
     pub(crate) fn guarded_by(mut self, access: Arc<AccessControl>) -> Self {
-        self.reader.expect_identities();
+        self.reader.enable_auth();
         self.access_version = access.version();
         self.access = Some(access);
         self
@@ -377,7 +382,7 @@ impl TcpBackend {
         let names = connection.origin.as_ref().and_then(|origin| origin.certificate_names());
         let credential = names.map_or(Credential::Nothing, Credential::Certificate);
         let gate = Gate::new(access, credential, self.now);
-        if gate.is_stranger() {
+        if gate.is_unauthenticated() {
             self.watch_until = self.watch_until.max(gate.deadline());
         }
         connection.gate = Some(Box::new(gate));
@@ -385,26 +390,26 @@ impl TcpBackend {
 
     /// Tracks a connection that has not authenticated yet. Such connections may use at most half of the connection
     /// limit. Beyond that, the oldest is closed, so that stalled clients cannot lock others out.
-    pub(super) fn note_stranger(&mut self, index: u32, intake: &mut Intake) {
-        let Some(number) = self.stranger_at(index) else { return };
-        let most = (self.max_connections / 2).max(1);
-        if self.strangers.len() >= most {
-            let mut strangers = std::mem::take(&mut self.strangers);
-            strangers.retain(|(index, number)| self.stranger_at(*index) == Some(*number));
-            while strangers.len() >= most
-                && let Some((oldest, _)) = strangers.pop_front()
+    pub(super) fn track_unauthenticated(&mut self, index: u32, intake: &mut Intake) {
+        let Some(number) = self.unauthenticated_at(index) else { return };
+        let limit = (self.max_connections / 2).max(1);
+        if self.unauthenticated.len() >= limit {
+            let mut unauthenticated = std::mem::take(&mut self.unauthenticated);
+            unauthenticated.retain(|(index, number)| self.unauthenticated_at(*index) == Some(*number));
+            while unauthenticated.len() >= limit
+                && let Some((oldest, _)) = unauthenticated.pop_front()
             {
                 self.close(oldest, intake);
             }
-            self.strangers = strangers;
+            self.unauthenticated = unauthenticated;
         }
-        self.strangers.push_back((index, number));
+        self.unauthenticated.push_back((index, number));
     }
 
     /// Returns the number of the connection at `index`, if it has not authenticated.
-    fn stranger_at(&mut self, index: u32) -> Option<u32> {
+    fn unauthenticated_at(&mut self, index: u32) -> Option<u32> {
         let connection = self.connections.get_mut(index)?;
-        connection.gate.as_ref().is_some_and(|gate| gate.is_stranger()).then_some(connection.number)
+        connection.gate.as_ref().is_some_and(|gate| gate.is_unauthenticated()).then_some(connection.number)
     }
 
     /// After the users are reloaded, updates the permissions of all connections, including idle ones.
@@ -420,8 +425,8 @@ impl TcpBackend {
                     continue;
                 };
                 follow(connection, self.reader.subscriptions.as_ref());
-                if connection.gate.as_ref().is_some_and(|gate| gate.is_stranger() && gate.was_known) {
-                    self.reader.refuse_stranger(connection, intake, self.now, "its user has been removed");
+                if connection.gate.as_ref().is_some_and(|gate| gate.is_unauthenticated() && gate.was_known) {
+                    self.reader.refuse_unauthenticated(connection, intake, self.now, "its user has been removed");
                     self.lists.push(List::Ready, index);
                 }
             }

@@ -111,7 +111,7 @@ fn send(connection: &mut Connection, frame: &[u8]) {
         if sent > 0 && sent < frame.len() {
             off_data_path(|| connection.out.extend_from_slice(&frame[sent..]));
         }
-        connection.has_written();
+        connection.release_write_lock();
     }
     connection.waits_for_write_lock = waited;
 }

@@ -14,7 +14,7 @@ use crate::memory::{FramePool, OpenSlot, Peer, Slot};
 use crate::runtime::clock::Nanos;
 
 #[derive(Clone, Copy, Debug)]
-enum Use {
+enum SlotState {
     Free,
     Filling(Class),
     /// The frame was published as an event. The slot may have been released since.
@@ -24,12 +24,12 @@ enum Use {
 pub(super) struct LargeSlots {
     pool: FramePool,
     /// The state of each slot, indexed by slot.
-    uses: Box<[Use]>,
+    states: Box<[SlotState]>,
 }
 
 impl LargeSlots {
     pub(super) fn new(pool: FramePool) -> Self {
-        Self { uses: vec![Use::Free; pool.slots()].into(), pool }
+        Self { states: vec![SlotState::Free; pool.slots()].into(), pool }
     }
 
     pub(super) fn pool(&self) -> &FramePool {
@@ -43,11 +43,11 @@ impl LargeSlots {
             return self.pool.free() > 0;
         }
         let mut has_one = [false; Class::ALL.len()];
-        for (index, used) in self.uses.iter_mut().enumerate() {
+        for (index, used) in self.states.iter_mut().enumerate() {
             match *used {
-                Use::Published(_) if !self.pool.is_referenced(index as u32) => *used = Use::Free,
-                Use::Filling(class) | Use::Published(class) => has_one[class as usize] = true,
-                Use::Free => {}
+                SlotState::Published(_) if !self.pool.is_referenced(index as u32) => *used = SlotState::Free,
+                SlotState::Filling(class) | SlotState::Published(class) => has_one[class as usize] = true,
+                SlotState::Free => {}
             }
         }
         let kept = if has_one[class as usize] { has_one.iter().filter(|has_one| !**has_one).count() } else { 0 };
@@ -56,7 +56,7 @@ impl LargeSlots {
 
     pub(super) fn take(&mut self, class: Class) -> Option<Slot> {
         let slot = self.may_take(class).then(|| self.pool.acquire()).flatten()?;
-        self.uses[slot.index() as usize] = Use::Filling(class);
+        self.states[slot.index() as usize] = SlotState::Filling(class);
         Some(slot)
     }
 
@@ -70,15 +70,15 @@ impl LargeSlots {
 
     /// Returns an unpublished slot to the pool.
     pub(super) fn give_back(&mut self, slot: Slot) {
-        self.uses[slot.index() as usize] = Use::Free;
+        self.states[slot.index() as usize] = SlotState::Free;
         self.pool.give_back(slot);
     }
 
     /// Opens a filled slot and calls `publish` to create its events.
     pub(super) fn publish(&mut self, slot: Slot, now: Nanos, publish: impl FnOnce(&mut FramePool, &mut OpenSlot)) {
-        let used = &mut self.uses[slot.index() as usize];
-        if let Use::Filling(class) = *used {
-            *used = Use::Published(class);
+        let used = &mut self.states[slot.index() as usize];
+        if let SlotState::Filling(class) = *used {
+            *used = SlotState::Published(class);
         }
         let mut open = self.pool.open(slot, now, Peer::NONE);
         publish(&mut self.pool, &mut open);
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_kept_for_each_class_that_has_none() {
+    fn reserves_a_slot_for_each_class_that_has_none() {
         let mut large = slots(8);
         let mut take = |class, count| {
             let taken: Vec<Slot> = std::iter::from_fn(|| large.take(class)).collect();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_published_frame_counts_until_its_event_has_ended() {
+    fn a_published_frame_holds_its_slot_until_the_event_completes() {
         let mut large = slots(3);
         let frames = Frames::new(&[large.pool()]);
         let slot = large.take(Class::Batch).unwrap();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn with_fewer_slots_than_classes_none_is_kept() {
+    fn reserves_nothing_with_fewer_slots_than_classes() {
         let mut large = slots(2);
         let taken: Vec<Slot> = std::iter::from_fn(|| large.take(Class::Batch)).collect();
         assert_eq!(taken.len(), 2);

@@ -83,7 +83,7 @@ use crate::subscribe::SubscriptionLink;
 const LOG_TARGET: &str = "eventstream::ingest::tcp";
 
 /// Maximum number of events returned by one `epoll_wait`.
-const HARVEST_EVENTS: usize = 128;
+const POLL_EVENTS_MAX: usize = 128;
 /// Maximum number of connections accepted per duty cycle.
 const CYCLE_ACCEPTS: usize = 64;
 /// Maximum number of connections beyond the limit that are kept open so that their clients can read the refusal.
@@ -204,7 +204,7 @@ pub fn refusal(code: &'static str, message: String) -> Vec<u8> {
 /// The ingest backend that reads from all connections of one listener.
 pub struct TcpBackend {
     epoll: OwnedFd,
-    last_harvest: Nanos,
+    last_poll: Nanos,
     /// The client listener. `None` once the engine is draining.
     listener: Option<Listener>,
     /// The listeners of TCP inputs. Removing one leaves a `None`, so that the other indexes stay valid.
@@ -235,7 +235,7 @@ pub struct TcpBackend {
     access: Option<Arc<AccessControl>>,
     access_version: u32,
     /// The index and number of each connection that was unauthenticated when it was accepted, oldest first.
-    strangers: VecDeque<(u32, u32)>,
+    unauthenticated: VecDeque<(u32, u32)>,
     /// The time at which the connections on the retry list are next served.
     retries_due: Nanos,
 }
@@ -263,7 +263,7 @@ impl TcpBackend {
         let (epoll, inbox) = watch().map_err(|error| format!("cannot poll TCP port {}: {error}", listener.port()))?;
         Ok(Self {
             epoll,
-            last_harvest: 0,
+            last_poll: 0,
             local_port: listener.port(),
             listener: Some(listener),
             line_listeners: Vec::new(),
@@ -286,7 +286,7 @@ impl TcpBackend {
             sweep_next: 0,
             access: None,
             access_version: 0,
-            strangers: VecDeque::new(),
+            unauthenticated: VecDeque::new(),
             retries_due: 0,
         })
     }
@@ -334,11 +334,11 @@ impl TcpBackend {
 
     /// Collects readiness events from epoll. This must run even when reading is paused, or the epoll set would stay
     /// readable and keep the runner awake.
-    fn harvest(&mut self) {
-        self.last_harvest = self.now;
+    fn poll_readiness(&mut self) {
+        self.last_poll = self.now;
         let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
         let none = epoll::Event { flags: epoll::EventFlags::empty(), data: epoll::EventData::new_u64(0) };
-        let mut events = [none; HARVEST_EVENTS];
+        let mut events = [none; POLL_EVENTS_MAX];
         let Ok(count) = epoll::wait(&self.epoll, &mut events[..], Some(&at_once)) else { return };
         for event in events.iter().take(count) {
             let (flags, data) = (event.flags, event.data.u64());
@@ -430,7 +430,7 @@ impl TcpBackend {
             if refused {
                 self.lists.push(List::Ready, index);
             }
-            self.note_stranger(index, intake);
+            self.track_unauthenticated(index, intake);
         }
     }
 

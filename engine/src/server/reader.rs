@@ -20,7 +20,7 @@ use rustix::net::RecvFlags;
 
 use super::acks::{AckInlet, Acks};
 use super::connection::{Connection, Phase};
-use super::control::hello_answer;
+use super::control::hello_response;
 use super::gate::RefusedRequest;
 use super::large_slots::LargeSlots;
 use super::reassembly::ReassemblyPool;
@@ -71,7 +71,7 @@ pub(super) enum Outcome {
     /// The connection is waiting for other connections to free ack entries.
     NoAckRoom,
     /// The connection's user has reached a rate limit.
-    RateUsedUp,
+    RateLimited,
     /// The connection is waiting for space in the delivery agent's request queue.
     NoRequestRoom,
     Close,
@@ -100,7 +100,7 @@ pub(super) struct Reader {
     frames: Vec<ParsedFrame>,
     /// Buffer for discarding bytes. With `MSG_TRUNC`, the kernel does not write to it.
     discard: Box<[u8]>,
-    hello_answer: Vec<u8>,
+    hello_response: Vec<u8>,
     /// The hello response to use if access control is enabled.
     hello_answer_with_auth: Vec<u8>,
     /// The frames of the last scan that were refused and requested an ack.
@@ -142,7 +142,7 @@ impl Reader {
                 options.carry_bytes
             )
         })?;
-        let hello = |has_auth| hello_answer(options, has_auth);
+        let hello = |has_auth| hello_response(options, has_auth);
         Ok(Self {
             large: LargeSlots::new(large),
             reassembly,
@@ -150,7 +150,7 @@ impl Reader {
             open: None,
             frames: Vec::with_capacity(FRAMES_MAX),
             discard: vec![0; DISCARD_BYTES].into(),
-            hello_answer: hello(false),
+            hello_response: hello(false),
             hello_answer_with_auth: hello(true),
             refused: Vec::new(),
             class_of,
@@ -172,8 +172,8 @@ impl Reader {
     }
 
     /// Enables access control: advertises `auth`, and preallocates the list of refused frames.
-    pub(super) fn expect_identities(&mut self) {
-        self.hello_answer = std::mem::take(&mut self.hello_answer_with_auth);
+    pub(super) fn enable_auth(&mut self) {
+        self.hello_response = std::mem::take(&mut self.hello_answer_with_auth);
         self.refused.reserve(FRAMES_MAX);
     }
 
@@ -253,7 +253,7 @@ impl Reader {
         } else if c.acks.has_queued() {
             self.acks.wait_for_client(&mut c.acks, self.now);
         }
-        c.has_written();
+        c.release_write_lock();
     }
 
     /// Sends a connection's acks without reading from it.
@@ -285,7 +285,7 @@ impl Reader {
         {
             return Step::Done(outcome);
         }
-        if !c.can_answer() {
+        if !c.can_respond() {
             return Step::Done(Outcome::Idle);
         }
         if let Some(lane) = c.waits_for {
@@ -301,7 +301,7 @@ impl Reader {
             && c.large.is_none()
             && gate.is_held_back(c.frame_bytes, now)
         {
-            return Step::Done(Outcome::RateUsedUp);
+            return Step::Done(Outcome::RateLimited);
         }
         if c.has_pending() {
             return match self.has_credit(intake) {

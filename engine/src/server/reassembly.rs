@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_come_out_as_they_went_in() {
+    fn buffers_preserve_their_bytes() {
         let mut pool = ReassemblyPool::new(1 << 20).unwrap();
         let (mut buffer, mut other) = (ReassemblyBuffer::default(), ReassemblyBuffer::default());
         let bytes: Vec<u8> = (0..3000_u32).map(|number| number as u8).collect();
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_is_for_all_together() {
+    fn the_limit_applies_to_all_buffers_together() {
         let mut pool = ReassemblyPool::new(2048 + 255).unwrap();
         let mut buffers: [ReassemblyBuffer; 3] = Default::default();
         assert!(!pool.can_hold(&buffers[0], 2049));
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_thousand_parts_of_small_frames_and_room_for_whole_slots_beside_them() {
+    fn ten_thousand_small_buffers_leave_space_for_large_ones() {
         let mut pool = ReassemblyPool::new(16 << 20).unwrap();
         let mut small: Vec<ReassemblyBuffer> = (0..10_000).map(|_| ReassemblyBuffer::default()).collect();
         for _ in 0..3 {
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn without_memory_nothing_is_held() {
+    fn an_empty_pool_holds_nothing() {
         let pool = ReassemblyPool::new(BLOCK_BYTES - 1).unwrap();
         assert!(pool.can_hold(&ReassemblyBuffer::default(), 0) && !pool.can_hold(&ReassemblyBuffer::default(), 1));
     }

@@ -50,9 +50,9 @@ pub(super) struct Scan {
     /// Number of bytes consumed.
     pub(super) consumed: usize,
     /// Number of frames found that request an ack.
-    pub(super) asking: u64,
+    pub(super) ack_requests: u64,
     /// Number of frames found that request an ack and belong to replicated topics.
-    pub(super) asking_cluster: u64,
+    pub(super) cluster_ack_requests: u64,
     pub(super) stop: Stop,
 }
 
@@ -72,7 +72,7 @@ pub(super) struct Context<'a> {
     pub(super) replicated: Option<(&'a Topics, u64)>,
     /// Size of a regular slot. A bigger frame needs a large slot.
     pub(super) slot_bytes: usize,
-    pub(super) hello_answer: &'a [u8],
+    pub(super) hello_response: &'a [u8],
     pub(super) subscriptions: Option<&'a SubscriptionLink>,
     /// Receives the refused frames that request an ack.
     pub(super) refused: &'a mut Vec<RefusedRequest>,
@@ -103,33 +103,38 @@ pub(super) fn find(bytes: &[u8], connection: &mut Connection, context: Context<'
         class_of,
         replicated,
         slot_bytes,
-        hello_answer,
+        hello_response,
         subscriptions,
         ..
     } = context;
     frames.clear();
-    let most = frames.capacity().min(usize::try_from(credit).unwrap_or(usize::MAX));
-    let (mut at, mut asking, mut asking_cluster) = (0, 0, 0);
+    let limit = frames.capacity().min(usize::try_from(credit).unwrap_or(usize::MAX));
+    let (mut at, mut ack_requests, mut cluster_ack_requests) = (0, 0, 0);
     let stop = loop {
         // Fast path: no class is full and nothing is replicated, so frames need no individual checks as long as all
         // their acks would fit.
         if full.is_empty() && replicated.is_none() {
             let before = frames.len();
-            at = parser.plain_frames(bytes, at, frames, most.min(before.saturating_add((ack_room - asking) as usize)));
-            asking += frames[before..].iter().filter(|frame| frame.shape.has(FLAG_ACK)).count() as u64;
+            at = parser.plain_frames(
+                bytes,
+                at,
+                frames,
+                limit.min(before.saturating_add((ack_room - ack_requests) as usize)),
+            );
+            ack_requests += frames[before..].iter().filter(|frame| frame.shape.has(FLAG_ACK)).count() as u64;
         }
         let rest = bytes.get(at..).unwrap_or_default();
         match parser.stream(rest) {
             Ok(StreamStep::Incomplete(Incomplete { needed, whole, control })) => {
                 let frame_at = connection.position + at as u64;
                 if control
-                    && !connection.is_of_stranger()
-                    && let Some(fault) = off_data_path(|| refuse_begun(rest, whole, frame_at, counters))
+                    && !connection.is_unauthenticated()
+                    && let Some(fault) = off_data_path(|| refuse_partial(rest, whole, frame_at, counters))
                 {
                     break Stop::Fatal(fault);
                 }
                 if needed > slot_bytes
-                    && let Some((shape, view)) = begun(rest)
+                    && let Some((shape, view)) = partial_frame(rest)
                 {
                     let topic = view.topic_bytes();
                     connection.large_class = class_of(parser.topic_hash(topic), parser.capped(shape), topic);
@@ -137,7 +142,7 @@ pub(super) fn find(bytes: &[u8], connection: &mut Connection, context: Context<'
                 }
                 break Stop::Incomplete { needed, whole };
             }
-            Ok(StreamStep::Frame(_)) if frames.len() == most => break Stop::NoCredit,
+            Ok(StreamStep::Frame(_)) if frames.len() == limit => break Stop::NoCredit,
             Ok(StreamStep::Frame(frame)) => {
                 if !full.is_empty() || replicated.is_some() {
                     let body = rest.get(LENGTH_BYTES..).unwrap_or_default();
@@ -148,22 +153,22 @@ pub(super) fn find(bytes: &[u8], connection: &mut Connection, context: Context<'
                         Some(_) => Lane::Replicated,
                         None => Lane::Class(class_of(frame.topic_hash, frame.shape, topic)),
                     };
-                    if full.has_lane(lane) || (asks_cluster && cluster_room == Some(asking_cluster)) {
+                    if full.has_lane(lane) || (asks_cluster && cluster_room == Some(cluster_ack_requests)) {
                         break Stop::LaneFull(lane);
                     }
-                    asking_cluster += u64::from(asks_cluster && asking < ack_room);
+                    cluster_ack_requests += u64::from(asks_cluster && ack_requests < ack_room);
                 }
                 if frame.shape.has(FLAG_ACK) {
-                    if asking == ack_room {
+                    if ack_requests == ack_room {
                         break Stop::NoAckRoom;
                     }
-                    asking += 1;
+                    ack_requests += 1;
                 }
                 frames.push(ParsedFrame { offset: frame.offset + at as u32, ..frame });
                 at += LENGTH_BYTES + frame.length as usize;
             }
             Ok(StreamStep::Control(frame)) => {
-                if !connection.can_answer() {
+                if !connection.can_respond() {
                     break Stop::OutFull;
                 }
                 let whole = LENGTH_BYTES + frame.length as usize;
@@ -171,12 +176,12 @@ pub(super) fn find(bytes: &[u8], connection: &mut Connection, context: Context<'
                 let view = FrameView::new(body, frame.shape);
                 let frame_at = connection.position + at as u64;
                 let stop =
-                    off_data_path(|| control(&view, frame_at, connection, counters, hello_answer, subscriptions));
+                    off_data_path(|| control(&view, frame_at, connection, counters, hello_response, subscriptions));
                 if let Some(stop) = stop {
                     break stop;
                 }
                 at += whole;
-                if connection.gate.as_mut().is_some_and(|gate| gate.take_news()) {
+                if connection.gate.as_mut().is_some_and(|gate| gate.take_changed()) {
                     // Stop here, so that the following frames are checked against the client's new permissions.
                     break Stop::NoCredit;
                 }
@@ -189,7 +194,7 @@ pub(super) fn find(bytes: &[u8], connection: &mut Connection, context: Context<'
         }
     };
     counters.add(Counter::TCP_FRAMES_FOUND, frames.len() as u64);
-    Scan { consumed: at, asking, asking_cluster, stop }
+    Scan { consumed: at, ack_requests, cluster_ack_requests, stop }
 }
 
 /// Counts a frame that is malformed, or was truncated by the end of its stream.
@@ -200,27 +205,27 @@ pub(super) fn count_malformed(counters: &mut Counters, reason: MalformedReason) 
 }
 
 /// Returns the shape and a view of a partial frame whose header and topic have arrived.
-fn begun(bytes: &[u8]) -> Option<(Shape, FrameView<'_>)> {
+fn partial_frame(bytes: &[u8]) -> Option<(Shape, FrameView<'_>)> {
     let (_, body) = bytes.split_first_chunk::<LENGTH_BYTES>()?;
     let shape = Shape::from_header(*body.first_chunk()?);
     Some((shape, FrameView::new(body, shape)))
 }
 
-/// Refuses a partial request if it is already known to be invalid. `begun` holds the received part of the frame,
+/// Refuses a partial request if it is already known to be invalid. `partial_frame` holds the received part of the frame,
 /// including at least the topic, and `whole` is the frame's total size.
 #[cold]
-fn refuse_begun(begun: &[u8], whole: usize, frame_at: u64, counters: &mut Counters) -> Option<Fault> {
-    let (shape, view) = self::begun(begun)?;
+fn refuse_partial(partial_frame: &[u8], whole: usize, frame_at: u64, counters: &mut Counters) -> Option<Fault> {
+    let (shape, view) = self::partial_frame(partial_frame)?;
     let before = LENGTH_BYTES + shape.payload_start();
-    let asked = request_begun(view.topic_bytes(), whole.saturating_sub(before))?;
-    refuse(asked, &view, frame_at, counters)
+    let parsed = request_begun(view.topic_bytes(), whole.saturating_sub(before))?;
+    refuse(parsed, &view, frame_at, counters)
 }
 
 /// Counts an invalid request and returns its fatal error. Returns `None` for any other request.
 #[cold]
-fn refuse(asked: Request, view: &FrameView<'_>, frame_at: u64, counters: &mut Counters) -> Option<Fault> {
+fn refuse(parsed: Request, view: &FrameView<'_>, frame_at: u64, counters: &mut Counters) -> Option<Fault> {
     let topic_at = frame_at + (LENGTH_BYTES + view.topic_offset()) as u64;
-    match asked {
+    match parsed {
         Request::Unknown => {
             count_malformed(counters, MalformedReason::ReservedTopic);
             Some(Fault::malformed(MalformedReason::ReservedTopic, topic_at))
@@ -235,7 +240,7 @@ fn refuse(asked: Request, view: &FrameView<'_>, frame_at: u64, counters: &mut Co
 }
 
 /// Responds to a request with a non-fatal error.
-fn answer_error(connection: &mut Connection, code: &'static str, message: String, at_byte: u64) {
+fn respond_with_error(connection: &mut Connection, code: &'static str, message: String, at_byte: u64) {
     if let Some(out) = connection.answer() {
         Fault { code, message, at_byte }.encode(out, false);
     }
@@ -280,17 +285,17 @@ fn control(
     frame_at: u64,
     connection: &mut Connection,
     counters: &mut Counters,
-    hello_answer: &[u8],
+    hello_response: &[u8],
     subscriptions: Option<&SubscriptionLink>,
 ) -> Option<Stop> {
-    if let ControlFlow::Break(fault) = gate::control(view, frame_at, connection, hello_answer, subscriptions) {
+    if let ControlFlow::Break(fault) = gate::control(view, frame_at, connection, hello_response, subscriptions) {
         counters.add(Counter::TCP_FRAMES_FOUND, 1);
         counters.add(Counter::TCP_FRAMES_CONTROL, 1);
         return fault.map(Stop::Fatal);
     }
     match request(view.topic_bytes(), view.payload()) {
-        asked @ (Request::Unknown | Request::Bad(_)) => {
-            return refuse(asked, view, frame_at, counters).map(Stop::Fatal);
+        parsed @ (Request::Unknown | Request::Bad(_)) => {
+            return refuse(parsed, view, frame_at, counters).map(Stop::Fatal);
         }
         Request::Hello(notices) => {
             connection.notices = notices;
@@ -298,23 +303,28 @@ fn control(
                 announce(link, connection);
             }
             if let Some(out) = connection.answer() {
-                out.extend_from_slice(hello_answer);
+                out.extend_from_slice(hello_response);
             }
         }
-        Request::Subscription(asked) => {
-            match subscriptions.map(|link| forward_request(link, asked, frame_at, connection)) {
+        Request::Subscription(parsed) => {
+            match subscriptions.map(|link| forward_request(link, parsed, frame_at, connection)) {
                 Some(Ok(())) => {}
                 Some(Err(NotSent::Full)) => return Some(Stop::NoRequestRoom),
                 Some(Err(NotSent::Failed)) => {
                     let message =
                         "the engine is shutting down or has run out of file descriptors; try again".to_owned();
-                    answer_error(connection, "busy", message, frame_at);
+                    respond_with_error(connection, "busy", message, frame_at);
                 }
-                None => answer_error(connection, "unsupported", format!("{} is not supported", view.topic()), frame_at),
+                None => respond_with_error(
+                    connection,
+                    "unsupported",
+                    format!("{} is not supported", view.topic()),
+                    frame_at,
+                ),
             }
         }
         Request::Unsupported => {
-            answer_error(connection, "unsupported", format!("{} is not supported", view.topic()), frame_at);
+            respond_with_error(connection, "unsupported", format!("{} is not supported", view.topic()), frame_at);
         }
     }
     counters.add(Counter::TCP_FRAMES_FOUND, 1);

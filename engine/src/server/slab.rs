@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_lead_back_to_agent_and_index_and_are_never_zero() {
+    fn numbers_encode_agent_and_index_and_are_never_zero() {
         for (limit, agents) in [(1, 1), (64, 3), (16_448, 1), (1_000_064, 16)] {
             for agent in 0..agents {
                 let numbering = Numbering::new(limit, agent, agents);

@@ -12,8 +12,8 @@
 //! - **Invariant**: `matched = delivered + dropped + waiting`. Within a subscription, events are delivered in the order
 //!   in which they completed or were appended.
 
+mod permissions;
 mod requests;
-mod rights;
 mod sending;
 
 use std::collections::HashMap;
@@ -38,10 +38,10 @@ use crate::runtime::clock::{Clock, Nanos};
 use crate::storage::LogReaders;
 
 /// Time allowed for subscribers to read the last events at shutdown.
-const LAST_WORDS_NS: Nanos = 250_000_000;
-const HARVEST_EVENTS: usize = 128;
+const CLOSE_TIMEOUT_NS: Nanos = 250_000_000;
+const POLL_EVENTS_MAX: usize = 128;
 /// Delay before retrying a write while the TCP agent holds the write lock.
-const TURN_RETRY_NS: Nanos = 100_000;
+const WRITE_LOCK_RETRY_NS: Nanos = 100_000;
 /// Delay before retrying after a disk error.
 const DISK_RETRY_NS: Nanos = 100_000_000;
 
@@ -79,7 +79,7 @@ pub struct DeliveryAgent {
     /// The connections that have output to write.
     listed: Vec<ConnectionKey>,
     /// Whether a write was deferred because the TCP agent held the write lock.
-    waits_for_turn: bool,
+    waits_for_write_lock: bool,
     /// The earliest time at which to read from the disk again after an error.
     disk_retry_at: Nanos,
     /// Whether a disk error has been logged and reads have not succeeded since.
@@ -108,7 +108,7 @@ impl DeliveryAgent {
             fan_outs: FanOuts::default(),
             cursors: HashMap::new(),
             listed: Vec::new(),
-            waits_for_turn: false,
+            waits_for_write_lock: false,
             disk_retry_at: 0,
             disk_fails: false,
             overflowed: 0,
@@ -152,10 +152,10 @@ impl DeliveryAgent {
     }
 
     /// Collects readiness events from epoll.
-    fn harvest(&mut self) {
+    fn poll_readiness(&mut self) {
         let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
         let none = epoll::Event { flags: epoll::EventFlags::empty(), data: epoll::EventData::new_u64(0) };
-        let mut events = [none; HARVEST_EVENTS];
+        let mut events = [none; POLL_EVENTS_MAX];
         let Ok(count) = epoll::wait(&self.epoll, &mut events[..], Some(&at_once)) else { return };
         for event in events.iter().take(count) {
             self.list(event.data.u64());
@@ -198,7 +198,7 @@ impl Agent for DeliveryAgent {
             if self.disk_fails && read > 0 && self.disk_retry_at <= self.now {
                 self.disk_works();
             }
-            work + read + self.write_on()
+            work + read + self.flush_clients()
         })
     }
 
@@ -215,7 +215,7 @@ impl Agent for DeliveryAgent {
         if self.has_more || (self.durable.has_more() && !is_failing) {
             return Blocking::Forbidden;
         }
-        let turn = self.waits_for_turn.then_some(self.now + TURN_RETRY_NS);
+        let turn = self.waits_for_write_lock.then_some(self.now + WRITE_LOCK_RETRY_NS);
         let disk = is_failing.then_some(self.disk_retry_at);
         let kept = self.durable.due().map(|due| if is_failing { due.max(self.disk_retry_at) } else { due });
         match turn.into_iter().chain(disk).chain(kept).min() {
@@ -230,7 +230,7 @@ impl Agent for DeliveryAgent {
 
     fn close(&mut self) {
         // Deliver the remaining completed events, as far as the sockets accept them.
-        let deadline = self.spec.clock.now() + LAST_WORDS_NS;
+        let deadline = self.spec.clock.now() + CLOSE_TIMEOUT_NS;
         loop {
             let now = self.spec.clock.now();
             let work = self.duty_cycle(&Cycle { now, busy: true });
@@ -242,7 +242,7 @@ impl Agent for DeliveryAgent {
                 std::thread::sleep(std::time::Duration::from_millis(1));
             }
         }
-        self.harvest();
+        self.poll_readiness();
         let connections: Vec<ConnectionKey> = self.clients.keys().copied().collect();
         connections.into_iter().for_each(|connection| self.close(connection));
         self.durable.close();

@@ -45,9 +45,9 @@ pub struct Sub {
     pub dropped: u64,
     pub waiting: u64,
     /// Number of dropped events that have not been reported to the client yet.
-    pub untold: u64,
+    pub unreported: u64,
     /// Number of unreported dropped events whose topics are unknown, so that they may or may not have matched.
-    pub untold_others: u64,
+    pub unreported_unknown: u64,
 }
 
 /// Marks where a run of one subscription's frames ends in the output stream.
@@ -66,7 +66,7 @@ pub enum Written {
     /// The socket's send buffer is full.
     Blocked,
     /// The TCP agent holds the write lock.
-    NotOurTurn,
+    Locked,
     /// The connection has failed or was closed.
     Gone,
 }
@@ -149,7 +149,7 @@ impl Client {
     }
 
     /// Appends a control frame, such as a response or a notice.
-    pub fn say(&mut self, what: impl FnOnce(&mut Vec<u8>)) {
+    pub fn push_control(&mut self, what: impl FnOnce(&mut Vec<u8>)) {
         let before = self.out.len();
         what(&mut self.out);
         self.appended_total += (self.out.len() - before) as u64;
@@ -174,7 +174,7 @@ impl Client {
             }
         }
         self.out.extend_from_slice(&bytes[sent..]);
-        self.strike_off();
+        self.count_sent();
     }
 
     /// Sends as much of the buffered output as the socket accepts.
@@ -186,7 +186,7 @@ impl Client {
             return Written::All;
         }
         if !self.turn.take(Writer::Sender) {
-            return Written::NotOurTurn;
+            return Written::Locked;
         }
         let out = std::mem::take(&mut self.out);
         while self.sent < out.len() {
@@ -200,7 +200,7 @@ impl Client {
             }
         }
         self.out = out;
-        self.strike_off();
+        self.count_sent();
         if self.is_gone {
             return Written::Gone;
         }
@@ -234,7 +234,7 @@ impl Client {
     }
 
     /// Counts the frames that have been sent completely, and compacts the buffer.
-    fn strike_off(&mut self) {
+    fn count_sent(&mut self) {
         while let Some(mark) = self.marks.front().filter(|mark| mark.end <= self.sent_total) {
             self.delivered += u64::from(mark.frames);
             self.waiting -= u64::from(mark.frames);

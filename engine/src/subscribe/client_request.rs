@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_is_text_of_one_line_that_is_cut() {
+    fn a_reason_is_truncated_to_one_line() {
         let reject = |reason: &str| ask(REJECT, &format!(r#"{{"sub":7,"offset":9,"reason":"{reason}"}}"#)).unwrap();
         let reason = "no\u{20}such card".to_owned();
         assert_eq!(reject(r"no\nsuch card"), ClientRequest::Reject { sub: 7, offset: 9, reason });
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn announced_names_that_are_not_known_here_are_ignored() {
+    fn unknown_features_are_ignored() {
         assert!(Notices::of(["news", ""]).is_empty());
         assert_eq!(Notices::of(["news", "taken_over"]), Notices { taken_over: true, heartbeat: false });
     }

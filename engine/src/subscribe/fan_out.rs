@@ -153,7 +153,7 @@ impl FanOuts {
         in_log: bool,
         mut render: impl FnMut(&Kind, &mut Vec<u8>),
     ) -> bool {
-        let mut is_much = false;
+        let mut should_send = false;
         for place in self.matcher.find(topic) {
             let Some(fan_out) = self.fan_outs.get_mut(*place as usize).and_then(Option::as_mut) else { continue };
             if !fan_out.kind.classes[class as usize] || (in_log && fan_out.at_tail == 0) {
@@ -165,9 +165,9 @@ impl FanOuts {
             let rendered = if in_log { &mut fan_out.logged } else { &mut fan_out.live };
             render(&fan_out.kind, &mut rendered.bytes);
             rendered.frames += 1;
-            is_much |= rendered.bytes.len() >= RENDERED_MAX;
+            should_send |= rendered.bytes.len() >= RENDERED_MAX;
         }
-        is_much
+        should_send
     }
 
     /// Returns the subscriptions that receive live events of `class` on `topic`, or on any topic if it is `None`.

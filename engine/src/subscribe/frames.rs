@@ -27,7 +27,7 @@ const FRONT_BYTES: usize = LENGTH_BYTES + HEADER_BYTES + 24 + DELIVERY_BYTES;
 /// Appends an event frame with the delivery count `delivery`. `body` is the original frame without its length field.
 pub fn event(out: &mut Vec<u8>, sub: u32, delivery: u8, origin: &Origin, body: &[u8]) {
     let Some((header, _)) = body.split_first_chunk::<HEADER_BYTES>() else { return };
-    let Some((before, behind)) = body.split_at_checked(Shape::from_header(*header).topic_start()) else { return };
+    let Some((before, after)) = body.split_at_checked(Shape::from_header(*header).topic_start()) else { return };
     let length = body.len() + DELIVERY_BYTES;
     let mut own = [0; DELIVERY_BYTES];
     own[..4].copy_from_slice(&sub.to_be_bytes());
@@ -46,7 +46,7 @@ pub fn event(out: &mut Vec<u8>, sub: u32, delivery: u8, origin: &Origin, body: &
     front[own_at..own_at + DELIVERY_BYTES].copy_from_slice(&own);
     out.reserve(LENGTH_BYTES + length);
     out.extend_from_slice(&front[..own_at + DELIVERY_BYTES]);
-    out.extend_from_slice(behind);
+    out.extend_from_slice(after);
 }
 
 /// Appends the first delivery of a logged event. `stream` is the index of its stream, for subscriptions that resume by
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_keeps_everything_and_says_where_it_comes_from() {
+    fn an_event_keeps_its_fields_and_gains_a_delivery_header() {
         let mut frame = Vec::new();
         let header = FrameHeader {
             id: Some([7; 16]),

@@ -42,25 +42,25 @@ impl std::fmt::Debug for Interest {
 }
 
 /// The literal prefix that all topics matching a filter share.
-enum Beginning<'f> {
+enum Prefix<'f> {
     Whole(&'f [u8]),
     /// The number of leading levels, and their bytes including the trailing slash.
     Levels(usize, &'f [u8]),
 }
 
-fn beginning(filter: &str) -> Beginning<'_> {
+fn prefix(filter: &str) -> Prefix<'_> {
     let (mut end, mut levels) = (0, 0);
     for level in filter.split('/') {
         if level == "+" || level == "#" {
-            return Beginning::Levels(levels, &filter.as_bytes()[..end]);
+            return Prefix::Levels(levels, &filter.as_bytes()[..end]);
         }
         if levels == DEPTH_MAX {
-            return Beginning::Levels(levels, &filter.as_bytes()[..end]);
+            return Prefix::Levels(levels, &filter.as_bytes()[..end]);
         }
         end += level.len() + 1;
         levels += 1;
     }
-    Beginning::Whole(filter.as_bytes())
+    Prefix::Whole(filter.as_bytes())
 }
 
 impl Interest {
@@ -107,12 +107,12 @@ impl Interest {
                 }
             }
         };
-        match beginning(filter.as_str()) {
-            Beginning::Whole(topic) => {
+        match prefix(filter.as_str()) {
+            Prefix::Whole(topic) => {
                 mark(topic, 0);
                 step(&self.exact_count);
             }
-            Beginning::Levels(depth, levels) => {
+            Prefix::Levels(depth, levels) => {
                 if depth > 0 {
                     mark(levels, !0);
                 }

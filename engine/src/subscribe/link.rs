@@ -23,7 +23,7 @@ pub type ConnectionKey = u64;
 /// Capacity of the request channel.
 const WAITING_MAX: usize = 1 << 14;
 /// How long an operator command waits for its reply. Long enough to cover a slow disk.
-const PATIENCE: Duration = Duration::from_secs(8);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
 pub enum Message {
@@ -86,7 +86,7 @@ impl NameControl {
             return Err("the engine is shutting down or overloaded; try again".to_owned());
         }
         receiver
-            .recv_timeout(PATIENCE)
+            .recv_timeout(REPLY_TIMEOUT)
             .map_err(|_| "the engine is shutting down, or its disk is not responding".to_owned())
     }
 

@@ -68,7 +68,7 @@ pub struct LiveProducer {
     full: spsc::Producer<Batch>,
     empty: spsc::Consumer<Batch>,
     overflowed: Arc<AtomicU64>,
-    is_kept_back: Arc<AtomicBool>,
+    is_held_back: Arc<AtomicBool>,
     /// Wakes the delivery agent's runner.
     waker: Option<Waker>,
     last: LastTopic,
@@ -91,7 +91,7 @@ pub struct LiveConsumer {
     pub full: spsc::Consumer<Batch>,
     empty: spsc::Producer<Batch>,
     overflowed: Arc<AtomicU64>,
-    is_kept_back: Arc<AtomicBool>,
+    is_held_back: Arc<AtomicBool>,
     /// Wakes the worker's runner, so that it publishes any batch that it is holding back.
     worker: Option<Waker>,
 }
@@ -112,7 +112,7 @@ pub fn live_link(
         debug_assert!(pushed.is_ok(), "the ring has capacity for all batches");
     }
     back.publish();
-    let (overflowed, is_kept_back) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
+    let (overflowed, is_held_back) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
     let producer = LiveProducer {
         class,
         interest,
@@ -121,12 +121,12 @@ pub fn live_link(
         full,
         empty,
         overflowed: overflowed.clone(),
-        is_kept_back: is_kept_back.clone(),
+        is_held_back: is_held_back.clone(),
         waker,
         last: LastTopic { topic: Vec::with_capacity(usize::from(u16::MAX)), ..LastTopic::default() },
         to_unix: 0,
     };
-    (producer, LiveConsumer { class, full: filled, empty: back, overflowed, is_kept_back, worker })
+    (producer, LiveConsumer { class, full: filled, empty: back, overflowed, is_held_back, worker })
 }
 
 impl LiveProducer {
@@ -202,7 +202,7 @@ impl LiveProducer {
                 self.hand_over();
             }
             // Release: paired with the Acquire in `release`.
-            self.is_kept_back.store(self.current.is_some() || !self.missed.is_empty(), Ordering::Release);
+            self.is_held_back.store(self.current.is_some() || !self.missed.is_empty(), Ordering::Release);
         }
         if self.full.publish() > 0
             && let Some(waker) = &self.waker
@@ -235,7 +235,7 @@ impl LiveConsumer {
         self.full.release();
         self.empty.publish();
         // Acquire: paired with the Release in `publish`.
-        if self.is_kept_back.load(Ordering::Acquire)
+        if self.is_held_back.load(Ordering::Acquire)
             && let Some(worker) = &self.worker
         {
             worker.wake();

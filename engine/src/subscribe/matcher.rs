@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::storage::TopicFilter;
 
 /// Maximum number of topics in the result cache.
-const REMEMBERED_MAX: usize = 1 << 16;
+const CACHE_MAX: usize = 1 << 16;
 
 /// An index into a table that the matcher's owner keeps.
 pub type Place = u32;
@@ -36,18 +36,18 @@ pub struct Matcher {
     /// The trie's nodes. The root is at index 0.
     nodes: Vec<Node>,
     free: Vec<u32>,
-    remembered: HashMap<Box<[u8]>, Arc<[Place]>>,
+    cache: HashMap<Box<[u8]>, Arc<[Place]>>,
     /// The most recent lookup, cached because consecutive events usually share a topic.
-    last: Option<Answer>,
+    last: Option<Lookup>,
 }
 
 /// A topic and the filters that match it.
-type Answer = (Box<[u8]>, Arc<[Place]>);
+type Lookup = (Box<[u8]>, Arc<[Place]>);
 
 impl Default for Matcher {
     fn default() -> Self {
         let nodes = vec![Node::default()];
-        Self { exact: HashMap::new(), nodes, free: Vec::new(), remembered: HashMap::new(), last: None }
+        Self { exact: HashMap::new(), nodes, free: Vec::new(), cache: HashMap::new(), last: None }
     }
 }
 
@@ -57,7 +57,7 @@ fn is_wild(level: &[u8]) -> bool {
 
 impl Matcher {
     pub fn add(&mut self, filter: &TopicFilter, place: Place) {
-        self.forget();
+        self.clear_cache();
         let text = filter.as_str().as_bytes();
         if !text.split(|byte| *byte == b'/').any(is_wild) {
             self.exact.entry(text.into()).or_default().push(place);
@@ -95,7 +95,7 @@ impl Matcher {
 
     /// Removes a filter that was added with the same `place`.
     pub fn remove(&mut self, filter: &TopicFilter, place: Place) {
-        self.forget();
+        self.clear_cache();
         let text = filter.as_str().as_bytes();
         if let Some(places) = self.exact.get_mut(text) {
             places.retain(|other| *other != place);
@@ -140,25 +140,25 @@ impl Matcher {
     }
 
     fn look_up(&mut self, topic: &[u8]) {
-        let places = match self.remembered.get(topic) {
+        let places = match self.cache.get(topic) {
             Some(places) => places.clone(),
             None => {
                 let mut found = self.exact.get(topic).cloned().unwrap_or_default();
                 let levels: Vec<&[u8]> = topic.split(|byte| *byte == b'/').collect();
                 self.descend(0, &levels, topic.first() == Some(&b'$'), &mut found);
-                if self.remembered.len() >= REMEMBERED_MAX {
-                    self.remembered.clear();
+                if self.cache.len() >= CACHE_MAX {
+                    self.cache.clear();
                 }
                 let places = Arc::<[Place]>::from(found);
-                self.remembered.insert(topic.into(), places.clone());
+                self.cache.insert(topic.into(), places.clone());
                 places
             }
         };
         self.last = Some((topic.into(), places));
     }
 
-    fn forget(&mut self) {
-        self.remembered.clear();
+    fn clear_cache(&mut self) {
+        self.cache.clear();
         self.last = None;
     }
 
@@ -189,7 +189,7 @@ mod tests {
     proptest! {
         /// Compares the matcher with checking each filter individually.
         #[test]
-        fn finds_what_each_filter_says(
+        fn agrees_with_checking_each_filter(
             filters in prop::collection::vec("([ab+]|\\$s)(/[ab+]?){0,3}(/#)?|#", 1..16),
             topics in prop::collection::vec("([ab]|\\$s)(/[ab]?){0,3}", 1..12),
             gone in prop::collection::vec(any::<bool>(), 16),

@@ -63,9 +63,9 @@ impl Missed {
     pub fn topics(&self) -> impl Iterator<Item = (&[u8], u64)> {
         let mut rest = &self.entries[..];
         std::iter::from_fn(move || {
-            let (count, behind) = rest.split_first_chunk()?;
-            let (topic, behind) = entry_topic(behind)?;
-            rest = behind;
+            let (count, after) = rest.split_first_chunk()?;
+            let (topic, after) = entry_topic(after)?;
+            rest = after;
             Some((topic, u32::from_be_bytes(*count).into()))
         })
     }

@@ -312,7 +312,7 @@ impl Cursor {
                     Some(Item::Record(_)) => {}
                     // Send the gap notice in order with the events, because a client resumes after the last item that
                     // it received.
-                    Some(Item::Gap(gap)) => say_gap(&mut out.bytes, sub, &stream.view, gap),
+                    Some(Item::Gap(gap)) => push_gap_notice(&mut out.bytes, sub, &stream.view, gap),
                     None => break,
                 }
                 let passed = (reader.offset() - before) as usize;
@@ -344,7 +344,7 @@ impl Cursor {
     }
 }
 
-pub fn say_gap(out: &mut Vec<u8>, sub: u32, view: &View, gap: Gap) {
+pub fn push_gap_notice(out: &mut Vec<u8>, sub: u32, view: &View, gap: Gap) {
     let Gap { from, until } = gap;
     frames::gap(
         out,
@@ -380,8 +380,8 @@ mod tests {
     #[test]
     fn a_cursor_ahead_of_the_tail_does_not_join_it_yet() {
         let scratch = tempfile::tempdir().unwrap();
-        let folder = scratch.path().join("log");
-        let (mut log, _) = EventLog::open(Arc::new(RealDisk), &folder, LogOptions::new("default")).unwrap();
+        let directory = scratch.path().join("log");
+        let (mut log, _) = EventLog::open(Arc::new(RealDisk), &directory, LogOptions::new("default")).unwrap();
         append(&mut log, 3);
         let mut streams = Streams::new([log.view()]);
         let filter = TopicFilter::parse("#").unwrap();

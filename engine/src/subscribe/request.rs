@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn offsets_that_are_done_come_as_bytes() {
+    fn done_has_a_binary_payload() {
         let ask = |payload: &[u8]| read(DONE, payload).unwrap();
         assert_eq!(ask(&[0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9]), Ok(Request::Done { sub: 7, offsets: vec![9] }));
         for bad in [&[][..], &[0, 0, 0, 7], &[0, 0, 0, 7, 1], &[0; 13]] {

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_has_it_until_it_is_given_back() {
+    fn the_lock_is_exclusive_until_released() {
         let lock = WriteLock::default();
         assert!(lock.take(Writer::Reader) && lock.take(Writer::Reader) && !lock.take(Writer::Sender));
         lock.give_back(Writer::Sender);

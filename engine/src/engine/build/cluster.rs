@@ -29,8 +29,8 @@ use crate::frame::{Class, Priority, Transport};
 use crate::memory::{Event, FramePool, Frames};
 use crate::queue::spsc;
 use crate::replication::{
-    Admission, AdmissionSpec, ENTRY_BYTES_MIN, Forwarding, ForwardingSpec, IdScope, Lane, NAME, NodeLink, Proposer,
-    ScopedRecords, Topics,
+    Admission, AdmissionSpec, ENTRY_BYTES_MIN, Forwarding, ForwardingSpec, IdScope, NAME, NodeLink, PipelineState,
+    Proposer, ScopedRecords, Topics,
 };
 use crate::runtime::clock::Nanos;
 use crate::runtime::threads::{self, ThreadWork};
@@ -48,9 +48,9 @@ const LOG_TARGET: &str = "eventstream::engine::cluster";
 /// The name under which the worker for replicated topics appears in reports.
 const WORKER: &str = "replicated";
 /// Capacity of the ring between admission and the worker, in events. Exceeds the size of the largest batch.
-const RING: usize = 1 << 15;
+const RING_DEPTH: usize = 1 << 15;
 /// Maximum number of events in flight in the worker and in raft.
-const PLACES: u32 = 1 << 16;
+const IN_FLIGHT_MAX: u32 = 1 << 16;
 /// Length of the election timeout, in ticks.
 const ELECTION_TICKS: u32 = 50;
 const HEARTBEAT_TICKS: usize = 10;
@@ -79,8 +79,8 @@ pub(crate) struct Clustering {
 
 /// The local cluster node. It outlives the engine's other threads, so that events in flight can still be replicated.
 pub(crate) struct ClusterNode {
-    is_wanted: Arc<AtomicBool>,
-    ends: Sender<()>,
+    keep_running: Arc<AtomicBool>,
+    stop_sender: Sender<()>,
     thread: JoinHandle<()>,
 }
 
@@ -141,7 +141,7 @@ impl Clustering {
     /// Creates the rings that carry acks back to admission from the agents that complete events on the leader.
     pub fn connect_acks(&mut self, acks: &mut AckRings) {
         let mut link = || {
-            let (ring, consumer) = spsc::ring(PLACES as usize);
+            let (ring, consumer) = spsc::ring(IN_FLIGHT_MAX as usize);
             self.to_admission.push(consumer);
             AckLink { ring, waker: Some(self.waker.clone()) }
         };
@@ -197,12 +197,12 @@ impl Clustering {
             return Err(EngineError("the frame pools for replicated topics have not been allocated".into()));
         };
         let config = context.config;
-        let (lane, (sender, forwarded)) = (Lane::default(), channel());
+        let (pipeline, (sender, forwarded)) = (PipelineState::default(), channel());
         let parser = context.parser(Transport::Udp, Priority::Critical);
         for (owner, pool) in [(ADMISSION, &admission_pool), (FORWARDING, &letter_pool), (CLUSTER_RETRY, &retry_pool)] {
             context.observers.pool(owner, pool);
         }
-        let (ring, events) = spsc::ring(RING);
+        let (ring, events) = spsc::ring(RING_DEPTH);
         let probe = ring.depth();
         context.observers.depths.push(DepthProbe {
             edge: Edge::Worker(Class::Transactional),
@@ -220,8 +220,8 @@ impl Clustering {
             scope: IdScope::new(config),
             ring,
             acks: to_admission,
-            places: PLACES,
-            lane: lane.clone(),
+            places: IN_FLIGHT_MAX,
+            pipeline: pipeline.clone(),
             waker: waker.clone(),
         });
         let frame_bytes = config.limits.frame_bytes as usize;
@@ -253,12 +253,12 @@ impl Clustering {
         })
         .replicated();
         let entry_bytes_max = ENTRY_BYTES_MIN.max(event_bytes(frame_bytes));
-        let proposer = Proposer::new(records, node.clone(), lane.clone(), entry_bytes_max, waker.clone());
+        let proposer = Proposer::new(records, node.clone(), pipeline.clone(), entry_bytes_max, waker.clone());
         let forwarding = Forwarding::new(ForwardingSpec {
             rings,
             frames: frames.clone(),
             node: node.clone(),
-            lane,
+            pipeline,
             acks: acks.sender(NAME),
             dead_letters: letters.sender(context, Some(log), NAME),
             pool: letter_pool,
@@ -379,25 +379,25 @@ impl ClusterNode {
         link: NodeLink,
         forwarded: Sender<ForwardedEvents>,
     ) -> Result<Self, EngineError> {
-        let cannot = |error| EngineError(format!("cannot start the cluster's thread: {error}"));
-        let listener = options.listener.try_clone().map_err(cannot)?;
-        let founding =
+        let spawn_error = |error| EngineError(format!("cannot start the cluster's thread: {error}"));
+        let listener = options.listener.try_clone().map_err(spawn_error)?;
+        let bootstrap =
             FoundingOptions { directory: options.directory.clone(), node, nodes, listener, tls: options.tls.clone() };
-        let is_wanted = Arc::new(AtomicBool::new(true));
-        let ((ends, ended), is_still_wanted) = (channel(), is_wanted.clone());
+        let keep_running = Arc::new(AtomicBool::new(true));
+        let ((stop_sender, stop_receiver), thread_keep_running) = (channel(), keep_running.clone());
         let run = move || {
             // All cluster threads are spawned from this one and inherit its reduced privileges.
             threads::begin(ThreadWork::Files);
-            run(options, founding, scope, &link, &forwarded, &ended, &is_still_wanted);
+            run(options, bootstrap, scope, &link, &forwarded, &stop_receiver, &thread_keep_running);
         };
-        let thread = std::thread::Builder::new().name("cluster-start".into()).spawn(run).map_err(cannot)?;
-        Ok(Self { is_wanted, ends, thread })
+        let thread = std::thread::Builder::new().name("cluster-start".into()).spawn(run).map_err(spawn_error)?;
+        Ok(Self { keep_running, stop_sender, thread })
     }
 
     /// Transfers leadership to another node, then stops this node.
     pub fn stop(self) {
-        self.is_wanted.store(false, Ordering::Relaxed);
-        drop(self.ends);
+        self.keep_running.store(false, Ordering::Relaxed);
+        drop(self.stop_sender);
         // If the thread panicked, the panic hook has already logged it.
         let _ = self.thread.join();
     }
@@ -405,20 +405,20 @@ impl ClusterNode {
 
 fn run(
     options: DriverOptions,
-    founding: FoundingOptions,
+    bootstrap: FoundingOptions,
     scope: IdScope,
     link: &NodeLink,
     forwarded: &Sender<ForwardedEvents>,
-    ended: &Receiver<()>,
-    is_wanted: &AtomicBool,
+    stop_receiver: &Receiver<()>,
+    keep_running: &AtomicBool,
 ) {
-    let mut say = |why: &str| {
+    let mut report_progress = |why: &str| {
         tracing::info!(target: LOG_TARGET, "the cluster has not been bootstrapped yet; replicated topics are waiting. {why}");
         link.note_startup(Ok(why.to_owned()));
     };
-    let addresses = founding.nodes.clone();
+    let addresses = bootstrap.nodes.clone();
     let start = || -> Result<_, Box<dyn Error>> {
-        found(founding, &|| is_wanted.load(Ordering::Relaxed), &mut say)?;
+        found(bootstrap, &|| keep_running.load(Ordering::Relaxed), &mut report_progress)?;
         let epoch = read_identity(&FileDisk::new(&options.directory)?)?.epoch;
         Ok(Driver::start(options, ScopedRecords { records: EventRecords { epoch }, scope })?)
     };
@@ -438,10 +438,10 @@ fn run(
             link.connect(driver.handle().clone());
             let _ = forwarded.send(events);
             // No message is ever sent. This blocks until the sender is dropped at shutdown.
-            let _ = ended.recv();
+            let _ = stop_receiver.recv();
             driver.stop();
         }
-        Err(_) if !is_wanted.load(Ordering::Relaxed) => {}
+        Err(_) if !keep_running.load(Ordering::Relaxed) => {}
         Err(error) => {
             link.note_startup(Err(error.to_string()));
             tracing::error!(

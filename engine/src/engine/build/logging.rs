@@ -107,7 +107,7 @@ impl Logging {
             );
             Vec::new()
         });
-        former.iter().for_each(|view| warn_of_former(view));
+        former.iter().for_each(|view| warn_about_removed_stream(view));
         let letters = |queue, bytes| {
             let options = letter_options(context.config, bytes, last.is_crash());
             let (letters, recovery) = Letters::open(disk.clone(), &directory.letters(queue), queue, &options)?;
@@ -198,9 +198,9 @@ impl Logging {
     }
 
     /// Opens the saved positions of durable subscriptions.
-    pub fn kept_positions(&self) -> Result<(Store, Vec<Saved>), EngineError> {
-        let folder = self.directory.subscriptions();
-        Ok(Store::open(self.disk.clone(), &folder, Some(self.directory.clone()))?)
+    pub fn saved_positions(&self) -> Result<(Store, Vec<Saved>), EngineError> {
+        let path = self.directory.subscriptions();
+        Ok(Store::open(self.disk.clone(), &path, Some(self.directory.clone()))?)
     }
 
     /// Returns the streams that subscribers can read.
@@ -258,28 +258,28 @@ impl Logging {
         if claimers.is_empty() {
             return Ok(());
         }
-        let claiming = Claiming {
+        let claiming = DedupRules {
             topics: topics.load().1,
             parser: context.parser(Transport::Tcp, Priority::Critical),
             classes: context.config.dedup.by_class(),
             inputs: context.config.inputs.iter().filter(|input| input.id.is_some()).map(Input::topics).collect(),
         };
-        let mut remembered = Remembered { claimers, next: 0, claiming, since_ns, is_recent: false, now };
+        let mut loader = IdLoader { claimers, next: 0, claiming, since_ns, is_recent: false, now };
         let (mut processed, mut dead_lettered) = (0, 0);
         for view in self.streams.logs().iter().map(EventLog::view).chain(self.former.iter().cloned()) {
             let truncated = |_| EngineError("the event log has no readable record".to_owned());
             let mut reader = view.reader_since(since_ns).map_err(truncated)?;
-            remembered.is_recent = false;
+            loader.is_recent = false;
             while let Some(item) = reader.read()? {
                 let Item::Record(record) = item else { continue };
-                processed += u64::from(remembered.insert(&record, Outcome::Done));
+                processed += u64::from(loader.insert(&record, Outcome::Done));
             }
         }
         // Skip the `shed` queue, because shed events never claimed their ids.
         let mut reader = self.failed.letters().reader()?;
-        remembered.is_recent = false;
+        loader.is_recent = false;
         while let Some(letter) = reader.read()? {
-            dead_lettered += u64::from(remembered.insert(&letter, Outcome::DeadLettered));
+            dead_lettered += u64::from(loader.insert(&letter, Outcome::DeadLettered));
         }
         tracing::info!(target: LOG_TARGET, processed, dead_lettered, "loaded event ids for deduplication");
         Ok(())
@@ -379,7 +379,7 @@ fn log_recovery(stream: &str, recovery: &Recovery) {
 }
 
 /// Warns about a stream that was renamed or removed from the configuration, because its records remain on disk.
-fn warn_of_former(view: &View) {
+fn warn_about_removed_stream(view: &View) {
     let (stream, records) = (&view.stream, view.end_offset() - view.earliest().offset);
     tracing::warn!(
         target: LOG_TARGET,
@@ -403,7 +403,7 @@ fn log_letters_recovery(queue: LetterQueue, letters: &Letters, recovery: &Recove
 }
 
 /// Decides which events are deduplicated, using the same rules as the dispatchers.
-struct Claiming {
+struct DedupRules {
     topics: Arc<TopicTable>,
     parser: Parser,
     /// Whether each class is deduplicated. Applies to topics that have no entry in the topic table.
@@ -412,8 +412,8 @@ struct Claiming {
     inputs: Vec<InputTopics>,
 }
 
-impl Claiming {
-    fn takes(&self, record: &RecordView<'_>) -> bool {
+impl DedupRules {
+    fn is_deduplicated(&self, record: &RecordView<'_>) -> bool {
         let topic = record.event().topic_bytes();
         if self.inputs.iter().any(|input| input.may_have(topic)) {
             return true;
@@ -428,10 +428,10 @@ impl Claiming {
 
 /// Inserts ids into the deduplication table at startup. Uses the claimers round-robin, because each owns a share of the
 /// table.
-struct Remembered<'c> {
+struct IdLoader<'c> {
     claimers: Vec<&'c mut Claimer>,
     next: usize,
-    claiming: Claiming,
+    claiming: DedupRules,
     since_ns: u64,
     /// Whether a record within the window has been seen. All later records then count as recent, regardless of their
     /// timestamps.
@@ -439,10 +439,10 @@ struct Remembered<'c> {
     now: Nanos,
 }
 
-impl Remembered<'_> {
+impl IdLoader<'_> {
     fn insert(&mut self, record: &RecordView<'_>, outcome: Outcome) -> bool {
         self.is_recent |= record.time_ns >= self.since_ns;
-        let id = record.event().id().filter(|_| self.is_recent && self.claiming.takes(record));
+        let id = record.event().id().filter(|_| self.is_recent && self.claiming.is_deduplicated(record));
         let Some(id) = id else { return false };
         let claimer = &mut self.claimers[self.next];
         let (scope, topic) = (claimer.scope(), record.event().topic_bytes());

@@ -25,14 +25,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 type Key = (Channel, JoinOn);
 
 /// A configured multicast channel.
-struct Wanted {
+struct ConfiguredChannel {
     key: Key,
     /// The input or configuration key that requested the channel, for use in messages.
     owner: String,
     steered: Option<SteeredChannel>,
 }
 
-fn wanted(config: &Config, frame_port: u16) -> Vec<Wanted> {
+fn wanted(config: &Config, frame_port: u16) -> Vec<ConfiguredChannel> {
     let mut all = Vec::new();
     let xdp_interface = config.xdp.interface.clone().map(JoinOn::Named);
     let of_interface = |port, owner: &str, is_taken: &dyn Fn(&IpAddr) -> bool| {
@@ -40,7 +40,7 @@ fn wanted(config: &Config, frame_port: u16) -> Vec<Wanted> {
         let wanted = |group: &IpAddr| {
             let channel = Channel { port, group: *group, source: None };
             let steered = Some(SteeredChannel { channel, includes_vlans: true });
-            Some(Wanted { key: (channel, xdp_interface.clone()?), owner: owner.to_owned(), steered })
+            Some(ConfiguredChannel { key: (channel, xdp_interface.clone()?), owner: owner.to_owned(), steered })
         };
         groups.filter_map(wanted).collect::<Vec<_>>()
     };
@@ -62,7 +62,7 @@ fn wanted(config: &Config, frame_port: u16) -> Vec<Wanted> {
             let on = chosen_interface(input).or_else(|| xdp_interface.clone()).unwrap_or(JoinOn::Route(group));
             let steered = (is_steered && Some(&on) == xdp_interface.as_ref())
                 .then_some(SteeredChannel { channel, includes_vlans: input.multicast_interface.is_none() });
-            all.push(Wanted { key: (channel, on), owner: owner.clone(), steered });
+            all.push(ConfiguredChannel { key: (channel, on), owner: owner.clone(), steered });
         }
     }
     all
@@ -81,7 +81,7 @@ pub(super) fn steered(config: &Config) -> Vec<SteeredChannel> {
 
 /// Returns an error for each multicast group whose interface does not exist on this host.
 pub fn check_multicast(config: &Config) -> Vec<String> {
-    let error = |Wanted { key, owner, .. }| key.1.resolve().err().map(|error| failure(&owner, &key, &error));
+    let error = |ConfiguredChannel { key, owner, .. }| key.1.resolve().err().map(|error| failure(&owner, &key, &error));
     wanted(config, config.listen.udp_port).into_iter().filter_map(error).collect()
 }
 
@@ -101,7 +101,7 @@ struct Member {
 
 /// The channels of a new configuration. Added channels are joined, but no agent reads them yet. Dropping this value
 /// leaves their groups.
-pub(super) struct Prepared {
+pub(super) struct PreparedChannels {
     owners: BTreeMap<Key, String>,
     added: Vec<(Key, UdpSocket, Member)>,
 }
@@ -134,9 +134,9 @@ impl Groups {
     }
 
     /// Joins the channels that `config` adds. Returns a message for the operator on failure.
-    pub(super) fn prepare(&self, config: &Config) -> Result<Prepared, String> {
-        let mut prepared = Prepared { owners: BTreeMap::new(), added: Vec::new() };
-        for Wanted { key, owner, .. } in wanted(config, self.frame_port) {
+    pub(super) fn prepare(&self, config: &Config) -> Result<PreparedChannels, String> {
+        let mut prepared = PreparedChannels { owners: BTreeMap::new(), added: Vec::new() };
+        for ConfiguredChannel { key, owner, .. } in wanted(config, self.frame_port) {
             if !self.members.contains_key(&key) {
                 let joined = key.1.resolve().and_then(|link| Ok((self.join(key.0, &link, config)?, link.name)));
                 let ((socket, membership), interface) = joined.map_err(|error| failure(&owner, &key, &error))?;
@@ -149,7 +149,7 @@ impl Groups {
     }
 
     /// Leaves the channels that are no longer configured, and hands the new ones to the agent.
-    pub(super) fn commit(&mut self, Prepared { mut owners, added }: Prepared) {
+    pub(super) fn commit(&mut self, PreparedChannels { mut owners, added }: PreparedChannels) {
         self.members.retain(|key, member| {
             let Some(owner) = owners.remove(key) else {
                 self.agent.push(GroupChange::Remove(key.0.port, agent_key(key)));

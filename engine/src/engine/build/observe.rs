@@ -21,7 +21,7 @@ use crate::storage::{DeadLetterGauges, DiskTroubles};
 const LOG_TARGET: &str = "eventstream::engine::observe";
 
 /// Maximum number of leaked slots to log individually. A bug that leaks one slot usually leaks many.
-const SLOTS_NAMED: usize = 16;
+const LOGGED_SLOTS_MAX: usize = 16;
 
 /// The ledger stage that a queue belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ fn percent(part: u64, whole: u64) -> u32 {
 pub(crate) struct Progress {
     pub now: Nanos,
     pub accepted: u64,
-    pub found_no_room: u64,
+    pub overflowed: u64,
     pub shed: u64,
     /// Total busy time of each data thread.
     pub busy_ns: Vec<Nanos>,
@@ -134,22 +134,22 @@ impl Observers {
 
     /// Logs slots that were not returned to their pool, which only debug builds track. Returns the number of leaked
     /// slots, or zero if the drain did not finish, because the remaining events may still hold them.
-    pub fn log_lost_slots(&self, all_ended: bool) -> usize {
+    pub fn log_lost_slots(&self, is_drained: bool) -> usize {
         let lost: Vec<_> = self.pools.iter().flat_map(|(_, gauges)| gauges.lost()).collect();
-        for slot in lost.iter().take(SLOTS_NAMED) {
-            if all_ended {
+        for slot in lost.iter().take(LOGGED_SLOTS_MAX) {
+            if is_drained {
                 tracing::error!(target: LOG_TARGET, %slot, "a frame slot leaked. This is a bug, please report it");
             } else {
                 tracing::warn!(target: LOG_TARGET, %slot, "a frame slot is still in use");
             }
         }
-        if lost.len() > SLOTS_NAMED {
+        if lost.len() > LOGGED_SLOTS_MAX {
             tracing::warn!(
-                target: LOG_TARGET, slots = lost.len() - SLOTS_NAMED,
+                target: LOG_TARGET, slots = lost.len() - LOGGED_SLOTS_MAX,
                 "more frame slots are still in use"
             );
         }
-        if all_ended { lost.len() } else { 0 }
+        if is_drained { lost.len() } else { 0 }
     }
 
     /// Records which NUMA nodes hold a frame pool's memory.
@@ -302,7 +302,7 @@ impl Observers {
         let lost = reasons.map(|reason| self.sum(Counter::lost(reason))).sum::<u64>();
         let full = self.sum(Counter::dead_lettered(DeadLetterReason::LinkFull));
         let accepted = self.sum(Counter::EVENTS_ACCEPTED);
-        Progress { now, accepted, found_no_room: lost + full, shed: self.shed(), busy_ns }
+        Progress { now, accepted, overflowed: lost + full, shed: self.shed(), busy_ns }
     }
 
     /// Returns the number of events shed under overload, whether or not they reached the dead letter queue.
@@ -320,7 +320,7 @@ impl Observers {
             .map(|(_, gauges)| percent(gauges.in_flight.load(Ordering::Relaxed), gauges.slots.load(Ordering::Relaxed)));
         let lag = self.lags.iter().map(|lag| lag.load(Ordering::Relaxed)).max().unwrap_or(0);
         let accepted = now.accepted - before.accepted;
-        let lost = now.found_no_room.saturating_sub(before.found_no_room);
+        let lost = now.overflowed.saturating_sub(before.overflowed);
         Inputs {
             queue_depth_percent: queue.unwrap_or(0),
             pool_used_percent: pool.max().unwrap_or(0),
@@ -337,7 +337,7 @@ mod tests {
     use crate::memory::{PoolSpec, Region};
 
     #[test]
-    fn a_queue_that_stands_for_the_log_is_not_load() {
+    fn a_queue_blocked_on_the_log_does_not_count_as_load() {
         let mut observers = Observers::default();
         let mut probe = |full: u64, waits: Option<bool>| {
             let waits = waits.map(|waits| Arc::new(AtomicBool::new(waits)));
@@ -356,7 +356,7 @@ mod tests {
 
     #[cfg(debug_assertions)]
     #[test]
-    fn a_slot_that_is_out_is_lost_once_all_has_ended() {
+    fn an_unreturned_slot_counts_as_leaked_after_a_full_drain() {
         let mut pool = FramePool::new(0, Region::map(64).unwrap(), &PoolSpec { slot_bytes: 64, reliable: false });
         let mut observers = Observers::default();
         observers.pool("udp-0", &pool);

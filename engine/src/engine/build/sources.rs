@@ -159,8 +159,8 @@ impl AckRings {
     /// Creates an ack ring from each agent that completes events to the TCP agent `tcp`.
     fn inlet(&mut self, context: &Context<'_>, tcp: &str) -> AckInlet {
         let depth = ack_link_depth(context.config) as usize;
-        let enders = context.agents(|role| matches!(role, Role::Dispatcher | Role::Worker(_)));
-        let enders = enders.into_iter().map(|from| (context.waker(&from.name, tcp), from.name));
+        let completers = context.agents(|role| matches!(role, Role::Dispatcher | Role::Worker(_)));
+        let completers = completers.into_iter().map(|from| (context.waker(&from.name, tcp), from.name));
         // The dead letter agent runs on the log writer's thread, so it never shares a runner with a TCP agent.
         let writer = context.config.storage.directory.is_some();
         let writer = writer.then(|| (Some(context.waker_of(tcp)), DEAD_LETTER.to_owned()));
@@ -171,20 +171,24 @@ impl AckRings {
         };
         // The cluster's ring must come last, because TCP agents identify it by its position.
         let cluster = context.replicated.is_some().then(|| (Some(context.waker_of(tcp)), NAME.to_owned()));
-        AckInlet { links: enders.chain(writer).chain(cluster).map(link).collect(), wanted: self.wanted.clone(), depth }
+        AckInlet {
+            links: completers.chain(writer).chain(cluster).map(link).collect(),
+            wanted: self.wanted.clone(),
+            depth,
+        }
     }
 
     /// Creates an ack ring from each agent that completes events to the dead letter replayer. `waker` wakes the
     /// replayer's runner.
     pub fn replay_inlet(&mut self, context: &Context<'_>, waker: &Waker) -> (Vec<spsc::Consumer<Ack>>, AcksWanted) {
-        let enders = context.agents(|role| matches!(role, Role::Dispatcher | Role::Worker(_)));
+        let completers = context.agents(|role| matches!(role, Role::Dispatcher | Role::Worker(_)));
         let cluster = context.replicated.is_some().then(|| NAME.to_owned());
         let link = |from: String| {
             let (ring, consumer) = spsc::ring(REPLAYED_MAX);
             self.replays.insert(from, AckLink { ring, waker: Some(waker.clone()) });
             consumer
         };
-        (enders.into_iter().map(|from| from.name).chain(cluster).map(link).collect(), self.wanted.clone())
+        (completers.into_iter().map(|from| from.name).chain(cluster).map(link).collect(), self.wanted.clone())
     }
 
     /// Registers the ack ring from agent `from` to the admission agent.

@@ -77,7 +77,7 @@ impl Subscribing {
             self.streams = log.readable().with_replicated(replicated);
             self.durable.cluster = clustering.map(|clustering| Box::new(clustering.node()) as Box<dyn SharedPositions>);
             self.readers = Some(log.readers(self.waker.clone()));
-            let (store, saved) = log.kept_positions()?;
+            let (store, saved) = log.saved_positions()?;
             let letters = log.consumer_letters(self.waker.clone());
             let depth = letters.depth();
             context.observers.depths.push(DepthProbe {

@@ -6,7 +6,7 @@ use std::sync::mpsc::Receiver;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use super::{Errand, Shared};
+use super::{ControlPlane, ControlTask};
 use crate::engine::EngineError;
 use crate::runtime::clock::Pacer;
 use crate::runtime::threads::{self, ThreadWork};
@@ -14,7 +14,7 @@ use crate::topology;
 
 const LOG_TARGET: &str = "eventstream::engine::control_loop";
 
-pub(crate) fn spawn(shared: Arc<Shared>, errands: Receiver<Errand>) -> Result<JoinHandle<()>, EngineError> {
+pub(crate) fn spawn(shared: Arc<ControlPlane>, tasks: Receiver<ControlTask>) -> Result<JoinHandle<()>, EngineError> {
     let run = move || {
         if let Err(error) = topology::confine(shared.control_cpus()) {
             tracing::warn!(
@@ -24,7 +24,7 @@ pub(crate) fn spawn(shared: Arc<Shared>, errands: Receiver<Errand>) -> Result<Jo
         }
         threads::begin(ThreadWork::Control);
         let mut pacer = Pacer::new(shared.clock().clone());
-        while !shared.is_control_ended() {
+        while !shared.is_control_stopped() {
             if let Some(lost_ns_per_s) = pacer.look() {
                 tracing::warn!(
                     target: LOG_TARGET,
@@ -35,9 +35,9 @@ pub(crate) fn spawn(shared: Arc<Shared>, errands: Receiver<Errand>) -> Result<Jo
             }
             shared.evaluate(shared.clock().now());
             let next = Instant::now() + shared.evaluate_interval();
-            while let Ok(errand) = errands.recv_timeout(next.saturating_duration_since(Instant::now())) {
-                errand(&shared);
-                if shared.is_control_ended() {
+            while let Ok(task) = tasks.recv_timeout(next.saturating_duration_since(Instant::now())) {
+                task(&shared);
+                if shared.is_control_stopped() {
                     break;
                 }
             }

@@ -155,14 +155,14 @@ impl Controller {
                 let cause = entered(&load, &self.dropping)?;
                 self.change(State::Dropping, now, cause)
             }
-            State::Dropping if left(inputs, &self.dropping) => self.relent(State::Running, inputs, now),
-            State::Emergency if left(inputs, &self.emergency) => self.relent(State::Dropping, inputs, now),
+            State::Dropping if left(inputs, &self.dropping) => self.de_escalate(State::Running, inputs, now),
+            State::Emergency if left(inputs, &self.emergency) => self.de_escalate(State::Dropping, inputs, now),
             _ => None,
         }
     }
 
     /// De-escalates to `to` if the dwell time and the estimated demand allow it.
-    fn relent(&mut self, to: State, inputs: &Inputs, now: Nanos) -> Option<Transition> {
+    fn de_escalate(&mut self, to: State, inputs: &Inputs, now: Nanos) -> Option<Transition> {
         let held_ns = now.saturating_sub(self.since_ns);
         // Demand is only an estimate, since the shed events may be cheap to process. It must not block de-escalation
         // forever.

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::super::wait_until;
-use super::{Guarded, Shared, program};
+use super::{ControlPlane, ControlState, program};
 use crate::metrics::{Counter, LostReason, Report};
 use crate::nic::Switch;
 use crate::runtime::{RunnerHandle, State};
@@ -13,12 +13,12 @@ use crate::topology::LOG;
 const LOG_TARGET: &str = "eventstream::engine::shared::drain";
 
 /// Time allowed for writing and syncing the last records at shutdown.
-const LOG_PATIENCE: Duration = Duration::from_secs(30);
+const LOG_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Time allowed for TLS clients to read pending output at shutdown. For plaintext clients, the kernel buffers it.
-const TLS_PATIENCE: Duration = Duration::from_secs(2);
+const TLS_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time allowed for sending the last traces to the collector at shutdown.
-const TRACE_PATIENCE: Duration = Duration::from_secs(1);
+const TRACE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of a drain.
 pub struct Drained {
@@ -27,7 +27,7 @@ pub struct Drained {
     pub lost_slots: usize,
 }
 
-impl Shared {
+impl ControlPlane {
     /// Drains the stages in data path order, then stops the threads.
     pub fn drain(&self) -> Drained {
         let mut guarded = self.lock();
@@ -46,8 +46,9 @@ impl Shared {
         Self::wake_all(&guarded);
         // Each backend reports when it is drained: its rx ring was empty before and after a NAPI pass, or its sockets
         // returned EAGAIN.
-        let taken_in = wait_until(left(), || self.observers.drains.iter().all(|(_, drain)| drain.is_drained()));
-        if !taken_in {
+        let is_ingest_drained =
+            wait_until(left(), || self.observers.drains.iter().all(|(_, drain)| drain.is_drained()));
+        if !is_ingest_drained {
             for (agent, _) in self.observers.drains.iter().filter(|(_, drain)| !drain.is_drained()) {
                 tracing::warn!(
                     target: LOG_TARGET, %agent,
@@ -70,12 +71,12 @@ impl Shared {
         self.stop_runners(&mut guarded);
         let table = guarded.inputs.table();
         guarded.feeds.review(&table, self.clock.now(), true);
-        guarded.tls.iter_mut().for_each(|tls| tls.end(TLS_PATIENCE));
+        guarded.tls.iter_mut().for_each(|tls| tls.end(TLS_FLUSH_TIMEOUT));
         guarded.inputs.handshakes.stop();
         if let Some(exporter) = guarded.exporter.take() {
-            exporter.end(TRACE_PATIENCE);
+            exporter.end(TRACE_FLUSH_TIMEOUT);
         }
-        let all_ended = taken_in && ended && self.is_quiescent();
+        let all_ended = is_ingest_drained && ended && self.is_quiescent();
         let lost = self.observers.sum(Counter::lost(LostReason::LogDisk));
         if lost > 0 {
             tracing::error!(
@@ -87,10 +88,10 @@ impl Shared {
     }
 
     /// Waits until every agent has published fresh counters.
-    fn wait_for_counters(guarded: &Guarded, patience: Duration) {
+    fn wait_for_counters(guarded: &ControlState, timeout: Duration) {
         let rounds: Vec<u64> = guarded.runners.iter().map(RunnerHandle::housekeeping_rounds).collect();
         Self::wake_all(guarded);
-        wait_until(patience, || {
+        wait_until(timeout, || {
             let published = |(runner, before): (&RunnerHandle, &u64)| runner.housekeeping_rounds() >= before + 2;
             guarded.runners.iter().zip(&rounds).all(published)
         });
@@ -104,15 +105,15 @@ impl Shared {
     }
 
     /// Stops the data threads. A thread that is stuck in a handler is logged and left running.
-    fn stop_runners(&self, guarded: &mut Guarded) {
+    fn stop_runners(&self, guarded: &mut ControlState) {
         // If the drain timed out, the events that the threads still hold are not leaks.
         self.observers.defer_leak_check();
         self.shutdown.request();
         Self::wake_all(guarded);
         for runner in guarded.runners.drain(..) {
             // The log writer needs longer, because it writes and syncs the last records and the index.
-            let patience = if runner.name == LOG { LOG_PATIENCE } else { Duration::from_millis(500) };
-            if !wait_until(patience, || runner.is_finished()) {
+            let timeout = if runner.name == LOG { LOG_CLOSE_TIMEOUT } else { Duration::from_millis(500) };
+            if !wait_until(timeout, || runner.is_finished()) {
                 tracing::error!(
                     target: LOG_TARGET, runner = %runner.name,
                     "a handler has not returned; shutting down without waiting for its thread"
@@ -148,7 +149,7 @@ impl Shared {
 }
 
 /// Detaches from the interface. Resets threaded NAPI first: without the program a veth has no NAPI contexts, and ignores the setting.
-fn detach(guarded: &mut Guarded) {
+fn detach(guarded: &mut ControlState) {
     guarded.napi = None;
     if let Some(program) = program(guarded) {
         program.detach();

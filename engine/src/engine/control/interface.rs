@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Guarded, Shared, program};
+use super::{ControlPlane, ControlState, program};
 use crate::nic::{NapiThreads, Switch};
 
 const LOG_TARGET: &str = "eventstream::engine::shared::interface";
@@ -20,8 +20,8 @@ pub(super) struct Steering {
     pub passed: BTreeMap<String, u64>,
 }
 
-impl Shared {
-    pub(super) fn switch(&self, guarded: &mut Guarded, switch: Switch) {
+impl ControlPlane {
+    pub(super) fn switch(&self, guarded: &mut ControlState, switch: Switch) {
         if let Some(program) = program(guarded)
             && let Err(error) = program.set_switch(switch)
         {
@@ -30,7 +30,7 @@ impl Shared {
     }
 
     /// Passes address changes to the XDP program, and restores the interface's setup if it was lost.
-    pub(super) fn follow_interface(&self, guarded: &mut Guarded) {
+    pub(super) fn follow_interface(&self, guarded: &mut ControlState) {
         if guarded.inputs.groups.keep(&guarded.config) {
             Self::wake_all(guarded);
         }
@@ -53,15 +53,15 @@ impl Shared {
             guarded.napi.is_none()
         };
         if nic.keep_with(restore_napi).is_back {
-            guarded.has_other_napi = !guarded.config.layout.napi_cpus.is_empty();
+            guarded.has_unpinned_napi = !guarded.config.layout.napi_cpus.is_empty();
         }
         if !nic.program.as_ref().is_some_and(|program| program.is_attached()) {
             return;
         }
         // Some drivers, including veth, refuse to enable threaded NAPI while the interface is down. A recreated
         // interface usually starts out down.
-        if guarded.has_other_napi && nic.interface.is_up {
-            guarded.has_other_napi = false;
+        if guarded.has_unpinned_napi && nic.interface.is_up {
+            guarded.has_unpinned_napi = false;
             // Drop the old threads first, because that restores the original threaded NAPI setting.
             guarded.napi = None;
             let link = nic.program.as_ref().and_then(|program| program.link());
@@ -80,7 +80,7 @@ impl Shared {
         }
     }
 
-    pub(super) fn read_steering(&self, guarded: &mut Guarded) -> Steering {
+    pub(super) fn read_steering(&self, guarded: &mut ControlState) -> Steering {
         if let Some(Ok(total)) = program(guarded).map(|program| program.total_verdicts()) {
             let passed = eventstream_steer::Verdict::PASSED.into_iter().filter(|verdict| total.count(*verdict) > 0);
             guarded.steering = Steering {

@@ -8,7 +8,6 @@ pub(super) mod control_loop;
 #[doc(hidden)]
 pub(crate) mod controller;
 mod drain;
-mod errands;
 mod feeds;
 mod interface;
 mod links;
@@ -18,6 +17,7 @@ mod readiness;
 mod refused_senders;
 mod reload;
 mod reporting;
+mod tasks;
 mod threads;
 mod traffic;
 mod unknown_senders;
@@ -56,7 +56,7 @@ use crate::subscribe::{self, Events, NameControl, SubscribeError, Subscription, 
 use crate::topology::Plan;
 use crate::trace::Exporter;
 
-pub(super) use errands::Errand;
+pub(super) use tasks::ControlTask;
 
 const LOG_TARGET: &str = "eventstream::engine::shared";
 
@@ -76,14 +76,14 @@ pub(super) struct Parts {
 }
 
 /// The control plane state that is protected by the mutex.
-struct Guarded {
+struct ControlState {
     config: Config,
     controller: Controller,
     /// The pinned NAPI threads. Declared before `nic` so that they are dropped first, which restores the interface's
     /// original polling mode.
     napi: Option<NapiThreads>,
     /// Whether the interface was recreated and its new NAPI threads still have to be pinned.
-    has_other_napi: bool,
+    has_unpinned_napi: bool,
     nic: Option<NicSetup>,
     links: links::Links,
     inputs: InputPorts,
@@ -107,7 +107,7 @@ struct Guarded {
     steering: interface::Steering,
 }
 
-pub(super) struct Shared {
+pub(super) struct ControlPlane {
     plan: Plan,
     clock: Clock,
     run_id: String,
@@ -131,23 +131,23 @@ pub(super) struct Shared {
     admin_tls: Option<TlsTasks>,
     admin_hosts: Arc<[String]>,
     /// Submits tasks to the control thread.
-    errands: Sender<Errand>,
+    tasks: Sender<ControlTask>,
     /// Whether an XDP program is in use. On some kernels, only privileged threads can read its maps.
     is_steered: bool,
     /// The link to the local cluster node, or `None` if no topic is replicated.
     cluster: Option<NodeLink>,
-    control_ended: AtomicBool,
+    control_stopped: AtomicBool,
     runner_reports: Vec<(RunnerReport, Arc<RunnerLoad>)>,
     /// The housekeeping round counter of each runner, in the order of `runner_reports`.
     runner_rounds: Vec<Arc<AtomicU64>>,
     napi_reports: Vec<NapiReport>,
     log: log::LogSettings,
-    guarded: Mutex<Guarded>,
+    guarded: Mutex<ControlState>,
 }
 
 /// A handle for monitoring and controlling a running engine.
 #[derive(Clone)]
-pub struct Control(Arc<Shared>);
+pub struct Control(Arc<ControlPlane>);
 
 /// The reason why a reload was rejected. A rejected reload changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -162,18 +162,18 @@ impl fmt::Display for ReloadError {
 impl std::error::Error for ReloadError {}
 
 impl Control {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
+    pub(super) fn new(shared: Arc<ControlPlane>) -> Self {
         Self(shared)
     }
 
     /// Returns a snapshot of the engine's metrics, including the ledger.
     pub fn report(&self) -> Report {
-        self.0.by_control_if_steered(Shared::report)
+        self.0.on_control_thread_if_steered(ControlPlane::report)
     }
 
     /// Returns a snapshot of the ledger. It may not balance while events are in flight.
     pub fn ledger(&self) -> Ledger {
-        self.0.by_control_if_steered(Shared::ledger)
+        self.0.on_control_thread_if_steered(ControlPlane::ledger)
     }
 
     /// Returns the engine's current state.
@@ -184,12 +184,12 @@ impl Control {
     /// Sets the engine's state on behalf of an operator. Fails for `Draining`; use
     /// [`Engine::drain`](super::Engine::drain) instead.
     pub fn set_state(&self, state: State) -> Result<(), String> {
-        self.0.by_control_if_steered(move |shared| shared.set_state(state))
+        self.0.on_control_thread_if_steered(move |shared| shared.set_state(state))
     }
 
     /// Applies the reloadable settings in `config`. Returns the changed settings that require a restart.
     pub fn reload(&self, config: Config) -> Result<Vec<String>, ReloadError> {
-        self.0.by_control(|shared| shared.reload(config))
+        self.0.on_control_thread(|shared| shared.reload(config))
     }
 
     /// Like [`reload`](Self::reload), for a configuration that was read from a file. Rejects a file that may be only
@@ -289,8 +289,8 @@ impl Control {
     }
 }
 
-impl Shared {
-    pub fn new(parts: Parts, errands: Sender<Errand>) -> Self {
+impl ControlPlane {
+    pub fn new(parts: Parts, tasks: Sender<ControlTask>) -> Self {
         let Parts { config, plan, clock, run_id, nic, napi, state, built, tls, admin_tls, access } = parts;
         let napi_reports = napi
             .iter()
@@ -298,17 +298,17 @@ impl Shared {
             .map(|thread| NapiReport { name: thread.name.clone(), cpu: thread.cpu })
             .collect();
         let tcp_address = built.ports.tcp.map(|port| publish::own_address(config.listen.tcp_address, port));
-        let runner_reports = plan.runners.iter().zip(&built.runners).map(reporting::of_runner).collect();
+        let runner_reports = plan.runners.iter().zip(&built.runners).map(reporting::runner_report).collect();
         let runner_rounds = plan.runners.iter().zip(&built.runners).map(|(_, runner)| runner.rounds()).collect();
         let data_directory = config.storage.directory.clone();
         let admin_hosts = config.admin.hosts.as_slice().into();
         let is_steered = nic.as_ref().is_some_and(|nic| nic.program.is_some());
-        let guarded = Guarded {
+        let guarded = ControlState {
             controller: Controller::new(&config.control),
             config,
             nic,
             napi,
-            has_other_napi: false,
+            has_unpinned_napi: false,
             links: links::Links::default(),
             unknown_senders: UnknownSenders::new(built.inputs.unknown()),
             refused_senders: RefusedSenders::default(),
@@ -345,10 +345,10 @@ impl Shared {
             access,
             admin_tls,
             admin_hosts,
-            errands,
+            tasks,
             is_steered,
             cluster: built.cluster_link,
-            control_ended: AtomicBool::new(false),
+            control_stopped: AtomicBool::new(false),
             runner_reports,
             runner_rounds,
             napi_reports,
@@ -357,7 +357,7 @@ impl Shared {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Guarded> {
+    fn lock(&self) -> MutexGuard<'_, ControlState> {
         // Ignore poisoning: a panic while the lock is held leaves the state consistent.
         self.guarded.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -370,26 +370,26 @@ impl Shared {
         &self.plan.control_cpus
     }
 
-    pub fn is_control_ended(&self) -> bool {
-        self.control_ended.load(Ordering::Acquire)
+    pub fn is_control_stopped(&self) -> bool {
+        self.control_stopped.load(Ordering::Acquire)
     }
 
     pub fn stop_control(&self) {
-        self.control_ended.store(true, Ordering::Release);
+        self.control_stopped.store(true, Ordering::Release);
         // Send an empty task to wake the control thread.
-        let _ = self.errands.send(Box::new(|_| {}));
+        let _ = self.tasks.send(Box::new(|_| {}));
     }
 
     pub fn evaluate_interval(&self) -> Duration {
         self.lock().config.control.evaluate
     }
 
-    fn wake_all(guarded: &Guarded) {
+    fn wake_all(guarded: &ControlState) {
         guarded.runners.iter().for_each(RunnerHandle::wake);
     }
 
     /// Applies a state transition to the XDP program and the data path, and logs it.
-    fn apply(&self, guarded: &mut Guarded, transition: &Transition) {
+    fn apply(&self, guarded: &mut ControlState, transition: &Transition) {
         let steer = if transition.to.takes_in() { Switch::Steer } else { Switch::Refuse };
         // Stop steering before the agents pause, and resume it after they resume. Every packet is then either counted
         // as refused or read.
@@ -436,10 +436,10 @@ impl Shared {
         let mut guarded = self.lock();
         self.follow_interface(&mut guarded);
         self.topics.retire();
-        guarded.unknown_senders.tell(self.ports.udp);
+        guarded.unknown_senders.log_new(self.ports.udp);
         let mut refused = guarded.inputs.refused_sources();
         refused.extend(program(&mut guarded).map(SteerProgram::refused_sources).unwrap_or_default());
-        guarded.refused_senders.tell(refused);
+        guarded.refused_senders.log_new(refused);
         let table = guarded.inputs.table();
         guarded.feeds.review(&table, now, false);
         let busy_ns = self.runner_reports.iter().map(|(_, load)| load.get(now).1).collect();
@@ -461,6 +461,6 @@ impl Shared {
     }
 }
 
-fn program(guarded: &mut Guarded) -> Option<&mut SteerProgram> {
+fn program(guarded: &mut ControlState) -> Option<&mut SteerProgram> {
     guarded.nic.as_mut()?.program.as_mut()
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::{MutexGuard, TryLockError};
 use std::time::Duration;
 
-use super::{Control, Guarded};
+use super::{Control, ControlState};
 use crate::engine::build::sources::required;
 use crate::runtime::State;
 
@@ -51,7 +51,7 @@ impl Control {
 
     /// Locks the control plane state. Returns `None` instead of blocking during a drain, which holds the lock until the
     /// engine has stopped.
-    pub(super) fn lock_unless_draining(&self) -> Option<MutexGuard<'_, Guarded>> {
+    pub(super) fn lock_unless_draining(&self) -> Option<MutexGuard<'_, ControlState>> {
         loop {
             match self.0.guarded.try_lock() {
                 Ok(guarded) => return Some(guarded),
@@ -63,7 +63,7 @@ impl Control {
     }
 }
 
-fn queues_below_require(guarded: &Guarded) -> impl Iterator<Item = Obstacle> {
+fn queues_below_require(guarded: &ControlState) -> impl Iterator<Item = Obstacle> {
     let require = required(guarded.config.xdp.require);
     let modes = guarded.nic.iter().flat_map(|nic| &nic.modes);
     modes.filter(move |queue| !require.is_met_by(queue.mode)).map(move |queue| {

@@ -7,17 +7,17 @@
 
 use std::net::IpAddr;
 
-use super::unknown_senders::Named;
+use super::unknown_senders::LogLimiter;
 use crate::nic::SourceRefusal;
 
 const LOG_TARGET: &str = "eventstream::engine::refused_senders";
 
 #[derive(Default)]
-pub(crate) struct RefusedSenders(Named<(SourceRefusal, IpAddr)>);
+pub(crate) struct RefusedSenders(LogLimiter<(SourceRefusal, IpAddr)>);
 
 impl RefusedSenders {
     /// Logs the refused senders that have not been logged recently.
-    pub fn tell(&mut self, refused: impl IntoIterator<Item = (SourceRefusal, IpAddr)>) {
+    pub fn log_new(&mut self, refused: impl IntoIterator<Item = (SourceRefusal, IpAddr)>) {
         for (why, sender) in refused {
             if !self.0.is_due((why, sender)) {
                 continue;

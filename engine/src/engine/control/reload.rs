@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use eventstream_cluster::transport::PeerTls;
 
-use super::{Guarded, ReloadError, Shared};
+use super::{ControlPlane, ControlState, ReloadError};
 use crate::config::{self, Config, diff_reload, refused_move};
 use crate::engine::build::disk_space::warn_if_disk_is_too_small;
 use crate::engine::build::topics::{claiming, topic_entries};
@@ -25,7 +25,7 @@ struct Files {
     users: Option<Directory>,
 }
 
-impl Shared {
+impl ControlPlane {
     pub(super) fn reload(&self, mut config: Config) -> Result<Vec<String>, ReloadError> {
         config.validate().map_err(|errors| ReloadError(errors.to_string()))?;
         let mut guarded = self.lock();
@@ -59,7 +59,7 @@ impl Shared {
             let udp = config::Udp { allow: config.udp.allow.clone(), ..guarded.config.udp.clone() };
             let inputs =
                 Config { inputs: config.inputs.clone(), udp, places: config.places.clone(), ..guarded.config.clone() };
-            let Guarded { inputs: ports, nic, config, .. } = &mut *guarded;
+            let ControlState { inputs: ports, nic, config, .. } = &mut *guarded;
             ports.change(&config.inputs, &inputs, nic.as_mut()).map_err(ReloadError)?;
             for input in inputs.inputs.iter().filter(|input| !config.inputs.contains(input)) {
                 tracing::info!(target: LOG_TARGET, "{}", inputs.describe_input(input));
@@ -72,7 +72,7 @@ impl Shared {
             let certificates = guarded.inputs.handshakes.prepare(&config).map_err(ReloadError)?;
             guarded.inputs.handshakes.apply(certificates);
         }
-        self.put_in_force(files, &mut guarded, &config);
+        self.apply_files(files, &mut guarded, &config);
         let storage = guarded.config.storage.with_retention_of(&config.storage);
         if storage != guarded.config.storage {
             self.observers.retention.send((&storage).into());
@@ -118,7 +118,7 @@ impl Shared {
         })
     }
 
-    fn put_in_force(&self, files: Files, guarded: &mut Guarded, config: &Config) {
+    fn apply_files(&self, files: Files, guarded: &mut ControlState, config: &Config) {
         if let (Some(tls), Some(certificates)) = (&guarded.tls, files.certificates) {
             tls.reload(certificates);
             guarded.config.tls = config.tls.clone();

@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use super::{Guarded, Shared};
+use super::{ControlPlane, ControlState};
 use crate::metrics::{Counter, Ledger, QueueReport, Rates, Report, RunnerReport};
 use crate::nic::NicSetup;
 use crate::replication::NodeLink;
 use crate::runtime::{RunnerHandle, RunnerLoad};
 
-impl Shared {
+impl ControlPlane {
     pub(super) fn ledger(&self) -> Ledger {
         self.ledger_with(&mut self.lock())
     }
 
-    pub(super) fn ledger_with(&self, guarded: &mut Guarded) -> Ledger {
+    pub(super) fn ledger_with(&self, guarded: &mut ControlState) -> Ledger {
         // Read the event counters before the datagram counters, so that concurrent traffic cannot make outputs exceed
         // inputs.
         let mut ledger = self.observers.ledger();
@@ -34,7 +34,7 @@ impl Shared {
         ledger
     }
 
-    pub(super) fn queue_reports(&self, guarded: &Guarded) -> Vec<QueueReport> {
+    pub(super) fn queue_reports(&self, guarded: &ControlState) -> Vec<QueueReport> {
         let socket =
             |reason: &str| QueueReport { iface: "any".into(), queue: 0, mode: "socket".into(), reason: reason.into() };
         match &guarded.nic {
@@ -71,7 +71,7 @@ impl Shared {
         self.report_with(&mut self.lock())
     }
 
-    pub(super) fn report_with(&self, guarded: &mut Guarded) -> Report {
+    pub(super) fn report_with(&self, guarded: &mut ControlState) -> Report {
         let ledger = self.ledger_with(guarded);
         let seconds = self.started.elapsed().as_secs_f64();
         let datagrams = ledger.datagrams.consumed + ledger.datagrams.socket_received;
@@ -112,7 +112,7 @@ impl Shared {
     }
 }
 
-pub(super) fn of_runner(
+pub(super) fn runner_report(
     (plan, handle): (&crate::topology::RunnerPlan, &RunnerHandle),
 ) -> (RunnerReport, Arc<RunnerLoad>) {
     let report = RunnerReport {

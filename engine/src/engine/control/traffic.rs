@@ -12,7 +12,7 @@ use crate::runtime::clock::Nanos;
 /// Length of the sampling window. At 1,000 samples per second, a 10 % share has a relative error of about 1/15.
 const WINDOW_NS: Nanos = 2_000_000_000;
 /// Maximum number of topics, and of senders, in a report.
-const SHOWN: usize = 20;
+const TOP_COUNT: usize = 20;
 
 #[derive(Default)]
 pub(crate) struct TrafficMeter {
@@ -74,7 +74,7 @@ fn largest<K: Eq + Hash + Ord>(
     let mut all: Vec<(K, u64)> = counts.drain().collect();
     // Break ties by name, so that the order is stable between reports.
     all.sort_unstable_by(|(one, more), (other, less)| less.cmp(more).then_with(|| one.cmp(other)));
-    all.truncate(SHOWN);
+    all.truncate(TOP_COUNT);
     all.into_iter().map(|(key, count)| TrafficShare { name: name(key), events_per_s: count as f64 / seconds }).collect()
 }
 
@@ -86,7 +86,7 @@ mod tests {
     fn the_largest_come_first_and_a_window_begins_empty() {
         let mut counts: HashMap<u32, u64> = (0..100).map(|number| (number, u64::from(number / 2))).collect();
         let shares = largest(&mut counts, 2.0, |number| number.to_string());
-        assert_eq!((shares.len(), counts.len()), (SHOWN, 0));
+        assert_eq!((shares.len(), counts.len()), (TOP_COUNT, 0));
         let first: Vec<_> = shares.iter().take(3).map(|share| (share.name.as_str(), share.events_per_s)).collect();
         assert_eq!(first, [("98", 24.5), ("99", 24.5), ("96", 24.0)]);
     }

@@ -12,29 +12,29 @@ const LOG_TARGET: &str = "eventstream::engine::unknown_senders";
 
 /// Minimum interval between messages about one sender, across all agents.
 const SENDER_INTERVAL: Duration = Duration::from_secs(60);
-const LINES_A_MINUTE: usize = 10;
+const MESSAGES_PER_MINUTE: usize = 10;
 
 /// Logs the unknown datagrams that the agents have sampled. Owned by the control thread.
 pub(crate) struct UnknownSenders {
     shown: UnknownDatagrams,
-    named: Named<IpAddr>,
+    logged: LogLimiter<IpAddr>,
 }
 
 /// Rate-limits log messages by remembering the keys that were logged in the last minute.
-pub(crate) struct Named<T>(HashMap<T, Instant>);
+pub(crate) struct LogLimiter<T>(HashMap<T, Instant>);
 
-impl<T> Default for Named<T> {
+impl<T> Default for LogLimiter<T> {
     fn default() -> Self {
         Self(HashMap::new())
     }
 }
 
-impl<T: Hash + Eq> Named<T> {
+impl<T: Hash + Eq> LogLimiter<T> {
     /// Returns whether `what` may be logged now, and if so records it.
     pub fn is_due(&mut self, what: T) -> bool {
         let now = Instant::now();
-        self.0.retain(|_, named| now.duration_since(*named) < SENDER_INTERVAL);
-        let is_due = self.0.len() < LINES_A_MINUTE && !self.0.contains_key(&what);
+        self.0.retain(|_, logged| now.duration_since(*logged) < SENDER_INTERVAL);
+        let is_due = self.0.len() < MESSAGES_PER_MINUTE && !self.0.contains_key(&what);
         if is_due {
             self.0.insert(what, now);
         }
@@ -44,14 +44,14 @@ impl<T: Hash + Eq> Named<T> {
 
 impl UnknownSenders {
     pub fn new(shown: UnknownDatagrams) -> Self {
-        Self { shown, named: Named::default() }
+        Self { shown, logged: LogLimiter::default() }
     }
 
     /// Logs the senders seen since the last call.
-    pub fn tell(&mut self, port: u16) {
+    pub fn log_new(&mut self, port: u16) {
         for datagram in self.shown.take() {
             let sender = datagram.peer.socket_address().ip();
-            if self.named.is_due(sender) {
+            if self.logged.is_due(sender) {
                 let (likely, input) = guess(&datagram);
                 tracing::warn!(
                     target: LOG_TARGET,

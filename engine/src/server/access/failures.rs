@@ -17,7 +17,7 @@ const ADDRESSES_MAX: usize = 4096;
 /// Mask for an IPv6 /64 prefix. A single host usually controls the whole prefix.
 const NETWORK: u128 = !0 << 64;
 
-struct Failed {
+struct FailureCount {
     count: u32,
     since: Instant,
 }
@@ -25,7 +25,7 @@ struct Failed {
 /// The failure counts and the log rate limit, shared by all threads that authenticate clients.
 #[derive(Default)]
 pub struct Failures {
-    addresses: HashMap<IpAddr, Failed>,
+    addresses: HashMap<IpAddr, FailureCount>,
     logged_at: Option<Instant>,
     /// Number of refusals that were not logged since `logged_at`.
     unlogged: u64,
@@ -39,10 +39,10 @@ fn network(address: IpAddr) -> IpAddr {
 }
 
 impl Failures {
-    /// Returns whether `address` has reached the limit of `most` failures per minute. A limit of 0 means unlimited.
-    pub fn are_too_many(&self, address: Option<IpAddr>, most: u32, now: Instant) -> bool {
+    /// Returns whether `address` has reached the limit of `limit` failures per minute. A limit of 0 means unlimited.
+    pub fn are_too_many(&self, address: Option<IpAddr>, limit: u32, now: Instant) -> bool {
         let known = address.and_then(|address| self.addresses.get(&network(address)));
-        most > 0 && known.is_some_and(|failed| failed.count >= most && now.duration_since(failed.since) < WINDOW)
+        limit > 0 && known.is_some_and(|failed| failed.count >= limit && now.duration_since(failed.since) < WINDOW)
     }
 
     pub fn add(&mut self, address: Option<IpAddr>, now: Instant) {
@@ -53,9 +53,9 @@ impl Failures {
                 self.addresses.clear();
             }
         }
-        let failed = self.addresses.entry(address).or_insert(Failed { count: 0, since: now });
+        let failed = self.addresses.entry(address).or_insert(FailureCount { count: 0, since: now });
         if now.duration_since(failed.since) >= WINDOW {
-            *failed = Failed { count: 0, since: now };
+            *failed = FailureCount { count: 0, since: now };
         }
         failed.count = failed.count.saturating_add(1);
     }
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_without_end_take_no_memory_without_end() {
+    fn the_number_of_tracked_addresses_is_bounded() {
         let (mut failures, now) = (Failures::default(), Instant::now());
         (0..3 * ADDRESSES_MAX as u32).for_each(|number| failures.add(Some(IpAddr::from(number.to_be_bytes())), now));
         assert!(failures.addresses.len() <= ADDRESSES_MAX);

@@ -46,7 +46,7 @@ impl Identity {
             bytes,
             admin,
             may_control,
-            ..Self::without_rights(&name)
+            ..Self::without_permissions(&name)
         }
     }
 
@@ -55,15 +55,15 @@ impl Identity {
     }
 
     pub(crate) fn unlimited(name: &str) -> Self {
-        Self { is_unlimited: true, ..Self::without_rights(name) }
+        Self { is_unlimited: true, ..Self::without_permissions(name) }
     }
 
     /// Returns the identity for clients whose user has been removed. It has no permissions.
-    pub fn nobody() -> Self {
-        Self { is_removed: true, ..Self::without_rights("nobody") }
+    pub fn removed() -> Self {
+        Self { is_removed: true, ..Self::without_permissions("nobody") }
     }
 
-    fn without_rights(name: &str) -> Self {
+    fn without_permissions(name: &str) -> Self {
         Self {
             name: name.into(),
             is_unlimited: false,

@@ -199,8 +199,8 @@ impl AccessControl {
 
     /// Authenticates a token that was sent from the address `from`.
     pub fn authenticate(&self, token: &str, from: Option<IpAddr>) -> Result<(Credential, Arc<Identity>), Denied> {
-        let most = self.directory.load().max_failures;
-        if lock(&self.failures).are_too_many(from, most, Instant::now()) {
+        let limit = self.directory.load().max_failures;
+        if lock(&self.failures).are_too_many(from, limit, Instant::now()) {
             lock(&self.failures).log_refusal(from, "too many failed authentication attempts from its address");
             self.count_failure();
             return Err(Denied::TooManyFailures);
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_is_whom_its_token_or_certificate_names() {
+    fn identifies_clients_by_token_or_certificate() {
         let token = Token::random().unwrap();
         let users = format!(
             "users:\n- {{name: a, token_sha256: '{}'}}\n- {{name: b, certificate: b.example}}\n",
@@ -284,13 +284,13 @@ mod tests {
         access.reload(directory("users: []", &open));
         assert_ne!(access.version(), version);
         assert_eq!(name(access.identify(&credential)), None, "the token's user was removed");
-        for stranger in [certificate(&["b.example"]), Credential::Nothing] {
-            assert_eq!(name(access.identify(&stranger)).as_deref(), Some("anonymous"));
+        for unknown in [certificate(&["b.example"]), Credential::Nothing] {
+            assert_eq!(name(access.identify(&unknown)).as_deref(), Some("anonymous"));
         }
     }
 
     #[test]
-    fn an_address_has_a_number_of_failed_attempts() {
+    fn limits_failed_attempts_per_address() {
         let token = Token::random().unwrap();
         let users = format!("users: [{{name: a, token_sha256: '{}'}}]", config::hex_of(&token.hash()));
         let limited = config::Access { max_auth_failures: 2, ..config::Access::default() };

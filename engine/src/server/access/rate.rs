@@ -14,19 +14,19 @@ const SECOND_NS: Nanos = 1_000_000_000;
 pub struct Rate {
     per_s: u64,
     /// The time at which the full allowance is available again, on the engine's clock.
-    whole_at: AtomicU64,
+    full_at: AtomicU64,
 }
 
 impl Rate {
     /// Creates a limiter for `per_s` units per second, which must be greater than zero.
     pub const fn new(per_s: u64) -> Self {
-        Self { per_s, whole_at: AtomicU64::new(0) }
+        Self { per_s, full_at: AtomicU64::new(0) }
     }
 
     /// Returns the allowance that is available now.
     pub fn left(&self, now: Nanos) -> u64 {
         // Relaxed: this value does not synchronize other data.
-        let missing_ns = self.whole_at.load(Ordering::Relaxed).saturating_sub(now);
+        let missing_ns = self.full_at.load(Ordering::Relaxed).saturating_sub(now);
         let left = u128::from(SECOND_NS.saturating_sub(missing_ns)) * u128::from(self.per_s) / u128::from(SECOND_NS);
         u64::try_from(left).unwrap_or(u64::MAX)
     }
@@ -36,9 +36,9 @@ impl Rate {
     pub fn take(&self, count: u64, now: Nanos) {
         let ns = (u128::from(count) * u128::from(SECOND_NS)).div_ceil(u128::from(self.per_s.max(1)));
         let ns = u64::try_from(ns).unwrap_or(u64::MAX);
-        let later = |whole_at: u64| Some(whole_at.max(now).saturating_add(ns));
+        let later = |full_at: u64| Some(full_at.max(now).saturating_add(ns));
         // This cannot fail, because `later` always returns `Some`.
-        let _ = self.whole_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
+        let _ = self.full_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
     }
 }
 
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_holds_over_any_time_and_saves_up_a_second() {
+    fn enforces_the_rate_with_a_one_second_burst() {
         for per_s in [1, 7, 1000, 1 << 40] {
             let rate = Rate::new(per_s);
             let (start, mut taken) = (5 * SECOND_NS, 0);
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_beyond_it_is_waited_for() {
+    fn exceeding_the_allowance_delays_later_requests() {
         let rate = Rate::new(10);
         rate.take(30, 0);
         assert_eq!((rate.left(2 * SECOND_NS), rate.left(SECOND_NS * 21 / 10), rate.left(3 * SECOND_NS)), (0, 1, 10));

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hash_is_that_of_other_tools() {
+    fn hash_matches_sha256sum() {
         // printf %s esc_1 | sha256sum
         let wanted = "2a8f62df43a8ae6891820c87df25cb590de690b51222cbe41ebb032db4fc33fb";
         assert_eq!(hex_of(&hash_of("esc_1")), wanted);

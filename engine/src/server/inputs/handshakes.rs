@@ -120,11 +120,11 @@ impl Handshakes {
             return entry.refuse_connection(peer.into(), Refusal::TooManyConnections);
         };
         let tls = self.0.tls_by_port.load().get(&entry.input.port()).cloned();
-        runtime.spawn(shake_hands(socket, Sender { entry, address: peer, proxy: None, ticket }, tls));
+        runtime.spawn(handshake(socket, Sender { entry, address: peer, proxy: None, ticket }, tls));
     }
 }
 
-async fn shake_hands(socket: OwnedFd, mut sender: Sender, tls: Option<Arc<InputTls>>) {
+async fn handshake(socket: OwnedFd, mut sender: Sender, tls: Option<Arc<InputTls>>) {
     let Ok(mut socket) = TcpStream::from_std(socket.into()) else { return sender.refuse(Refusal::TooManyConnections) };
     let input = sender.entry.input.clone();
     if input.is_proxy(sender.address.ip()) {

@@ -71,8 +71,8 @@ impl Reader {
             c.out.extend_from_slice(&answers);
         });
         self.acks.give_up(&mut c.acks, &mut intake.counters);
-        let patience = self.acks.ack_wait_ns / 1_000_000;
-        let message = off_data_path(|| format!("acknowledgements were left unread for {patience} ms"));
+        let timeout_ms = self.acks.ack_wait_ns / 1_000_000;
+        let message = off_data_path(|| format!("acknowledgements were left unread for {timeout_ms} ms"));
         self.close_with_error(c, Fault { code: "acks_unread", message, at_byte: c.position });
     }
 
@@ -98,7 +98,7 @@ impl Reader {
         }
         (c.needed, c.whole) = (0, 0);
         (c.large_deadline, c.waits_for) = (None, None);
-        c.waits_for_reassembly_room = false;
+        c.waits_for_reassembly_memory = false;
     }
 
     /// Closes a connection with a final error frame. The caller must already have counted the error.

@@ -13,7 +13,7 @@
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
 
-use super::super::connection::{Connection, Filling};
+use super::super::connection::{Connection, LargeFrame};
 use super::super::control::Fault;
 use super::super::scan::{Context, Stop, count_malformed, scan};
 use super::publish::write_ordinals;
@@ -54,7 +54,7 @@ impl Reader {
         self.large.bytes_mut(&mut slot)[..filled].copy_from_slice(&self.reassembly.bytes(&c.partial)[..filled]);
         intake.counters.add(Counter::REASSEMBLY_COPIED_BYTES, filled as u64);
         self.reassembly.clear(&mut c.partial);
-        c.large = Some(Filling { slot, lane, filled, needed, deadline: now + self.large_fill_ns });
+        c.large = Some(LargeFrame { slot, lane, filled, needed, deadline: now + self.large_fill_ns });
         c.large_deadline = None;
         Step::Go
     }
@@ -112,11 +112,11 @@ impl Reader {
         let (filled, needed) = c.large.as_ref().map_or((0, 0), |large| (large.filled, large.needed));
         intake.counters.add(Counter::TCP_LARGE_FRAMES_STALLED, 1);
         self.count_truncated(c, intake);
-        let patience = self.large_fill_ns / 1_000_000;
+        let timeout_ms = self.large_fill_ns / 1_000_000;
         let message = off_data_path(|| {
             format!(
                 "a frame of {needed} bytes stalled after {filled} bytes: every {FILL_STEP_BYTES} bytes of a large \
-                 frame must arrive within {patience} ms"
+                 frame must arrive within {timeout_ms} ms"
             )
         });
         let at_byte = c.position + filled as u64;
@@ -142,7 +142,7 @@ impl Reader {
             class_of: &self.class_of,
             replicated: self.acks.cluster_room(self.replicated.as_ref()),
             slot_bytes: large.needed,
-            hello_answer: &self.hello_answer,
+            hello_response: &self.hello_response,
             subscriptions: self.subscriptions.as_ref(),
             refused: &mut self.refused,
             now,
@@ -163,12 +163,12 @@ impl Reader {
         }
         c.position += found.consumed as u64;
         c.last_active = now;
-        self.acks.add_to_cluster(found.asking_cluster);
-        let first = self.add_ack_requests(c, intake, found.asking);
+        self.acks.add_to_cluster(found.cluster_ack_requests);
+        let first = self.add_ack_requests(c, intake, found.ack_requests);
         if self.frames.is_empty() {
             self.large.give_back(large.slot);
         } else {
-            if found.asking > 0 {
+            if found.ack_requests > 0 {
                 write_ordinals(self.large.bytes_mut(&mut large.slot), &self.frames, first, &self.refused);
             }
             if let Some(gate) = &c.gate {

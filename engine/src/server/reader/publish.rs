@@ -19,7 +19,7 @@ impl Reader {
     pub(super) fn scan_slot(&mut self, c: &mut Connection, intake: &mut Intake, length: usize) -> Scan {
         let (credit, slot_bytes) = (self.credit(), intake.pool.slot_bytes());
         let Some(open) = self.open.as_mut() else {
-            return Scan { consumed: 0, asking: 0, asking_cluster: 0, stop: Stop::NoCredit };
+            return Scan { consumed: 0, ack_requests: 0, cluster_ack_requests: 0, stop: Stop::NoCredit };
         };
         let context = Context {
             parser: &intake.parser,
@@ -31,7 +31,7 @@ impl Reader {
             class_of: &self.class_of,
             replicated: self.acks.cluster_room(self.replicated.as_ref()),
             slot_bytes,
-            hello_answer: &self.hello_answer,
+            hello_response: &self.hello_response,
             subscriptions: self.subscriptions.as_ref(),
             refused: &mut self.refused,
             now: self.now,
@@ -42,16 +42,16 @@ impl Reader {
     /// Publishes the frames that a scan found in the open slot. Returns the number of bytes sealed. That is 0 if there
     /// were no events, so that the next read overwrites the bytes.
     pub(super) fn publish(&mut self, c: &mut Connection, intake: &mut Intake, scan: &Scan, now: Nanos) -> usize {
-        let Scan { consumed, asking, asking_cluster, .. } = *scan;
-        self.acks.add_to_cluster(asking_cluster);
+        let Scan { consumed, ack_requests, cluster_ack_requests, .. } = *scan;
+        self.acks.add_to_cluster(cluster_ack_requests);
         c.position += consumed as u64;
         c.last_active = now;
-        let first = self.add_ack_requests(c, intake, asking);
+        let first = self.add_ack_requests(c, intake, ack_requests);
         let Some(open) = self.open.as_mut().filter(|_| !self.frames.is_empty()) else {
             self.refused.clear();
             return 0;
         };
-        if asking > 0 {
+        if ack_requests > 0 {
             write_ordinals(intake.pool.spare_mut(open), &self.frames, first, &self.refused);
             self.refused.clear();
         }
@@ -70,11 +70,11 @@ impl Reader {
 
     /// Registers the ack requests of a scan, and queues the acks for refused frames. Returns the ordinal of the first
     /// request.
-    pub(super) fn add_ack_requests(&mut self, c: &mut Connection, intake: &mut Intake, asking: u64) -> u64 {
-        if asking == 0 {
+    pub(super) fn add_ack_requests(&mut self, c: &mut Connection, intake: &mut Intake, ack_requests: u64) -> u64 {
+        if ack_requests == 0 {
             return 0;
         }
-        let first = self.acks.add_requests(&mut c.acks, asking, &mut intake.counters);
+        let first = self.acks.add_requests(&mut c.acks, ack_requests, &mut intake.counters);
         for RefusedRequest { place, id } in &self.refused {
             let ordinal = (first + place) as u32;
             let refusal = Ack { connection: c.number, ordinal, id: *id, told: AckStatus::NOT_ALLOWED };
@@ -144,7 +144,7 @@ impl Reader {
             class_of: &self.class_of,
             replicated: self.acks.cluster_room(self.replicated.as_ref()),
             slot_bytes: intake.pool.slot_bytes(),
-            hello_answer: &self.hello_answer,
+            hello_response: &self.hello_response,
             subscriptions: self.subscriptions.as_ref(),
             refused: &mut self.refused,
             now,
@@ -200,7 +200,7 @@ impl Reader {
                     let end = c.position + (front + count - consumed) as u64;
                     return self.close_with_error(c, Fault::malformed(MalformedReason::StreamTruncated, end));
                 }
-                c.waits_for_reassembly_room = all;
+                c.waits_for_reassembly_memory = all;
             }
             // The socket still holds complete frames, or the start of a large frame.
             _ => c.readable = true,
@@ -214,10 +214,10 @@ impl Reader {
 /// ordinals.
 #[cold]
 pub(super) fn write_ordinals(bytes: &mut [u8], frames: &[ParsedFrame], first: u64, refused: &[RefusedRequest]) {
-    let asking = frames.iter().filter(|frame| frame.shape.has(FLAG_ACK));
+    let ack_requests = frames.iter().filter(|frame| frame.shape.has(FLAG_ACK));
     let mut refused = refused.iter().map(|refused| first + refused.place).peekable();
     let ordinals = (first..).filter(|ordinal| refused.next_if_eq(ordinal).is_none());
-    for (frame, ordinal) in asking.zip(ordinals) {
+    for (frame, ordinal) in ack_requests.zip(ordinals) {
         let start = frame.offset as usize - LENGTH_BYTES;
         bytes[start..start + LENGTH_BYTES].copy_from_slice(&(ordinal as u32).to_be_bytes());
     }

@@ -82,7 +82,7 @@ impl Buddy {
             node = 2 * node + usize::from(!is_left);
         }
         self.longest[node] = 0;
-        self.tell_above(node, order);
+        self.update_ancestors(node, order);
         let first = (node << order) - (1 << self.order);
         Some(Extent { first: first as u32, order })
     }
@@ -91,11 +91,11 @@ impl Buddy {
         let Extent { first, order } = extent;
         let node = ((1 << self.order) + first as usize) >> order;
         self.longest[node] = order + 1;
-        self.tell_above(node, order);
+        self.update_ancestors(node, order);
     }
 
     /// Updates the ancestors of a node that has changed.
-    fn tell_above(&mut self, mut node: usize, mut order: u8) {
+    fn update_ancestors(&mut self, mut node: usize, mut order: u8) {
         while node > 1 {
             (node, order) = (node / 2, order + 1);
             let joined = self.join(node, order);
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_never_overlap_and_all_of_it_comes_back() {
+    fn extents_never_overlap_and_are_all_reclaimed() {
         let mut random = fastrand::Rng::with_seed(1);
         for blocks in [0, 1, 2, 3, 23, 64, 100, 257] {
             let mut buddy = Buddy::new(blocks);
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn small_runs_gather_and_leave_long_ones_whole() {
+    fn small_extents_do_not_fragment_large_ones() {
         let mut buddy = Buddy::new(64);
         let small: Vec<Extent> = (0..16).map(|_| buddy.take(0).unwrap()).collect();
         assert!(buddy.has(5), "the sixteen blocks are packed into one quarter");

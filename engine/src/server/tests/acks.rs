@@ -10,7 +10,7 @@ const ACK_BYTES: usize = 26;
 
 /// An ack as decoded by a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Answer {
+pub(super) struct DecodedAck {
     pub(super) status: u8,
     pub(super) reason: u8,
     pub(super) ordinal: u64,
@@ -18,7 +18,7 @@ pub(super) struct Answer {
 }
 
 /// Encodes numbered frames that request an ack.
-fn asking(numbers: std::ops::Range<usize>) -> Vec<u8> {
+fn ack_requests(numbers: std::ops::Range<usize>) -> Vec<u8> {
     numbers.flat_map(|number| with_flag(frame("t", format!("{number:08}").as_bytes()))).collect()
 }
 
@@ -28,18 +28,18 @@ pub(super) fn with_flag(mut frame: Vec<u8>) -> Vec<u8> {
 }
 
 /// A test client that decodes the frames that it receives.
-pub(super) struct Reading {
+pub(super) struct TestClient {
     pub(super) client: TcpStream,
     bytes: Vec<u8>,
     pub(super) ended: bool,
     /// Number of acks in each received ack frame.
     frames: Vec<usize>,
-    pub(super) answers: Vec<Answer>,
+    pub(super) answers: Vec<DecodedAck>,
     /// The received frames other than acks, as topic and JSON payload.
     pub(super) others: Vec<(String, serde_json::Value)>,
 }
 
-impl Reading {
+impl TestClient {
     pub(super) fn new(client: TcpStream) -> Self {
         client.set_nonblocking(true).unwrap();
         Self { client, bytes: Vec::new(), ended: false, frames: Vec::new(), answers: Vec::new(), others: Vec::new() }
@@ -78,7 +78,7 @@ impl Reading {
         }
         assert_eq!((view.payload().len() % ACK_BYTES, view.priority()), (0, Priority::Critical));
         self.frames.push(view.payload().len() / ACK_BYTES);
-        self.answers.extend(view.payload().chunks(ACK_BYTES).map(|ack| Answer {
+        self.answers.extend(view.payload().chunks(ACK_BYTES).map(|ack| DecodedAck {
             status: ack[0],
             reason: ack[1],
             ordinal: u64::from_be_bytes(*ack[2..].first_chunk().unwrap()),
@@ -91,7 +91,7 @@ impl Reading {
     }
 }
 
-pub(super) fn until_answered(bench: &mut Bench, reading: &mut Reading, count: usize) {
+pub(super) fn until_acked(bench: &mut Bench, reading: &mut TestClient, count: usize) {
     bench.until("answers", |_| {
         reading.read();
         reading.answers.len() >= count
@@ -100,15 +100,15 @@ pub(super) fn until_answered(bench: &mut Bench, reading: &mut Reading, count: us
 }
 
 #[test]
-fn each_frame_that_asks_is_answered_by_its_number_and_id() {
+fn each_request_is_acked_with_its_ordinal_and_id() {
     let mut bench = Setup::default().start();
-    let mut reading = Reading::new(bench.connect());
+    let mut reading = TestClient::new(bench.connect());
     let header = FrameHeader { id: Some([7; 16]), flags: FLAG_ACK, ..FrameHeader::new(Priority::High) };
-    let mut stream = [asking(0..2), numbered(2..4)].concat();
+    let mut stream = [ack_requests(0..2), numbered(2..4)].concat();
     encode(&mut stream, &header, b"t", b"with an id");
     reading.client.write_all(&stream).unwrap();
-    until_answered(&mut bench, &mut reading, 3);
-    let answer = |ordinal, id| Answer { status: 3, reason: 0, ordinal, id };
+    until_acked(&mut bench, &mut reading, 3);
+    let answer = |ordinal, id| DecodedAck { status: 3, reason: 0, ordinal, id };
     assert_eq!(reading.answers, [answer(0, [0; 16]), answer(1, [0; 16]), answer(2, [7; 16])]);
     assert_eq!(bench.count(Counter::ACKS_SENT), 3);
     assert_eq!(bench.count(Counter::ACK_FLAG_IGNORED), 0);
@@ -116,17 +116,17 @@ fn each_frame_that_asks_is_answered_by_its_number_and_id() {
 }
 
 #[test]
-fn answers_of_one_cycle_share_a_frame() {
+fn acks_of_one_cycle_share_a_frame() {
     let mut bench = Setup::default().start();
     bench.answers = false;
-    let mut reading = Reading::new(bench.connect());
-    reading.client.write_all(&asking(0..12)).unwrap();
+    let mut reading = TestClient::new(bench.connect());
+    reading.client.write_all(&ack_requests(0..12)).unwrap();
     bench.until("all ack requests", |bench| bench.asked.len() == 12);
     bench.asked.reverse();
     bench.answer(5);
-    until_answered(&mut bench, &mut reading, 5);
+    until_acked(&mut bench, &mut reading, 5);
     bench.answer(7);
-    until_answered(&mut bench, &mut reading, 12);
+    until_acked(&mut bench, &mut reading, 12);
     assert_eq!((reading.frames.as_slice(), reading.ordinals()), (&[5, 7][..], (0..12).rev().collect::<Vec<_>>()));
     bench.check();
 }
@@ -135,40 +135,40 @@ fn answers_of_one_cycle_share_a_frame() {
 fn each_connection_gets_its_own_acknowledgements() {
     let mut bench = Setup::default().start();
     bench.answers = false;
-    let mut readings: Vec<_> = (0..3).map(|_| Reading::new(bench.connect())).collect();
+    let mut readings: Vec<_> = (0..3).map(|_| TestClient::new(bench.connect())).collect();
     for (index, reading) in readings.iter_mut().enumerate() {
-        reading.client.write_all(&asking(0..index + 1)).unwrap();
+        reading.client.write_all(&ack_requests(0..index + 1)).unwrap();
     }
     bench.until("all ack requests", |bench| bench.asked.len() == 6);
     bench.answer(6);
     for (index, reading) in readings.iter_mut().enumerate() {
-        until_answered(&mut bench, reading, index + 1);
+        until_acked(&mut bench, reading, index + 1);
         assert_eq!(reading.ordinals(), (0..=index as u64).collect::<Vec<_>>());
     }
     bench.check();
 }
 
 #[test]
-fn frames_above_a_slot_and_frames_in_crumbs_ask_as_well() {
+fn large_and_fragmented_frames_are_acked() {
     let mut bench = Setup::default().start();
-    let mut reading = Reading::new(bench.connect());
+    let mut reading = TestClient::new(bench.connect());
     let large = with_flag(frame("t", &[9; 3 * SLOT_BYTES]));
-    let stream = [asking(0..1), large, asking(1..2)].concat();
+    let stream = [ack_requests(0..1), large, ack_requests(1..2)].concat();
     for piece in stream.chunks(501) {
         reading.client.write_all(piece).unwrap();
         bench.step();
     }
-    until_answered(&mut bench, &mut reading, 3);
+    until_acked(&mut bench, &mut reading, 3);
     assert_eq!(reading.ordinals(), [0, 1, 2]);
     bench.check();
 }
 
 #[test]
-fn a_client_that_ends_its_side_gets_all_acknowledgements_before_the_close() {
+fn a_half_closed_client_gets_all_acks() {
     let mut bench = Setup::default().start();
     bench.answers = false;
-    let mut reading = Reading::new(bench.connect());
-    let mut stream = asking(0..3);
+    let mut reading = TestClient::new(bench.connect());
+    let mut stream = ack_requests(0..3);
     stream.extend(frame("$esc/hello", br#"{"version":1}"#));
     reading.client.write_all(&stream).unwrap();
     reading.client.shutdown(Shutdown::Write).unwrap();
@@ -178,7 +178,7 @@ fn a_client_that_ends_its_side_gets_all_acknowledgements_before_the_close() {
     assert!(!reading.ended && reading.answers.is_empty());
     assert_eq!(bench.backend.blocking(), Blocking::Allowed, "the agent has no work while it waits");
     bench.answer(3);
-    until_answered(&mut bench, &mut reading, 3);
+    until_acked(&mut bench, &mut reading, 3);
     bench.until("EOF", |_| {
         reading.read();
         reading.ended
@@ -189,13 +189,13 @@ fn a_client_that_ends_its_side_gets_all_acknowledgements_before_the_close() {
 }
 
 #[test]
-fn acknowledgements_come_before_the_error_that_ends_a_stream() {
+fn acks_precede_a_fatal_error() {
     let mut bench = Setup::default().start();
     bench.answers = false;
-    let mut reading = Reading::new(bench.connect());
+    let mut reading = TestClient::new(bench.connect());
     let mut bad = frame("t", b"x");
     bad[4] |= 0x08;
-    reading.client.write_all(&[asking(0..2), bad].concat()).unwrap();
+    reading.client.write_all(&[ack_requests(0..2), bad].concat()).unwrap();
     bench.until("all ack requests", |bench| bench.asked.len() == 2);
     bench.settle();
     reading.read();
@@ -215,37 +215,37 @@ fn only_acknowledgements_for_a_closed_connection_are_undeliverable() {
     let mut bench = Setup::default().start();
     bench.answers = false;
     let mut gone = bench.connect();
-    gone.write_all(&asking(0..5)).unwrap();
+    gone.write_all(&ack_requests(0..5)).unwrap();
     bench.until("all ack requests", |bench| bench.asked.len() == 5);
     rustix::net::sockopt::set_socket_linger(&gone, Some(Duration::ZERO)).unwrap();
     drop(gone);
     bench.until_closed(1);
     // This new connection would reuse the slab entry if it were free.
-    let mut reading = Reading::new(bench.connect());
-    reading.client.write_all(&asking(5..6)).unwrap();
+    let mut reading = TestClient::new(bench.connect());
+    reading.client.write_all(&ack_requests(5..6)).unwrap();
     bench.until("one more ack request", |bench| bench.asked.len() == 6);
     bench.answer(6);
-    until_answered(&mut bench, &mut reading, 1);
+    until_acked(&mut bench, &mut reading, 1);
     assert_eq!(reading.ordinals(), [0]);
     assert_eq!(bench.count(Counter::ACKS_UNDELIVERABLE), 5);
     // The entry is free now, so the next connection reuses it.
     let places = bench.backend.connections.capacity();
-    let mut late = Reading::new(bench.connect());
-    late.client.write_all(&asking(6..7)).unwrap();
+    let mut late = TestClient::new(bench.connect());
+    late.client.write_all(&ack_requests(6..7)).unwrap();
     bench.until("the last ack request", |bench| bench.asked.len() == 1);
     assert_eq!(bench.backend.connections.capacity(), places);
     bench.answer(1);
-    until_answered(&mut bench, &mut late, 1);
+    until_acked(&mut bench, &mut late, 1);
     bench.check();
 }
 
 #[test]
-fn no_more_ask_than_there_is_room_for_and_the_others_go_on() {
+fn the_ack_limit_blocks_only_frames_that_request_acks() {
     let mut bench = Setup { ack_depth: 16, ..Setup::default() }.start();
     bench.answers = false;
-    let mut readings: Vec<_> = (0..5).map(|_| Reading::new(bench.connect())).collect();
+    let mut readings: Vec<_> = (0..5).map(|_| TestClient::new(bench.connect())).collect();
     for reading in &mut readings {
-        reading.client.write_all(&asking(0..6)).unwrap();
+        reading.client.write_all(&ack_requests(0..6)).unwrap();
     }
     bench.until("as many ack requests as fit", |bench| bench.asked.len() == 16);
     bench.settle();
@@ -256,7 +256,7 @@ fn no_more_ask_than_there_is_room_for_and_the_others_go_on() {
     assert_eq!(bench.asked.len(), 16);
     bench.answers = true;
     for reading in &mut readings {
-        until_answered(&mut bench, reading, 6);
+        until_acked(&mut bench, reading, 6);
         assert_eq!(reading.ordinals(), (0..6).collect::<Vec<_>>());
     }
     bench.check();
@@ -265,7 +265,7 @@ fn no_more_ask_than_there_is_room_for_and_the_others_go_on() {
 /// Sends ack requests without reading any acks, until the engine stops reading. Returns the number of frames sent.
 fn fill(bench: &mut Bench, client: &mut TcpStream) -> u64 {
     client.set_nonblocking(true).unwrap();
-    let stream = asking(0..1000);
+    let stream = ack_requests(0..1000);
     let (mut written, mut idle) = (0, 0);
     while idle < 200 {
         match client.write(&stream[written % stream.len()..]) {
@@ -283,15 +283,15 @@ fn fill(bench: &mut Bench, client: &mut TcpStream) -> u64 {
 #[test]
 fn a_client_that_leaves_acknowledgements_unread_is_not_read_until_it_reads() {
     let mut bench = Setup { ack_depth: 1024, ..Setup::default() }.start();
-    let mut reading = Reading::new(bench.connect());
+    let mut reading = TestClient::new(bench.connect());
     // Fill the kernel's socket buffers in both directions.
     let written = fill(&mut bench, &mut reading.client);
     assert!(bench.count(Counter::ACKS_ASKED) < written, "the engine should not have read all {written} frames");
     assert!(bench.backend.blocking() != Blocking::Forbidden);
-    let mut other = Reading::new(bench.connect());
-    other.client.write_all(&asking(0..10)).unwrap();
-    until_answered(&mut bench, &mut other, 10);
-    until_answered(&mut bench, &mut reading, written as usize);
+    let mut other = TestClient::new(bench.connect());
+    other.client.write_all(&ack_requests(0..10)).unwrap();
+    until_acked(&mut bench, &mut other, 10);
+    until_acked(&mut bench, &mut reading, written as usize);
     assert_eq!(reading.ordinals(), (0..written).collect::<Vec<_>>());
     assert_eq!(bench.count(Counter::TCP_ACKS_UNREAD), 0);
     drop((reading, other));
@@ -302,7 +302,7 @@ fn a_client_that_leaves_acknowledgements_unread_is_not_read_until_it_reads() {
 #[test]
 fn a_client_that_never_reads_acknowledgements_is_closed_with_an_error() {
     let mut bench = Setup { ack_depth: 1024, ..Setup::default() }.start();
-    let mut reading = Reading::new(bench.connect());
+    let mut reading = TestClient::new(bench.connect());
     fill(&mut bench, &mut reading.client);
     bench.now += 3_000_000_000;
     bench.until("the unread-acks timeout", |bench| bench.count(Counter::TCP_ACKS_UNREAD) == 1);
@@ -325,16 +325,16 @@ fn a_client_that_never_reads_acknowledgements_is_closed_with_an_error() {
 fn a_pause_acknowledges_events_accepted_before_it() {
     let mut bench = Setup::default().start();
     bench.answers = false;
-    let mut reading = Reading::new(bench.connect());
-    reading.client.write_all(&asking(0..3)).unwrap();
+    let mut reading = TestClient::new(bench.connect());
+    reading.client.write_all(&ack_requests(0..3)).unwrap();
     bench.until("all ack requests", |bench| bench.asked.len() == 3);
     bench.set(State::Paused);
-    reading.client.write_all(&asking(3..4)).unwrap();
+    reading.client.write_all(&ack_requests(3..4)).unwrap();
     bench.answer(3);
-    until_answered(&mut bench, &mut reading, 3);
+    until_acked(&mut bench, &mut reading, 3);
     bench.answers = true;
     bench.set(State::Running);
-    until_answered(&mut bench, &mut reading, 4);
+    until_acked(&mut bench, &mut reading, 4);
     bench.check();
 }
 
@@ -342,16 +342,16 @@ fn a_pause_acknowledges_events_accepted_before_it() {
 fn a_drain_acknowledges_accepted_events_and_then_closes() {
     let mut bench = Setup::default().start();
     bench.answers = false;
-    let mut reading = Reading::new(bench.connect());
-    reading.client.write_all(&asking(0..3)).unwrap();
+    let mut reading = TestClient::new(bench.connect());
+    reading.client.write_all(&ack_requests(0..3)).unwrap();
     bench.until("all ack requests", |bench| bench.asked.len() == 3);
-    reading.client.write_all(&asking(3..5)).unwrap();
+    reading.client.write_all(&ack_requests(3..5)).unwrap();
     std::thread::sleep(Duration::from_millis(20));
     bench.set(State::Draining);
     bench.until("the remaining ack requests", |bench| bench.asked.len() == 5);
     assert!(!bench.backend.drained());
     bench.answer(5);
-    until_answered(&mut bench, &mut reading, 5);
+    until_acked(&mut bench, &mut reading, 5);
     bench.until("EOF", |_| {
         reading.read();
         reading.ended
@@ -364,16 +364,16 @@ fn a_drain_acknowledges_accepted_events_and_then_closes() {
 }
 
 #[test]
-fn a_drain_does_not_reset_a_client_whose_answers_were_just_written() {
+fn a_drain_does_not_reset_a_client_that_was_just_acked() {
     let mut bench = Setup::default().start();
-    let mut reading = Reading::new(bench.connect());
-    reading.client.write_all(&asking(0..3)).unwrap();
+    let mut reading = TestClient::new(bench.connect());
+    reading.client.write_all(&ack_requests(0..3)).unwrap();
     bench.until("the acks", |bench| bench.count(Counter::ACKS_SENT) == 3);
     bench.set(State::Draining);
     bench.settle();
     // If the engine had closed the socket, the first write would trigger a reset and the second would fail.
     for number in 3..5 {
-        reading.client.write_all(&asking(number..number + 1)).unwrap();
+        reading.client.write_all(&ack_requests(number..number + 1)).unwrap();
         bench.settle();
     }
     reading.read();
@@ -384,11 +384,11 @@ fn a_drain_does_not_reset_a_client_whose_answers_were_just_written() {
 }
 
 #[test]
-fn a_drain_does_not_wait_for_a_client_that_was_answered_long_ago() {
+fn a_drain_does_not_wait_for_a_client_that_was_acked_long_ago() {
     let mut bench = Setup::default().start();
-    let mut reading = Reading::new(bench.connect());
-    reading.client.write_all(&asking(0..3)).unwrap();
-    until_answered(&mut bench, &mut reading, 3);
+    let mut reading = TestClient::new(bench.connect());
+    reading.client.write_all(&ack_requests(0..3)).unwrap();
+    until_acked(&mut bench, &mut reading, 3);
     bench.now += super::super::reader::LINGER_NS;
     bench.set(State::Draining);
     bench.settle();
@@ -397,10 +397,10 @@ fn a_drain_does_not_wait_for_a_client_that_was_answered_long_ago() {
 }
 
 #[test]
-fn a_drain_waits_only_so_long_for_a_client_that_does_not_read() {
+fn a_drain_times_out_on_a_client_that_does_not_read() {
     let mut bench = Setup { ack_depth: 1024, ..Setup::default() }.start();
-    let mut refuses_writes = bench.connect();
-    fill(&mut bench, &mut refuses_writes);
+    let mut slow_reader = bench.connect();
+    fill(&mut bench, &mut slow_reader);
     bench.set(State::Draining);
     bench.settle();
     assert!(!bench.backend.drained());
@@ -411,14 +411,14 @@ fn a_drain_waits_only_so_long_for_a_client_that_does_not_read() {
 }
 
 #[test]
-fn a_warm_stream_that_asks_allocates_nothing() {
+fn a_warm_stream_with_acks_allocates_nothing() {
     use crate::memory::{data_path_allocations, on_data_path};
     if data_path_allocations().is_none() {
         return; // This test needs the counting allocator.
     }
     let mut bench = Setup { slots: 16, ..Setup::default() }.start();
-    let mut reading = Reading::new(bench.connect());
-    let stream = asking(0..10);
+    let mut reading = TestClient::new(bench.connect());
+    let stream = ack_requests(0..10);
     let mut watched = 0;
     for round in 1..=50 {
         reading.client.write_all(&stream).unwrap();

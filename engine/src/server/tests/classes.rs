@@ -16,7 +16,7 @@ fn batch(numbers: std::ops::Range<usize>) -> Vec<u8> {
 }
 
 #[test]
-fn a_full_class_holds_up_those_whose_next_frame_is_one_of_it() {
+fn a_full_class_blocks_only_connections_whose_next_frame_is_of_that_class() {
     // Run once with enough reassembly memory to buffer the frames, and once without.
     for carry_bytes in [1 << 20, 128] {
         let mut setup = Setup::default();
@@ -48,7 +48,7 @@ fn a_full_class_holds_up_those_whose_next_frame_is_one_of_it() {
 }
 
 #[test]
-fn a_large_frame_of_a_full_class_takes_no_slot_and_its_time_does_not_run() {
+fn a_large_frame_of_a_full_class_takes_no_slot_and_does_not_time_out() {
     let mut bench = Setup::default().start();
     bench.set_full(&[Class::Transactional]);
     let mut clients = [bench.connect(), bench.connect(), bench.connect()];
@@ -89,7 +89,7 @@ fn a_whole_large_frame_waits_for_its_class() {
 }
 
 #[test]
-fn events_on_their_way_to_the_dispatcher_are_bounded() {
+fn events_queued_for_the_dispatcher_are_bounded() {
     let start = |slots, limit| {
         let mut setup = Setup { slots, ..Setup::default() };
         setup.options.credits.limit = limit;

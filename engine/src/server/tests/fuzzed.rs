@@ -50,14 +50,14 @@ fn read_all(bench: &mut Bench, count: u64) {
 }
 
 #[test]
-fn fuzzed_streams_leave_the_books_closed() {
+fn fuzzed_streams_keep_the_ledger_balanced() {
     let mut bench = Setup::default().start();
     read_all(&mut bench, 1_000);
     bench.check();
 }
 
 #[test]
-fn fuzzed_streams_of_strangers_bring_no_event() {
+fn fuzzed_unauthenticated_streams_publish_no_events() {
     let access = Arc::new(AccessControl::new(directory(&Token::random().unwrap(), "publish: ['#']")).unwrap());
     let mut bench = Setup { access: Some(access), ..Setup::default() }.start();
     read_all(&mut bench, 1_000);

@@ -1,26 +1,26 @@
 //! Tests authentication and permissions, with streams split at arbitrary points.
 
-use super::acks::{Reading, until_answered, with_flag};
+use super::acks::{TestClient, until_acked, with_flag};
 use super::*;
 use crate::config::{self, hex_of};
 use crate::server::access::{Directory, Token};
 
-struct Guarded {
+struct AuthBench {
     bench: Bench,
     access: Arc<AccessControl>,
     token: Token,
 }
 
 /// Creates a directory with one user that has the given permissions, such as `publish: [a]`.
-pub(super) fn directory(token: &Token, rights: &str) -> Directory {
-    let users = format!("users: [{{name: a, token_sha256: '{}', {rights}}}]", hex_of(&token.hash()));
+pub(super) fn directory(token: &Token, permissions: &str) -> Directory {
+    let users = format!("users: [{{name: a, token_sha256: '{}', {permissions}}}]", hex_of(&token.hash()));
     Directory::new(config::parse_users(&users, "users").unwrap(), &config::Access::default())
 }
 
-impl Guarded {
-    fn start(rights: &str) -> Self {
+impl AuthBench {
+    fn start(permissions: &str) -> Self {
         let token = Token::random().unwrap();
-        let access = Arc::new(AccessControl::new(directory(&token, rights)).unwrap());
+        let access = Arc::new(AccessControl::new(directory(&token, permissions)).unwrap());
         let bench = Setup { access: Some(access.clone()), ..Setup::default() }.start();
         Self { bench, access, token }
     }
@@ -39,16 +39,16 @@ impl Guarded {
 }
 
 #[test]
-fn each_event_is_judged_wherever_the_stream_is_cut() {
-    let mut guarded = Guarded::start("publish: [a, 'b/+']");
+fn permissions_are_checked_wherever_the_stream_is_split() {
+    let mut guarded = AuthBench::start("publish: [a, 'b/+']");
     let events = ["a", "secret", "b/1", "b/1/2", "a"].map(|topic| with_flag(frame(topic, topic.as_bytes()))).concat();
     let stream = [guarded.auth(), events].concat();
     for at in 1..stream.len() {
         guarded.bench.taken.clear();
-        let mut reading = Reading::new(guarded.bench.connect());
+        let mut reading = TestClient::new(guarded.bench.connect());
         guarded.write(&mut reading.client, &stream[..at]);
         guarded.write(&mut reading.client, &stream[at..]);
-        until_answered(&mut guarded.bench, &mut reading, 5);
+        until_acked(&mut guarded.bench, &mut reading, 5);
         assert_eq!(guarded.bench.payloads(), ["a", "b/1", "a"], "cut at {at}");
         reading.answers.sort_by_key(|answer| answer.ordinal);
         let told = reading.answers.iter().map(|answer| (answer.ordinal, answer.status, answer.reason));
@@ -61,16 +61,16 @@ fn each_event_is_judged_wherever_the_stream_is_cut() {
 }
 
 #[test]
-fn what_comes_after_a_reload_is_judged_by_it() {
-    let mut guarded = Guarded::start("publish: [a]");
-    let mut reading = Reading::new(guarded.bench.connect());
+fn a_reload_applies_to_later_events() {
+    let mut guarded = AuthBench::start("publish: [a]");
+    let mut reading = TestClient::new(guarded.bench.connect());
     let event = |topic: &str| with_flag(frame(topic, topic.as_bytes()));
     let first = [guarded.auth(), event("a"), event("b")].concat();
     guarded.write(&mut reading.client, &first);
-    until_answered(&mut guarded.bench, &mut reading, 2);
+    until_acked(&mut guarded.bench, &mut reading, 2);
     guarded.access.reload(directory(&guarded.token, "publish: [b]"));
     guarded.write(&mut reading.client, &[event("a"), event("b")].concat());
-    until_answered(&mut guarded.bench, &mut reading, 4);
+    until_acked(&mut guarded.bench, &mut reading, 4);
     assert_eq!(guarded.bench.payloads(), ["a", "b"]);
     guarded.bench.check();
 
@@ -86,8 +86,8 @@ fn what_comes_after_a_reload_is_judged_by_it() {
 }
 
 #[test]
-fn a_rate_holds_back_and_a_drain_takes_in_what_had_come() {
-    let mut guarded = Guarded::start("publish: ['#'], events_per_s: 10");
+fn a_rate_limit_delays_events_except_during_a_drain() {
+    let mut guarded = AuthBench::start("publish: ['#'], events_per_s: 10");
     let mut client = guarded.bench.connect();
     let stream = [guarded.auth(), numbered(0..200)].concat();
     client.write_all(&stream).unwrap();
@@ -103,19 +103,19 @@ fn a_rate_holds_back_and_a_drain_takes_in_what_had_come() {
 }
 
 #[test]
-fn a_stranger_has_its_time_and_no_more() {
-    let mut guarded = Guarded::start("publish: [a]");
+fn an_unauthenticated_client_times_out() {
+    let mut guarded = AuthBench::start("publish: [a]");
     let timeout = config::Access::default().auth_timeout.as_nanos() as u64;
     let mut silent = guarded.bench.connect();
-    let mut reading = Reading::new(guarded.bench.connect());
+    let mut reading = TestClient::new(guarded.bench.connect());
     let first = [guarded.auth(), with_flag(frame("a", b"1"))].concat();
     guarded.write(&mut reading.client, &first);
-    until_answered(&mut guarded.bench, &mut reading, 1);
+    until_acked(&mut guarded.bench, &mut reading, 1);
     guarded.bench.now += timeout / 2;
     guarded.bench.settle();
     assert_eq!(guarded.bench.count(Counter::TCP_CONNECTIONS_CLOSED), 0);
     guarded.bench.now += timeout;
-    assert_eq!(the_error(&mut guarded.bench, &mut silent)["code"], "auth_required");
+    assert_eq!(expect_error(&mut guarded.bench, &mut silent)["code"], "auth_required");
     guarded.write(&mut reading.client, &with_flag(frame("a", b"2")));
-    until_answered(&mut guarded.bench, &mut reading, 2);
+    until_acked(&mut guarded.bench, &mut reading, 2);
 }

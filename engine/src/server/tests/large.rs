@@ -6,7 +6,7 @@ use super::*;
 const FILL_NS: u64 = 4_000_000_000;
 
 #[test]
-fn without_a_large_slot_there_is_a_deadline() {
+fn waiting_for_a_large_slot_times_out() {
     let mut bench = Setup { large_slots: 1, ..Setup::default() }.start();
     let (mut first, mut second) = (bench.connect(), bench.connect());
     let big = frame("t", &vec![1; 100_000]);
@@ -17,7 +17,7 @@ fn without_a_large_slot_there_is_a_deadline() {
     bench.settle();
     assert_eq!(bench.count(Counter::TCP_LARGE_FRAME_TIMEOUTS), 0);
     bench.now += 1_000_000_000;
-    let error = the_error(&mut bench, &mut second);
+    let error = expect_error(&mut bench, &mut second);
     assert_eq!((error["code"].as_str(), error["at_byte"].as_u64()), (Some("large_frame_timeout"), Some(32)));
     assert_eq!(bench.count(Counter::TCP_LARGE_FRAME_TIMEOUTS), 1);
     assert_eq!(bench.malformed(MalformedReason::StreamTruncated), 1);
@@ -97,7 +97,7 @@ fn a_connection_that_stalls_loses_its_large_slot() {
     bench.settle();
     assert_eq!(bench.count(Counter::TCP_LARGE_FRAMES_STALLED), 0);
     bench.now += 1_000_000;
-    let error = the_error(&mut bench, &mut stalled);
+    let error = expect_error(&mut bench, &mut stalled);
     assert_eq!((error["code"].as_str(), error["at_byte"].as_u64()), (Some("large_frame_stalled"), Some(50_032)));
     assert_eq!(error["fatal"], true);
     let message = error["message"].as_str().unwrap();
@@ -112,7 +112,7 @@ fn a_connection_that_stalls_loses_its_large_slot() {
 }
 
 #[test]
-fn a_slow_sender_that_goes_on_is_not_cut_off() {
+fn a_slow_but_steady_sender_is_not_disconnected() {
     let (mut bench, mut slow, big) = half_sent(Setup::default());
     // Each chunk of 25,000 bytes extends the deadline by three eighths of the timeout, and takes only a third to
     // arrive.
@@ -129,7 +129,7 @@ fn a_slow_sender_that_goes_on_is_not_cut_off() {
 }
 
 #[test]
-fn a_trickle_is_no_progress_and_no_time_is_saved_up() {
+fn a_trickling_sender_times_out() {
     let (mut bench, mut trickling, big) = half_sent(Setup::default());
     // After the fast first part, send only an occasional byte.
     let started = bench.now;
@@ -141,7 +141,7 @@ fn a_trickle_is_no_progress_and_no_time_is_saved_up() {
             break;
         }
     }
-    let error = the_error(&mut bench, &mut trickling);
+    let error = expect_error(&mut bench, &mut trickling);
     assert_eq!(error["code"], "large_frame_stalled");
     assert!(bench.now - started < FILL_NS * 2, "{} ns", bench.now - started);
     drop(trickling);
@@ -150,7 +150,7 @@ fn a_trickle_is_no_progress_and_no_time_is_saved_up() {
 }
 
 #[test]
-fn bytes_that_arrive_unread_extend_the_time_and_a_pause_costs_none() {
+fn unread_bytes_and_pauses_extend_the_deadline() {
     let (mut bench, mut client, big) = half_sent(Setup::default());
     client.write_all(&big[HALF..HALF + 1000]).unwrap();
     std::thread::sleep(Duration::from_millis(20));
@@ -190,7 +190,7 @@ fn a_whole_frame_that_waits_for_credit_keeps_its_slot() {
 }
 
 #[test]
-fn a_large_frame_with_a_bad_beginning_is_refused_without_its_rest_and_without_a_slot() {
+fn a_large_frame_with_a_bad_header_is_refused_without_taking_a_slot() {
     let with_head = |head: u8| {
         let mut bytes = frame("topic", &vec![0; 150_000]);
         bytes[4] = head;
@@ -212,7 +212,7 @@ fn a_large_frame_with_a_bad_beginning_is_refused_without_its_rest_and_without_a_
             client.write_all(&[*byte]).unwrap();
             bench.settle_briefly();
         }
-        let error = the_error(&mut bench, &mut client);
+        let error = expect_error(&mut bench, &mut client);
         assert_eq!((bench.malformed(reason), error["at_byte"].as_u64()), (1, Some(at_byte)), "{error}");
         assert_eq!((bench.count(Counter::TCP_FRAMES_FOUND), bench.backend.large_pool().free()), (1, 2));
         drop(client);
@@ -236,7 +236,7 @@ fn an_announced_length_alone_takes_no_slot() {
 
 /// The topic is so long that the header and topic alone do not fit in a regular slot.
 #[test]
-fn a_topic_longer_than_a_slot_is_judged_in_a_large_one() {
+fn a_topic_longer_than_a_slot_is_validated_in_a_large_slot() {
     for (topic, reason) in [("t".repeat(5000), None), ("t".repeat(5000) + "/+", Some(MalformedReason::TopicWildcard))] {
         let mut bench = Setup { topic_bytes: 6000, ..Setup::default() }.start();
         let mut client = bench.connect();
@@ -246,7 +246,7 @@ fn a_topic_longer_than_a_slot_is_judged_in_a_large_one() {
             bench.step();
         }
         if let Some(reason) = reason {
-            let error = the_error(&mut bench, &mut client);
+            let error = expect_error(&mut bench, &mut client);
             assert_eq!((bench.malformed(reason), error["at_byte"].as_u64()), (1, Some(16 + 7 + 5001)), "{error}");
         } else {
             bench.until_taken(2);

@@ -34,7 +34,7 @@ fn credit_stalls_and_resumes_in_order() {
 }
 
 #[test]
-fn short_credit_goes_round() {
+fn scarce_credit_is_shared_fairly() {
     let mut setup = Setup::default();
     setup.options.credits.limit = 10;
     let mut bench = setup.start();
@@ -89,7 +89,7 @@ fn a_full_queue_keeps_the_order() {
 }
 
 #[test]
-fn unfinished_frames_without_room_stay_in_the_kernel() {
+fn partial_frames_stay_in_the_socket_without_reassembly_memory() {
     let mut setup = Setup::default();
     setup.options.carry_bytes = 4096;
     let mut bench = setup.start();
@@ -111,7 +111,7 @@ fn unfinished_frames_without_room_stay_in_the_kernel() {
 }
 
 #[test]
-fn a_stream_without_room_is_read_again_and_its_end_is_noticed() {
+fn a_stream_is_read_to_eof_without_reassembly_memory() {
     let mut setup = Setup::default();
     setup.options.carry_bytes = 128; // This is smaller than one block, so nothing can ever be buffered.
     let mut bench = setup.start();
@@ -139,7 +139,7 @@ fn a_connection_over_the_limit_is_refused_with_an_error() {
     bench.until("both", |bench| bench.count(Counter::TCP_CONNECTIONS_OPENED) == 2);
     let mut refused = bench.connect();
     refused.write_all(&numbered(0..5)).unwrap();
-    let error = the_error(&mut bench, &mut refused);
+    let error = expect_error(&mut bench, &mut refused);
     assert_eq!((error["code"].as_str(), error["fatal"].as_bool()), (Some("too_many_connections"), Some(true)));
     drop(refused);
     for client in &mut served {
@@ -157,7 +157,7 @@ fn a_connection_over_the_limit_is_refused_with_an_error() {
 }
 
 #[test]
-fn the_silent_are_closed_and_the_stalled_are_not() {
+fn the_idle_timeout_spares_connections_under_backpressure() {
     let mut setup = Setup::default();
     setup.options.idle_timeout_ns = Some(10_000_000_000);
     setup.options.credits.limit = 1;
@@ -169,7 +169,7 @@ fn the_silent_are_closed_and_the_stalled_are_not() {
     bench.until_taken(1);
     bench.settle();
     bench.now += 10_000_000_000;
-    let error = the_error(&mut bench, &mut silent);
+    let error = expect_error(&mut bench, &mut silent);
     assert_eq!(error["code"], "idle");
     assert_eq!(bench.count(Counter::TCP_CONNECTIONS_IDLE), 1);
     drop(silent);
@@ -183,14 +183,14 @@ fn the_silent_are_closed_and_the_stalled_are_not() {
 #[test]
 fn a_client_that_never_reads_does_not_delay_others() {
     let mut bench = Setup::default().start();
-    let (mut refuses_writes, mut other) = (bench.connect(), bench.connect());
+    let (mut slow_reader, mut other) = (bench.connect(), bench.connect());
     let hellos = frame("$esc/hello", br#"{"version":1}"#).repeat(1000);
-    refuses_writes.set_nonblocking(true).unwrap();
+    slow_reader.set_nonblocking(true).unwrap();
     let end = Instant::now() + Duration::from_secs(10);
     let mut refusals = 0;
     while refusals < 200 {
         assert!(Instant::now() < end, "the engine never stopped reading");
-        match refuses_writes.write(&hellos) {
+        match slow_reader.write(&hellos) {
             Ok(_) => refusals = 0,
             Err(_) => refusals += 1,
         }
@@ -203,16 +203,16 @@ fn a_client_that_never_reads_does_not_delay_others() {
     // Once the client reads its responses, the engine resumes reading its requests.
     let mut part = vec![0; 1 << 20];
     bench.until("more responses", |bench| {
-        let _ = refuses_writes.read(&mut part);
+        let _ = slow_reader.read(&mut part);
         bench.count(Counter::TCP_FRAMES_CONTROL) > answered + 5000
     });
-    drop((refuses_writes, other));
+    drop((slow_reader, other));
     bench.until_closed(2);
     bench.check();
 }
 
 #[test]
-fn an_unread_closing_error_ends_at_its_deadline() {
+fn a_lingering_connection_closes_at_its_deadline() {
     let mut bench = Setup::default().start();
     let mut client = bench.connect();
     client.write_all(&[0; 64]).unwrap();
@@ -226,7 +226,7 @@ fn an_unread_closing_error_ends_at_its_deadline() {
 
 /// Runs several streams with every resource scarce at once. Each stream must arrive complete and in order.
 #[test]
-fn everything_short_at_once_loses_nothing() {
+fn nothing_is_lost_when_every_resource_is_scarce() {
     let mut random = fastrand::Rng::with_seed(1);
     for round in 0..6 {
         let mut setup = Setup { slots: 3, large_slots: 2, queue: 256, ..Setup::default() };

@@ -225,10 +225,10 @@ impl Bench {
         self.held.drain(..).for_each(|event| releaser.release(event));
     }
 
-    /// Steps the server until `is_there` returns true, because loopback delivery is asynchronous.
-    fn until(&mut self, what: &str, mut is_there: impl FnMut(&mut Self) -> bool) {
+    /// Steps the server until `condition` returns true, because loopback delivery is asynchronous.
+    fn until(&mut self, what: &str, mut condition: impl FnMut(&mut Self) -> bool) {
         let end = Instant::now() + Duration::from_secs(10);
-        while !is_there(self) {
+        while !condition(self) {
             assert!(Instant::now() < end, "{what}: {} taken, {:?}", self.taken.len(), self.counts());
             if self.step() == 0 {
                 std::thread::sleep(Duration::from_micros(100));
@@ -364,7 +364,7 @@ fn parse_answers(mut bytes: &[u8]) -> Vec<(String, serde_json::Value)> {
 }
 
 /// Reads until EOF, asserts that the only response is an error, and returns it.
-fn the_error(bench: &mut Bench, client: &mut TcpStream) -> serde_json::Value {
+fn expect_error(bench: &mut Bench, client: &mut TcpStream) -> serde_json::Value {
     let answers = answers(bench, client);
     assert_eq!(answers.len(), 1, "{answers:?}");
     assert_eq!(answers[0].0, "$esc/error");

@@ -46,7 +46,7 @@ fn is_readable(bench: &Bench) -> bool {
 }
 
 #[test]
-fn a_drain_reads_what_has_arrived_and_ends() {
+fn a_drain_reads_the_data_that_has_arrived() {
     let mut bench = Setup::default().start();
     let mut client = bench.connect();
     client.write_all(&numbered(0..1)).unwrap();
@@ -66,7 +66,7 @@ fn a_drain_reads_what_has_arrived_and_ends() {
 }
 
 #[test]
-fn a_drain_ends_although_a_sender_goes_on_and_credit_is_short() {
+fn a_drain_finishes_despite_an_active_sender_and_low_credit() {
     let mut setup = Setup::default();
     setup.options.credits.limit = 50;
     let mut bench = setup.start();
@@ -84,15 +84,15 @@ fn a_drain_ends_although_a_sender_goes_on_and_credit_is_short() {
 }
 
 #[test]
-fn a_drain_waits_for_credit_but_not_for_deaf_clients() {
+fn a_drain_waits_for_credit_but_not_for_clients_that_do_not_read() {
     let mut setup = Setup::default();
     setup.options.credits.limit = 1;
     let mut bench = setup.start();
     bench.releases = false;
-    let (mut client, mut refuses_writes) = (bench.connect(), bench.connect());
+    let (mut client, mut slow_reader) = (bench.connect(), bench.connect());
     client.write_all(&numbered(0..3)).unwrap();
     bench.until_taken(1);
-    refuses_writes.write_all(&frame("$esc/hello", br#"{"version":1}"#).repeat(500)).unwrap();
+    slow_reader.write_all(&frame("$esc/hello", br#"{"version":1}"#).repeat(500)).unwrap();
     std::thread::sleep(Duration::from_millis(20));
     bench.set(State::Draining);
     bench.settle();
@@ -105,7 +105,7 @@ fn a_drain_waits_for_credit_but_not_for_deaf_clients() {
 }
 
 #[test]
-fn two_backends_share_a_port_when_asked_and_say_so_when_not() {
+fn backends_share_a_port_only_if_configured_to() {
     let mut setup = Setup::default();
     setup.options.agents = 2;
     let first = setup.start();
@@ -123,7 +123,7 @@ fn two_backends_share_a_port_when_asked_and_say_so_when_not() {
 }
 
 #[test]
-fn numbers_are_never_zero_nor_shared() {
+fn connection_numbers_are_nonzero_and_unique() {
     let mut bench = Setup::default().start();
     let mut seen = std::collections::BTreeSet::new();
     for number in 1..=20 {
@@ -138,7 +138,7 @@ fn numbers_are_never_zero_nor_shared() {
 }
 
 #[test]
-fn nobody_is_accepted_before_the_engine_says_so() {
+fn no_client_is_accepted_before_admission_opens() {
     let (mut bench, admission) = (Setup::default().start(), Admission::default());
     bench.backend.listener.as_mut().unwrap().wait_for(admission.clone());
     let mut client = bench.connect();

@@ -52,7 +52,7 @@ fn truncated_at_every_byte() {
         let mut client = bench.connect();
         client.write_all(&stream[..at]).unwrap();
         client.shutdown(std::net::Shutdown::Write).unwrap();
-        let error = the_error(&mut bench, &mut client);
+        let error = expect_error(&mut bench, &mut client);
         assert_eq!((error["code"].as_str(), error["at_byte"].as_u64()), (Some("malformed"), Some(at as u64)));
         drop(client);
         bench.until_closed(at as u64);
@@ -62,7 +62,7 @@ fn truncated_at_every_byte() {
 }
 
 #[test]
-fn garbage_ends_one_connection_and_no_other() {
+fn garbage_closes_only_its_own_connection() {
     let mut bench = Setup::default().start();
     let (mut good, mut bad) = (bench.connect(), bench.connect());
     good.write_all(&numbered(0..10)).unwrap();
@@ -70,7 +70,7 @@ fn garbage_ends_one_connection_and_no_other() {
     let mut garbage = frame("t", b"x");
     garbage[4] |= 0x08; // Set a reserved flag.
     bad.write_all(&[whole.clone(), garbage, vec![0xff; 100_000]].concat()).unwrap();
-    let error = the_error(&mut bench, &mut bad);
+    let error = expect_error(&mut bench, &mut bad);
     assert_eq!(error["code"], "malformed");
     assert_eq!(error["at_byte"], whole.len() as u64 + 4);
     assert_eq!((error["fatal"].as_bool(), error["sub"].is_null()), (Some(true), true));
@@ -126,7 +126,7 @@ fn an_announced_gigabyte_is_refused_at_once() {
     let mut bench = Setup::default().start();
     let mut client = bench.connect();
     client.write_all(&(1u32 << 30).to_be_bytes()).unwrap();
-    let error = the_error(&mut bench, &mut client);
+    let error = expect_error(&mut bench, &mut client);
     assert_eq!(error["at_byte"], 0);
     assert_eq!(bench.malformed(MalformedReason::LengthLimit), 1);
     drop(client);
@@ -161,7 +161,7 @@ fn requests_are_answered_between_events() {
 }
 
 #[test]
-fn bad_requests_end_the_stream() {
+fn bad_requests_close_the_connection() {
     for (topic, payload, code, reason) in [
         ("$esc/hello", &br#"{"version":2}"#[..], "bad_request", MalformedReason::ControlPayload),
         ("$esc/hello", b"not json", "bad_request", MalformedReason::ControlPayload),
@@ -170,7 +170,7 @@ fn bad_requests_end_the_stream() {
         let mut bench = Setup::default().start();
         let mut client = bench.connect();
         client.write_all(&[frame(topic, payload), numbered(0..3)].concat()).unwrap();
-        let error = the_error(&mut bench, &mut client);
+        let error = expect_error(&mut bench, &mut client);
         assert_eq!((error["code"].as_str(), error["fatal"].as_bool()), (Some(code), Some(true)));
         assert_eq!((bench.malformed(reason), bench.taken.len()), (1, 0));
         bench.check();
@@ -178,7 +178,7 @@ fn bad_requests_end_the_stream() {
 }
 
 #[test]
-fn a_large_request_costs_no_large_slot_for_long() {
+fn a_large_request_releases_its_large_slot() {
     let mut bench = Setup::default().start();
     let mut client = bench.connect();
     client.write_all(&frame("$esc/auth", &[b' '; 10_000])).unwrap();

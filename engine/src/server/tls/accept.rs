@@ -16,9 +16,9 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
 use super::client::Client;
+use super::refusals::Refused;
 use super::relay::Relay;
-use super::troubles::Refused;
-use super::{RelayHandle, Shared, Stage};
+use super::{RelayHandle, Stage, TlsContext};
 use crate::metrics::Counter;
 use crate::nic::TcpOrigin;
 use crate::runtime::descriptors;
@@ -28,6 +28,7 @@ const LOG_TARGET: &str = "eventstream::tls::accept";
 
 /// Interval for polling whether admission has been opened.
 const CLOSED_PAUSE: Duration = Duration::from_millis(5);
+/// Delay before accepting again after running out of file descriptors or memory.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
 
 /// The server that receives clients after their TLS handshake.
@@ -71,7 +72,7 @@ pub(super) struct UnfinishedHandshakes(Mutex<VecDeque<oneshot::Sender<()>>>);
 impl UnfinishedHandshakes {
     /// Adds a handshake, and evicts the oldest one if the limit is reached. The receiver completes when this one is evicted; drop it
     /// when the handshake is done.
-    pub(super) fn add(&self, shared: &Shared) -> oneshot::Receiver<()> {
+    pub(super) fn add(&self, shared: &TlsContext) -> oneshot::Receiver<()> {
         let limit = shared.settings.load().max_handshakes;
         let mut handshakes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if handshakes.len() >= limit {
@@ -86,7 +87,7 @@ impl UnfinishedHandshakes {
 }
 
 /// Serves the port until the engine has shut down and all clients have disconnected or timed out.
-pub async fn serve<S: Server + Clone>(port: Port<S>, shared: Arc<Shared>, mut stage: watch::Receiver<Stage>) {
+pub async fn serve<S: Server + Clone>(port: Port<S>, shared: Arc<TlsContext>, mut stage: watch::Receiver<Stage>) {
     let mut clients = JoinSet::new();
     let (end, mut drain) = (ended(stage.clone()), stage.clone());
     let served = async {
@@ -114,7 +115,7 @@ async fn ended(mut stage: watch::Receiver<Stage>) {
 
 async fn accept<S: Server + Clone>(
     port: Port<S>,
-    shared: &Arc<Shared>,
+    shared: &Arc<TlsContext>,
     clients: &mut JoinSet<()>,
     stage: &watch::Receiver<Stage>,
 ) {
@@ -149,7 +150,7 @@ async fn accept<S: Server + Clone>(
 pub(super) async fn serve_client<S: Server>(
     socket: TcpStream,
     address: SocketAddr,
-    shared: Arc<Shared>,
+    shared: Arc<TlsContext>,
     to: S,
     mut stage: watch::Receiver<Stage>,
     mut evicted: oneshot::Receiver<()>,
@@ -158,7 +159,7 @@ pub(super) async fn serve_client<S: Server>(
     let refuse = |why: &Refused| {
         if to.note_refusal(why) {
             shared.count(Counter::TLS_HANDSHAKES_FAILED);
-            shared.troubles.log(address, why, &settings.section);
+            shared.refusals.log(address, why, &settings.section);
         }
     };
     if !descriptors::may_keep(&socket, descriptors::Use::Client) {
@@ -168,12 +169,12 @@ pub(super) async fn serve_client<S: Server>(
         Ok(client) => client,
         Err(why) => return refuse(&why),
     };
-    let shaken = tokio::select! {
-        shaken = tokio::time::timeout(settings.handshake_timeout, client.handshake()) => shaken,
+    let handshake_result = tokio::select! {
+        handshake_result = tokio::time::timeout(settings.handshake_timeout, client.handshake()) => handshake_result,
         _ = &mut evicted => return refuse(&Refused::TooSlow),
         _ = stage.changed() => return,
     };
-    if let Err(why) = shaken.unwrap_or(Err(Refused::TooSlow)) {
+    if let Err(why) = handshake_result.unwrap_or(Err(Refused::TooSlow)) {
         refuse(&why);
         let reason = match why {
             Refused::Plain => S::tls_required(),
@@ -181,7 +182,7 @@ pub(super) async fn serve_client<S: Server>(
         };
         tokio::select! {
             biased;
-            () = client.dismiss(&reason) => {}
+            () = client.refuse(&reason) => {}
             _ = evicted => {}
         }
         return;

@@ -82,12 +82,12 @@ pub fn load(tls: &Tls, section: &str, places: &Places) -> Result<Settings, Strin
     let Tls { cert_file: Some(cert_file), key_file: Some(key_file), .. } = tls else {
         return Err(format!("{section}.cert_file and {section}.key_file are not set"));
     };
-    let wrong = |key: &str, path: &Path, why: &str| {
+    let file_error = |key: &str, path: &Path, why: &str| {
         format!("{}: {}: {why}", places.of(&format!("{section}.{key}")), path.display())
     };
     let Identity { chain, key, expires } = Identity::load(cert_file, key_file).map_err(|error| match error {
-        FileError::Certificate(why) => wrong("cert_file", cert_file, &why),
-        FileError::Key(why) => wrong("key_file", key_file, &why),
+        FileError::Certificate(why) => file_error("cert_file", cert_file, &why),
+        FileError::Key(why) => file_error("key_file", key_file, &why),
     })?;
 
     let provider = provider();
@@ -98,10 +98,10 @@ pub fn load(tls: &Tls, section: &str, places: &Places) -> Result<Settings, Strin
     let builder = ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(versions);
     let builder = builder.map_err(|error| error.to_string())?;
     let verifier = |path: &PathBuf| {
-        let wrong = |why: &str| wrong("client_ca_file", path, why);
-        let roots = authorities(path).map_err(|why| wrong(&why))?;
+        let file_error = |why: &str| file_error("client_ca_file", path, why);
+        let roots = authorities(path).map_err(|why| file_error(&why))?;
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        verifier.map_err(|error| wrong(&error.to_string()))
+        verifier.map_err(|error| file_error(&error.to_string()))
     };
     let verifier = tls.client_ca_file.as_ref().map(verifier).transpose()?;
     let builder = match &verifier {
@@ -109,7 +109,7 @@ pub fn load(tls: &Tls, section: &str, places: &Places) -> Result<Settings, Strin
         Some(verifier) => builder.with_client_cert_verifier(verifier.clone()),
     };
     let server =
-        builder.with_single_cert(chain, key).map_err(|error| wrong("cert_file", cert_file, &error.to_string()))?;
+        builder.with_single_cert(chain, key).map_err(|error| file_error("cert_file", cert_file, &error.to_string()))?;
     Ok(Settings {
         server: Arc::new(server),
         handshake_timeout: tls.handshake_timeout,

@@ -13,7 +13,7 @@ use rustls::server::ServerConfig;
 use tokio::net::TcpStream;
 
 use super::certificates::names_in;
-use super::troubles::Refused;
+use super::refusals::Refused;
 
 /// The read size, which fits four maximum-size TLS records. With smaller reads, the system calls would cost more than
 /// the decryption.
@@ -35,7 +35,7 @@ pub struct Client {
     /// During a drain, the number of bytes that remain to be read.
     left: Option<usize>,
     /// Whether the client has closed its side, or a drain has read everything it needs to.
-    pub has_ended: bool,
+    pub is_closed: bool,
     pub has_sent_close_notify: bool,
 }
 
@@ -48,9 +48,9 @@ pub enum Received {
 }
 
 /// Adapts a tokio `TcpStream` to non-blocking [`Write`].
-struct Unblocked<'a>(&'a TcpStream);
+struct NonBlocking<'a>(&'a TcpStream);
 
-impl Write for Unblocked<'_> {
+impl Write for NonBlocking<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.try_write(bytes)
     }
@@ -75,14 +75,14 @@ impl Client {
             records: Vec::new(),
             taken: 0,
             left: None,
-            has_ended: false,
+            is_closed: false,
             has_sent_close_notify: false,
         })
     }
 
     /// Reads and decrypts more data from the client. Call this only after all earlier plaintext has been consumed.
     pub fn receive(&mut self) -> io::Result<Received> {
-        if self.has_ended {
+        if self.is_closed {
             return Ok(Received::End);
         }
         if self.taken == self.records.len() {
@@ -92,7 +92,7 @@ impl Client {
             let read = if self.left == Some(0) { Ok(0) } else { self.socket.try_read_buf(&mut self.records) };
             match read {
                 Ok(0) => {
-                    self.has_ended = true;
+                    self.is_closed = true;
                     return Ok(Received::End);
                 }
                 Ok(count) => self.left = self.left.map(|left| left.saturating_sub(count)),
@@ -106,14 +106,14 @@ impl Client {
         self.taken += self.tls.read_tls(&mut &self.records[self.taken..])?;
         let state = self.tls.process_new_packets().map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
         self.has_sent_close_notify = state.peer_has_closed();
-        self.has_ended |= self.has_sent_close_notify;
+        self.is_closed |= self.has_sent_close_notify;
         Ok(Received::Something)
     }
 
     /// Sends as many pending TLS records as the socket accepts. Returns whether all were sent.
     pub fn send(&mut self) -> io::Result<bool> {
         while self.tls.wants_write() {
-            match self.tls.write_tls(&mut Unblocked(&self.socket)) {
+            match self.tls.write_tls(&mut NonBlocking(&self.socket)) {
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(false),
                 Err(error) => return Err(error),
@@ -123,7 +123,7 @@ impl Client {
     }
 
     /// Limits further reads to the bytes that are in the socket now, after which the stream counts as closed.
-    pub fn end_behind_what_is_there(&mut self) {
+    pub fn stop_after_unread_bytes(&mut self) {
         let unread = rustix::io::ioctl_fionread(&*self.socket).unwrap_or(0);
         self.left = Some(usize::try_from(unread).unwrap_or(0));
     }
@@ -159,17 +159,17 @@ impl Client {
 
     /// Sends the reason for a refusal and closes the connection. The reason is `plain`, or the alert that rustls has
     /// queued if `plain` is empty.
-    pub async fn dismiss(mut self, plain: &[u8]) {
+    pub async fn refuse(mut self, plain: &[u8]) {
         match plain {
             [] => _ = self.send(),
             plain => _ = self.socket.try_write(plain),
         }
-        self.part().await;
+        self.close().await;
     }
 
     /// Shuts down the sending side and waits for the client to close. Incoming bytes are discarded meanwhile, because
     /// closing with unread data would reset the connection and discard output that the client has not read yet.
-    pub async fn part(self) {
+    pub async fn close(self) {
         let _ = rustix::net::shutdown(&*self.socket, Shutdown::Write);
         let ended = async {
             let mut discarded = [0; 4096];

@@ -10,20 +10,20 @@ use tokio::sync::watch;
 
 use super::accept::{Server, UnfinishedHandshakes, serve_client};
 use super::certificates::Negotiated;
-use super::{Prepared, Shared, Stage};
+use super::{Prepared, Stage, TlsContext};
 use crate::ingest::framing::stream::Relayed;
 use crate::metrics::Counters;
 
 /// The TLS settings and connections of one input.
 pub(crate) struct InputTls {
-    shared: Arc<Shared>,
+    shared: Arc<TlsContext>,
     unfinished: UnfinishedHandshakes,
     relays: Mutex<Vec<Weak<RelayState>>>,
 }
 
 impl InputTls {
     pub fn new(settings: Prepared, counters: Arc<Mutex<Counters>>) -> Self {
-        let shared = Shared::with_counters(without_tickets(settings), counters);
+        let shared = TlsContext::with_counters(without_tickets(settings), counters);
         Self { shared, unfinished: UnfinishedHandshakes::default(), relays: Mutex::default() }
     }
 

@@ -20,8 +20,8 @@ mod certificates;
 mod client;
 mod input;
 mod peers;
+mod refusals;
 mod relay;
-mod troubles;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
@@ -42,8 +42,8 @@ use certificates::Settings;
 pub use certificates::provider;
 pub(crate) use input::{InputTls, RelayHandle};
 pub use peers::load as load_peers;
-pub(crate) use troubles::Refused;
-use troubles::Troubles;
+use refusals::RefusalLog;
+pub(crate) use refusals::Refused;
 
 const LOG_TARGET: &str = "eventstream::tls";
 
@@ -58,15 +58,15 @@ enum Stage {
 }
 
 /// The settings, counters and refusal log that all TLS tasks share.
-struct Shared {
+struct TlsContext {
     settings: ArcSwap<Settings>,
     counters: Arc<Mutex<Counters>>,
-    troubles: Troubles,
+    refusals: RefusalLog,
 }
 
 /// The TLS threads of the TCP port. Dropping this stops them immediately.
 pub struct TlsThreads {
-    shared: Arc<Shared>,
+    shared: Arc<TlsContext>,
     block: Arc<CounterBlock>,
     stage: watch::Sender<Stage>,
     threads: Vec<JoinHandle<()>>,
@@ -83,7 +83,7 @@ impl Prepared {
     }
 }
 
-impl Shared {
+impl TlsContext {
     fn new(settings: Prepared) -> (Arc<Self>, Arc<CounterBlock>) {
         let counters = Counters::default();
         let block = counters.block();
@@ -92,7 +92,7 @@ impl Shared {
 
     fn with_counters(settings: Prepared, counters: Arc<Mutex<Counters>>) -> Arc<Self> {
         settings.0.announce();
-        Arc::new(Self { settings: ArcSwap::from_pointee(settings.0), counters, troubles: Troubles::default() })
+        Arc::new(Self { settings: ArcSwap::from_pointee(settings.0), counters, refusals: RefusalLog::default() })
     }
 
     fn reload(&self, settings: Prepared) {
@@ -103,14 +103,14 @@ impl Shared {
 
 /// TLS termination that runs as tasks on an existing runtime. Used for the admin port.
 pub struct TlsTasks {
-    shared: Arc<Shared>,
+    shared: Arc<TlsContext>,
     block: Arc<CounterBlock>,
     stage: watch::Sender<Stage>,
 }
 
 impl TlsTasks {
     pub fn new(settings: Prepared) -> Self {
-        let (shared, block) = Shared::new(settings);
+        let (shared, block) = TlsContext::new(settings);
         Self { shared, block, stage: watch::channel(Stage::Serving).0 }
     }
 
@@ -133,7 +133,7 @@ impl TlsTasks {
 impl TlsThreads {
     /// Starts one thread per port, restricted to `cpus`.
     pub fn start(ports: Vec<RelayedPort>, settings: Prepared, cpus: &[u32]) -> Result<Self, String> {
-        let (shared, block) = Shared::new(settings);
+        let (shared, block) = TlsContext::new(settings);
         let (stage, _) = watch::channel(Stage::Serving);
         let local = ports.first().map(|port| port.to.clone());
         let mut started = Self { shared, block, stage, threads: Vec::new(), local };
@@ -169,9 +169,9 @@ impl TlsThreads {
         });
     }
 
-    /// Stops the threads once clients have received the engine's remaining output, waiting at most `patience`.
-    pub fn end(&mut self, patience: Duration) {
-        self.stage.send_replace(Stage::Ending(Instant::now() + patience));
+    /// Stops the threads once clients have received the engine's remaining output, waiting at most `timeout`.
+    pub fn end(&mut self, timeout: Duration) {
+        self.stage.send_replace(Stage::Ending(Instant::now() + timeout));
         for thread in self.threads.drain(..) {
             // If a thread panicked, the panic hook has already logged it.
             let _ = thread.join();
@@ -207,7 +207,7 @@ impl Drop for TlsThreads {
     }
 }
 
-impl Shared {
+impl TlsContext {
     fn count(&self, counter: crate::metrics::Counter) {
         let mut counters = self.counters.lock().unwrap_or_else(PoisonError::into_inner);
         counters.add(counter, 1);

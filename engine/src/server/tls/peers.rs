@@ -18,20 +18,20 @@ pub fn load(tls: &ClusterTls, places: &Places) -> Result<Option<(PeerTls, System
     let ClusterTls { cert_file: Some(cert_file), key_file: Some(key_file), ca_file: Some(ca_file) } = tls else {
         return Ok(None);
     };
-    let wrong = |name: &str, path: &Path, why: String| {
+    let file_error = |name: &str, path: &Path, why: String| {
         format!("{}: {}: {why}", places.of(&format!("cluster.tls.{name}")), path.display())
     };
-    let chain = certificates(cert_file).map_err(|why| wrong("cert_file", cert_file, why))?;
-    let expires = check_time(&chain[0]).map_err(|why| wrong("cert_file", cert_file, why))?;
-    let own_key = || key(key_file).map_err(|why| wrong("key_file", key_file, why));
+    let chain = certificates(cert_file).map_err(|why| file_error("cert_file", cert_file, why))?;
+    let expires = check_time(&chain[0]).map_err(|why| file_error("cert_file", cert_file, why))?;
+    let own_key = || key(key_file).map_err(|why| file_error("key_file", key_file, why));
     let mut roots = RootCertStore::empty();
-    for authority in certificates(ca_file).map_err(|why| wrong("ca_file", ca_file, why))? {
-        let added = roots.add(authority);
-        added.map_err(|error| wrong("ca_file", ca_file, format!("is not a valid CA certificate: {error}")))?;
+    for ca in certificates(ca_file).map_err(|why| file_error("ca_file", ca_file, why))? {
+        let added = roots.add(ca);
+        added.map_err(|error| file_error("ca_file", ca_file, format!("is not a valid CA certificate: {error}")))?;
     }
-    let unusable = |error: rustls::Error| wrong("key_file", key_file, error.to_string());
+    let unusable = |error: rustls::Error| file_error("key_file", key_file, error.to_string());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone().into(), provider()).build();
-    let verifier = verifier.map_err(|error| wrong("ca_file", ca_file, error.to_string()))?;
+    let verifier = verifier.map_err(|error| file_error("ca_file", ca_file, error.to_string()))?;
     let server = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
     let server = server.map_err(unusable)?.with_client_cert_verifier(verifier);
     let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);

@@ -21,13 +21,13 @@ use super::client::{Client, Received};
 use super::{RelayHandle, Stage};
 
 /// Maximum number of bytes read from the engine at once.
-const TAKE_BYTES: usize = 64 << 10;
+const READ_BYTES: usize = 64 << 10;
 /// Number of steps after which a relay yields to other clients. This amounts to a few hundred KiB.
 const TURN_STEPS: usize = 64;
 
 thread_local! {
     /// A read buffer shared by all relays on a thread. It is never held across an await point.
-    static TAKEN: RefCell<Box<[u8]>> = RefCell::new(vec![0; TAKE_BYTES].into());
+    static READ_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BYTES].into());
 }
 
 /// The condition that one direction of the relay is waiting for.
@@ -47,22 +47,30 @@ pub struct Relay {
     /// Whether the engine has stopped reading, so that the client's data is discarded.
     discards: bool,
     is_shut: bool,
-    engine_has_ended: bool,
+    is_engine_closed: bool,
     /// Whether anything was sent to the client. If not, a drain does not wait for the client to close.
-    has_answered: bool,
+    has_sent_output: bool,
     handle: Option<RelayHandle>,
 }
 
 impl Relay {
     pub const fn new(client: Client, engine: UnixStream, handle: Option<RelayHandle>) -> Self {
-        Self { client, engine, discards: false, is_shut: false, engine_has_ended: false, has_answered: false, handle }
+        Self {
+            client,
+            engine,
+            discards: false,
+            is_shut: false,
+            is_engine_closed: false,
+            has_sent_output: false,
+            handle,
+        }
     }
 
     /// Relays data until both directions have closed or one has failed.
     pub async fn run(mut self, mut stage: watch::Receiver<Stage>) {
         let mut drains = false;
         loop {
-            let (Ok(inbound), Ok(outbound)) = (self.take_in(), self.hand_out()) else {
+            let (Ok(inbound), Ok(outbound)) = (self.relay_inbound(), self.relay_outbound()) else {
                 // If the client violated the TLS protocol, send it the queued alert.
                 let _ = self.client.send();
                 return;
@@ -70,10 +78,10 @@ impl Relay {
             if outbound == Wait::Over {
                 // Close the socket pair now, because the engine is waiting for EOF on it.
                 drop(self.engine);
-                if drains && !self.has_answered {
+                if drains && !self.has_sent_output {
                     return;
                 }
-                return self.client.part().await;
+                return self.client.close().await;
             }
             let client = interest(inbound == Wait::ForClient, outbound == Wait::ForClient);
             let engine = interest(outbound == Wait::ForEngine, inbound == Wait::ForEngine);
@@ -83,14 +91,14 @@ impl Relay {
                 () = tokio::task::yield_now(), if inbound == Wait::ForTurn || outbound == Wait::ForTurn => {}
                 _ = stage.changed(), if !drains => {
                     drains = true;
-                    self.client.end_behind_what_is_there();
+                    self.client.stop_after_unread_bytes();
                 }
             }
         }
     }
 
     /// Relays data from the client to the engine.
-    fn take_in(&mut self) -> io::Result<Wait> {
+    fn relay_inbound(&mut self) -> io::Result<Wait> {
         for _ in 0..TURN_STEPS {
             // An error means that no plaintext is available, either for now or for good.
             while let Ok(plaintext @ [_, ..]) = self.client.tls.reader().fill_buf() {
@@ -123,23 +131,23 @@ impl Relay {
     }
 
     /// Relays data from the engine to the client.
-    fn hand_out(&mut self) -> io::Result<Wait> {
+    fn relay_outbound(&mut self) -> io::Result<Wait> {
         for _ in 0..TURN_STEPS {
             if !self.client.send()? {
                 return Ok(Wait::ForClient);
             }
-            if self.engine_has_ended {
+            if self.is_engine_closed {
                 return Ok(Wait::Over);
             }
-            let taken = TAKEN.with_borrow_mut(|taken| match self.engine.try_read(taken) {
+            let taken = READ_BUFFER.with_borrow_mut(|taken| match self.engine.try_read(taken) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(false),
                 Ok(0) | Err(_) => {
-                    self.engine_has_ended = true;
+                    self.is_engine_closed = true;
                     self.client.tls.send_close_notify();
                     Ok(true)
                 }
                 Ok(count) => {
-                    self.has_answered = true;
+                    self.has_sent_output = true;
                     self.client.tls.writer().write_all(&taken[..count]).map(|()| true)
                 }
             })?;

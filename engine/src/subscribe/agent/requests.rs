@@ -16,14 +16,14 @@ use super::super::matcher::Place;
 use super::super::request::{Refused, Request, StartFrom, Subscribe};
 use super::super::resume::{self, ResumePositions};
 use super::DeliveryAgent;
-use super::rights::check_rights;
+use super::permissions::check_permissions;
 use crate::metrics::Counter;
 use crate::nic::since_last_ack;
 
 /// The fan-out index of a subscription that is not part of any fan-out.
 const NO_FAN_OUT: Place = Place::MAX;
 /// A client is disconnected when its buffered output, including responses, exceeds this multiple of the backlog limit.
-const ANSWERS_MAX: usize = 2;
+const RESPONSE_BACKLOG_FACTOR: usize = 2;
 /// A client that has sent no TCP ACK for this long is considered dead if another client requests its durable
 /// subscription.
 const DEAD_AFTER: Duration = Duration::from_secs(45);
@@ -61,7 +61,7 @@ impl DeliveryAgent {
                     }
                 }
                 Message::Identified { connection, identity } => self.identify(connection, identity),
-                Message::Names(command) => self.obey(command),
+                Message::Names(command) => self.run_command(command),
                 Message::Closed { stays: true, .. } => {}
                 Message::Closed { connection, .. } => self.close(connection),
             }
@@ -89,28 +89,28 @@ impl DeliveryAgent {
             Ok(ClientRequest::Released(Request::Count(sub))) => self.count(connection, sub),
             Ok(ClientRequest::Released(Request::Done { sub, offsets })) => {
                 let is_durable = self.durable.done((connection, sub), &offsets, self.now);
-                self.of_consumer(connection, sub, is_durable)
+                self.consumer_result(connection, sub, is_durable)
             }
             Ok(ClientRequest::Reject { sub, offset, reason }) => {
                 let is_durable = self.durable.reject((connection, sub), offset, reason, self.now);
-                self.of_consumer(connection, sub, is_durable)
+                self.consumer_result(connection, sub, is_durable)
             }
             Ok(ClientRequest::Working { sub, offset }) => {
                 let is_durable = self.durable.working((connection, sub), offset, self.now);
-                self.of_consumer(connection, sub, is_durable)
+                self.consumer_result(connection, sub, is_durable)
             }
             Err((_, refusal)) => Err(refusal),
         };
         if let Err(refusal) = answered
             && let Some(client) = self.clients.get_mut(&connection)
         {
-            client.say(|out| frames::error(out, about, &refusal, at_byte, false));
+            client.push_control(|out| frames::error(out, about, &refusal, at_byte, false));
             self.counters.add(Counter::SUBSCRIPTION_REQUESTS_REFUSED, 1);
         }
         // Disconnect a client that keeps sending requests without reading the responses, so that it cannot exhaust
         // memory.
         if let Some(client) = self.clients.get_mut(&connection)
-            && client.waiting_bytes() > ANSWERS_MAX * self.spec.limits.backlog_bytes
+            && client.waiting_bytes() > RESPONSE_BACKLOG_FACTOR * self.spec.limits.backlog_bytes
         {
             self.counters.add(Counter::SUBSCRIBERS_DISCONNECTED, u64::from(!client.is_gone()));
             client.disconnect();
@@ -126,7 +126,7 @@ impl DeliveryAgent {
         positions: Option<&ResumePositions>,
     ) -> Result<(), Refusal> {
         let Some(client) = self.clients.get(&connection) else { return Ok(()) };
-        check_rights(client, &asked.filter, asked.kept.as_ref().map(|options| options.name.as_str()))?;
+        check_permissions(client, &asked.filter, asked.kept.as_ref().map(|options| options.name.as_str()))?;
         let sub = asked.sub;
         if client.subs.contains_key(&sub) {
             return Err(Refusal::new(
@@ -134,10 +134,10 @@ impl DeliveryAgent {
                 format!("this connection already has a subscription {sub}; use another number"),
             ));
         }
-        let most = self.spec.limits.subs_per_connection;
-        if client.subs.len() >= most {
+        let limit = self.spec.limits.subs_per_connection;
+        if client.subs.len() >= limit {
             let message = format!(
-                "this connection has {most} subscriptions, which is the limit set by subscriptions.per_connection"
+                "this connection has {limit} subscriptions, which is the limit set by subscriptions.per_connection"
             );
             return Err(Refusal::new("too_many_subscriptions", message));
         }
@@ -171,7 +171,7 @@ impl DeliveryAgent {
         self.opened(connection, asked, fan_out, feed);
         if let Some(client) = self.clients.get_mut(&connection) {
             let replicated = resume::is_replicated(&self.spec.streams, asked);
-            client.say(|out| frames::subscribed(out, sub, replicated, &starts.unwrap_or_default()));
+            client.push_control(|out| frames::subscribed(out, sub, replicated, &starts.unwrap_or_default()));
         }
         Ok(())
     }
@@ -180,8 +180,8 @@ impl DeliveryAgent {
         if let Some(client) = self.clients.get_mut(&connection) {
             self.serial += 1;
             let (serial, sub, slow) = (self.serial, asked.sub, asked.slow);
-            let (delivered, dropped, waiting, untold, untold_others) = (0, 0, 0, 0, 0);
-            let new = Sub { serial, fan_out, feed, slow, delivered, dropped, waiting, untold, untold_others };
+            let (delivered, dropped, waiting, unreported, unreported_unknown) = (0, 0, 0, 0, 0);
+            let new = Sub { serial, fan_out, feed, slow, delivered, dropped, waiting, unreported, unreported_unknown };
             client.subs.insert(sub, new);
         }
         self.counters.add(Counter::SUBSCRIPTIONS_OPENED, 1);
@@ -203,22 +203,22 @@ impl DeliveryAgent {
         let mut joined = self.durable.join(key, &joining, self.now, &mut self.counters);
         if joined.as_ref().is_err_and(|refusal| refusal.code == IN_USE) {
             let holder = self.durable.holder(&joining).filter(|(holder, _)| *holder != connection);
-            if self.vacate(holder, &options.name, takes_over) {
+            if self.evict_holder(holder, &options.name, takes_over) {
                 let joining = Joining { asked, options, classes, streams: &self.spec.streams, user };
                 joined = self.durable.join(key, &joining, self.now, &mut self.counters);
             }
         }
-        let joined: Joined = joined.map_err(|refusal| self.discreet(connection, refusal))?;
+        let joined: Joined = joined.map_err(|refusal| self.redact(connection, refusal))?;
         self.opened(connection, asked, NO_FAN_OUT, LogFeed::Durable);
         if let Some(client) = self.clients.get_mut(&connection) {
-            client.say(|out| frames::joined(out, asked.sub, &joined));
+            client.push_control(|out| frames::joined(out, asked.sub, &joined));
         }
         Ok(())
     }
 
     /// Closes the connection that holds a durable subscription, if a takeover was requested or its client is dead.
     /// Returns whether it was closed.
-    fn vacate(&mut self, holder: Option<Key>, name: &str, takes_over: bool) -> bool {
+    fn evict_holder(&mut self, holder: Option<Key>, name: &str, takes_over: bool) -> bool {
         let Some((connection, sub)) = holder else { return false };
         let Some(client) = self.clients.get_mut(&connection) else { return false };
         let silent = since_last_ack(&client.tcp()).filter(|silent| *silent >= DEAD_AFTER);
@@ -240,7 +240,7 @@ impl DeliveryAgent {
             );
         }
         if client.notices.taken_over {
-            client.say(|out| frames::taken_over(out, sub, name));
+            client.push_control(|out| frames::taken_over(out, sub, name));
             let _ = client.flush();
         }
         client.disconnect();
@@ -256,7 +256,9 @@ impl DeliveryAgent {
             if let Some(client) = self.clients.get_mut(&connection) {
                 let message = "this node is no longer the leader of the cluster; reconnect to the new leader, which serves this \
                  subscription";
-                client.say(|out| frames::error(out, Some(sub), &Refusal::new(NOT_LEADER, message.to_owned()), 0, true));
+                client.push_control(|out| {
+                    frames::error(out, Some(sub), &Refusal::new(NOT_LEADER, message.to_owned()), 0, true)
+                });
                 let _ = client.flush();
                 client.disconnect();
             }
@@ -267,7 +269,7 @@ impl DeliveryAgent {
 
     /// Returns the result of a `done`, `reject` or `working` request. The request succeeds only on a durable
     /// subscription or group.
-    fn of_consumer(&self, connection: ConnectionKey, sub: u32, is_durable: bool) -> Result<(), Refusal> {
+    fn consumer_result(&self, connection: ConnectionKey, sub: u32, is_durable: bool) -> Result<(), Refusal> {
         let is_known = || self.clients.get(&connection).is_some_and(|client| client.subs.contains_key(&sub));
         match is_durable {
             true => Ok(()),
@@ -276,9 +278,9 @@ impl DeliveryAgent {
         }
     }
 
-    pub(super) fn obey(&mut self, command: NameCommand) {
+    pub(super) fn run_command(&mut self, command: NameCommand) {
         // Refresh the cluster state first, because the operator may have seen a leader change that this agent has not.
-        self.durable.hurry_cluster();
+        self.durable.force_leader_check();
         self.follow_cluster();
         // Ignore send errors, because the operator may have stopped waiting for the reply.
         match command {
@@ -306,7 +308,7 @@ impl DeliveryAgent {
             return Err(no_such_sub(sub));
         }
         if let Some(client) = self.clients.get_mut(&connection) {
-            client.say(|out| frames::ok(out, sub));
+            client.push_control(|out| frames::ok(out, sub));
         }
         Ok(())
     }
@@ -339,7 +341,7 @@ impl DeliveryAgent {
             waiting: of.waiting,
         });
         match (client, count) {
-            (Some(client), Some(count)) => client.say(|out| frames::count(out, &count)),
+            (Some(client), Some(count)) => client.push_control(|out| frames::count(out, &count)),
             _ => return Err(no_such_sub(sub)),
         }
         Ok(())

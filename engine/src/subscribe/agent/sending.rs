@@ -8,7 +8,7 @@ use super::super::durable::DeliveryContext;
 use super::super::frames;
 use super::super::link::ConnectionKey;
 use super::super::missed::Missed;
-use super::super::reading::{Got, say_gap};
+use super::super::reading::{Got, push_gap_notice};
 use super::super::request::Slow;
 use super::{DISK_RETRY_NS, DeliveryAgent};
 use crate::frame::Class;
@@ -76,24 +76,24 @@ impl DeliveryAgent {
     fn note_missed(&mut self, class: Class, missed: &Missed) {
         // Send the events that are already encoded first, because they preceded the dropped ones.
         self.send_fan_outs();
-        let mut told = Vec::new();
+        let mut notified = Vec::new();
         for (topic, count) in missed.topics() {
-            told.extend(self.fan_outs.subscribers(Some(topic), class).into_iter().map(|of| (of, count, 0)));
+            notified.extend(self.fan_outs.subscribers(Some(topic), class).into_iter().map(|of| (of, count, 0)));
         }
         if missed.others() > 0 {
             let all = self.fan_outs.subscribers(None, class).into_iter();
-            told.extend(all.map(|of| (of, 0, missed.others())));
+            notified.extend(all.map(|of| (of, 0, missed.others())));
         }
-        for ((connection, sub), count, others) in &told {
+        for ((connection, sub), count, others) in &notified {
             let Some(client) = self.clients.get_mut(connection) else { continue };
             let Some(sub) = client.subs.get_mut(sub) else { continue };
             sub.dropped += count + others;
-            sub.untold += count;
-            sub.untold_others += others;
+            sub.unreported += count;
+            sub.unreported_unknown += others;
         }
-        for ((connection, _), ..) in told {
+        for ((connection, _), ..) in notified {
             // If the socket has no backlog, send the notice now, so that it precedes the following events.
-            self.clients.get_mut(&connection).filter(|client| client.waiting_bytes() == 0).map(tell_dropped);
+            self.clients.get_mut(&connection).filter(|client| client.waiting_bytes() == 0).map(notify_dropped);
             self.list(connection);
         }
     }
@@ -108,12 +108,12 @@ impl DeliveryAgent {
             for _ in 0..CYCLE_READS {
                 let note = |view: &Arc<View>, gap| gaps.push((view.clone(), gap));
                 match self.spec.streams.read_tail(stream, &mut self.fan_outs, note) {
-                    Ok((read, is_much)) => {
+                    Ok((read, should_send)) => {
                         count += read;
                         for (view, gap) in gaps.drain(..) {
-                            self.say_gap_to_all(&view, gap);
+                            self.notify_gap(&view, gap);
                         }
-                        if !is_much {
+                        if !should_send {
                             break;
                         }
                         self.send_fan_outs();
@@ -129,18 +129,18 @@ impl DeliveryAgent {
     }
 
     #[cold]
-    pub(super) fn say_gap_to_all(&mut self, view: &View, gap: Gap) {
+    pub(super) fn notify_gap(&mut self, view: &View, gap: Gap) {
         self.send_fan_outs();
-        let mut told = Vec::new();
+        let mut notified = Vec::new();
         for (connection, client) in &mut self.clients {
             let subs: Vec<u32> =
                 client.subs.iter().filter(|(_, sub)| sub.feed == LogFeed::Tail).map(|(sub, _)| *sub).collect();
             for sub in subs {
-                client.say(|out| say_gap(out, sub, view, gap));
-                told.push(*connection);
+                client.push_control(|out| push_gap_notice(out, sub, view, gap));
+                notified.push(*connection);
             }
         }
-        told.into_iter().for_each(|connection| self.list(connection));
+        notified.into_iter().for_each(|connection| self.list(connection));
     }
 
     /// Records a failed read. Logs only the first failure until reads [succeed](Self::disk_works) again.
@@ -247,7 +247,7 @@ impl DeliveryAgent {
             }
             if rendered.frames == 0 {
                 // There are no events, but there may be gap notices.
-                client.say(|out| out.extend_from_slice(&rendered.bytes));
+                client.push_control(|out| out.extend_from_slice(&rendered.bytes));
             } else {
                 self.counters.add(Counter::SUBSCRIPTION_MATCHED, rendered.frames.into());
                 client.send(*sub, rendered.frames, &rendered.bytes);
@@ -285,9 +285,9 @@ impl DeliveryAgent {
     }
 
     /// Writes to the connections whose sockets may be writable again. Returns the number of connections tried.
-    pub(super) fn write_on(&mut self) -> usize {
-        self.harvest();
-        self.waits_for_turn = false;
+    pub(super) fn flush_clients(&mut self) -> usize {
+        self.poll_readiness();
+        self.waits_for_write_lock = false;
         let mut listed = std::mem::take(&mut self.listed);
         let count = listed.len();
         let mut gone = Vec::new();
@@ -295,11 +295,11 @@ impl DeliveryAgent {
             let Some(client) = self.clients.get_mut(connection) else { return false };
             let written = client.flush();
             self.counters.add(Counter::SUBSCRIPTION_DELIVERED, client.take_delivered());
-            client.is_listed = written == Written::NotOurTurn;
+            client.is_listed = written == Written::Locked;
             match written {
-                Written::All => tell_dropped(client),
+                Written::All => notify_dropped(client),
                 Written::Blocked => {}
-                Written::NotOurTurn => self.waits_for_turn = true,
+                Written::Locked => self.waits_for_write_lock = true,
                 Written::Gone => gone.push(*connection),
             }
             client.is_listed |= client.waiting_bytes() > 0 && written == Written::All;
@@ -326,7 +326,7 @@ fn drop_live(client: &mut Client, sub: u32, frames: u64, counters: &mut Counters
     counters.add(Counter::SUBSCRIPTION_DROPPED_SLOW, frames);
     let Some(of) = client.subs.get_mut(&sub) else { return };
     of.dropped += frames;
-    of.untold += frames;
+    of.unreported += frames;
     if of.slow == Slow::Disconnect && !client.is_gone() {
         counters.add(Counter::SUBSCRIBERS_DISCONNECTED, 1);
         client.disconnect();
@@ -334,13 +334,13 @@ fn drop_live(client: &mut Client, sub: u32, frames: u64, counters: &mut Counters
 }
 
 /// Sends a notice of the dropped events to a subscriber that has resumed reading.
-fn tell_dropped(client: &mut Client) {
-    let mut untold = Vec::new();
-    for (number, sub) in client.subs.iter_mut().filter(|(_, sub)| sub.untold + sub.untold_others > 0) {
-        let (count, others) = (std::mem::take(&mut sub.untold), std::mem::take(&mut sub.untold_others));
-        untold.push((*number, count + others, others > 0));
+fn notify_dropped(client: &mut Client) {
+    let mut unreported = Vec::new();
+    for (number, sub) in client.subs.iter_mut().filter(|(_, sub)| sub.unreported + sub.unreported_unknown > 0) {
+        let (count, others) = (std::mem::take(&mut sub.unreported), std::mem::take(&mut sub.unreported_unknown));
+        unreported.push((*number, count + others, others > 0));
     }
-    for (sub, count, at_most) in untold {
-        client.say(|out| frames::dropped(out, sub, count, at_most));
+    for (sub, count, at_most) in unreported {
+        client.push_control(|out| frames::dropped(out, sub, count, at_most));
     }
 }

@@ -32,7 +32,7 @@ pub(super) struct Consumer {
     /// The reader for new records. `None` while the consumer has no members or uses a shared reader.
     pub reader: Option<Reader>,
     /// The ID of the shared reader that the consumer is attached to, if any.
-    pub convoy: Option<u64>,
+    pub shared_reader: Option<u64>,
     /// Whether the consumer is on the schedule's awake list.
     pub is_awake: bool,
     /// The time at which the schedule wakes the consumer.
@@ -88,7 +88,7 @@ pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64
         epoch: view.last_epoch(),
         pending: PendingDeliveries::new(options.by_topic, next, []),
         reader: None,
-        convoy: None,
+        shared_reader: None,
         is_awake: false,
         alarm: None,
         again: None,
@@ -126,7 +126,7 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
         epoch,
         pending,
         reader,
-        convoy: None,
+        shared_reader: None,
         is_awake: false,
         alarm: None,
         again,

@@ -1,8 +1,8 @@
 //! The duty cycle of the durable consumers. For each consumer that is awake, it redelivers records, reads new ones, and
 //! then sends the output.
 
-use super::convoy::{Convoys, Riders};
 use super::delivery::{DeliveryContext, Stepped};
+use super::shared_reader::{AttachedConsumers, SharedReaders};
 use super::{DurableConsumers, SAVE_AFTER_NS};
 use crate::runtime::clock::Nanos;
 use crate::storage::{ConsumerLetters, StorageError};
@@ -10,22 +10,22 @@ use crate::subscribe::reading::Streams;
 
 /// A request to read for a consumer that has capacity for new records.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Wish {
+struct ReadRequest {
     stream: usize,
     offset: u64,
-    may_ride: bool,
+    may_share_reader: bool,
     id: u32,
 }
 
 /// The accumulated results of a duty cycle.
 #[derive(Default)]
-struct Tally {
+struct CycleResult {
     records: usize,
     has_more: bool,
     failed: Option<StorageError>,
 }
 
-impl Tally {
+impl CycleResult {
     fn add(&mut self, stepped: Result<Stepped, StorageError>) {
         match stepped {
             Ok(Stepped { records, has_more }) => {
@@ -45,53 +45,70 @@ impl DurableConsumers {
         streams: &Streams,
         context: &mut DeliveryContext<'_>,
     ) -> (usize, Option<StorageError>) {
-        let mut tally = Tally::default();
+        let mut tally = CycleResult::default();
         self.has_more = false;
-        self.take_buried(context.now);
+        self.take_dead_lettered(context.now);
         self.take_returned(streams, context.now);
         self.return_to_leader(context.now);
         self.serve_other_nodes();
-        self.agenda.ring(&mut self.consumers, context.now);
-        let wishes = self.redeliver(streams, context, &mut tally);
-        self.read(wishes, streams, context, &mut tally);
+        self.schedule.ring(&mut self.consumers, context.now);
+        let requests = self.redeliver(streams, context, &mut tally);
+        self.read(requests, streams, context, &mut tally);
         self.send(streams, context, &mut tally);
-        self.agenda.settle(&mut self.consumers);
+        self.schedule.settle(&mut self.consumers);
         self.has_more |= tally.has_more;
         (tally.records, tally.failed)
     }
 
-    fn redeliver(&mut self, streams: &Streams, context: &mut DeliveryContext<'_>, tally: &mut Tally) -> Vec<Wish> {
-        let mut wishes = Vec::new();
-        for &id in &self.agenda.awake {
+    fn redeliver(
+        &mut self,
+        streams: &Streams,
+        context: &mut DeliveryContext<'_>,
+        tally: &mut CycleResult,
+    ) -> Vec<ReadRequest> {
+        let mut requests = Vec::new();
+        for &id in &self.schedule.awake {
             let Some(consumer) = self.consumers.get_mut(&id) else { continue };
             let Some(stream) = streams.find(&consumer.stream) else { continue };
             let Some(view) = streams.view(stream) else { continue };
             if let Some((epoch, gap)) = consumer.cut.take_if(|_| !consumer.pending.members().is_empty()) {
-                consumer.say_gap(epoch, gap, context);
+                consumer.push_gap_notice(epoch, gap, context);
             }
             consumer.is_dirty |= consumer.pending.expire(context.now);
-            consumer.look_at_sockets(context);
-            if !consumer.may_ride() {
-                self.convoys.alight(id, consumer);
+            consumer.check_sockets(context);
+            if !consumer.may_share_reader() {
+                self.shared_readers.detach(id, consumer);
             }
-            let given = consumer.give_again(view, context);
+            let given = consumer.redeliver(view, context);
             let wanted = consumer.wanted_offset().filter(|_| given.is_ok());
-            wishes.extend(wanted.map(|offset| Wish { stream, offset, may_ride: consumer.may_ride(), id }));
+            requests.extend(wanted.map(|offset| ReadRequest {
+                stream,
+                offset,
+                may_share_reader: consumer.may_share_reader(),
+                id,
+            }));
             tally.add(given);
         }
-        wishes
+        requests
     }
 
     /// Reads new records.
-    fn read(&mut self, mut wishes: Vec<Wish>, streams: &Streams, context: &mut DeliveryContext<'_>, tally: &mut Tally) {
+    fn read(
+        &mut self,
+        mut requests: Vec<ReadRequest>,
+        streams: &Streams,
+        context: &mut DeliveryContext<'_>,
+        tally: &mut CycleResult,
+    ) {
         // Use the same end offset for all readers of a stream, so that those that reach it can share a reader from the
         // next cycle on.
         let ends: Vec<u64> = (0..streams.len()).filter_map(|index| Some(streams.view(index)?.end_offset())).collect();
-        let Self { consumers, convoys, agenda, save_due, .. } = self;
-        wishes.sort_unstable();
-        for alike in wishes.chunk_by(|one, other| Wish { id: other.id, ..*one } == *other) {
-            let (Wish { stream, offset, may_ride, .. }, ids) = (alike[0], alike.iter().map(|wish| wish.id));
-            if may_ride && convoys.board((stream, offset), ids.clone(), consumers) {
+        let Self { consumers, shared_readers, schedule, save_due, .. } = self;
+        requests.sort_unstable();
+        for alike in requests.chunk_by(|one, other| ReadRequest { id: other.id, ..*one } == *other) {
+            let (ReadRequest { stream, offset, may_share_reader, .. }, ids) =
+                (alike[0], alike.iter().map(|request| request.id));
+            if may_share_reader && shared_readers.attach((stream, offset), ids.clone(), consumers) {
                 continue;
             }
             for id in ids {
@@ -99,25 +116,30 @@ impl DurableConsumers {
                 tally.add(consumer.read_on(view, ends[stream], context));
             }
         }
-        convoys.tidy(consumers);
-        let Convoys { all, matcher, .. } = convoys;
-        for convoy in all {
-            let before @ (stream, _) = convoy.place();
+        shared_readers.tidy(consumers);
+        let SharedReaders { all, matcher, .. } = shared_readers;
+        for shared_reader in all {
+            let before @ (stream, _) = shared_reader.place();
             let Some(view) = streams.view(stream) else { continue };
-            tally.add(convoy.read_on(view, ends[stream], &mut Riders { consumers, matcher, agenda }, context));
-            if convoy.place() != before {
+            tally.add(shared_reader.read_on(
+                view,
+                ends[stream],
+                &mut AttachedConsumers { consumers, matcher, schedule },
+                context,
+            ));
+            if shared_reader.place() != before {
                 save_due.get_or_insert(context.now + SAVE_AFTER_NS);
             }
         }
     }
 
-    fn send(&mut self, streams: &Streams, context: &mut DeliveryContext<'_>, tally: &mut Tally) {
-        for id in &self.agenda.awake {
+    fn send(&mut self, streams: &Streams, context: &mut DeliveryContext<'_>, tally: &mut CycleResult) {
+        for id in &self.schedule.awake {
             let Some(consumer) = self.consumers.get_mut(id) else { continue };
             let Some(view) = streams.find(&consumer.stream).and_then(|index| streams.view(index)) else { continue };
             tally.has_more |= consumer.send(context);
             if let Some(letters) = &mut self.letters
-                && let Err(error) = consumer.bury(*id, view, context, letters)
+                && let Err(error) = consumer.dead_letter(*id, view, context, letters)
             {
                 tally.failed = Some(error);
             }
@@ -128,11 +150,11 @@ impl DurableConsumers {
     }
 
     /// Removes records from their groups once they are durable in the dead letter queue.
-    fn take_buried(&mut self, now: Nanos) {
+    fn take_dead_lettered(&mut self, now: Nanos) {
         while let Some((id, offset)) = self.letters.as_mut().and_then(ConsumerLetters::take_ended) {
             let Some(consumer) = self.consumers.get_mut(&id) else { continue };
             consumer.is_dirty |= consumer.pending.end(offset);
-            self.agenda.wake(id, consumer);
+            self.schedule.wake(id, consumer);
             self.save_due.get_or_insert(now + SAVE_AFTER_NS);
         }
     }

@@ -20,7 +20,7 @@ use crate::subscribe::reading::{body, origin};
 /// Maximum number of records scanned per cycle, whether or not they match the consumer.
 pub(super) const CYCLE_RECORDS: u64 = 4_096;
 /// Maximum number of redeliveries per cycle. Each may need a separate read.
-const CYCLE_AGAIN: usize = 256;
+const CYCLE_REDELIVERIES: usize = 256;
 /// A reader scans forward to a record that is at most this many records ahead, instead of seeking.
 const NEAR_RECORDS: u64 = 256;
 
@@ -43,7 +43,7 @@ pub(super) struct Stepped {
     pub has_more: bool,
 }
 
-pub(super) enum Found<'r> {
+pub(super) enum Fetched<'r> {
     Record(RecordView<'r>),
     Gap(Gap),
 }
@@ -53,31 +53,31 @@ pub(super) fn fetch<'r>(
     again: &'r mut Option<Reader>,
     view: &Arc<View>,
     offset: u64,
-) -> Result<Found<'r>, StorageError> {
+) -> Result<Fetched<'r>, StorageError> {
     let gone = Gap { from: offset, until: offset + 1 };
     let is_near = |reader: &Reader| reader.offset() <= offset && offset - reader.offset() <= NEAR_RECORDS;
     if !again.as_ref().is_some_and(is_near) {
         *again = view.reader(Start::At(view.position(offset)), None).ok();
     }
-    let Some(reader) = again else { return Ok(Found::Gap(gone)) };
+    let Some(reader) = again else { return Ok(Fetched::Gap(gone)) };
     while reader.offset() < offset {
         if reader.read_before(offset)?.is_none() {
             break;
         }
     }
     if reader.offset() > offset {
-        return Ok(Found::Gap(Gap { from: offset, until: reader.offset() }));
+        return Ok(Fetched::Gap(Gap { from: offset, until: reader.offset() }));
     }
     Ok(match reader.read_before(offset + 1)? {
-        Some(Item::Record(record)) if record.offset == offset => Found::Record(record),
-        Some(Item::Gap(Gap { until, .. })) => Found::Gap(Gap { from: offset, until }),
-        _ => Found::Gap(gone),
+        Some(Item::Record(record)) if record.offset == offset => Fetched::Record(record),
+        Some(Item::Gap(Gap { until, .. })) => Fetched::Gap(Gap { from: offset, until }),
+        _ => Fetched::Gap(gone),
     })
 }
 
 impl Consumer {
     /// Updates which members' sockets can accept more data.
-    pub fn look_at_sockets(&mut self, context: &DeliveryContext<'_>) {
+    pub fn check_sockets(&mut self, context: &DeliveryContext<'_>) {
         for member in self.pending.members_mut() {
             let client = context.clients.get(&member.key.0);
             member.is_open = client.is_some_and(|client| client.waiting_bytes() == 0 && !client.is_gone());
@@ -96,27 +96,27 @@ impl Consumer {
     }
 
     /// Returns whether the consumer can use a shared reader, which requires that it is waiting only for new records.
-    pub fn may_ride(&self) -> bool {
-        self.pending.may_read() && !self.pending.has_ready() && self.pending.next_condemned().is_none()
+    pub fn may_share_reader(&self) -> bool {
+        self.pending.may_read() && !self.pending.has_ready() && self.pending.next_to_dead_letter().is_none()
     }
 
     /// Delivers the records that were read earlier and are waiting for delivery or redelivery.
-    pub fn give_again(&mut self, view: &Arc<View>, context: &mut DeliveryContext<'_>) -> Result<Stepped, StorageError> {
+    pub fn redeliver(&mut self, view: &Arc<View>, context: &mut DeliveryContext<'_>) -> Result<Stepped, StorageError> {
         let (mut from, mut records) = (0, 0);
         while let Some(offset) = self.pending.next_ready(from) {
-            if records == CYCLE_AGAIN {
+            if records == CYCLE_REDELIVERIES {
                 return Ok(Stepped { records, has_more: true });
             }
             (from, records) = (offset + 1, records + 1);
             self.is_dirty = true;
             match fetch(&mut self.again, view, offset)? {
-                Found::Record(record) => {
+                Fetched::Record(record) => {
                     let topic = self.pending.number_of(record.event().topic_bytes());
                     if let Some(given) = self.pending.give(offset, topic, context.now) {
                         render(&mut self.pending, given, &record, context);
                     }
                 }
-                Found::Gap(gap) => self.lose(view, gap, context),
+                Fetched::Gap(gap) => self.lose(view, gap, context),
             }
         }
         Ok(Stepped { records, has_more: false })
@@ -141,7 +141,7 @@ impl Consumer {
             match reader.read_before(end.min(before + CYCLE_RECORDS - passed))? {
                 Some(Item::Record(record)) if self.classes[record.class as usize] => {
                     records += 1;
-                    give_new(&mut self.pending, &record, context);
+                    deliver_new(&mut self.pending, &record, context);
                 }
                 Some(Item::Record(_)) => {}
                 Some(Item::Gap(missing)) => gap = Some(missing),
@@ -162,16 +162,16 @@ impl Consumer {
     }
 
     /// Sends the records that were rejected or reached their delivery limit to the dead letter queue.
-    pub fn bury(
+    pub fn dead_letter(
         &mut self,
         id: u32,
         view: &Arc<View>,
         context: &mut DeliveryContext<'_>,
         letters: &mut ConsumerLetters,
     ) -> Result<(), StorageError> {
-        while let Some(offset) = self.pending.next_condemned().filter(|_| letters.has_room()) {
+        while let Some(offset) = self.pending.next_to_dead_letter().filter(|_| letters.has_room()) {
             match fetch(&mut self.again, view, offset)? {
-                Found::Record(record) => {
+                Fetched::Record(record) => {
                     let letter = ConsumerLetter {
                         class: record.class,
                         group: self.name.clone(),
@@ -183,11 +183,11 @@ impl Consumer {
                     if !letters.send(letter) {
                         return Ok(());
                     }
-                    self.pending.leaves(offset);
+                    self.pending.mark_dead_lettering(offset);
                     self.rejections.remove(&offset);
                     context.counters.add(Counter::SUBSCRIPTION_DEAD_LETTERED, 1);
                 }
-                Found::Gap(gap) => self.lose(view, gap, context),
+                Fetched::Gap(gap) => self.lose(view, gap, context),
             }
         }
         Ok(())
@@ -206,17 +206,17 @@ impl Consumer {
             self.reader = self.reader.take().and_then(|_| view.reader(Start::At(position), filter).ok());
         }
         self.send(context);
-        self.say_gap(view.last_epoch(), gap, context);
+        self.push_gap_notice(view.last_epoch(), gap, context);
     }
 
     /// Sends a gap notice to every member.
-    pub fn say_gap(&self, epoch: u32, gap: Gap, context: &mut DeliveryContext<'_>) {
+    pub fn push_gap_notice(&self, epoch: u32, gap: Gap, context: &mut DeliveryContext<'_>) {
         let Gap { from, until } = gap;
         for member in self.pending.members() {
             let (connection, sub) = member.key;
             let Some(client) = context.clients.get_mut(&connection) else { continue };
             let notice = GapNotice { sub, stream: &self.stream, epoch, from, to: until, count: until - from };
-            client.say(|out| frames::gap(out, &notice));
+            client.push_control(|out| frames::gap(out, &notice));
             context.touched.push(connection);
         }
     }
@@ -242,9 +242,9 @@ impl Consumer {
 }
 
 /// Delivers a newly read record to a member, or queues it until one has capacity.
-pub(super) fn give_new(pending: &mut PendingDeliveries, record: &RecordView<'_>, context: &mut DeliveryContext<'_>) {
+pub(super) fn deliver_new(pending: &mut PendingDeliveries, record: &RecordView<'_>, context: &mut DeliveryContext<'_>) {
     let topic = pending.number_of(record.event().topic_bytes());
-    if let Some(given) = pending.take_in(record.offset, topic, context.now) {
+    if let Some(given) = pending.add_record(record.offset, topic, context.now) {
         render(pending, given, record, context);
     }
 }

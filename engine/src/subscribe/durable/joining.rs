@@ -151,13 +151,13 @@ impl DurableConsumers {
         if consumer.pending.members().is_empty() {
             let position = view.position(consumer.pending.next());
             consumer.reader = Some(view.reader(Start::At(position), Some(consumer.filter.clone())).map_err(truncated)?);
-            self.convoys.matcher.add(&consumer.filter, id);
+            self.shared_readers.matcher.add(&consumer.filter, id);
         }
         let ack_wait = options.is_group.then_some(options.ack_wait.as_nanos() as Nanos);
         let max_deliveries = options.is_group.then_some(options.max_deliveries).filter(|most| *most > 0);
         consumer.pending.join(Member::new(key, options.max_in_flight, ack_wait, max_deliveries));
         self.members.insert(key, id);
-        self.agenda.wake(id, consumer);
+        self.schedule.wake(id, consumer);
         Ok(joined)
     }
 }

@@ -24,16 +24,16 @@
 //! - **Invariant**: every record that matches a consumer is acknowledged, in flight, due for delivery, or reported in a
 //!   gap notice. This also holds after a crash.
 
-mod agenda;
 mod consumer;
-mod convoy;
 mod cycle;
 mod delivery;
 mod joining;
 mod owners;
 mod pending;
 mod returning;
+mod schedule;
 mod shared;
+mod shared_reader;
 mod store;
 mod to_leader;
 
@@ -45,14 +45,14 @@ use super::reading::Streams;
 use crate::runtime::clock::Nanos;
 use crate::storage::log::{Position, Truncated};
 use crate::storage::{ConsumerLetters, StorageError, TopicFilter};
-use agenda::Agenda;
 use consumer::{Consumer, listed, restored, saved};
-use convoy::Convoys;
 pub(super) use delivery::DeliveryContext;
 pub(super) use joining::{IN_USE, Joined, Joining};
 pub use pending::Key;
+use schedule::Schedule;
 use shared::Cluster;
 pub use shared::{LeaderCall, NOT_LEADER, Positions, Saving, SharedPositions};
+use shared_reader::SharedReaders;
 pub use store::{NameKind, Saved, Store};
 use to_leader::ToLeader;
 
@@ -83,8 +83,8 @@ pub struct DurableConsumers {
     consumers: HashMap<u32, Consumer>,
     ids: HashMap<Name, u32>,
     members: HashMap<Key, u32>,
-    agenda: Agenda,
-    convoys: Convoys,
+    schedule: Schedule,
+    shared_readers: SharedReaders,
     next_id: u32,
     save_due: Option<Nanos>,
     /// Whether the positions file may still contain a consumer that was deleted or could not be created.
@@ -153,8 +153,8 @@ impl DurableConsumers {
             consumers: HashMap::new(),
             ids: HashMap::new(),
             members: HashMap::new(),
-            agenda: Agenda::default(),
-            convoys: Convoys::default(),
+            schedule: Schedule::default(),
+            shared_readers: SharedReaders::default(),
             next_id: 0,
             save_due: None,
             is_stale: false,
@@ -217,13 +217,13 @@ impl DurableConsumers {
     pub fn leave(&mut self, key: Key, now: Nanos) {
         let Some(id) = self.members.remove(&key) else { return };
         let Some(consumer) = self.consumers.get_mut(&id) else { return };
-        self.convoys.alight(id, consumer);
-        self.agenda.wake(id, consumer);
+        self.shared_readers.detach(id, consumer);
+        self.schedule.wake(id, consumer);
         consumer.pending.leave(key);
         consumer.is_dirty = true;
         if consumer.pending.members().is_empty() {
             (consumer.reader, consumer.again) = (None, None);
-            self.convoys.matcher.remove(&consumer.filter, id);
+            self.shared_readers.matcher.remove(&consumer.filter, id);
         }
         self.save_due.get_or_insert(now + SAVE_AFTER_NS);
         self.has_more = true;
@@ -233,7 +233,7 @@ impl DurableConsumers {
     fn consumer_of(&mut self, key: Key) -> Option<&mut Consumer> {
         let id = *self.members.get(&key)?;
         let consumer = self.consumers.get_mut(&id)?;
-        self.agenda.wake(id, consumer);
+        self.schedule.wake(id, consumer);
         Some(consumer)
     }
 
@@ -288,7 +288,7 @@ impl DurableConsumers {
         if self.save_due.is_none_or(|due| now < due) {
             return;
         }
-        self.convoys.note_positions(&mut self.consumers);
+        self.shared_readers.note_positions(&mut self.consumers);
         let was_saving = self.cluster.as_ref().is_some_and(Cluster::is_saving);
         // Save synchronously if there are replayed dead letters, because they leave their queue only once the position
         // is durable.
@@ -337,7 +337,7 @@ impl DurableConsumers {
 
     /// Saves any changed positions at shutdown.
     pub fn close(&mut self) {
-        self.convoys.note_positions(&mut self.consumers);
+        self.shared_readers.note_positions(&mut self.consumers);
         if self.save_due.is_some()
             && let Err(error) = self.save_own().and(self.save_shared())
         {
@@ -352,12 +352,12 @@ impl DurableConsumers {
 
     /// Returns the time of the next timer.
     pub fn due(&self) -> Option<Nanos> {
-        [self.agenda.due(), self.save_due, self.cluster.as_ref().map(Cluster::due)].into_iter().flatten().min()
+        [self.schedule.due(), self.save_due, self.cluster.as_ref().map(Cluster::due)].into_iter().flatten().min()
     }
 
     /// Lists all consumers, sorted by kind and name.
     pub fn list(&self, streams: &Streams) -> Vec<Listed> {
-        let listed = |consumer| listed(consumer, self.convoys.next_of(consumer), streams);
+        let listed = |consumer| listed(consumer, self.shared_readers.next_of(consumer), streams);
         let mut all: Vec<Listed> = self.consumers.values().map(listed).collect();
         all.sort_by(|one, other| (one.kind, &one.name).cmp(&(other.kind, &other.name)));
         all

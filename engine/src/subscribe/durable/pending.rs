@@ -35,13 +35,13 @@ enum State {
         due: Option<Nanos>,
     },
     /// The record is waiting to be dead-lettered.
-    Condemned,
+    ToDeadLetter,
     /// The record was sent to the dead letter queue, but is not durable there yet.
-    Leaving,
+    DeadLettering,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Open {
+struct OpenRecord {
     state: State,
     /// Number of times that the record was sent.
     deliveries: u8,
@@ -64,9 +64,9 @@ pub struct PendingDeliveries {
     by_topic: bool,
     /// The offset of the next record to read.
     next: u64,
-    open: InOrder<u64, Open>,
+    open: InOrder<u64, OpenRecord>,
     ready: BTreeSet<u64>,
-    condemned: BTreeSet<u64>,
+    to_dead_letter: BTreeSet<u64>,
     timers: InOrder<(Nanos, u64), ()>,
     /// The open records of each topic, in order. Only the first record of a topic may be delivered.
     chains: HashMap<u64, BTreeSet<u64>>,
@@ -88,13 +88,16 @@ impl PendingDeliveries {
     pub fn new(by_topic: bool, next: u64, undone: impl IntoIterator<Item = (u64, u8)>) -> Self {
         let mut open = InOrder::new();
         for (offset, attempts) in undone {
-            open.insert(offset, Open { state: State::Ready, deliveries: attempts, attempts, last: None, topic: None });
+            open.insert(
+                offset,
+                OpenRecord { state: State::Ready, deliveries: attempts, attempts, last: None, topic: None },
+            );
         }
         Self {
             by_topic,
             next,
             ready: open.range(0).map(|(offset, _)| offset).collect(),
-            condemned: BTreeSet::new(),
+            to_dead_letter: BTreeSet::new(),
             timers: InOrder::new(),
             chains: HashMap::new(),
             unread: open.len(),
@@ -157,8 +160,8 @@ impl PendingDeliveries {
     pub fn leave(&mut self, key: Key) {
         let Some(index) = self.index_of(key) else { return };
         let member = &self.members[index];
-        let is_judged = member.acknowledges || self.others_acknowledge(index);
-        let working_on = member.working_on().filter(|_| is_judged).unwrap_or(u64::MAX);
+        let has_healthy_member = member.acknowledges || self.others_acknowledge(index);
+        let working_on = member.working_on().filter(|_| has_healthy_member).unwrap_or(u64::MAX);
         let held: Vec<(u64, u64)> = member.held.range(0).map(|(turn, offset)| (turn, *offset)).collect();
         held.into_iter().for_each(|(turn, offset)| self.take_back(offset, turn <= working_on));
         self.acknowledging -= usize::from(self.members.remove(index).acknowledges);
@@ -178,8 +181,8 @@ impl PendingDeliveries {
         let Some(member) = self.members.iter_mut().find(|member| member.key == to) else { return };
         member.held.remove(turn);
         if is_attempt && member.max_deliveries.is_some_and(|most| attempts >= most) {
-            open.state = State::Condemned;
-            self.condemned.insert(offset);
+            open.state = State::ToDeadLetter;
+            self.to_dead_letter.insert(offset);
         } else {
             self.ready.insert(offset);
         }
@@ -207,7 +210,7 @@ impl PendingDeliveries {
     /// Marks a record for dead-lettering, regardless of its attempts. Returns `false` if another member holds it or it
     /// has already completed.
     pub fn reject(&mut self, key: Key, offset: u64) -> bool {
-        let Some(Open { state, last, .. }) = self.open.get(offset).copied() else { return false };
+        let Some(OpenRecord { state, last, .. }) = self.open.get(offset).copied() else { return false };
         match state {
             State::Given { to, .. } if to == key => {
                 self.note_seen(key, state);
@@ -217,9 +220,9 @@ impl PendingDeliveries {
             _ => return false,
         }
         self.ready.remove(&offset);
-        self.condemned.insert(offset);
+        self.to_dead_letter.insert(offset);
         if let Some(open) = self.open.get_mut(offset) {
-            open.state = State::Condemned;
+            open.state = State::ToDeadLetter;
         }
         true
     }
@@ -231,7 +234,7 @@ impl PendingDeliveries {
     /// Reopens a dead-lettered record, so that it is delivered again.
     pub fn reopen(&mut self, offset: u64) {
         if offset < self.next && self.open.get(offset).is_none() {
-            let open = Open { state: State::Ready, deliveries: 1, attempts: 0, last: None, topic: None };
+            let open = OpenRecord { state: State::Ready, deliveries: 1, attempts: 0, last: None, topic: None };
             self.open.insert(offset, open);
             self.unread += 1;
             self.ready.insert(offset);
@@ -245,18 +248,18 @@ impl PendingDeliveries {
     }
 
     /// Updates the indexes and timers after a record was removed from `open`.
-    fn ended(&mut self, offset: u64, open: &Open) {
+    fn ended(&mut self, offset: u64, open: &OpenRecord) {
         self.unread -= usize::from(open.topic.is_none());
         match open.state {
             State::Ready => _ = self.ready.remove(&offset),
-            State::Condemned => _ = self.condemned.remove(&offset),
+            State::ToDeadLetter => _ = self.to_dead_letter.remove(&offset),
             State::Given { to, turn, due } => {
                 due.map(|due| self.timers.remove((due, offset)));
                 if let Some(member) = self.members.iter_mut().find(|member| member.key == to) {
                     member.held.remove(turn);
                 }
             }
-            State::Held | State::Leaving => {}
+            State::Held | State::DeadLettering => {}
         }
         if self.by_topic
             && let Some(topic) = open.topic
@@ -361,14 +364,14 @@ impl PendingDeliveries {
 
     /// Adds a newly read record whose topic hash is `topic`, and assigns it to a member. Returns `None` if it has to
     /// wait.
-    pub fn take_in(&mut self, offset: u64, topic: u64, now: Nanos) -> Option<Given> {
+    pub fn add_record(&mut self, offset: u64, topic: u64, now: Nanos) -> Option<Given> {
         self.set_next(offset + 1);
-        let open = Open { state: State::Ready, deliveries: 0, attempts: 0, last: None, topic: None };
+        let open = OpenRecord { state: State::Ready, deliveries: 0, attempts: 0, last: None, topic: None };
         // Fast path: assign the record immediately, without adding it to the ready set.
         if !self.by_topic
             && let Some(index) = self.member_in_turn(None)
         {
-            return Some(self.assign(offset, Open { topic: Some(topic), ..open }, index, now));
+            return Some(self.assign(offset, OpenRecord { topic: Some(topic), ..open }, index, now));
         }
         self.open.insert(offset, open);
         self.unread += 1;
@@ -404,7 +407,7 @@ impl PendingDeliveries {
     }
 
     /// Assigns a record to the member at `index`, which must have capacity.
-    fn assign(&mut self, offset: u64, open: Open, index: usize, now: Nanos) -> Given {
+    fn assign(&mut self, offset: u64, open: OpenRecord, index: usize, now: Nanos) -> Given {
         self.next_member = index + 1;
         self.turn += 1;
         let (turn, member) = (self.turn, &mut self.members[index]);
@@ -412,20 +415,20 @@ impl PendingDeliveries {
         let (to, due) = (member.key, member.ack_wait.map(|wait| now + wait));
         let state = State::Given { to, turn, due };
         let (deliveries, attempts) = (open.deliveries.saturating_add(1), open.attempts.saturating_add(1));
-        self.open.insert(offset, Open { state, deliveries, attempts, ..open });
+        self.open.insert(offset, OpenRecord { state, deliveries, attempts, ..open });
         due.into_iter().for_each(|due| self.timers.insert((due, offset), ()));
         Given { member: index, delivery: deliveries }
     }
 
     /// Returns the next record to dead-letter.
-    pub fn next_condemned(&self) -> Option<u64> {
-        self.condemned.first().copied()
+    pub fn next_to_dead_letter(&self) -> Option<u64> {
+        self.to_dead_letter.first().copied()
     }
 
     /// Marks a record as sent to the dead letter queue. Call [`end`](Self::end) once it is durable there.
-    pub fn leaves(&mut self, offset: u64) {
-        if let Some(open) = self.open.get_mut(offset).filter(|_| self.condemned.remove(&offset)) {
-            open.state = State::Leaving;
+    pub fn mark_dead_lettering(&mut self, offset: u64) {
+        if let Some(open) = self.open.get_mut(offset).filter(|_| self.to_dead_letter.remove(&offset)) {
+            open.state = State::DeadLettering;
         }
     }
 }

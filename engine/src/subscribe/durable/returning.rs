@@ -56,7 +56,7 @@ impl DurableConsumers {
                 Ok(Some(offset)) => {
                     consumer.pending.reopen(offset);
                     consumer.is_dirty = true;
-                    self.agenda.wake(id, consumer);
+                    self.schedule.wake(id, consumer);
                     true
                 }
                 Ok(None) => false,

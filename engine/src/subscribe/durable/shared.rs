@@ -21,7 +21,7 @@ use crate::subscribe::frames::Refusal;
 use crate::subscribe::reading::Streams;
 
 /// Interval between checks of whether this node is the leader.
-const LOOK_NS: Nanos = 100_000_000;
+const LEADER_CHECK_NS: Nanos = 100_000_000;
 /// Maximum number of unacknowledged records that are saved individually. With more, only the first is saved, and a new
 /// leader redelivers everything after it.
 const UNDONE_MAX: usize = 100;
@@ -69,7 +69,7 @@ pub(super) struct Cluster {
     pub positions: Box<dyn SharedPositions>,
     /// The term in which this node serves the replicated consumers, if it does.
     term: Option<u64>,
-    look_at: Nanos,
+    next_check: Nanos,
     /// The keys of deleted consumers whose deletion has not been saved yet.
     deleted: Vec<String>,
     /// The last periodic save, until its result has been checked.
@@ -78,7 +78,7 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub fn new(positions: Box<dyn SharedPositions>) -> Self {
-        Self { positions, term: None, look_at: 0, deleted: Vec::new(), saving: None }
+        Self { positions, term: None, next_check: 0, deleted: Vec::new(), saving: None }
     }
 
     pub const fn serves(&self) -> bool {
@@ -99,7 +99,7 @@ impl Cluster {
     }
 
     pub const fn due(&self) -> Nanos {
-        self.look_at
+        self.next_check
     }
 
     pub fn delete(&mut self, kind: NameKind, name: &str) {
@@ -144,17 +144,19 @@ impl DurableConsumers {
     }
 
     /// Forces the next [`follow_cluster`](Self::follow_cluster) to check the leadership, regardless of the interval.
-    pub(in crate::subscribe) fn hurry_cluster(&mut self) {
+    pub(in crate::subscribe) fn force_leader_check(&mut self) {
         if let Some(cluster) = &mut self.cluster {
-            cluster.look_at = 0;
+            cluster.next_check = 0;
         }
     }
 
     /// Starts or stops serving the replicated consumers when this node gains or loses leadership. Returns the members
     /// that must be disconnected.
     pub(in crate::subscribe) fn follow_cluster(&mut self, streams: &Streams, now: Nanos) -> Vec<Key> {
-        let Some(cluster) = self.cluster.as_mut().filter(|cluster| cluster.look_at <= now) else { return Vec::new() };
-        cluster.look_at = now + LOOK_NS;
+        let Some(cluster) = self.cluster.as_mut().filter(|cluster| cluster.next_check <= now) else {
+            return Vec::new();
+        };
+        cluster.next_check = now + LEADER_CHECK_NS;
         if cluster.positions.term() == cluster.term {
             return Vec::new();
         }
@@ -243,5 +245,6 @@ impl DurableConsumers {
 }
 
 fn not_logged(error: io::Error) -> StorageError {
+    // Released clients match on "cluster's log" to decide whether to retry.
     StorageError::new(Path::new("the cluster's log"), "append to", error)
 }

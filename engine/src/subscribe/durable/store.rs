@@ -77,7 +77,7 @@ const FORMAT: u32 = 1;
 
 pub struct Store {
     disk: Arc<dyn Disk>,
-    folder: PathBuf,
+    directory: PathBuf,
     /// Keeps the data directory locked for as long as the store can be written.
     _directory: Option<Arc<DataDirectory>>,
 }
@@ -103,32 +103,32 @@ impl Store {
     /// keeps a copy of it.
     pub fn open(
         disk: Arc<dyn Disk>,
-        folder: &Path,
-        directory: Option<Arc<DataDirectory>>,
+        directory: &Path,
+        data_directory: Option<Arc<DataDirectory>>,
     ) -> Result<(Self, Vec<Saved>), StorageError> {
-        make_directory(&*disk, folder)?;
-        let names = disk.list(folder).map_err(StorageError::at(folder, "list"))?;
-        let this = Self { disk, folder: folder.to_owned(), _directory: directory };
+        make_directory(&*disk, directory)?;
+        let names = disk.list(directory).map_err(StorageError::at(directory, "list"))?;
+        let this = Self { disk, directory: directory.to_owned(), _directory: data_directory };
         let read = |file| names.iter().any(|name| name == file).then(|| this.read(file)).transpose();
-        let (mut saved, is_whole) = read(FILE)?.map_or((Vec::new(), true), |bytes| parse(&bytes));
+        let (mut saved, is_intact) = read(FILE)?.map_or((Vec::new(), true), |bytes| parse(&bytes));
         if let Some(added) = read(ADDED)? {
             let damaged = merge_added(&mut saved, &added);
             if damaged > 0 {
                 tracing::error!(
-                    damaged, file = %folder.join(ADDED).display(),
+                    damaged, file = %directory.join(ADDED).display(),
                     "the entries of some new subscriptions are corrupt; these subscriptions start over"
                 );
             }
         }
-        if !is_whole {
+        if !is_intact {
             let number = (1u32..).find(|number| !names.contains(&format!("damaged-{number}"))).unwrap_or_default();
-            let aside = folder.join(format!("damaged-{number}"));
+            let aside = directory.join(format!("damaged-{number}"));
             tracing::error!(
                 kept = saved.len(), file = %aside.display(),
                 "the subscription positions file is corrupt; the readable positions are used, and the other \
                  subscriptions start over. A copy of the file is kept"
             );
-            let path = folder.join(FILE);
+            let path = directory.join(FILE);
             this.disk.rename(&path, &aside).map_err(StorageError::at(&path, "rename"))?;
             let mut lines = Vec::new();
             saved.iter().for_each(|saved| encode(&mut lines, saved));
@@ -138,7 +138,7 @@ impl Store {
     }
 
     fn read(&self, file: &str) -> Result<Vec<u8>, StorageError> {
-        let path = self.folder.join(file);
+        let path = self.directory.join(file);
         let read = || {
             let file = self.disk.open_to_read(&path)?;
             let mut bytes = vec![0; file.length()? as usize];
@@ -153,7 +153,7 @@ impl Store {
     /// must not be synced again after a failed sync.
     pub(super) fn add(&self, saved: &Saved) -> Result<(), StorageError> {
         // Start with a newline, because a crash may have left an unterminated line.
-        let (path, mut line) = (self.folder.join(ADDED), vec![b'\n']);
+        let (path, mut line) = (self.directory.join(ADDED), vec![b'\n']);
         encode(&mut line, saved);
         let added = || {
             let file = match self.disk.open(&path) {
@@ -162,14 +162,14 @@ impl Store {
             }?;
             let end = file.length()?;
             let synced = file.pwrite_all(&line, end).and_then(|()| file.fdatasync());
-            synced.and_then(|()| self.disk.sync_directory(&self.folder)).inspect_err(|_| _ = file.truncate(end))
+            synced.and_then(|()| self.disk.sync_directory(&self.directory)).inspect_err(|_| _ = file.truncate(end))
         };
         added().map_err(StorageError::at(&path, "append to"))
     }
 
     /// Durably replaces all saved consumers with `lines`, which describe `names` consumers.
     pub fn write<'l>(&self, names: usize, lines: impl IntoIterator<Item = &'l [u8]>) -> Result<(), StorageError> {
-        let path = self.folder.join(FILE);
+        let path = self.directory.join(FILE);
         let mut bytes = Vec::new();
         encode(&mut bytes, &Head { format: FORMAT, names });
         lines.into_iter().for_each(|line| bytes.extend_from_slice(line));
@@ -177,9 +177,9 @@ impl Store {
             self.replace(&path, &bytes)?;
             // Remove `added` only after the rename is durable, because new consumers are stored nowhere else until
             // then. If it stayed, it would bring back deleted consumers.
-            match self.disk.remove(&self.folder.join(ADDED)) {
+            match self.disk.remove(&self.directory.join(ADDED)) {
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-                removed => removed.and_then(|()| self.disk.sync_directory(&self.folder)),
+                removed => removed.and_then(|()| self.disk.sync_directory(&self.directory)),
             }
         };
         written().map_err(StorageError::at(&path, "write"))
@@ -187,7 +187,7 @@ impl Store {
 
     /// Replaces a file atomically and durably.
     fn replace(&self, path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-        let new = self.folder.join(NEW);
+        let new = self.directory.join(NEW);
         match self.disk.remove(&new) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -196,18 +196,18 @@ impl Store {
         file.pwrite_all(bytes, 0)?;
         file.fdatasync()?;
         self.disk.rename(&new, path)?;
-        self.disk.sync_directory(&self.folder)
+        self.disk.sync_directory(&self.directory)
     }
 
     /// Returns the key and owner of each consumer. Skips corrupt lines.
     pub(super) fn read_owners(&self) -> Result<Vec<(String, String)>, StorageError> {
-        let files = self.disk.list(&self.folder).map_err(StorageError::at(&self.folder, "list"))?;
+        let files = self.disk.list(&self.directory).map_err(StorageError::at(&self.directory, "list"))?;
         let bytes = if files.iter().any(|file| file == OWNERS) { self.read(OWNERS)? } else { Vec::new() };
         Ok(bytes.split(|byte| *byte == b'\n').filter_map(decode).collect())
     }
 
     pub(super) fn write_owners<'u>(&self, owners: impl Iterator<Item = (String, &'u str)>) -> Result<(), StorageError> {
-        let (path, mut bytes) = (self.folder.join(OWNERS), Vec::new());
+        let (path, mut bytes) = (self.directory.join(OWNERS), Vec::new());
         owners.for_each(|owner| encode(&mut bytes, &owner));
         self.replace(&path, &bytes).map_err(StorageError::at(&path, "write"))
     }
@@ -217,16 +217,16 @@ impl Store {
 fn parse(bytes: &[u8]) -> (Vec<Saved>, bool) {
     let mut lines = bytes.split(|byte| *byte == b'\n');
     let head = lines.next().and_then(decode::<Head>).filter(|head| head.format == FORMAT);
-    let mut is_whole = bytes.ends_with(b"\n");
+    let mut is_intact = bytes.ends_with(b"\n");
     let mut saved = Vec::new();
     for line in lines.filter(|line| !line.is_empty()) {
         match decode::<Saved>(line).filter(|saved| saved.undone.iter().all(|(offset, _)| *offset < saved.next)) {
             Some(one) => saved.push(one),
-            None => is_whole = false,
+            None => is_intact = false,
         }
     }
-    is_whole &= head.is_some_and(|head| head.names == saved.len());
-    (saved, is_whole)
+    is_intact &= head.is_some_and(|head| head.names == saved.len());
+    (saved, is_intact)
 }
 
 /// Merges the consumers from the `added` file that `saved` does not have. Returns the number of corrupt lines. A
@@ -267,22 +267,22 @@ mod tests {
     }
 
     #[test]
-    fn positions_read_back_and_a_damaged_line_costs_one_name() {
+    fn a_corrupt_line_loses_only_one_position() {
         let scratch = tempfile::tempdir().unwrap();
-        let folder = scratch.path().join("names");
-        let open = || Store::open(Arc::new(RealDisk), &folder, None).unwrap();
+        let directory = scratch.path().join("names");
+        let open = || Store::open(Arc::new(RealDisk), &directory, None).unwrap();
         let (store, none) = open();
         assert_eq!(none, []);
         let all = [saved("one", 9), saved("two", 10), saved("three", 11)];
         store.write(3, [&lines(&all)[..]]).unwrap();
         assert_eq!(open().1, all);
-        let path = folder.join(FILE);
+        let path = directory.join(FILE);
         let whole = std::fs::read(&path).unwrap();
         for at in 0..whole.len() {
             let mut bytes = whole.clone();
             bytes[at] ^= 1;
-            let (kept, is_whole) = parse(&bytes);
-            assert!(!is_whole && !kept.is_empty(), "byte {at}: {kept:?}");
+            let (kept, is_intact) = parse(&bytes);
+            assert!(!is_intact && !kept.is_empty(), "byte {at}: {kept:?}");
             assert!(kept.iter().all(|one| all.contains(one)), "byte {at}: {kept:?}");
             assert!(!parse(&whole[..at]).1, "cut at {at}");
         }
@@ -291,7 +291,7 @@ mod tests {
         bytes[last] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
         assert_eq!(open().1, all[..2]);
-        assert_eq!(std::fs::read(folder.join("damaged-1")).unwrap(), bytes);
+        assert_eq!(std::fs::read(directory.join("damaged-1")).unwrap(), bytes);
         // The previous open repaired the file.
         assert_eq!(open().1, all[..2]);
     }
@@ -299,16 +299,16 @@ mod tests {
     #[test]
     fn added_names_are_kept_until_a_write_replaces_them() {
         let scratch = tempfile::tempdir().unwrap();
-        let folder = scratch.path().join("names");
-        let open = || Store::open(Arc::new(RealDisk), &folder, None).unwrap();
+        let directory = scratch.path().join("names");
+        let open = || Store::open(Arc::new(RealDisk), &directory, None).unwrap();
         let (store, all) = (open().0, [saved("a", 9), saved("b", 10), saved("c", 11)]);
         all[..2].iter().for_each(|one| store.add(one).unwrap());
-        let whole = std::fs::read(folder.join(ADDED)).unwrap();
+        let whole = std::fs::read(directory.join(ADDED)).unwrap();
         for torn in whole.len() / 2..whole.len() - 1 {
             let mut kept = Vec::new();
             assert_eq!((merge_added(&mut kept, &whole[..torn]), &kept[..]), (0, &all[..1]), "cut at {torn}");
         }
-        std::fs::write(folder.join(ADDED), &whole[..whole.len() - 9]).unwrap();
+        std::fs::write(directory.join(ADDED), &whole[..whole.len() - 9]).unwrap();
         store.add(&all[2]).unwrap();
         assert_eq!(open().1, [saved("a", 9), saved("c", 11)]);
 
@@ -316,7 +316,7 @@ mod tests {
         store.write(1, [&lines(&moved)[..]]).unwrap();
         assert_eq!(open().1, moved, "a deleted consumer reappeared");
         // Simulate a crash before the `added` file was removed.
-        std::fs::write(folder.join(ADDED), &whole).unwrap();
+        std::fs::write(directory.join(ADDED), &whole).unwrap();
         assert_eq!(open().1, [saved("a", 20), saved("b", 10)]);
     }
 
@@ -325,30 +325,30 @@ mod tests {
         for seed in 0..20 {
             let scratch = tempfile::tempdir().unwrap();
             let root = scratch.path();
-            let (journal, folder) = (root.join("journal"), root.join("names"));
-            let (store, _) = Store::open(Arc::new(FaultyDisk::new(&journal).unwrap()), &folder, None).unwrap();
+            let (journal, directory) = (root.join("journal"), root.join("names"));
+            let (store, _) = Store::open(Arc::new(FaultyDisk::new(&journal).unwrap()), &directory, None).unwrap();
             let all = [saved("a", 9), saved("b", 10)];
             [&all[0], &saved("deleted", 9)].into_iter().for_each(|one| store.add(one).unwrap());
             store.write(1, [&lines(&all[..1])[..]]).unwrap();
             let count = 1 + seed as usize % 2;
             all[1..count].iter().for_each(|one| store.add(one).unwrap());
-            power_cut(&journal, &folder, seed).unwrap();
-            assert_eq!(Store::open(Arc::new(RealDisk), &folder, None).unwrap().1, all[..count], "seed {seed}");
+            power_cut(&journal, &directory, seed).unwrap();
+            assert_eq!(Store::open(Arc::new(RealDisk), &directory, None).unwrap().1, all[..count], "seed {seed}");
         }
     }
 
     #[test]
     fn a_failed_write_leaves_the_old_file() {
         let scratch = tempfile::tempdir().unwrap();
-        let folder = scratch.path();
-        let disk = Arc::new(FaultyDisk::new(&folder.join("journal")).unwrap());
-        let (store, _) = Store::open(disk.clone(), folder, None).unwrap();
+        let directory = scratch.path();
+        let disk = Arc::new(FaultyDisk::new(&directory.join("journal")).unwrap());
+        let (store, _) = Store::open(disk.clone(), directory, None).unwrap();
         let (old, new) = ([saved("old", 9)], [saved("new", 9)]);
         store.write(1, [&lines(&old)[..]]).unwrap();
         disk.faults().fail_syncs(1);
         assert!(store.write(1, [&lines(&new)[..]]).is_err());
-        assert_eq!(Store::open(Arc::new(RealDisk), folder, None).unwrap().1, old);
+        assert_eq!(Store::open(Arc::new(RealDisk), directory, None).unwrap().1, old);
         store.write(1, [&lines(&new)[..]]).unwrap();
-        assert_eq!(Store::open(Arc::new(RealDisk), folder, None).unwrap().1, new);
+        assert_eq!(Store::open(Arc::new(RealDisk), directory, None).unwrap().1, new);
     }
 }

@@ -1,4 +1,4 @@
-mod riding;
+mod shared_reader;
 
 use tempfile::TempDir;
 
@@ -14,7 +14,7 @@ use crate::storage::format::Record;
 use crate::storage::log::{EventLog, LogOptions};
 
 /// Test fixture: a temporary directory with an event log and its durable consumers.
-struct World {
+struct Fixture {
     disk: Arc<FaultyDisk>,
     log: EventLog,
     streams: Streams,
@@ -25,7 +25,7 @@ struct World {
     peers: Vec<std::os::unix::net::UnixStream>,
     now: Nanos,
     /// Declared last, so that it outlives the log and the store.
-    folder: TempDir,
+    directory: TempDir,
 }
 
 const CLASSES: [bool; 3] = [false, true, true];
@@ -55,19 +55,19 @@ fn append(log: &mut EventLog, topic: &str, records: u64) {
     log.sync(0).unwrap();
 }
 
-impl World {
+impl Fixture {
     fn new(records: u64, kept: Vec<Saved>) -> Self {
-        let folder = TempDir::new().unwrap();
+        let directory = TempDir::new().unwrap();
         let (mut log, _) =
-            EventLog::open(Arc::new(RealDisk), &folder.path().join("log"), LogOptions::new("default")).unwrap();
+            EventLog::open(Arc::new(RealDisk), &directory.path().join("log"), LogOptions::new("default")).unwrap();
         append(&mut log, "a", records);
-        let disk = Arc::new(FaultyDisk::new(&folder.path().join("journal")).unwrap());
+        let disk = Arc::new(FaultyDisk::new(&directory.path().join("journal")).unwrap());
         let streams = Streams::new([log.view()]);
-        let (store, _) = Store::open(disk.clone() as Arc<dyn Disk>, &folder.path().join("names"), None).unwrap();
+        let (store, _) = Store::open(disk.clone() as Arc<dyn Disk>, &directory.path().join("names"), None).unwrap();
         let spec = DurableSpec { store: Some(store), saved: kept, letters: None, names_max: 8, cluster: None };
         let names = DurableConsumers::new(spec, &streams, 0);
         let (counters, clients, peers) = (Counters::default(), HashMap::new(), Vec::new());
-        Self { folder, disk, log, streams, names, counters, clients, peers, now: 0 }
+        Self { directory, disk, log, streams, names, counters, clients, peers, now: 0 }
     }
 
     fn join(&mut self, connection: ConnectionKey, asked: &str) -> Result<(), &'static str> {
@@ -100,7 +100,7 @@ impl World {
     }
 
     fn on_disk(&self) -> Vec<Saved> {
-        Store::open(Arc::new(RealDisk), &self.folder.path().join("names"), None).unwrap().1
+        Store::open(Arc::new(RealDisk), &self.directory.path().join("names"), None).unwrap().1
     }
 
     fn offset(&self) -> u64 {
@@ -111,76 +111,76 @@ impl World {
 const DURABLE: &str = r#"{"sub":1,"filter":"a","durable":"d","start":"earliest","max_in_flight":2}"#;
 
 #[test]
-fn nothing_is_read_beyond_what_may_be_in_flight_and_a_change_is_soon_on_disk() {
-    let mut world = World::new(5, Vec::new());
-    world.join(1, DURABLE).unwrap();
-    assert_eq!((world.on_disk()[0].next, world.step(), world.step()), (0, 2, 0));
-    assert!(world.names.done((1, 1), &[1], world.now) && !world.names.done((1, 2), &[0], world.now));
-    assert_eq!((world.step(), world.offset()), (1, 0));
-    assert!(world.names.done((1, 1), &[0], world.now));
-    assert_eq!((world.step(), world.offset()), (1, 2));
-    assert_eq!(world.on_disk()[0].next, 0, "the save was not due yet");
-    world.now = world.names.due().unwrap();
-    assert!(world.now <= 1_000_000_000);
-    world.step();
-    assert_eq!(world.on_disk(), [saved(4, vec![(2, 1), (3, 1)], world.log.epoch())]);
-    assert_eq!(world.names.due(), None);
+fn reads_stop_at_max_in_flight_and_changes_are_saved() {
+    let mut fixture = Fixture::new(5, Vec::new());
+    fixture.join(1, DURABLE).unwrap();
+    assert_eq!((fixture.on_disk()[0].next, fixture.step(), fixture.step()), (0, 2, 0));
+    assert!(fixture.names.done((1, 1), &[1], fixture.now) && !fixture.names.done((1, 2), &[0], fixture.now));
+    assert_eq!((fixture.step(), fixture.offset()), (1, 0));
+    assert!(fixture.names.done((1, 1), &[0], fixture.now));
+    assert_eq!((fixture.step(), fixture.offset()), (1, 2));
+    assert_eq!(fixture.on_disk()[0].next, 0, "the save was not due yet");
+    fixture.now = fixture.names.due().unwrap();
+    assert!(fixture.now <= 1_000_000_000);
+    fixture.step();
+    assert_eq!(fixture.on_disk(), [saved(4, vec![(2, 1), (3, 1)], fixture.log.epoch())]);
+    assert_eq!(fixture.names.due(), None);
 }
 
 #[test]
-fn a_position_that_was_cut_goes_on_where_the_log_does() {
-    let mut world = World::new(3, vec![saved(50, vec![(1, 1), (40, 1)], 900)]);
-    world.join(1, DURABLE).unwrap();
+fn a_truncated_position_resumes_at_the_first_valid_offset() {
+    let mut fixture = Fixture::new(3, vec![saved(50, vec![(1, 1), (40, 1)], 900)]);
+    fixture.join(1, DURABLE).unwrap();
     // The member gets a gap notice, and then the unacknowledged record from before the truncation.
-    assert_eq!((world.step(), world.offset()), (0, 1));
-    let client = world.clients.get_mut(&1).unwrap();
+    assert_eq!((fixture.step(), fixture.offset()), (0, 1));
+    let client = fixture.clients.get_mut(&1).unwrap();
     assert!(client.waiting_bytes() > 0, "expected a buffered gap notice");
     client.flush();
-    assert_eq!(world.step(), 1);
-    assert!(world.names.done((1, 1), &[1], world.now));
-    world.now = world.names.due().unwrap();
-    world.step();
-    assert_eq!(world.on_disk(), [saved(3, Vec::new(), world.log.epoch())]);
+    assert_eq!(fixture.step(), 1);
+    assert!(fixture.names.done((1, 1), &[1], fixture.now));
+    fixture.now = fixture.names.due().unwrap();
+    fixture.step();
+    assert_eq!(fixture.on_disk(), [saved(3, Vec::new(), fixture.log.epoch())]);
 }
 
 #[test]
-fn a_name_that_cannot_be_written_is_none() {
-    let mut world = World::new(2, Vec::new());
-    world.disk.faults().fail_syncs(1);
-    assert_eq!(world.join(1, DURABLE), Err("not_kept"));
-    assert_eq!((world.names.list(&world.streams), world.on_disk()), (Vec::new(), Vec::new()));
-    world.join(1, DURABLE).unwrap();
-    world.step();
-    assert!(world.names.done((1, 1), &[0], world.now));
+fn a_consumer_is_not_created_if_it_cannot_be_saved() {
+    let mut fixture = Fixture::new(2, Vec::new());
+    fixture.disk.faults().fail_syncs(1);
+    assert_eq!(fixture.join(1, DURABLE), Err("not_kept"));
+    assert_eq!((fixture.names.list(&fixture.streams), fixture.on_disk()), (Vec::new(), Vec::new()));
+    fixture.join(1, DURABLE).unwrap();
+    fixture.step();
+    assert!(fixture.names.done((1, 1), &[0], fixture.now));
     // Likewise, a consumer stays if its deletion cannot be saved.
-    world.names.leave((1, 1), world.now);
-    world.disk.faults().fail_syncs(1);
-    assert!(world.names.delete(None, "d").is_err());
-    assert_eq!((world.on_disk().len(), world.offset()), (1, 1));
+    fixture.names.leave((1, 1), fixture.now);
+    fixture.disk.faults().fail_syncs(1);
+    assert!(fixture.names.delete(None, "d").is_err());
+    assert_eq!((fixture.on_disk().len(), fixture.offset()), (1, 1));
     // Changes made during a disk failure are saved once the disk recovers.
-    world.now = world.names.due().unwrap();
-    world.disk.faults().fail_syncs(1);
-    world.step();
-    assert_eq!(world.on_disk()[0].undone, []);
-    world.now = world.names.due().unwrap();
-    world.step();
-    assert_eq!(world.on_disk()[0].undone, [(1, 1)]);
-    assert_eq!(world.names.delete(None, "d"), Ok(NameKind::Durable));
-    assert_eq!(world.on_disk(), []);
+    fixture.now = fixture.names.due().unwrap();
+    fixture.disk.faults().fail_syncs(1);
+    fixture.step();
+    assert_eq!(fixture.on_disk()[0].undone, []);
+    fixture.now = fixture.names.due().unwrap();
+    fixture.step();
+    assert_eq!(fixture.on_disk()[0].undone, [(1, 1)]);
+    assert_eq!(fixture.names.delete(None, "d"), Ok(NameKind::Durable));
+    assert_eq!(fixture.on_disk(), []);
 }
 
 #[test]
 fn a_name_can_be_joined_only_with_its_own_options() {
-    let mut world = World::new(1, Vec::new());
-    world.join(1, DURABLE).unwrap();
-    assert_eq!(world.join(2, DURABLE), Err("durable_in_use"));
-    assert_eq!(world.join(2, r#"{"sub":1,"filter":"b","durable":"d"}"#), Err("durable_mismatch"));
-    world.join(2, r#"{"sub":1,"filter":"a","group":"d"}"#).unwrap();
-    world.join(3, r#"{"sub":1,"filter":"a","group":"d"}"#).unwrap();
-    assert_eq!(world.join(3, r#"{"sub":2,"filter":"a","group":"d","key":"topic"}"#), Err("group_mismatch"));
-    assert_eq!(world.join(4, r#"{"sub":1,"filter":"a","durable":"s","stream":"s"}"#), Err("no_such_stream"));
-    assert!(world.names.delete(None, "d").unwrap_err().contains("--kind"));
-    assert!(world.names.delete(Some(NameKind::Group), "d").unwrap_err().contains("in use"));
+    let mut fixture = Fixture::new(1, Vec::new());
+    fixture.join(1, DURABLE).unwrap();
+    assert_eq!(fixture.join(2, DURABLE), Err("durable_in_use"));
+    assert_eq!(fixture.join(2, r#"{"sub":1,"filter":"b","durable":"d"}"#), Err("durable_mismatch"));
+    fixture.join(2, r#"{"sub":1,"filter":"a","group":"d"}"#).unwrap();
+    fixture.join(3, r#"{"sub":1,"filter":"a","group":"d"}"#).unwrap();
+    assert_eq!(fixture.join(3, r#"{"sub":2,"filter":"a","group":"d","key":"topic"}"#), Err("group_mismatch"));
+    assert_eq!(fixture.join(4, r#"{"sub":1,"filter":"a","durable":"s","stream":"s"}"#), Err("no_such_stream"));
+    assert!(fixture.names.delete(None, "d").unwrap_err().contains("--kind"));
+    assert!(fixture.names.delete(Some(NameKind::Group), "d").unwrap_err().contains("in use"));
 }
 
 /// An in-memory stand-in for the cluster's position store.
@@ -221,35 +221,39 @@ impl SharedPositions for Kept {
 
 #[test]
 fn only_the_leader_serves_names_of_the_replicated_stream() {
-    let mut world = World::new(3, Vec::new());
+    let mut fixture = Fixture::new(3, Vec::new());
     let kept = Kept::default();
-    world.streams = Streams::default().with_replicated(Some((world.log.view(), Vec::new())));
-    world.names.cluster = Some(Cluster::new(Box::new(kept.clone())));
-    assert_eq!(world.join(1, DURABLE), Err(NOT_LEADER));
+    fixture.streams = Streams::default().with_replicated(Some((fixture.log.view(), Vec::new())));
+    fixture.names.cluster = Some(Cluster::new(Box::new(kept.clone())));
+    assert_eq!(fixture.join(1, DURABLE), Err(NOT_LEADER));
 
     kept.0.lock().unwrap().term = Some(7);
-    world.names.follow_cluster(&world.streams, world.now);
-    world.join(1, DURABLE).unwrap();
+    fixture.names.follow_cluster(&fixture.streams, fixture.now);
+    fixture.join(1, DURABLE).unwrap();
     assert_eq!(
-        (kept.0.lock().unwrap().positions.len(), world.on_disk().len()),
+        (kept.0.lock().unwrap().positions.len(), fixture.on_disk().len()),
         (1, 0),
         "the consumer is saved before the join returns"
     );
-    world.step();
-    world.names.done((1, 1), &[0], world.now);
-    world.now += SAVE_AFTER_NS;
-    world.step();
+    fixture.step();
+    fixture.names.done((1, 1), &[0], fixture.now);
+    fixture.now += SAVE_AFTER_NS;
+    fixture.step();
 
     // Another node becomes the leader for a while.
     kept.0.lock().unwrap().term = None;
-    world.now += SAVE_AFTER_NS;
-    assert_eq!(world.names.follow_cluster(&world.streams, world.now), [(1, 1)], "the member must be disconnected");
-    assert_eq!(world.join(1, DURABLE), Err(NOT_LEADER));
+    fixture.now += SAVE_AFTER_NS;
+    assert_eq!(
+        fixture.names.follow_cluster(&fixture.streams, fixture.now),
+        [(1, 1)],
+        "the member must be disconnected"
+    );
+    assert_eq!(fixture.join(1, DURABLE), Err(NOT_LEADER));
     kept.0.lock().unwrap().term = Some(9);
-    world.now += SAVE_AFTER_NS;
-    world.names.follow_cluster(&world.streams, world.now);
-    assert_eq!(world.offset(), 1);
-    world.names.delete(None, "d").unwrap();
+    fixture.now += SAVE_AFTER_NS;
+    fixture.names.follow_cluster(&fixture.streams, fixture.now);
+    assert_eq!(fixture.offset(), 1);
+    fixture.names.delete(None, "d").unwrap();
     assert!(kept.0.lock().unwrap().positions.is_empty());
 }
 
@@ -277,29 +281,29 @@ impl SharedPositions for CutOffOnce {
         if self.1.replace(true) {
             return self.0.begin_save(term, changed);
         }
-        Ok(Box::new(|patience| {
-            assert!(patience.is_zero(), "the delivery thread must not block on the cluster");
+        Ok(Box::new(|timeout| {
+            assert!(timeout.is_zero(), "the delivery thread must not block on the cluster");
             Err(std::io::Error::other("timed out waiting for a majority of the nodes"))
         }))
     }
 }
 
 #[test]
-fn a_position_that_no_majority_confirms_is_not_waited_for_and_is_saved_again() {
-    let mut world = World::new(3, Vec::new());
+fn an_unconfirmed_save_does_not_block_and_is_retried() {
+    let mut fixture = Fixture::new(3, Vec::new());
     let kept = Kept::default();
     kept.0.lock().unwrap().term = Some(7);
-    world.streams = Streams::default().with_replicated(Some((world.log.view(), Vec::new())));
-    world.names.cluster = Some(Cluster::new(Box::new(CutOffOnce(kept.clone(), false.into()))));
-    world.names.follow_cluster(&world.streams, world.now);
-    world.join(1, DURABLE).unwrap();
-    world.step();
-    world.names.done((1, 1), &[0], world.now);
+    fixture.streams = Streams::default().with_replicated(Some((fixture.log.view(), Vec::new())));
+    fixture.names.cluster = Some(Cluster::new(Box::new(CutOffOnce(kept.clone(), false.into()))));
+    fixture.names.follow_cluster(&fixture.streams, fixture.now);
+    fixture.join(1, DURABLE).unwrap();
+    fixture.step();
+    fixture.names.done((1, 1), &[0], fixture.now);
     let first = kept.load();
     let seen = [SAVE_AFTER_NS, SAVE_AFTER_NS, SAVE_RETRY_NS, SAVE_AFTER_NS].map(|pause| {
-        world.now += pause;
-        world.step();
-        (kept.load() != first, world.names.is_failing)
+        fixture.now += pause;
+        fixture.step();
+        (kept.load() != first, fixture.names.is_failing)
     });
     assert_eq!(seen, [(false, false), (false, true), (true, true), (true, false)]);
 }

@@ -119,7 +119,7 @@ impl DurableConsumers {
         }
         let request: Vec<Reopen> = serde_json::from_slice(request).map_err(|error| error.to_string())?;
         let outcomes: Vec<bool> = request.iter().map(|reopen| self.reopen_shared(reopen)).collect();
-        self.convoys.note_positions(&mut self.consumers);
+        self.shared_readers.note_positions(&mut self.consumers);
         self.save_shared().map_err(|error| error.to_string())?;
         serde_json::to_vec(&outcomes).map_err(|error| error.to_string())
     }
@@ -130,12 +130,12 @@ impl DurableConsumers {
         let name = |kind| self.ids.get(&(kind, true, group.as_str().into())).copied();
         let Some(id) = name(NameKind::Group).or_else(|| name(NameKind::Durable)) else { return false };
         let Some(consumer) = self.consumers.get_mut(&id) else { return false };
-        self.convoys.alight(id, consumer);
+        self.shared_readers.detach(id, consumer);
         if let Some(offset) = offsets.iter().find(|offset| !consumer.pending.is_open(**offset)) {
             consumer.pending.reopen(*offset);
             consumer.is_dirty = true;
         }
-        self.agenda.wake(id, consumer);
+        self.schedule.wake(id, consumer);
         !offsets.is_empty()
     }
 }

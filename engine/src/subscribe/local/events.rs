@@ -25,9 +25,9 @@ pub struct Events {
 
 /// A handle for closing a subscription or acknowledging its events from other threads.
 #[derive(Clone)]
-pub struct EventsHandle(Arc<Shared>);
+pub struct EventsHandle(Arc<HandleState>);
 
-struct Shared {
+struct HandleState {
     link: SubscriptionLink,
     connection: u64,
     socket: UnixStream,
@@ -82,10 +82,10 @@ impl Events {
         self.handle.clone()
     }
 
-    /// Returns the next item, or [`Timeout`](SubscribeError::Timeout) if none arrives within `patience`. The
+    /// Returns the next item, or [`Timeout`](SubscribeError::Timeout) if none arrives within `timeout`. The
     /// subscription stays active after a timeout.
-    pub fn next_within(&mut self, patience: Duration) -> Result<Item, SubscribeError> {
-        self.item(Instant::now().checked_add(patience))
+    pub fn next_within(&mut self, timeout: Duration) -> Result<Item, SubscribeError> {
+        self.item(Instant::now().checked_add(timeout))
     }
 
     /// Acknowledges an event of a durable subscription or consumer group, so that the engine does not redeliver it.
@@ -154,7 +154,7 @@ impl Drop for Events {
 
 impl EventsHandle {
     pub(super) fn new(link: SubscriptionLink, connection: u64, socket: UnixStream) -> Self {
-        Self(Arc::new(Shared { link, connection, socket, is_closed: AtomicBool::new(false) }))
+        Self(Arc::new(HandleState { link, connection, socket, is_closed: AtomicBool::new(false) }))
     }
 
     /// Closes the subscription, even while another thread is waiting for its next event. A durable subscription keeps
@@ -170,25 +170,25 @@ impl EventsHandle {
     /// Acknowledges an event of a durable subscription or consumer group, so that the engine does not redeliver it.
     pub fn done(&self, event: &Delivered) -> Result<(), SubscribeError> {
         let offset = offset_of(event)?;
-        self.tell(ClientRequest::Released(Request::Done { sub: SUB, offsets: vec![offset] }));
+        self.send_request(ClientRequest::Released(Request::Done { sub: SUB, offsets: vec![offset] }));
         Ok(())
     }
 
     /// Rejects an event that cannot be processed. It becomes a dead letter, which can be replayed.
     pub fn reject(&self, event: &Delivered, reason: &str) -> Result<(), SubscribeError> {
         let (offset, reason) = (offset_of(event)?, rejection_text(reason));
-        self.tell(ClientRequest::Reject { sub: SUB, offset, reason });
+        self.send_request(ClientRequest::Reject { sub: SUB, offset, reason });
         Ok(())
     }
 
     /// Restarts the ack timeout of a consumer group's event, so that it is not redelivered to another member yet.
     pub fn working(&self, event: &Delivered) -> Result<(), SubscribeError> {
         let offset = offset_of(event)?;
-        self.tell(ClientRequest::Working { sub: SUB, offset });
+        self.send_request(ClientRequest::Working { sub: SUB, offset });
         Ok(())
     }
 
-    fn tell(&self, request: ClientRequest) {
+    fn send_request(&self, request: ClientRequest) {
         let (connection, at_byte) = (self.0.connection, 0);
         self.0.link.send_surely(Message::Requested { connection, at_byte, request: Ok(request) });
     }

@@ -26,7 +26,7 @@ impl Key for (u64, u64) {
 }
 
 /// A ring with at most this many entries is never compacted.
-const PLACES_MIN: usize = 64;
+const COMPACT_ABOVE: usize = 64;
 
 #[derive(Debug)]
 pub struct InOrder<K, V> {
@@ -97,7 +97,7 @@ impl<K: Key, V> InOrder<K, V> {
         while self.ring.front().is_some_and(|(_, value)| value.is_none()) {
             self.ring.pop_front();
         }
-        if self.ring.len() > PLACES_MIN.max(4 * self.in_ring) {
+        if self.ring.len() > COMPACT_ABOVE.max(4 * self.in_ring) {
             self.ring.retain(|(_, value)| value.is_some());
         }
         in_ring
@@ -153,7 +153,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_an_ordered_map(steps in prop::collection::vec(step(), 0..600), from in 0..400_u64) {
+        fn behaves_like_a_btree_map(steps in prop::collection::vec(step(), 0..600), from in 0..400_u64) {
             let (mut map, mut model) = (InOrder::new(), BTreeMap::new());
             let mut last = 0;
             for (value, step) in steps.into_iter().enumerate() {
@@ -190,14 +190,14 @@ mod tests {
     }
 
     #[test]
-    fn one_key_that_stays_keeps_no_places_for_those_that_have_gone() {
+    fn one_long_lived_key_does_not_prevent_compaction() {
         let mut map = InOrder::new();
         map.insert((5, 0), ());
         for key in 1..100_000 {
             map.insert((5 + key / 10, key), ());
             map.remove((5 + key / 10, key));
         }
-        assert!(map.ring.len() <= PLACES_MIN + 1, "{} entries", map.ring.len());
+        assert!(map.ring.len() <= COMPACT_ABOVE + 1, "{} entries", map.ring.len());
         assert_eq!(map.range((0, 0)).count(), 1);
     }
 }

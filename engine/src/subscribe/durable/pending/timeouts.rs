@@ -13,7 +13,7 @@
 //! This requires a healthy member. If no member has acknowledged anything since its last timeout, each record times out
 //! separately, and every timeout counts as a failed attempt.
 
-use super::{Key, Open, PendingDeliveries, State};
+use super::{Key, OpenRecord, PendingDeliveries, State};
 use crate::runtime::clock::Nanos;
 
 impl PendingDeliveries {
@@ -33,7 +33,9 @@ impl PendingDeliveries {
     }
 
     fn time_out(&mut self, offset: u64, now: Nanos) {
-        let Some(Open { state: State::Given { to, turn, .. }, .. }) = self.open.get(offset).copied() else { return };
+        let Some(OpenRecord { state: State::Given { to, turn, .. }, .. }) = self.open.get(offset).copied() else {
+            return;
+        };
         let Some(index) = self.index_of(to) else { return };
         let others_work = self.others_acknowledge(index);
         let member = &mut self.members[index];
@@ -55,12 +57,12 @@ impl PendingDeliveries {
             member.is_late |= others_work;
         }
         let behind = working_on.map_or(turn, |working_on| working_on + 1);
-        self.relieve(index, behind, now);
+        self.reassign(index, behind, now);
     }
 
     /// Reassigns a member's deliveries from sequence number `from` onwards, without counting an attempt. If no other
     /// member is healthy, the member keeps them and their timeouts restart.
-    fn relieve(&mut self, index: usize, from: u64, now: Nanos) {
+    fn reassign(&mut self, index: usize, from: u64, now: Nanos) {
         let others_work = self.others_acknowledge(index);
         let waiting: Vec<u64> = self.members[index].held.range(from).map(|(_, offset)| *offset).collect();
         for offset in waiting {
@@ -76,7 +78,7 @@ impl PendingDeliveries {
         let Some(next) = wait.map(|wait| now + wait) else { return };
         self.timers.remove((due, offset));
         self.timers.insert((next, offset), ());
-        if let Some(Open { state: State::Given { due, .. }, .. }) = self.open.get_mut(offset) {
+        if let Some(OpenRecord { state: State::Given { due, .. }, .. }) = self.open.get_mut(offset) {
             *due = Some(next);
         }
     }
@@ -94,7 +96,7 @@ impl PendingDeliveries {
         for other in 0..self.members.len() {
             let is_stuck = self.members[other].is_late && !self.members[other].acknowledges;
             if is_stuck {
-                self.relieve(other, self.members[other].seen, now);
+                self.reassign(other, self.members[other].seen, now);
             }
         }
     }

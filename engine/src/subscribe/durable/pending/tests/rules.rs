@@ -18,8 +18,8 @@ fn group(members: ConnectionKey, most: u32) -> PendingDeliveries {
 }
 
 /// Delivers the first `count` records, all at time 0.
-fn take_in(pending: &mut PendingDeliveries, count: u64) {
-    (0..count).for_each(|offset| assert!(pending.take_in(offset, offset, 0).is_some()));
+fn add_record(pending: &mut PendingDeliveries, count: u64) {
+    (0..count).for_each(|offset| assert!(pending.add_record(offset, offset, 0).is_some()));
 }
 
 /// Acknowledges `offsets` on behalf of a member.
@@ -43,9 +43,9 @@ fn attempts(pending: &PendingDeliveries) -> Vec<(u64, u8)> {
 }
 
 #[test]
-fn members_take_turns_and_a_redelivery_goes_to_another() {
+fn delivery_is_round_robin_and_redelivery_prefers_another_member() {
     let mut pending = group(3, 2);
-    let to: Vec<usize> = (0..6).map(|offset| pending.take_in(offset, offset, 0).unwrap().member).collect();
+    let to: Vec<usize> = (0..6).map(|offset| pending.add_record(offset, offset, 0).unwrap().member).collect();
     assert_eq!(to, [0, 1, 2, 0, 1, 2]);
     assert!(!pending.may_read(), "no member has capacity");
     (0..3).for_each(|offset| assert!(pending.done(key(offset), offset)));
@@ -56,7 +56,7 @@ fn members_take_turns_and_a_redelivery_goes_to_another() {
 }
 
 #[test]
-fn a_lone_member_gets_its_timeouts_again_until_they_are_dead_letters() {
+fn a_lone_member_gets_redeliveries_until_the_limit() {
     let mut pending = PendingDeliveries::new(false, 5, [(3, 1)]);
     pending.join(member(1, 4));
     assert_eq!((pending.next_ready(0), pending.position(), pending.may_read()), (Some(3), 3, false));
@@ -64,16 +64,16 @@ fn a_lone_member_gets_its_timeouts_again_until_they_are_dead_letters() {
     pending.expire(100);
     assert_eq!(pending.give(3, 0, 100), Some(Given { member: 0, delivery: 3 }));
     pending.expire(200);
-    assert_eq!((pending.next_ready(0), pending.next_condemned()), (None, Some(3)));
+    assert_eq!((pending.next_ready(0), pending.next_to_dead_letter()), (None, Some(3)));
     // A late ack still completes the record.
     assert!(pending.done(key(1), 3));
-    assert_eq!((pending.next_condemned(), pending.position()), (None, 5));
+    assert_eq!((pending.next_to_dead_letter(), pending.position()), (None, 5));
 }
 
 #[test]
-fn a_timeout_counts_for_the_record_held_longest_and_the_rest_moves_at_once() {
+fn a_timeout_counts_for_the_oldest_record_and_reassigns_the_rest() {
     let mut pending = group(2, 10);
-    (0..8).for_each(|offset| assert!(pending.take_in(offset, offset, offset).is_some()));
+    (0..8).for_each(|offset| assert!(pending.add_record(offset, offset, offset).is_some()));
     done(&mut pending, 1, &[1, 3, 5, 7], 10);
     assert_eq!(attempts(&pending), [(0, 1), (2, 1), (4, 1), (6, 1)]);
     // Member 0 hangs. Record 6 would not time out until 106.
@@ -85,22 +85,22 @@ fn a_timeout_counts_for_the_record_held_longest_and_the_rest_moves_at_once() {
 #[test]
 fn a_member_that_timed_out_gets_nothing_new_until_it_acknowledges() {
     let mut pending = group(2, 10);
-    take_in(&mut pending, 4);
+    add_record(&mut pending, 4);
     done(&mut pending, 1, &[1, 3], 10);
     pending.expire(100);
     assert_eq!((pending.late_members(), give(&mut pending, 100).len()), (1, 2));
-    (4..8).for_each(|offset| assert_eq!(pending.take_in(offset, offset, 100).unwrap().member, 1));
+    (4..8).for_each(|offset| assert_eq!(pending.add_record(offset, offset, 100).unwrap().member, 1));
     // The records have been reassigned, but the late ack still shows that member 0 is healthy.
     done(&mut pending, 0, &[0], 110);
     assert_eq!(pending.late_members(), 0);
-    let to: Vec<usize> = (8..12).map(|offset| pending.take_in(offset, offset, 110).unwrap().member).collect();
+    let to: Vec<usize> = (8..12).map(|offset| pending.add_record(offset, offset, 110).unwrap().member).collect();
     assert_eq!(to, [0, 1, 0, 1]);
 }
 
 #[test]
 fn without_a_member_that_acknowledges_each_record_has_its_own_timeouts() {
     let mut pending = group(2, 10);
-    (0..4).for_each(|offset| assert!(pending.take_in(offset, offset, offset).is_some()));
+    (0..4).for_each(|offset| assert!(pending.add_record(offset, offset, offset).is_some()));
     for round in 1..=3 {
         pending.expire(round * 100 + 2);
         let again = give(&mut pending, round * 100 + 2);
@@ -108,13 +108,13 @@ fn without_a_member_that_acknowledges_each_record_has_its_own_timeouts() {
         pending.expire(round * 100 + 3);
         give(&mut pending, round * 100 + 3);
     }
-    assert_eq!(pending.condemned.len(), 4);
+    assert_eq!(pending.to_dead_letter.len(), 4);
 }
 
 #[test]
-fn the_first_acknowledgement_brings_relief_from_members_that_hang() {
+fn the_first_ack_reassigns_the_records_of_hung_members() {
     let mut pending = group(1, 10);
-    take_in(&mut pending, 4);
+    add_record(&mut pending, 4);
     done(&mut pending, 0, &[0], 10);
     pending.join(member(1, 10));
     // The new member has not acknowledged anything yet, so only the first record is reassigned.
@@ -126,21 +126,21 @@ fn the_first_acknowledgement_brings_relief_from_members_that_hang() {
 }
 
 #[test]
-fn a_record_that_a_member_has_passed_over_fails_by_itself() {
+fn a_skipped_record_times_out_alone() {
     let mut pending = group(2, 10);
-    take_in(&mut pending, 8);
+    add_record(&mut pending, 8);
     done(&mut pending, 1, &[1, 3, 5, 7], 10);
     done(&mut pending, 0, &[0, 4, 6], 10);
-    assert!(pending.take_in(8, 8, 90).is_some_and(|to| to.member == 0));
+    assert!(pending.add_record(8, 8, 90).is_some_and(|to| to.member == 0));
     pending.expire(100);
     assert_eq!((pending.late_members(), give(&mut pending, 100)), (0, vec![(2, 1, 2)]));
     assert_eq!(attempts(&pending), [(2, 2), (8, 1)]);
 }
 
 #[test]
-fn more_time_is_for_one_record_and_those_behind_it_move() {
+fn working_extends_one_record_and_later_ones_are_reassigned() {
     let mut pending = group(2, 10);
-    take_in(&mut pending, 6);
+    add_record(&mut pending, 6);
     done(&mut pending, 1, &[1, 3, 5], 10);
     assert!(pending.working(key(0), 0, 90) && !pending.working(key(1), 0, 90) && !pending.working(key(0), 1, 90));
     pending.expire(100);
@@ -153,13 +153,13 @@ fn more_time_is_for_one_record_and_those_behind_it_move() {
 }
 
 #[test]
-fn a_rejected_record_is_a_dead_letter_at_once_and_alone() {
+fn reject_immediately_dead_letters_only_that_record() {
     let mut pending = group(2, 10);
-    take_in(&mut pending, 4);
+    add_record(&mut pending, 4);
     assert!(!pending.reject(key(1), 0), "another member holds the record");
     assert!(pending.reject(key(0), 0) && !pending.reject(key(0), 0) && !pending.reject(key(0), 9));
-    assert_eq!((pending.next_condemned(), pending.in_flight(), pending.next_ready(0)), (Some(0), 3, None));
-    pending.leaves(0);
+    assert_eq!((pending.next_to_dead_letter(), pending.in_flight(), pending.next_ready(0)), (Some(0), 3, None));
+    pending.mark_dead_lettering(0);
     assert!(pending.end(0));
     // A replayed dead letter starts with a fresh attempt count.
     pending.reopen(0);
@@ -170,9 +170,9 @@ fn a_rejected_record_is_a_dead_letter_at_once_and_alone() {
 }
 
 #[test]
-fn a_member_that_goes_costs_an_attempt_of_the_record_it_worked_on() {
+fn leaving_counts_an_attempt_only_for_the_current_record() {
     let mut pending = group(2, 10);
-    take_in(&mut pending, 6);
+    add_record(&mut pending, 6);
     done(&mut pending, 1, &[1], 10);
     pending.leave(key(0));
     assert_eq!(give(&mut pending, 20), [(0, 0, 2), (2, 0, 2), (4, 0, 2)]);
@@ -183,9 +183,9 @@ fn a_member_that_goes_costs_an_attempt_of_the_record_it_worked_on() {
 fn a_record_waits_for_those_of_its_own_topic_only() {
     let mut pending = PendingDeliveries::new(true, 0, []);
     pending.join(member(1, 8));
-    assert!(pending.take_in(0, 7, 0).is_some());
-    assert!(pending.take_in(1, 7, 0).is_none());
-    assert!(pending.take_in(2, 8, 0).is_some());
+    assert!(pending.add_record(0, 7, 0).is_some());
+    assert!(pending.add_record(1, 7, 0).is_none());
+    assert!(pending.add_record(2, 8, 0).is_some());
     assert_eq!(pending.next_ready(0), None);
     pending.done(key(1), 2);
     assert_eq!(pending.next_ready(0), None);
@@ -199,7 +199,7 @@ fn topics_move_from_a_member_that_timed_out() {
     const TOPICS: u64 = 64;
     let mut pending = PendingDeliveries::new(true, 0, []);
     (0..2).for_each(|number| pending.join(member(number, 1_000)));
-    let owners: Vec<usize> = (0..TOPICS).map(|topic| pending.take_in(topic, topic, 0).unwrap().member).collect();
+    let owners: Vec<usize> = (0..TOPICS).map(|topic| pending.add_record(topic, topic, 0).unwrap().member).collect();
     let (works, hangs) = (owners[0], 1 - owners[0]);
     let stuck = owners.iter().filter(|owner| **owner == hangs).count();
     done(&mut pending, works as u64, &[0], 10);
@@ -209,15 +209,15 @@ fn topics_move_from_a_member_that_timed_out() {
     pending.expire(100);
     let moved = give(&mut pending, 100);
     assert!(stuck > 0 && moved.len() == stuck && moved.iter().all(|(_, member, _)| *member == works), "{moved:?}");
-    let is_moved = |offset: u64| pending.take_in(offset, offset, 100).is_some_and(|to| to.member == works);
+    let is_moved = |offset: u64| pending.add_record(offset, offset, 100).is_some_and(|to| to.member == works);
     assert!((TOPICS..2 * TOPICS).all(is_moved));
 }
 
 #[test]
-fn records_that_the_log_has_lost_are_open_no_more() {
+fn records_in_a_gap_are_closed() {
     let mut pending = PendingDeliveries::new(true, 0, []);
     pending.join(member(1, 8));
-    (0..6).for_each(|offset| _ = pending.take_in(offset, offset % 2, 0));
+    (0..6).for_each(|offset| _ = pending.add_record(offset, offset % 2, 0));
     pending.lose(0, 4);
     assert_eq!((pending.position(), pending.in_flight(), pending.next_ready(0)), (4, 0, Some(4)));
 }

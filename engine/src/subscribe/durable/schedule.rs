@@ -11,13 +11,13 @@ use super::consumer::Consumer;
 use crate::runtime::clock::Nanos;
 
 #[derive(Default)]
-pub(super) struct Agenda {
+pub(super) struct Schedule {
     pub awake: Vec<u32>,
     /// The earliest timer of each consumer that has one.
     alarms: BTreeSet<(Nanos, u32)>,
 }
 
-impl Agenda {
+impl Schedule {
     /// Wakes a consumer. Returns whether it was asleep.
     pub fn wake(&mut self, id: u32, consumer: &mut Consumer) -> bool {
         let was_asleep = !std::mem::replace(&mut consumer.is_awake, true);
@@ -60,6 +60,6 @@ impl Agenda {
 fn can_sleep(consumer: &Consumer) -> bool {
     let pending = &consumer.pending;
     pending.members().iter().all(|member| member.is_open)
-        && pending.next_condemned().is_none()
-        && (consumer.convoy.is_some() || !pending.has_room())
+        && pending.next_to_dead_letter().is_none()
+        && (consumer.shared_reader.is_some() || !pending.has_room())
 }

@@ -9,18 +9,18 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::Shared;
+use super::ControlPlane;
 
-pub(crate) type Errand = Box<dyn FnOnce(&Shared) + Send>;
+pub(crate) type ControlTask = Box<dyn FnOnce(&ControlPlane) + Send>;
 
-impl Shared {
+impl ControlPlane {
     /// Runs `work` on the control thread and returns its result. The caller must not hold the lock.
-    pub fn by_control<T: Send + 'static>(&self, work: impl FnOnce(&Self) -> T + Send + 'static) -> T {
+    pub fn on_control_thread<T: Send + 'static>(&self, work: impl FnOnce(&Self) -> T + Send + 'static) -> T {
         let work = Arc::new(Mutex::new(Some(work)));
         let take = |work: &Mutex<Option<_>>| work.lock().unwrap_or_else(PoisonError::into_inner).take();
         let (done, result) = sync_channel(1);
         let offered = work.clone();
-        let errand = move |shared: &Self| {
+        let task = move |shared: &Self| {
             if let Some(work) = take(&offered) {
                 // This cannot fail, because the caller is blocked on the receiver.
                 let _ = done.send(catch_unwind(AssertUnwindSafe(|| work(shared))));
@@ -28,7 +28,7 @@ impl Shared {
         };
         // If the control thread has exited, the send fails and drops the task. The thread may also exit before it
         // reaches the task.
-        let _ = self.errands.send(Box::new(errand));
+        let _ = self.tasks.send(Box::new(task));
         match (result.recv(), take(&work)) {
             (Ok(Ok(value)), _) => value,
             (Ok(Err(panic)), _) => resume_unwind(panic),
@@ -38,7 +38,7 @@ impl Shared {
     }
 
     /// Runs `work` on the control thread if an XDP program is in use, and on the calling thread otherwise.
-    pub fn by_control_if_steered<T: Send + 'static>(&self, work: impl FnOnce(&Self) -> T + Send + 'static) -> T {
-        if self.is_steered { self.by_control(work) } else { work(self) }
+    pub fn on_control_thread_if_steered<T: Send + 'static>(&self, work: impl FnOnce(&Self) -> T + Send + 'static) -> T {
+        if self.is_steered { self.on_control_thread(work) } else { work(self) }
     }
 }

@@ -19,7 +19,7 @@ const NOT_ALLOWED: &str = "not_allowed";
 const AUTH_REQUIRED: &str = "auth_required";
 
 /// Checks that the client may use `filter` and, for a durable subscription or group, `name`.
-pub(super) fn check_rights(client: &Client, filter: &TopicFilter, name: Option<&str>) -> Result<(), Refusal> {
+pub(super) fn check_permissions(client: &Client, filter: &TopicFilter, name: Option<&str>) -> Result<(), Refusal> {
     let Some(identity) = &client.identity else { return Ok(()) };
     if identity.is_removed() {
         return Err(Refusal::new(AUTH_REQUIRED, "authentication failed: this client's user has been removed"));
@@ -48,7 +48,7 @@ impl DeliveryAgent {
         let refused = client.subs.iter().find_map(|(sub, of)| {
             let of_fan_out = self.fan_outs.get(of.fan_out).map(|fan_out| &fan_out.kind.filter);
             let filter = of_fan_out.or_else(|| self.durable.filter_of((connection, *sub)))?;
-            Some((*sub, check_rights(client, filter, self.durable.joined_name((connection, *sub))).err()?))
+            Some((*sub, check_permissions(client, filter, self.durable.joined_name((connection, *sub))).err()?))
         });
         let Some((sub, refusal)) = refused else { return };
         let subs: Vec<u32> = client.subs.keys().copied().collect();
@@ -58,7 +58,7 @@ impl DeliveryAgent {
             let waiting = client.give_up();
             self.counters.add(Counter::SUBSCRIPTION_DROPPED_GONE, waiting);
             if !is_mid_frame {
-                client.say(|out| frames::error(out, Some(sub), &refusal, 0, true));
+                client.push_control(|out| frames::error(out, Some(sub), &refusal, 0, true));
                 let _ = client.flush();
             }
             client.disconnect();
@@ -69,7 +69,7 @@ impl DeliveryAgent {
 
     /// Removes details from a mismatch error, so that a restricted user cannot see the filter that other clients chose
     /// for a name.
-    pub(super) fn discreet(&self, connection: ConnectionKey, refusal: Refusal) -> Refusal {
+    pub(super) fn redact(&self, connection: ConnectionKey, refusal: Refusal) -> Refusal {
         let is_limited = self
             .clients
             .get(&connection)

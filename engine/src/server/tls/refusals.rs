@@ -10,7 +10,7 @@ use rustls::{AlertDescription, CertificateError, Error};
 const LOG_TARGET: &str = "eventstream::tls::troubles";
 
 /// Minimum interval between two messages of the same kind.
-const EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The reason why a TLS client was refused.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub enum Refused {
 
 /// The rate limit state for each kind of refusal: when it was last logged, and how many were suppressed since.
 #[derive(Default)]
-pub struct Troubles([Mutex<Logged>; 3]);
+pub struct RefusalLog([Mutex<Logged>; 3]);
 
 #[derive(Default)]
 struct Logged {
@@ -40,7 +40,7 @@ struct Logged {
     more: u64,
 }
 
-impl Troubles {
+impl RefusalLog {
     /// Logs a refusal, unless one of the same kind was logged within the last minute.
     pub fn log(&self, client: SocketAddr, refused: &Refused, section: &str) {
         let kind = match refused {
@@ -49,7 +49,7 @@ impl Troubles {
             Refused::NoDescriptors => 2,
         };
         let mut logged = self.0[kind].lock().unwrap_or_else(PoisonError::into_inner);
-        if logged.at.is_some_and(|at| at.elapsed() < EVERY) {
+        if logged.at.is_some_and(|at| at.elapsed() < LOG_INTERVAL) {
             logged.more += 1;
             return;
         }
