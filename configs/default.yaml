@@ -15,7 +15,7 @@ listen:
   udp_address: "::"
 
   # UDP port, used by both XDP and the kernel socket.
-  # 0..=65535 (port, 0: any free one)
+  # 0..=65535 (port, 0: any free port)
   udp_port: 8082
 
   # Address of the TCP listener. The default is loopback, because TCP clients can read events as well as publish them.
@@ -23,7 +23,7 @@ listen:
   tcp_address: 127.0.0.1
 
   # TCP port for publishers and subscribers.
-  # 0..=65535 (port, 0: any free one)
+  # 0..=65535 (port, 0: any free port)
   tcp_port: 8081
 
 # Receives UDP through AF_XDP, bypassing the kernel's network stack. Firewall rules and tcpdump do not see these
@@ -93,11 +93,11 @@ udp:
 
   # Rate limit for each sender address, across all UDP ports, so that one sender cannot starve the others. Excess
   # datagrams are dropped and counted as `source_over_rate`.
-  # 0..=10000000 (datagrams a second, 0: any number)
+  # 0..=10000000 (datagrams per second, 0: unlimited)
   rate_per_source: 0
 
   # Number of datagrams that an address may send in one burst before the rate limit applies.
-  # 0..=10000000 (datagrams, 0: those of one second)
+  # 0..=10000000 (datagrams, 0: one second's worth)
   burst_per_source: 0
 
   # Number of sockets on the port (SO_REUSEPORT), each with its own agent. Extra sockets help only if each has a CPU.
@@ -239,7 +239,7 @@ access:
 
   # Maximum number of failed authentication attempts per minute from one address or IPv6 /64 network. Further attempts
   # are rejected without being checked.
-  # 0..=1000000 (attempts a minute, 0: any number)
+  # 0..=1000000 (attempts per minute, 0: unlimited)
   max_auth_failures: 100
 
 # Ports that turn raw datagrams or lines into events, for syslog, flow records, metrics and feeds. See docs/inputs.md
@@ -502,7 +502,7 @@ cluster:
   topics: []
 
   # This host's id in `nodes`.
-  # null or 1..=65535 (id of a node)
+  # null or 1..=65535 (node id)
   node: null
 
   # The initial members, identical on every node. Use three nodes, or five to survive the loss of two. An id is
@@ -637,7 +637,7 @@ control:
   # The engine stops shedding only if its busiest data thread would be at most this busy with the shed events added
   # back. Queue depth cannot show this, because queues are short while events are being shed. After 60 times dwell_ms,
   # the engine tries to stop shedding anyway.
-  # 0..=100 (percent, 0: not looked at)
+  # 0..=100 (percent, 0: disabled)
   readmit_percent: 80
 
   # Thresholds for the dropping state, which sheds UDP events of batch and low priority to the dead letter queue. The
@@ -726,7 +726,7 @@ admin:
   address: 127.0.0.1
 
   # Port of the HTTP server.
-  # 0..=65535 (port, 0: any free one)
+  # 0..=65535 (port, 0: any free port)
   port: 8080
 
   # Host names under which a reverse proxy serves this port. If the port is on loopback and has neither users nor TLS,
@@ -783,7 +783,7 @@ process:
   # User to run as when root starts the engine. The process switches to this user and its groups before it opens any
   # file. The user needs access to the data directory, the configuration, the certificates and the --report file. null:
   # do not switch users.
-  # null or a user's name or number in quotes
+  # null or a user name, or a numeric user id in quotes
   user: null
 
   # Whether to block system calls that the engine never needs, such as ptrace and mount. Before Linux 5.16, this also
@@ -798,5 +798,5 @@ tracing:
   endpoint: null
 
   # Maximum rate of traced events for each pair of dispatcher and worker.
-  # 1..=1000 (events a second)
+  # 1..=1000 (events per second)
   events_per_s: 10

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use eventstream_client::{Delivery, Message, Options, Publisher, Start, Subscriber, Subscription};
 use eventstream_tests::binaries;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
 
 use crate::{Client, DONE_TOGETHER, IN_FLIGHT, Job, OUTSTANDING, PAYLOAD, TOPIC, run_python, timed};
 
 /// The time that a client takes for a job with a new engine.
 pub fn run(client: Client, job: Job, events: usize) -> Duration {
-    let folder = DataFolder::new();
+    let folder = DataDir::new();
     let storage = if job == Job::Publish { String::new() } else { folder.storage("") };
     let engine = Setup::default().config(&storage).start();
     let address = format!("127.0.0.1:{}", engine.tcp_port());

@@ -151,10 +151,10 @@ fn cpu_ns(schedstat: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use eventstream_support::process::bound_to_us;
+    use eventstream_support::process::child_command;
 
     fn script(text: &str) -> Command {
-        let mut command = bound_to_us("sh");
+        let mut command = child_command("sh");
         command.args(["-c", text]);
         command
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use eventstream_support::process::{self, bound_to_us, capture, find_program};
+use eventstream_support::process::{self, capture, child_command, find_program};
 use eventstream_support::signals::Stop;
 use eventstream_support::{Error, Result};
 
@@ -51,7 +51,7 @@ impl Collector {
         let path = |name: &str| folder.join(name).to_string_lossy().into_owned();
         let file = path("collector.conf");
         fs::write(&file, self.config(port, folder)).map_err(|error| Error::of_io(&file, &error))?;
-        let mut command = bound_to_us(find_program("taskset").ok_or_else(|| missing("taskset"))?);
+        let mut command = child_command(find_program("taskset").ok_or_else(|| missing("taskset"))?);
         command.args(["-c", &cpu.to_string()]).arg(program);
         match self {
             Collector::Rsyslog => command.args(["-n", "-f", &file, "-i", &path("collector.pid")]),

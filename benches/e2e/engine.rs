@@ -5,7 +5,7 @@ use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use eventstream_support::process::bound_to_us;
+use eventstream_support::process::child_command;
 use eventstream_support::totals::{Totals, is_balanced};
 use eventstream_support::{Error, NO_SHEDDING, Result};
 use serde_json::Value;
@@ -69,7 +69,7 @@ impl Engine<'_> {
         // What an earlier measurement left must not be taken for this one's.
         let _ = fs::remove_file(self.report_file());
         let _ = fs::remove_dir_all(self.data_directory());
-        let mut command = bound_to_us(self.program);
+        let mut command = child_command(self.program);
         command.args(["run", "--quiet", "--cpus", &self.cpu.to_string(), "--config"]).arg(file);
         command.arg("--report").arg(self.report_file());
         if self.backend == Backend::Xdp {

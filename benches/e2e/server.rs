@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use eventstream_support::process::{bound_to_us, capture, find_program};
+use eventstream_support::process::{capture, child_command, find_program};
 use eventstream_support::{Error, Result};
 use serde_json::Value;
 
@@ -53,11 +53,11 @@ impl Server {
         let program = self.program().ok_or_else(|| missing(self.program_name()))?;
         let mut command = match cpu {
             Some(cpu) => {
-                let mut command = bound_to_us(find_program("taskset").ok_or_else(|| missing("taskset"))?);
+                let mut command = child_command(find_program("taskset").ok_or_else(|| missing("taskset"))?);
                 command.args(["-c", &cpu.to_string()]).arg(program);
                 command
             }
-            None => bound_to_us(program),
+            None => child_command(program),
         };
         command.current_dir(folder).stderr(Stdio::null());
         let port = port.to_string();

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use eventstream::frame::Priority;
 use eventstream_tests::client::{connect, event};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, sum};
-use eventstream_tests::subscriber::{Heard, Subscriber};
+use eventstream_tests::subscriber::{Incoming, Subscriber};
 
 /// Events in one write of a connection that takes turns with others.
 const WRITE_EVENTS: usize = 200;
@@ -75,14 +75,14 @@ pub fn subscriptions(count: usize, events: usize) -> Cost {
 }
 
 pub fn durable_names(count: usize, events: usize) -> Cost {
-    let folder = DataFolder::new();
+    let folder = DataDir::new();
     let setup = Setup::default().config("subscriptions: {per_connection: 10000, names: 10000}\n");
     deliver(setup.config(&folder.storage("")).start(), count, events, true)
 }
 
 /// An engine that starts with a log of `records`, and appends to it for a durable subscriber.
 pub fn log_size(records: usize, events: usize) -> Cost {
-    let folder = DataFolder::new();
+    let folder = DataDir::new();
     let setup = Setup::default().config(&folder.storage(""));
     let first = setup.start();
     let publishers = [connect(first.tcp_port())];
@@ -120,8 +120,8 @@ fn subscribe(engine: &Engine, count: usize, is_durable: bool) -> Subscriber {
             }
             subscriber.ask("$esc/subscribe", &request.to_string());
         }
-        for answer in numbers.iter().map(|_| subscriber.hear()) {
-            assert!(matches!(&answer, Some(Heard::Said(topic, _)) if topic == "$esc/ok"), "{answer:?}");
+        for answer in numbers.iter().map(|_| subscriber.receive()) {
+            assert!(matches!(&answer, Some(Incoming::Control(topic, _)) if topic == "$esc/ok"), "{answer:?}");
         }
     }
     subscriber

@@ -16,7 +16,7 @@ use eventstream::metrics::Report;
 use eventstream::worker::Outcome;
 use eventstream_support::process::capture;
 use eventstream_tests::acks::{Ack, Reader, frame_with_ack, wire_id};
-use eventstream_tests::client::{PATIENCE, connect, publish};
+use eventstream_tests::client::{WAIT_TIMEOUT, connect, publish};
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::flag::SetWhenDropped;
 use eventstream_tests::local;
@@ -68,7 +68,7 @@ fn client_of(control: &Control) -> TcpStream {
 fn wait_for(control: &Control, what: &str, done: impl Fn(&Control) -> bool) {
     let started = Instant::now();
     while !done(control) {
-        assert!(started.elapsed() < PATIENCE, "{what}: {:#?}", control.ledger());
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{what}: {:#?}", control.ledger());
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -280,7 +280,7 @@ fn ask_many(mut stream: TcpStream, seed: u64, count: u64) -> eventstream_tests::
 fn a_client_that_never_reads_is_closed_without_delaying_others() {
     let engine = Setup::default().config("tcp: {ack_wait_ms: 200}\n").start();
     let mut deaf = connect(engine.tcp_port());
-    deaf.set_write_timeout(Some(PATIENCE)).unwrap();
+    deaf.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let stream = frame_with_ack(Priority::High, None, "t", b".").repeat(1000);
     // Write until the engine closes the connection.
     while deaf.write_all(&stream).is_ok() {}

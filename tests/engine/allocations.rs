@@ -18,7 +18,7 @@ use eventstream::worker::Outcome;
 use eventstream_support::NO_SHEDDING;
 use eventstream_support::testbed::{Options, Testbed};
 use eventstream_tests::acks::Reader;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::local::parse;
 use eventstream_tests::pipeline::FnHandler;
 use eventstream_tests::users::Users;
@@ -30,7 +30,7 @@ const EVENTS_PER_DATAGRAM: u64 = 23;
 /// Maximum number of events in flight: enough to keep the engine busy, but below the capacity of every queue.
 const WINDOW: u64 = 1500;
 /// Time without progress after which a test fails.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the allocations so far. The counter is process-wide, so each test here runs in a process of its own.
 fn allocations() -> u64 {
@@ -140,7 +140,7 @@ impl Pacer {
             if made <= ended + window {
                 break;
             }
-            assert!(started.elapsed() < PATIENCE, "{made} sent: {events:?}");
+            assert!(started.elapsed() < WAIT_TIMEOUT, "{made} sent: {events:?}");
             std::thread::sleep(Duration::from_micros(200));
         }
         if made > EVENTS / 2 && !self.reloaded {
@@ -226,7 +226,7 @@ fn logging_events_allocates_nothing() {
     if !child::is_isolated() {
         return;
     }
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     // Use small segments, so that the log rolls over and writes indexes.
     let report = over_tcp(&dir.storage("segment_bytes: 4194304, fsync_every_ms: 1"), None);
     let counter = |name: &str| report.counters.get(name).copied().unwrap_or(0);
@@ -241,7 +241,7 @@ fn tracing_allocates_nothing() {
     if !child::is_isolated() {
         return;
     }
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let tracing = "tracing: {endpoint: 'http://127.0.0.1:9', events_per_s: 1000}\n";
     let report = over_tcp(&(dir.storage("") + tracing), None);
     assert!(report.counters["traces_lost"] > 100, "{:?}", report.counters);
@@ -350,7 +350,7 @@ layout:
     let wait = |what: &str, done: &dyn Fn() -> bool| {
         let started = Instant::now();
         while !done() {
-            assert!(started.elapsed() < PATIENCE, "{what}: {:?}", control.ledger().events);
+            assert!(started.elapsed() < WAIT_TIMEOUT, "{what}: {:?}", control.ledger().events);
             std::thread::sleep(Duration::from_micros(200));
         }
     };

@@ -12,8 +12,8 @@ use eventstream_client::{
     UdpOptions, UdpPublisher, wire,
 };
 use eventstream_support::process::{capture, find_program, workspace_root};
-use eventstream_tests::client::PATIENCE;
-use eventstream_tests::data_folder::{DataFolder, Logged};
+use eventstream_tests::client::WAIT_TIMEOUT;
+use eventstream_tests::data_folder::{DataDir, Logged};
 use eventstream_tests::engine_process::{Engine, Setup, count};
 use eventstream_tests::flag::SetWhenDropped;
 use eventstream_tests::publisher::payload_of;
@@ -49,7 +49,7 @@ impl Publishing<'_> {
     fn wait_for_more(&self) {
         let (started, wanted) = (Instant::now(), self.published.load(Ordering::Relaxed) + EVENTS);
         while self.published.load(Ordering::Relaxed) < wanted {
-            assert!(started.elapsed() < PATIENCE, "the publisher has stalled");
+            assert!(started.elapsed() < WAIT_TIMEOUT, "the publisher has stalled");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
@@ -57,10 +57,10 @@ impl Publishing<'_> {
 
 #[test]
 fn acknowledged_events_are_in_the_log_once_after_a_kill() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let setup = Setup::default().same_tcp_port().config(&dir.storage("fsync: always, segment_bytes: 4194304"));
     let mut engine = setup.start();
-    let options = Options { max_outstanding: 256, give_up_after: Some(PATIENCE) };
+    let options = Options { max_outstanding: 256, give_up_after: Some(WAIT_TIMEOUT) };
     let publisher = Publisher::with_options(&address(engine.tcp_port()), options).unwrap();
     let publishing = Publishing { publisher: &publisher, published: AtomicU64::new(0), stop: AtomicBool::new(false) };
     let (receipts, engine) = std::thread::scope(|scope| {
@@ -77,7 +77,7 @@ fn acknowledged_events_are_in_the_log_once_after_a_kill() {
     });
     let mut duplicates = 0;
     for receipt in &receipts {
-        let acked = receipt.wait_for(PATIENCE).expect("an ack before the timeout").unwrap();
+        let acked = receipt.wait_for(WAIT_TIMEOUT).expect("an ack before the timeout").unwrap();
         assert_eq!((acked.status, acked.id), (Status::Durable, receipt.id()));
         duplicates += u64::from(acked.is_duplicate);
     }
@@ -100,7 +100,7 @@ fn subscribe(test: &str, engine: &Engine, subscription: Subscription) -> Option<
 }
 
 fn next_payload(subscriber: &mut Subscriber) -> Vec<u8> {
-    match subscriber.next_within(PATIENCE).unwrap() {
+    match subscriber.next_within(WAIT_TIMEOUT).unwrap() {
         Some(Delivery::Event(event)) => event.payload,
         other => panic!("{other:?} instead of an event"),
     }
@@ -109,7 +109,7 @@ fn next_payload(subscriber: &mut Subscriber) -> Vec<u8> {
 #[test]
 fn a_subscription_gets_logged_events_once_over_a_kill() {
     const TEST: &str = "a_subscription_gets_logged_events_once_over_a_kill";
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let setup = Setup::default().same_tcp_port().config(&dir.storage("fsync: always, segment_bytes: 4194304"));
     let mut engine = setup.start();
     let Some(mut subscriber) = subscribe(TEST, &engine, Subscription::new("log/#").start(Start::Earliest)) else {
@@ -149,7 +149,7 @@ fn a_live_subscription_reports_a_reconnect() {
     engine.kill();
     let engine = setup.start();
     let notice = Delivery::Reconnected { is_truncated: false };
-    assert_eq!(subscriber.next_within(PATIENCE), Ok(Some(notice)));
+    assert_eq!(subscriber.next_within(WAIT_TIMEOUT), Ok(Some(notice)));
     let publisher = Publisher::new(&address(engine.tcp_port())).unwrap();
     for (priority, payload) in [(Priority::High, "realtime"), (Priority::Medium, "transactional")] {
         publisher.publish(Message::new("a/b", payload).priority(priority)).unwrap().wait().unwrap();
@@ -167,7 +167,7 @@ fn a_refused_event_fails_alone() {
     let mut receipts: Vec<Receipt> = (0..50).map(|_| publish("t")).collect();
     let wrong = publish(&"t".repeat(300));
     receipts.extend((0..50).map(|_| publish("t")));
-    let refused = wrong.wait_for(PATIENCE).unwrap();
+    let refused = wrong.wait_for(WAIT_TIMEOUT).unwrap();
     assert!(matches!(refused, Err(Error::PublishRefused { .. })), "{refused:?}");
     publisher.flush().unwrap();
     for receipt in receipts {

@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Write as _};
 use std::process::{Command, Output, Stdio};
 
 use eventstream_tests::binaries;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use serde_json::Value;
 
@@ -36,7 +36,7 @@ fn text(bytes: &[u8]) -> String {
 
 #[test]
 fn tail_prints_sent_events_in_lines() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = Setup::default().config(&dir.storage("fsync: always")).start();
     assert_eq!(code(&run(&engine, &["send", "room/1", "warm"], "")), 0);
     assert_eq!(code(&run(&engine, &["send", "room/2", "--lines"], "one\ntwo\n")), 0);
@@ -158,7 +158,7 @@ fn a_timed_out_command_reports_the_cause() {
 
 #[test]
 fn an_unwritable_report_fails_at_startup() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     std::fs::create_dir_all(dir.path()).expect("the directory is writable");
     let run = |report: &str| {
         let mut command = Command::new(binaries::engine());
@@ -182,7 +182,7 @@ fn an_unwritable_report_fails_at_startup() {
 
 #[test]
 fn long_commands_show_their_progress_on_a_terminal() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let line = r#"{"class": "batch", "topic": "a", "payload": ""}"#;
     let (program, directory) = (binaries::engine().display(), dir.path());
     let import = format!("(echo '{line}'; sleep 10) | {program} log import --directory {}", directory.display());

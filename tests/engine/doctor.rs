@@ -6,7 +6,7 @@ use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::process::Command;
 
 use eventstream_support::process::{capture, find_program};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::veth::Veth;
 use eventstream_tests::{binaries, ports, skipped};
 use serde_json::Value;
@@ -77,7 +77,7 @@ fn interface_problems_are_found_and_fixed_by_the_suggested_command() {
 
 #[test]
 fn missing_privileges_used_ports_and_low_disk_space_are_problems() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     // Reserve the port, so that no other test takes it after the listener closes. `doctor` ignores the reservation,
     // which never listens.
     let taken = ports::reserved();
@@ -121,7 +121,7 @@ fn the_service_is_judged_by_its_own_user_capabilities_and_limits() {
             "only root can change its user",
         );
     }
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let (data, config) = (dir.path(), dir.path().with_file_name("config.yaml"));
     let units = data.parent().unwrap();
     fs::set_permissions(units, fs::Permissions::from_mode(0o755)).unwrap();
@@ -163,7 +163,7 @@ fn doctor_prints_a_list_and_rejects_an_invalid_configuration() {
     let text = String::from_utf8(doctor().output().unwrap().stdout).unwrap();
     assert!(text.lines().any(|line| line.starts_with("advice   kernel")), "{text}");
     assert!(text.lines().last().unwrap().starts_with("problems: "), "{text}");
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let config = dir.path().with_file_name("config.yaml");
     fs::write(&config, "listen: {udp_prot: 1}\n").unwrap();
     let refused = doctor().arg("--config").arg(&config).output().unwrap();

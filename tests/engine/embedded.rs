@@ -13,8 +13,8 @@ use eventstream::storage::letters::LetterFilter;
 use eventstream::subscribe::{Delivered, Events, Item, SubscribeError, Subscription};
 use eventstream::worker::{EventView, Handler, Outcome, WindowView};
 use eventstream_support::process::capture;
-use eventstream_tests::client::PATIENCE;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::client::WAIT_TIMEOUT;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::local::config;
 use eventstream_tests::{binaries, ports};
 
@@ -24,12 +24,12 @@ fn publish(control: &Control, topic: &str, payloads: &[&str]) -> Vec<Status> {
         payloads.iter().map(|payload| publisher.publish(Message::new(topic, *payload)).unwrap()).collect();
     receipts
         .iter()
-        .map(|receipt| receipt.wait_for(PATIENCE).expect("an ack before the timeout").unwrap().status)
+        .map(|receipt| receipt.wait_for(WAIT_TIMEOUT).expect("an ack before the timeout").unwrap().status)
         .collect()
 }
 
 fn next(events: &mut Events) -> Delivered {
-    match events.next_within(PATIENCE).unwrap() {
+    match events.next_within(WAIT_TIMEOUT).unwrap() {
         Item::Event(event) => event,
         other => panic!("{other:?} instead of an event"),
     }
@@ -41,7 +41,7 @@ fn next_payload(events: &mut Events) -> String {
 
 #[test]
 fn the_example_resumes_from_its_position() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let run = || capture(Command::new(binaries::example("shop")).arg(dir.path())).unwrap();
     let wanted = "published: Durable \npublished: DeadLettered rejected\npublished: Durable \nbilled: 3 apples\nbilled: 1 pear\n";
     for _ in 0..2 {
@@ -52,7 +52,7 @@ fn the_example_resumes_from_its_position() {
 
 #[test]
 fn a_durable_subscription_keeps_unacknowledged_events() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = Engine::builder().config(config(&dir.storage("fsync: always"))).start().unwrap();
     let control = engine.control();
     let wanted = || Subscription::to("orders/#").durable("billing").from_earliest();
@@ -66,7 +66,7 @@ fn a_durable_subscription_keeps_unacknowledged_events() {
     let mut taken = control.events(wanted().take_over()).unwrap();
     assert_eq!([next_payload(&mut taken), next_payload(&mut taken)], ["2", "3"]);
     // The error follows any event that was already in flight.
-    let ended = std::iter::repeat_with(|| billing.next_within(PATIENCE)).find_map(Result::err);
+    let ended = std::iter::repeat_with(|| billing.next_within(WAIT_TIMEOUT)).find_map(Result::err);
     assert!(matches!(&ended, Some(SubscribeError::Refused { code, .. }) if code == "taken_over"), "{ended:?}");
     drop((billing, taken));
     assert!(engine.drain().ledger.balanced);
@@ -74,7 +74,7 @@ fn a_durable_subscription_keeps_unacknowledged_events() {
 
 #[test]
 fn members_of_a_group_share_events_and_reject_them() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = Engine::builder().config(config(&dir.storage("fsync: always"))).start().unwrap();
     let control = engine.control();
     let member = || control.events(Subscription::to("jobs").group("workers").max_in_flight(1)).unwrap();
@@ -93,7 +93,7 @@ fn members_of_a_group_share_events_and_reject_them() {
 
 #[test]
 fn a_subscription_begins_with_the_last_event_or_reads_one_stream() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let storage = dir.storage("fsync: always, streams: [{name: orders, topics: ['orders/#']}]");
     let engine = Engine::builder().config(config(&storage)).start().unwrap();
     let control = engine.control();
@@ -117,7 +117,7 @@ fn another_thread_ends_a_subscription() {
     let engine = Engine::builder().config(config("")).start().unwrap();
     let mut events = engine.control().events(Subscription::to("#")).unwrap();
     let handle = events.handle();
-    let waiting = std::thread::spawn(move || (events.next().is_none(), events.next_within(PATIENCE)));
+    let waiting = std::thread::spawn(move || (events.next().is_none(), events.next_within(WAIT_TIMEOUT)));
     handle.close();
     assert_eq!(waiting.join().unwrap(), (true, Err(SubscribeError::Ended)));
     assert!(engine.drain().ledger.balanced);
@@ -145,7 +145,7 @@ impl Handler for Strict {
 
 /// Waits for `count` dead letters, and returns their payloads and rejection messages.
 fn rejections(control: &Control, count: usize) -> BTreeMap<Vec<u8>, Option<String>> {
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     loop {
         let mut found = BTreeMap::new();
         let letters = control.dead_letters().expect("storage is configured");
@@ -164,7 +164,7 @@ fn rejections(control: &Control, count: usize) -> BTreeMap<Vec<u8>, Option<Strin
 
 #[test]
 fn the_text_of_a_rejection_is_in_the_dead_letter() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let windows =
         "topics: [{name: w, class: batch, window: {max_events: 2, max_ms: 20}}]\nretry: {backoff_initial_ms: 1}\n";
     let config = config(&(dir.storage("fsync: always") + windows));
@@ -193,7 +193,7 @@ fn an_embedded_publisher_fails_after_shutdown() {
     let report = engine.drain();
     assert!(report.ledger.balanced && report.ledger.acks.asked == 1);
     let refused =
-        publisher.publish(Message::new("t", "2")).unwrap().wait_for(PATIENCE).expect("an ack before the timeout");
+        publisher.publish(Message::new("t", "2")).unwrap().wait_for(WAIT_TIMEOUT).expect("an ack before the timeout");
     assert!(refused.is_err(), "{refused:?}");
 }
 

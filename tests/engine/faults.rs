@@ -6,14 +6,14 @@ use std::net::UdpSocket;
 use eventstream::fault::Stage;
 use eventstream::frame::Priority;
 use eventstream_tests::client::{event, publish};
-use eventstream_tests::engine_process::{Ended, Setup, count};
+use eventstream_tests::engine_process::{Exited, Setup, count};
 
 const OF_EACH: u64 = 1_000;
 /// Number of events to shed, below the capacity of the link to the dead letter queue.
 const SHED: u64 = 100;
 
 /// Sends events of every class through every stage, including the dead letter queue.
-fn run(fault: Option<&str>) -> Ended {
+fn run(fault: Option<&str>) -> Exited {
     let mut setup = Setup::default();
     if let Some(fault) = fault {
         setup = setup.environment("EVENTSTREAM_FAULT", fault);

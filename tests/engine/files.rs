@@ -9,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 use eventstream::config::Config;
 use eventstream_support::process::workspace_root;
 use eventstream_tests::binaries;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::forms::{same, windows_1252};
 
@@ -60,7 +60,7 @@ fn assert_exits(output: &Output, code: i32, says: &str) {
 
 #[test]
 fn configurations_are_read_in_every_form() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     fs::create_dir_all(dir.path()).unwrap();
     let path = dir.path().join("engine.yaml");
     let read = |name: &str| fs::read_to_string(workspace_root().join("configs").join(name)).unwrap();
@@ -82,7 +82,7 @@ fn configurations_are_read_in_every_form() {
 fn an_import_reads_every_form() {
     let lines = "{\"class\": \"batch\", \"topic\": \"größe\", \"payload\": \"b3Blbg==\", \"time_ns\": 7}\n\
                  {\"class\": \"transactional\", \"topic\": \"a/b\", \"payload_base64\": \"AAH/\", \"time_ns\": 8}\n";
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let mut exported = Vec::new();
     for (number, form) in same(lines).into_iter().enumerate() {
         let directory = dir.path().join(number.to_string());
@@ -117,7 +117,7 @@ fn payloads(engine: &Engine, topic: &str, count: usize) -> String {
 
 #[test]
 fn lines_are_sent_as_they_are_in_every_form() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = Setup::default().config(&dir.storage("fsync: always")).start();
     let lines = "Größe 7\n\n  zwei Worte \nletzte\n";
     for (number, form) in same(lines).into_iter().enumerate() {
@@ -140,7 +140,7 @@ fn lines_are_sent_as_they_are_in_every_form() {
 
 #[test]
 fn a_bad_line_does_not_lose_valid_lines() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = Setup::default().config(&dir.storage("fsync: always")).start();
     let event = |number: usize| format!("{{\"topic\": \"json\", \"payload\": \"{number}\"}}\n");
     let lines: String =
@@ -162,7 +162,7 @@ fn a_bad_line_does_not_lose_valid_lines() {
 
 #[test]
 fn command_output_is_valid_input_for_other_commands() {
-    let (dir, copy) = (DataFolder::new(), DataFolder::new());
+    let (dir, copy) = (DataDir::new(), DataDir::new());
     let engine = Setup::default().config(&dir.storage("fsync: always")).start();
     let lines = "{\"topic\": \"a/text\", \"payload\": \"open\", \"priority\": \"batch\"}\n\
                  {\"topic\": \"a/bytes\", \"payload_base64\": \"/wA=\", \"id\": \"000102030405060708090a0b0c0d0e0f\"}\n";
@@ -206,7 +206,7 @@ fn command_output_is_valid_input_for_other_commands() {
 
 #[test]
 fn a_repeated_import_stores_nothing_twice() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let directory = dir.path().to_str().unwrap().to_owned();
     let line = |number: usize| {
         format!("{{\"class\": \"batch\", \"topic\": \"t\", \"payload\": \"\", \"time_ns\": {}}}\n", number / 2 + 1)

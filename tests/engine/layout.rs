@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use eventstream_tests::blast::Blast;
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::veth::Veth;
 use eventstream_tests::{binaries, skipped};
@@ -46,7 +46,7 @@ fn threads_are_named_and_pinned_and_control_keeps_off_their_cpus() {
     let [first, .., last] = own[..] else { return skipped(TEST, "there is one CPU") };
     let engine = Setup::default().config(&format!("layout: {{mode: shared, cpus: [{last}]}}\n")).start();
     // A thread sets its name and affinity when it first runs, which may be after the engine is ready.
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let threads = loop {
         let threads: Vec<_> = threads(engine.pid()).into_iter().map(|(name, pid)| (name, cpus(pid))).collect();
         let is_confined = |(name, cpus): &(String, Vec<usize>)| name == "control" && !cpus.contains(&last);
@@ -108,7 +108,7 @@ fn napi_threads_run_where_the_layout_puts_them_and_only_as_long() {
     let killed = Setup::default().interface(&link.iface).config(&layout).start();
     assert!(!is_off());
     killed.kill();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !is_off() {
         assert!(Instant::now() < deadline, "a killed engine leaves the interface with NAPI threads");
         std::thread::sleep(Duration::from_millis(10));

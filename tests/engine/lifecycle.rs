@@ -8,8 +8,8 @@ use eventstream::frame::Priority;
 use eventstream_support::process::capture;
 use eventstream_support::testbed::LinkCounters;
 use eventstream_tests::blast::{Blast, Sent};
-use eventstream_tests::client::{PATIENCE, publish};
-use eventstream_tests::engine_process::{Ended, Engine, Setup, count};
+use eventstream_tests::client::{WAIT_TIMEOUT, publish};
+use eventstream_tests::engine_process::{Engine, Exited, Setup, count};
 use eventstream_tests::skipped;
 use eventstream_tests::veth::Veth;
 use libbpf_rs::ObjectBuilder;
@@ -67,12 +67,12 @@ impl Before {
         Self { report, link: link.counters().expect("the link exists") }
     }
 
-    fn since(&self, ended: &Ended, path: &str) -> u64 {
+    fn since(&self, ended: &Exited, path: &str) -> u64 {
         ended.count(path) - count(&self.report, path)
     }
 
     /// Asserts that every datagram either reached the XDP program or was counted as dropped by the link.
-    fn assert_arrived(&self, ended: &Ended, sent: Sent, link: &Veth) {
+    fn assert_arrived(&self, ended: &Exited, sent: Sent, link: &Veth) {
         let failed = lost_by_kernel(&ended.report) - lost_by_kernel(&self.report);
         let dropped = link.counters().expect("the link exists").dropped_since(&self.link, failed);
         let arrived = self.since(ended, "/datagrams/program_runs");
@@ -81,7 +81,7 @@ impl Before {
 }
 
 /// Asserts that all events of all consumed datagrams have completed.
-fn assert_handled(ended: &Ended) {
+fn assert_handled(ended: &Exited) {
     ended.assert_balanced();
     let taken = ended.count("/datagrams/consumed");
     assert_eq!((taken, taken * 23), (ended.count("/datagrams/parsed"), ended.count("/events/accepted")));
@@ -112,7 +112,7 @@ fn after_a_kill_the_same_command_works_again() {
     leave_a_program(&link.iface);
     // The second engine must get the queues despite the ongoing load and the leftover program.
     let engine = start(TEST, &link).expect("as before");
-    assert!(engine.heard("replaced XDP programs that a killed run had left attached", PATIENCE).is_some());
+    assert!(engine.wait_for_log("replaced XDP programs that a killed run had left attached", WAIT_TIMEOUT).is_some());
     unheeded.stop();
     let before = Before::now(&engine, &link);
     let load = load(&engine, &link, 10);
@@ -152,7 +152,7 @@ fn a_deleted_interface_is_logged_and_tcp_keeps_working() {
     wait_for_datagrams(&engine, 1_000);
     capture(Command::new("ip").args(["link", "delete", &link.iface])).unwrap();
     let deleted = Instant::now();
-    let logged_at = engine.heard("the interface is gone", PATIENCE).expect("the log message");
+    let logged_at = engine.wait_for_log("the interface is gone", WAIT_TIMEOUT).expect("the log message");
     assert!(logged_at.saturating_duration_since(deleted) <= Duration::from_secs(2));
     drop(load); // the peer interface is gone too
     let modes = engine.modes();
@@ -183,7 +183,7 @@ fn an_interface_that_comes_back_from_a_container_is_steered_again() {
     let first = first.stop();
     let ip = |arguments: &[&str]| capture(Command::new("ip").args(arguments)).unwrap();
     ip(&["link", "set", &link.iface, "netns", &link.namespace]);
-    assert!(engine.heard("the interface is gone", PATIENCE).is_some());
+    assert!(engine.wait_for_log("the interface is gone", WAIT_TIMEOUT).is_some());
     let there: Value =
         serde_json::from_str(&ip(&["-netns", &link.namespace, "-json", "link", "show", &link.iface])).unwrap();
     assert!(there[0]["xdp"].is_null(), "the program stays behind in the container: {there}");
@@ -223,7 +223,7 @@ fn queues_that_come_later_are_named_and_lose_nothing() {
     }
     assert_eq!(engine.modes().len(), 1);
     set_queues("2");
-    assert!(engine.heard("new receive queues", PATIENCE).is_some());
+    assert!(engine.wait_for_log("new receive queues", WAIT_TIMEOUT).is_some());
     assert_eq!(engine.modes()[1].0, "socket");
     let sent =
         Blast::packets(&link, engine.udp_port(), "afxdp --datagram-rate 2k --seconds 1 --queues 0:50,1:50").finish();
@@ -264,7 +264,7 @@ fn a_detached_xdp_program_is_reattached_under_load() {
         detach_program(&link.iface);
         engine.wait_until("steering", |_| program_link(&link.iface).is_some());
     }
-    assert!(engine.heard("AF_XDP serves the interface again", PATIENCE).is_some());
+    assert!(engine.wait_for_log("AF_XDP serves the interface again", WAIT_TIMEOUT).is_some());
     wait_for_datagrams(&engine, 1_000);
     load.stop();
     let ended = engine.drain();

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use eventstream::frame::Priority;
 use eventstream_support::process::find_program;
 use eventstream_tests::client::{event, publish};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count};
 use eventstream_tests::publisher::Publisher;
 use eventstream_tests::skipped;
@@ -37,7 +37,7 @@ fn idle_clients(engine: &Engine) -> Vec<TcpStream> {
 
 #[test]
 fn idle_clients_leave_descriptors_to_the_event_log_and_to_operators() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let config = dir.storage("fsync: always, segment_bytes: 1048576") + "limits: {frame_bytes: 65536}\n";
     let engine = with_descriptors("-n").config(&config).start();
     let mut publisher = Publisher::new(1, 0, &["log/a"]);

@@ -1,7 +1,7 @@
 //! Nothing is lost at a sustainable rate, and every loss at a higher rate is counted.
 
 use eventstream_tests::blast::{Blast, Sent};
-use eventstream_tests::engine_process::{Ended, Engine, Setup, sum};
+use eventstream_tests::engine_process::{Engine, Exited, Setup, sum};
 use eventstream_tests::skipped;
 use eventstream_tests::veth::{self, Veth};
 
@@ -23,7 +23,7 @@ fn start(test: &str, link: &Veth, config: &str) -> Option<Engine> {
 }
 
 /// Asserts that every event was handled, apart from exactly `duplicates` duplicates.
-fn assert_nothing_lost(ended: &Ended, sent: Sent, duplicates: u64) {
+fn assert_nothing_lost(ended: &Exited, sent: Sent, duplicates: u64) {
     ended.assert_balanced();
     let ledger = &ended.report["ledger"];
     assert!(sent.events > 0 && sent.link_dropped == 0, "{sent:?}");

@@ -1,7 +1,7 @@
 //! Engine logging: text and JSON formats, per-module levels that can change at run time, and rate limiting to one
 //! repeat per minute.
 
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::http::put_as;
 use eventstream_tests::users::Users;
@@ -63,11 +63,11 @@ fn a_reload_changes_levels_and_format() {
     engine.rewrite_config("log: {level: 'warn, engine=info'}\n");
     assert_eq!(engine.ask(&["reload"]).trim(), "configuration reloaded");
     engine.set_state("dropping");
-    assert!(engine.heard("to=\"dropping\"", PATIENCE).is_some());
+    assert!(engine.wait_for_log("to=\"dropping\"", WAIT_TIMEOUT).is_some());
     engine.rewrite_config("log: {level: 'warn, engine=info', format: json}\n");
     engine.ask(&["reload"]);
     engine.set_state("emergency");
-    assert!(engine.heard("\"to\":\"emergency\"", PATIENCE).is_some());
+    assert!(engine.wait_for_log("\"to\":\"emergency\"", WAIT_TIMEOUT).is_some());
     assert_eq!(changes(&engine.log()), 1, "{:#?}", engine.log());
     engine.drain().assert_balanced();
 }
@@ -87,7 +87,7 @@ fn authorized_users_can_change_levels_over_http() {
     assert_eq!(changes(&engine.log()), 0);
     assert_eq!(put("warn,engine=info\n", Some(&operator)).body, "warn, engine=info\n");
     engine.set_state("dropping");
-    assert!(engine.heard("to=\"dropping\"", PATIENCE).is_some());
+    assert!(engine.wait_for_log("to=\"dropping\"", WAIT_TIMEOUT).is_some());
     // A reload restores the levels from the configuration file.
     engine.ask(&["reload"]);
     engine.set_state("running");

@@ -3,8 +3,8 @@
 
 use std::sync::atomic::AtomicBool;
 
-use eventstream_tests::client::PATIENCE;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::client::WAIT_TIMEOUT;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::publisher::Publisher;
 
@@ -23,7 +23,11 @@ fn with(stream: &str, place: &str) -> Setup {
 fn without_standard_output_there_is_no_status_line_and_nothing_else_is_missing() {
     for (place, why) in [(FULL, "No space left"), (GONE, "Broken pipe"), (UNREAD, "nobody reads it")] {
         let engine = with("1", place).with_status_line().launch();
-        assert!(engine.heard("the engine runs on without it", PATIENCE).is_some(), "{place}: {:?}", engine.log());
+        assert!(
+            engine.wait_for_log("the engine runs on without it", WAIT_TIMEOUT).is_some(),
+            "{place}: {:?}",
+            engine.log()
+        );
         assert!(engine.log().iter().any(|line| line.contains(why)), "{place}: {:?}", engine.log());
         engine.set_state("paused");
         engine.set_state("running");
@@ -35,7 +39,7 @@ fn without_standard_output_there_is_no_status_line_and_nothing_else_is_missing()
 #[test]
 fn without_standard_error_log_lines_are_lost_and_nothing_else() {
     for place in [FULL, UNREAD] {
-        let mut dir = DataFolder::new();
+        let mut dir = DataDir::new();
         let engine = with("2", place)
             .config(&dir.storage("fsync: always"))
             .environment("EVENTSTREAM_DISK_FAULT", &dir.next_run())

@@ -29,7 +29,7 @@ const DWELL: Duration = Duration::from_millis(1_800);
 /// Upper bound of the latency histogram, in nanoseconds.
 const AGE_MAX_NS: u64 = 60_000_000_000;
 /// Time without progress after which a test fails.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the load duration. For a longer run, set `OVERLOAD_SECONDS=30`.
 fn seconds() -> u64 {
@@ -87,7 +87,7 @@ fn wait_for(control: &Control, what: &str, done: impl Fn(&Report) -> bool) -> Du
         if done(&report) {
             return began.elapsed();
         }
-        assert!(began.elapsed() < PATIENCE, "timed out waiting for {what}; {}, {:#?}", report.state, report.depths);
+        assert!(began.elapsed() < WAIT_TIMEOUT, "timed out waiting for {what}; {}, {:#?}", report.state, report.depths);
         std::thread::sleep(Duration::from_millis(20));
     }
 }

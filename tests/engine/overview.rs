@@ -10,9 +10,9 @@ use eventstream::engine::Engine;
 use eventstream::frame::{Class, FrameHeader, Priority};
 use eventstream::worker::Outcome;
 use eventstream_tests::blast::Blast;
-use eventstream_tests::client::{PATIENCE, publish};
+use eventstream_tests::client::{WAIT_TIMEOUT, publish};
 use eventstream_tests::consumer::Consumer;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine as EngineProcess, Setup};
 use eventstream_tests::handler::FnHandler;
 use eventstream_tests::http;
@@ -23,7 +23,7 @@ use serde_json::json;
 
 /// Polls `top --once` until its output contains `text`.
 fn wait_for(engine: &EngineProcess, text: &str) -> String {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let screen = engine.ask(&["top", "--once"]);
         if screen.contains(text) {
@@ -35,7 +35,7 @@ fn wait_for(engine: &EngineProcess, text: &str) -> String {
 
 /// Polls `/overview`, which keeps history between requests, until it contains `text`.
 fn wait_for_overview(engine: &EngineProcess, text: &str) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let overview = http::get(engine.http_port(), "/overview").unwrap().body;
         if overview.contains(text) {
@@ -92,7 +92,7 @@ fn the_screen_of_a_healthy_engine_shows_its_traffic() {
 
 #[test]
 fn a_full_disk_is_named() {
-    let mut dir = DataFolder::new();
+    let mut dir = DataDir::new();
     let config = dir.storage("fsync: always, buffer_bytes: 2097152");
     let engine = Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &dir.next_run()).start();
     dir.fault("write=ENOSPC");
@@ -106,7 +106,7 @@ fn a_full_disk_is_named() {
 
 #[test]
 fn a_consumer_that_hangs_is_named() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = Setup::default().with_http().config(&dir.storage("fsync: always")).start();
     let wanted = json!({"sub": 1, "filter": "#", "group": "billing", "start": "earliest", "ack_wait_ms": 300_000});
     let mut consumer = Consumer::subscribed(engine.tcp_port(), wanted);
@@ -176,7 +176,7 @@ fn a_slow_handler_is_named() {
     let control = engine.control();
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let event = datagram(&FrameHeader::new(Priority::Medium), "t", b"payload");
-    let (mut watcher, deadline, mut sent) = (Watcher::default(), Instant::now() + PATIENCE, 0);
+    let (mut watcher, deadline, mut sent) = (Watcher::default(), Instant::now() + WAIT_TIMEOUT, 0);
     loop {
         for _ in 0..200 {
             socket.send_to(&event, ("127.0.0.1", control.ports().udp)).unwrap();

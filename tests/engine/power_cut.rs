@@ -1,9 +1,9 @@
 //! Simulates a power cut on the data directory of an engine that has exited.
 
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 
 /// Discards a random part of what the last run wrote and did not sync. Returns the number of files that changed.
-pub fn power_cut(dir: &DataFolder, seed: u64) -> usize {
+pub fn power_cut(dir: &DataDir, seed: u64) -> usize {
     if !dir.journal().exists() {
         return 0; // the engine had not written anything yet
     }

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use eventstream::frame::Priority;
-use eventstream_tests::client::{PATIENCE, publish};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::client::{WAIT_TIMEOUT, publish};
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::http::{self, Answer};
 use eventstream_tests::users::Users;
@@ -12,7 +12,7 @@ use serde_json::Value;
 
 /// Polls `/readyz` until it reports exactly `reasons`, and checks that `/livez` succeeds throughout.
 fn wait_for(port: u16, reasons: &[&str]) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let Answer { status, body } = http::get(port, "/readyz").unwrap();
         let reported: Value = serde_json::from_str(&body).unwrap();
@@ -29,7 +29,7 @@ fn wait_for(port: u16, reasons: &[&str]) {
 }
 
 /// Returns a setup with the smallest log buffers, which fill up quickly.
-fn set_up(dir: &mut DataFolder) -> Setup {
+fn set_up(dir: &mut DataDir) -> Setup {
     let config = dir.storage("fsync: always, buffer_bytes: 2097152");
     Setup::default().with_http().config(&config).environment("EVENTSTREAM_DISK_FAULT", &dir.next_run())
 }
@@ -58,7 +58,7 @@ fn a_probe_without_a_token_learns_only_whether_the_engine_is_ready() {
 
 #[test]
 fn an_engine_whose_disk_is_full_or_hangs_is_not_ready() {
-    let mut dir = DataFolder::new();
+    let mut dir = DataDir::new();
     let engine = set_up(&mut dir).start();
     dir.fault("write=ENOSPC");
     publish(engine.tcp_port(), Priority::Medium, 10);
@@ -78,7 +78,7 @@ fn an_engine_whose_disk_is_full_or_hangs_is_not_ready() {
 
 #[test]
 fn a_draining_engine_is_not_ready() {
-    let mut dir = DataFolder::new();
+    let mut dir = DataDir::new();
     let engine = set_up(&mut dir).start();
     let port = engine.http_port();
     // Make the drain take at least a second.

@@ -10,7 +10,7 @@ use eventstream::control::State;
 use eventstream::engine::{Control, Engine};
 use eventstream::frame::{FrameHeader, Priority, encode};
 use eventstream::runtime::clock::unix_now;
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::local;
 
 const SMALL: &str = "limits: {frame_bytes: 65536}\ntcp: {large_slots: 1, slots: 16}\n";
@@ -22,7 +22,7 @@ fn start(more: &str) -> Engine {
 fn wait_for(control: &Control, what: &str, mut done: impl FnMut(&Control) -> bool) {
     let started = Instant::now();
     while !done(control) {
-        assert!(started.elapsed() < PATIENCE, "{what}: {:#?}", control.ledger());
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{what}: {:#?}", control.ledger());
         std::thread::sleep(Duration::from_millis(1));
     }
 }

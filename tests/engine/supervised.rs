@@ -8,8 +8,8 @@ use std::process::Command;
 
 use eventstream::frame::Priority;
 use eventstream_tests::binaries;
-use eventstream_tests::client::{PATIENCE, publish};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::client::{WAIT_TIMEOUT, publish};
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::held::Held;
 use eventstream_tests::supervisor::Supervisor;
@@ -60,7 +60,7 @@ fn a_failed_start_has_error_priority_and_is_retried_only_if_that_can_help() {
     let setting = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).expect(key);
     let final_code: i32 = setting("RestartPreventExitStatus=").parse().unwrap();
     let (variable, value) = setting("Environment=").split_once('=').unwrap();
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let [config, journal] = ["config.yaml", "journal"].map(|name| dir.path().with_file_name(name));
     let start = |program: &std::path::Path, verb: &str, text: &str, value: &str| {
         fs::write(&config, text).unwrap();
@@ -89,12 +89,12 @@ fn a_supervisor_that_reads_nothing_or_is_gone_costs_nothing() {
     let supervisor = Supervisor::new();
     // Ping so often that the supervisor's socket fills up quickly.
     let engine = setup(&supervisor).environment("WATCHDOG_USEC", "2000").start();
-    assert!(engine.heard("cannot tell the supervisor", PATIENCE).is_some());
+    assert!(engine.wait_for_log("cannot tell the supervisor", WAIT_TIMEOUT).is_some());
     publish(engine.tcp_port(), Priority::Medium, 10);
     engine.drain().assert_balanced();
     drop(supervisor);
     let engine = Setup::default().environment("NOTIFY_SOCKET", "/nonexistent/notify").start();
-    assert!(engine.heard("/nonexistent/notify", PATIENCE).is_some());
+    assert!(engine.wait_for_log("/nonexistent/notify", WAIT_TIMEOUT).is_some());
     publish(engine.tcp_port(), Priority::Medium, 10);
     engine.drain().assert_balanced();
 }

@@ -4,7 +4,7 @@
 use std::process::{Command, Output};
 
 use eventstream_tests::binaries;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
 
 fn eventstream(arguments: &[&str]) -> Output {
@@ -47,7 +47,7 @@ fn commands_reach_the_engine_without_its_variables_and_despite_a_typo() {
 
 #[test]
 fn senders_text_is_escaped_on_a_terminal_and_raw_in_a_pipe() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = Setup::default().config(&dir.storage("fsync: always")).start();
     let address = format!("127.0.0.1:{}", engine.tcp_port());
     let (topic, payload) = ("a/\x1b[1m", "one\x1b[2J\ntwo\u{9b}");

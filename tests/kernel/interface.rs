@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use eventstream::frame::Priority;
 use eventstream_support::process::capture;
-use eventstream_tests::client::{PATIENCE, event};
+use eventstream_tests::client::{WAIT_TIMEOUT, event};
 use eventstream_tests::engine_process::{Engine, Setup, count};
 
 use crate::link::{ENGINE, SENDER, ip, with_host};
@@ -16,7 +16,7 @@ use crate::link::{ENGINE, SENDER, ip, with_host};
 const WITH_SYSFS: [&str; 6] = ["unshare", "--mount", "sh", "-c", "mount -t sysfs sysfs /sys && exec \"$@\"", "sh"];
 
 fn assert_logged(engine: &Engine, text: &str) {
-    assert!(engine.heard(text, PATIENCE).is_some(), "no `{text}` in {:#?}", engine.log());
+    assert!(engine.wait_for_log(text, WAIT_TIMEOUT).is_some(), "no `{text}` in {:#?}", engine.log());
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn packets_are_counted_on_queues_that_come_and_go() {
 }
 
 fn wait_until_not_threaded(interface: &str) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while is_threaded(interface) {
         assert!(Instant::now() < deadline, "{interface} still has threaded NAPI");
         std::thread::sleep(Duration::from_millis(10));

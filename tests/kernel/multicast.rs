@@ -5,8 +5,8 @@
 use std::net::{IpAddr, UdpSocket};
 
 use eventstream::frame::Priority;
-use eventstream_tests::client::{PATIENCE, event};
-use eventstream_tests::engine_process::{Ended, Engine, Setup};
+use eventstream_tests::client::{WAIT_TIMEOUT, event};
+use eventstream_tests::engine_process::{Engine, Exited, Setup};
 use eventstream_tests::subscriber::Subscriber;
 use rustix::net::{netdevice, sockopt};
 
@@ -112,7 +112,7 @@ impl<'a> Run<'a> {
     }
 
     /// Stops the engine, and checks that nothing else has arrived.
-    fn finish(self) -> Ended {
+    fn finish(self) -> Exited {
         drop(self.subscriber);
         let ended = self.engine.drain();
         ended.assert_balanced();
@@ -239,7 +239,7 @@ fn groups_are_rejoined_when_their_interface_returns() {
         run.check(&cases);
         ip("link del engine-b").unwrap();
         run.engine.wait_until("the failure", |report| failures(report) == 2);
-        assert!(run.engine.heard("cannot join the multicast group 239.0.0.1", PATIENCE).is_some());
+        assert!(run.engine.wait_for_log("cannot join the multicast group 239.0.0.1", WAIT_TIMEOUT).is_some());
         let top = run.engine.ask(&["top", "--once"]);
         assert!(top.contains("Multicast groups are not joined: 2"), "{top}");
         add_link_b(link);

@@ -9,7 +9,7 @@ use eventstream_support::process;
 use eventstream_support::testbed::Link;
 use serde_json::Value;
 
-use crate::client::PATIENCE;
+use crate::client::WAIT_TIMEOUT;
 
 /// A running load generator.
 pub struct Blast {
@@ -59,7 +59,7 @@ impl Blast {
 
     /// Sends datagrams or streams over loopback.
     pub fn local(port: u16, arguments: &str) -> Self {
-        let command = process::bound_to_us(crate::binaries::blast());
+        let command = process::child_command(crate::binaries::blast());
         Self::start(command, &format!("{arguments} --dst 127.0.0.1 --port {port}"))
     }
 
@@ -71,7 +71,7 @@ impl Blast {
 
     /// Stops the generator early and returns its counts.
     pub fn stop(mut self) -> Sent {
-        process::terminate(&mut self.child, PATIENCE).expect("the child can be waited for");
+        process::terminate(&mut self.child, WAIT_TIMEOUT).expect("the child can be waited for");
         self.finish()
     }
 

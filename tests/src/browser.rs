@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::LazyLock;
 
 use eventstream_support::debian::Suite;
-use eventstream_support::process::bound_to_us;
+use eventstream_support::process::child_command;
 
 /// Returns the directory that contains the browser, or the reason why it is unavailable.
 fn dir() -> Result<&'static Path, &'static str> {
@@ -22,7 +22,7 @@ pub fn command(profile: &Path) -> Result<Command, &'static str> {
     let dir = dir()?;
     let libraries = dir.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
     let libraries = std::env::join_paths([libraries.join("pulseaudio"), libraries]).map_err(|_| "a `:` in its path")?;
-    let mut command = bound_to_us(dir.join("usr/lib/chromium/chromium"));
+    let mut command = child_command(dir.join("usr/lib/chromium/chromium"));
     command.env("LD_LIBRARY_PATH", libraries).arg(format!("--user-data-dir={}", profile.display()));
     command.args(["--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--no-proxy-server"]);
     command.args(["--disable-background-networking", "--disable-component-update", "--disable-sync"]);

@@ -8,7 +8,7 @@ use eventstream::frame::{FrameHeader, Priority, encode};
 use serde_json::Value;
 
 /// Timeout for operations that should succeed. Only a failing test waits this long.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn connect(port: u16) -> TcpStream {
     try_connect(port).expect("the engine listens")
@@ -17,7 +17,7 @@ pub fn connect(port: u16) -> TcpStream {
 /// Like [`connect`], but returns an error if the engine is down.
 pub fn try_connect(port: u16) -> std::io::Result<TcpStream> {
     let stream = TcpStream::connect(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     Ok(stream)
 }
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use eventstream::frame::{FrameHeader, Priority, encode};
 use serde_json::{Value, json};
 
-use crate::client::PATIENCE;
-use crate::subscriber::{self, Heard};
+use crate::client::WAIT_TIMEOUT;
+use crate::subscriber::{self, Incoming};
 
 /// A delivered event.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl Consumer {
     /// Like [`connect`](Self::connect), but returns an error if the engine is down.
     pub fn try_connect(port: u16) -> io::Result<Self> {
         let stream = TcpStream::connect(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         let reader = BufReader::new(stream.try_clone()?);
         Ok(Self { stream, reader, early: VecDeque::new() })
     }
@@ -138,7 +138,7 @@ impl Consumer {
     pub fn is_silent(&mut self, time: Duration) -> bool {
         self.stream.set_read_timeout(Some(time)).expect("a timeout above zero");
         let silent = self.early.is_empty() && self.reader.buffer().is_empty() && self.stream.peek(&mut [0]).is_err();
-        self.stream.set_read_timeout(Some(PATIENCE)).expect("a timeout above zero");
+        self.stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout above zero");
         silent
     }
 
@@ -151,11 +151,11 @@ impl Consumer {
     }
 }
 
-impl From<Heard> for Received {
-    fn from(heard: Heard) -> Self {
+impl From<Incoming> for Received {
+    fn from(heard: Incoming) -> Self {
         match heard {
-            Heard::Said(topic, payload) => Self::Control(topic, payload),
-            Heard::Event(event) => {
+            Incoming::Control(topic, payload) => Self::Control(topic, payload),
+            Incoming::Event(event) => {
                 let id = event.id.map_or(0, |id| u128::from_be_bytes(id) as u64);
                 let subscriber::Delivered { sub, delivery, epoch, offset, topic, payload, .. } = event;
                 Self::Event(Delivered { sub, delivery, epoch, offset, id, topic, payload })

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use crate::publisher::payload_of;
 
 /// A temporary directory that holds the data directory and the fault injection files. Deleted on drop.
-pub struct DataFolder {
+pub struct DataDir {
     root: TempDir,
     runs: u32,
     faults: u32,
@@ -26,7 +26,7 @@ pub struct Logged {
     pub class: Class,
 }
 
-impl DataFolder {
+impl DataDir {
     pub fn new() -> Self {
         Self { root: TempDir::new().expect("a temporary directory"), runs: 0, faults: 0 }
     }
@@ -94,7 +94,7 @@ fn read(directory: &Path, trust: Trust) -> (Vec<Logged>, Findings) {
     (records, findings)
 }
 
-impl Default for DataFolder {
+impl Default for DataDir {
     fn default() -> Self {
         Self::new()
     }

@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::client::PATIENCE;
+use crate::client::WAIT_TIMEOUT;
 
 /// Settings for starting an engine.
 pub struct Setup {
@@ -42,7 +42,7 @@ pub struct Engine {
 }
 
 /// The result of an engine process that has exited.
-pub struct Ended {
+pub struct Exited {
     pub status: ExitStatus,
     pub report: Value,
     /// Lines that the engine wrote to stderr.
@@ -144,7 +144,7 @@ impl Setup {
     pub fn start(&self) -> Engine {
         let mut engine = self.launch();
         // Startup can be very slow in an emulated machine that is being flooded on a busy host.
-        let ready = engine.output.wait_for("READY ", 4 * PATIENCE);
+        let ready = engine.output.wait_for("READY ", 4 * WAIT_TIMEOUT);
         engine.ready = ready.unwrap_or_else(|| panic!("the engine is not ready; its log: {:#?}", engine.log.lines())).0;
         engine
     }
@@ -168,7 +168,7 @@ impl Setup {
             None => (self.binary.as_os_str(), &[][..]),
             Some((wrapper, arguments)) => (wrapper.as_ref(), arguments),
         };
-        let mut command = process::bound_to_us(program);
+        let mut command = process::child_command(program);
         command.args(arguments);
         if !self.wrapper.is_empty() {
             command.arg(&self.binary);
@@ -249,7 +249,7 @@ impl Engine {
 
     /// Polls the report until `done` returns true, and returns that report.
     pub fn wait_until(&self, what: &str, done: impl Fn(&Value) -> bool) -> Value {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let status = self.status();
             if done(&status) {
@@ -269,7 +269,7 @@ impl Engine {
     }
 
     /// Waits for `text` to appear on stderr, and returns when it appeared.
-    pub fn heard(&self, text: &str, within: Duration) -> Option<Instant> {
+    pub fn wait_for_log(&self, text: &str, within: Duration) -> Option<Instant> {
         self.log.wait_for(text, within).map(|(_, at)| at)
     }
 
@@ -300,19 +300,19 @@ impl Engine {
     }
 
     /// Sends SIGTERM and waits for the engine to exit. Returns its status, report and log.
-    pub fn drain(mut self) -> Ended {
-        let status = process::terminate(&mut self.child, PATIENCE).expect("the child can be waited for");
+    pub fn drain(mut self) -> Exited {
+        let status = process::terminate(&mut self.child, WAIT_TIMEOUT).expect("the child can be waited for");
         self.output.join();
         self.log.join();
         let path = self.dir.path().join("report.json");
         let text = fs::read_to_string(path).unwrap_or_else(|error| panic!("{status}, {error}: {:?}", self.log.lines()));
         let report = serde_json::from_str(&text).expect("the report is JSON");
-        Ended { status, report, log: self.log.lines() }
+        Exited { status, report, log: self.log.lines() }
     }
 
     /// Waits for an engine that fails to start. Returns its exit status and last log line.
     pub fn refused(mut self) -> (ExitStatus, String) {
-        let status = process::wait(&mut self.child, Instant::now() + PATIENCE, None)
+        let status = process::wait(&mut self.child, Instant::now() + WAIT_TIMEOUT, None)
             .expect("the child can be waited for")
             .expect("the engine exits");
         self.log.join();
@@ -336,7 +336,7 @@ impl Drop for Engine {
     }
 }
 
-impl Ended {
+impl Exited {
     /// Returns the ledger counter at `path`, such as `/events/accepted`, or 0 if it is absent.
     pub fn count(&self, path: &str) -> u64 {
         count(&self.report, path)

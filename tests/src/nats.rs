@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::Child;
 
 use eventstream_support::debian::Suite;
-use eventstream_support::process::{bound_to_us, find_program};
+use eventstream_support::process::{child_command, find_program};
 
-use crate::data_folder::DataFolder;
+use crate::data_folder::DataDir;
 
 pub struct NatsServer {
     program: PathBuf,
-    dir: DataFolder,
+    dir: DataDir,
     port: u16,
     process: Child,
 }
@@ -24,14 +24,14 @@ fn program() -> eventstream_support::Result<PathBuf> {
 }
 
 fn serve(program: &Path, dir: &Path, port: u16) -> Child {
-    let mut server = bound_to_us(program);
+    let mut server = child_command(program);
     server.args(["-js", "-a", "127.0.0.1", "-l", "/dev/null", "-p", &port.to_string(), "-sd"]).arg(dir);
     server.spawn().unwrap()
 }
 
 impl NatsServer {
     pub fn start() -> eventstream_support::Result<Self> {
-        let (program, dir) = (program()?, DataFolder::new());
+        let (program, dir) = (program()?, DataDir::new());
         let port = crate::ports::reserved();
         let process = serve(&program, &dir.path(), port);
         Ok(Self { program, dir, port, process })

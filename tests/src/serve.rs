@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::process::{Child, ExitStatus, Stdio};
 use std::time::Duration;
 
-use eventstream_support::process::bound_to_us;
+use eventstream_support::process::child_command;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::binaries;
 use crate::engine_process::Engine;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Gateway {
     child: Child,
@@ -60,7 +60,7 @@ impl Gateway {
             "engine: {{address: '127.0.0.1:{port}'{engine_keys}}}\nlisten: {{address: '127.0.0.1:0'{listen_keys}}}\n{config}\n"
         );
         std::fs::write(&file, text).unwrap();
-        let mut command = bound_to_us(binaries::gateway());
+        let mut command = child_command(binaries::gateway());
         let mut child = command.args(["serve", "--config"]).arg(&file).stdout(Stdio::piped()).spawn().unwrap();
         let mut ready = String::new();
         BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut ready).unwrap();
@@ -97,7 +97,7 @@ impl Gateway {
     pub fn post_with(&self, path: &str, body: &str, headers: &[(&str, &str)]) -> Answer {
         // Ignore any proxy configured in the environment.
         let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false);
-        let agent: ureq::Agent = config.timeout_global(Some(PATIENCE)).build().into();
+        let agent: ureq::Agent = config.timeout_global(Some(WAIT_TIMEOUT)).build().into();
         let request =
             headers.iter().fold(agent.post(self.url(path)), |request, (name, value)| request.header(*name, *value));
         let mut response = request.send(body).unwrap();
@@ -107,7 +107,7 @@ impl Gateway {
     /// Sends a GET request. Returns the response head and a reader for the body.
     pub fn get(&self, path: &str, headers: &[(&str, &str)]) -> (String, BufReader<TcpStream>) {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         // HTTP/1.0 avoids chunked encoding.
         let request = format!("GET {path} HTTP/1.0\r\n{headers}\r\n");

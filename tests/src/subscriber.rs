@@ -40,17 +40,17 @@ impl Delivered {
 
 /// A frame received from the engine.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Heard {
+pub enum Incoming {
     Event(Delivered),
     /// A control frame's topic and payload.
-    Said(String, Value),
+    Control(String, Value),
 }
 
-impl Heard {
+impl Incoming {
     pub fn event(self) -> Delivered {
         match self {
             Self::Event(event) => event,
-            Self::Said(topic, payload) => panic!("expected an event, got {topic} {payload}"),
+            Self::Control(topic, payload) => panic!("expected an event, got {topic} {payload}"),
         }
     }
 }
@@ -82,8 +82,8 @@ impl Subscriber {
     /// Subscribes and waits for the confirmation.
     pub fn subscribe(&mut self, payload: &str) {
         self.ask("$esc/subscribe", payload);
-        match self.hear() {
-            Some(Heard::Said(topic, _)) if topic == "$esc/ok" => {}
+        match self.receive() {
+            Some(Incoming::Control(topic, _)) if topic == "$esc/ok" => {}
             other => panic!("{payload}: {other:?}"),
         }
     }
@@ -109,8 +109,8 @@ impl Subscriber {
     /// Sends a subscription request that must fail, and returns the error code.
     pub fn refused(&mut self, payload: &str) -> String {
         self.ask("$esc/subscribe", payload);
-        match self.hear() {
-            Some(Heard::Said(topic, error)) if topic == "$esc/error" => {
+        match self.receive() {
+            Some(Incoming::Control(topic, error)) if topic == "$esc/error" => {
                 error["code"].as_str().expect("a code").to_owned()
             }
             other => panic!("{payload}: {other:?}"),
@@ -118,13 +118,13 @@ impl Subscriber {
     }
 
     /// Waits for the next frame. Returns `None` if the engine has closed the connection.
-    pub fn hear(&mut self) -> Option<Heard> {
+    pub fn receive(&mut self) -> Option<Incoming> {
         self.try_next().expect("a frame arrives before the timeout")
     }
 
     /// Returns the next event. Panics on any other frame.
     pub fn event(&mut self) -> Delivered {
-        self.hear().expect("an open connection").event()
+        self.receive().expect("an open connection").event()
     }
 
     /// Reads `count` events.
@@ -133,17 +133,17 @@ impl Subscriber {
     }
 
     /// Reads frames until none arrives within the timeout.
-    pub fn read_until_idle(&mut self, timeout: Duration) -> Vec<Heard> {
+    pub fn read_until_idle(&mut self, timeout: Duration) -> Vec<Incoming> {
         self.stream.set_read_timeout(Some(timeout)).expect("a timeout above zero");
         let mut heard = Vec::new();
         while let Ok(Some(next)) = self.try_next() {
             heard.push(next);
         }
-        self.stream.set_read_timeout(Some(crate::client::PATIENCE)).expect("a timeout above zero");
+        self.stream.set_read_timeout(Some(crate::client::WAIT_TIMEOUT)).expect("a timeout above zero");
         heard
     }
 
-    fn try_next(&mut self) -> std::io::Result<Option<Heard>> {
+    fn try_next(&mut self) -> std::io::Result<Option<Incoming>> {
         let mut length = [0; 4];
         let mut body = Vec::new();
         let read = self.answers.read_exact(&mut length).and_then(|()| {
@@ -159,7 +159,7 @@ impl Subscriber {
 }
 
 /// Parses a frame from the engine. `body` is the data after the length field.
-pub fn parse(body: &[u8]) -> Heard {
+pub fn parse(body: &[u8]) -> Incoming {
     let (flags, topic_bytes) = (body[0], usize::from(u16::from_be_bytes([body[1], body[2]])));
     let mut rest = &body[3..];
     let mut take = |count: usize| {
@@ -174,11 +174,11 @@ pub fn parse(body: &[u8]) -> Heard {
     let own = (flags & FLAG_DELIVERY != 0).then(|| take(DELIVERY_BYTES));
     let topic = String::from_utf8(take(topic_bytes).to_vec()).expect("topics are UTF-8");
     let Some(own) = own else {
-        return Heard::Said(topic, serde_json::from_slice(rest).expect("control payloads are JSON"));
+        return Incoming::Control(topic, serde_json::from_slice(rest).expect("control payloads are JSON"));
     };
     let word = |at: usize| u32::from_be_bytes(own[at..at + 4].try_into().expect("four bytes"));
     let long = |at: usize| u64::from_be_bytes(own[at..at + 8].try_into().expect("eight bytes"));
-    Heard::Event(Delivered {
+    Incoming::Event(Delivered {
         sub: word(0),
         class: own[4],
         delivery: own[5],

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use tempfile::TempDir;
 
-use crate::client::PATIENCE;
+use crate::client::WAIT_TIMEOUT;
 
 pub struct Supervisor {
     socket: UnixDatagram,
@@ -33,7 +33,7 @@ impl Supervisor {
     fn bind(path: PathBuf, directory: Option<TempDir>) -> Self {
         let socket = UnixDatagram::bind(&path).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o777)).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         Self { socket, path, _directory: directory }
     }
 
@@ -57,7 +57,7 @@ impl Supervisor {
 
     /// Waits for a message that contains `text`.
     pub fn wait_for(&self, text: &str) -> String {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let message = self.next();
             if message.contains(text) {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use eventstream::frame::Priority;
 use eventstream_support::process::capture;
-use eventstream_tests::client::{PATIENCE, event};
+use eventstream_tests::client::{WAIT_TIMEOUT, event};
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::{browser, http, skipped};
 
@@ -28,7 +28,7 @@ fn the_page_shows_findings_and_escapes_sender_input() {
     let frame = event(Priority::Medium, topic, b"payload");
     // Virtual time runs faster than the engine's clock, so the first page may be stale.
     let mut wait_for = |texts: [&str; 2]| {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             client.write_all(&frame.repeat(100)).unwrap();
             let shown = page(browser::command(profile.path()).unwrap(), &engine);

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use eventstream_support::process::workspace_root;
 use eventstream_support::python::Package;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
 use eventstream_tests::skipped;
@@ -34,7 +34,7 @@ fn the_python_example_publishes_and_reads() {
         Ok(package) => package,
         Err(error) => return skipped("the_python_example_publishes_and_reads", &error.to_string()),
     };
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let code = dir.path();
     let out = |kind: &str| format!("--{kind}={}", code.display());
     let mut compiler = tools.python();
@@ -52,7 +52,7 @@ fn the_go_example_publishes_and_reads() {
     if !has_packages || ["go", "protoc"].into_iter().any(|name| Command::new(name).output().is_err()) {
         return skipped("the_go_example_publishes_and_reads", "there is no Go with Debian's packages for gRPC");
     }
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let code = dir.path().join("src");
     let mut compiler = Command::new("protoc");
     for kind in ["go", "go-grpc"] {

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tungstenite::{Message, WebSocket};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A headless Chromium that shows one page, which tests inspect over the DevTools WebSocket.
 struct Browser {
@@ -37,7 +37,7 @@ impl Browser {
         std::thread::spawn(move || reported.for_each(drop));
         let agent: ureq::Agent = ureq::Agent::config_builder().proxy(None).build().into();
         // The browser listens before it has opened its first page.
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let page = loop {
             let mut answer = agent.get(format!("http://127.0.0.1:{port}/json/list")).call().unwrap();
             let pages: Value = serde_json::from_str(&answer.body_mut().read_to_string().unwrap()).unwrap();
@@ -67,7 +67,7 @@ impl Browser {
     }
 
     fn wait_for(&mut self, expression: &str) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while self.evaluate(expression) != true {
             let page = self.evaluate("document.body.innerText");
             assert!(Instant::now() < deadline, "timed out waiting for {expression}; {page}");

@@ -3,7 +3,7 @@
 use eventstream_support::process::workspace_root;
 use eventstream_support::python::Package;
 use eventstream_tests::bridge::engine;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::serve::Gateway;
 use eventstream_tests::skipped;
 
@@ -17,7 +17,7 @@ fn the_server_does_what_its_description_says() {
         Ok(package) => package,
         Err(error) => return skipped(TEST, &error.to_string()),
     };
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "");
     let mut command = schemathesis.python();
@@ -25,7 +25,7 @@ fn the_server_does_what_its_description_says() {
     command.arg("--config-file").arg(workspace_root().join("gateway/schemathesis.toml"));
     command.args(["run", "--no-color", "--max-time", "60", "--generation-database", "none"]);
     // schemathesis writes files to its working directory.
-    let notes = DataFolder::new();
+    let notes = DataDir::new();
     std::fs::create_dir_all(notes.path()).unwrap();
     command.current_dir(notes.path());
     let output = command.arg(gateway.url("/v1/openapi.json")).env("no_proxy", "127.0.0.1").output().unwrap();

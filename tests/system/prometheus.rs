@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use eventstream::frame::Priority;
 use eventstream_support::debian::Suite;
-use eventstream_support::process::{bound_to_us, capture, terminate, workspace_root};
+use eventstream_support::process::{capture, child_command, terminate, workspace_root};
 use eventstream_tests::certificates::TestCa;
-use eventstream_tests::client::{PATIENCE, publish};
+use eventstream_tests::client::{WAIT_TIMEOUT, publish};
 use eventstream_tests::consumer::Consumer;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::{http, ports, skipped};
 use serde_json::{Value, json};
@@ -47,7 +47,7 @@ fn metrics(engine: &Engine) -> String {
 }
 
 /// Starts an engine that exports every metric that the alerts use.
-fn start(dir: &DataFolder) -> Engine {
+fn start(dir: &DataDir) -> Engine {
     let [udp, tcp] = ports::free_ports();
     let inputs = format!(
         "inputs: [{{udp_port: {udp}, format: datagram, topic: a, id: {{bytes: 4}}, multicast_groups: [239.1.1.1], \
@@ -63,7 +63,7 @@ fn cluster_metrics() -> String {
     let authority = TestCa::new();
     let tls = authority.sign("127.0.0.1").section(&format!("ca_file: {}", authority.file().display()));
     let nodes = [1, 2].map(|id| format!("{{id: {id}, address: '127.0.0.1:{}'}}", ports::reserved())).join(", ");
-    let dirs = [DataFolder::new(), DataFolder::new()];
+    let dirs = [DataDir::new(), DataDir::new()];
     let engines = [1, 2].map(|node| {
         let cluster = format!("cluster: {{topics: [a], node: {node}, nodes: [{nodes}], {}}}\n", tls.trim_end());
         Setup::default().with_http().config(&(dirs[node - 1].storage("fsync: every") + &cluster)).start()
@@ -99,7 +99,7 @@ fn each_alert_fires_when_it_should() {
 
 #[test]
 fn the_engine_has_every_metric_that_an_alert_names() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir);
     let served = metrics(&engine) + &cluster_metrics();
     let rules = fs::read_to_string(workspace_root().join(ALERTS)).unwrap();
@@ -119,7 +119,7 @@ fn new_metrics_keep_to_the_rules_for_names() {
         Ok(programs) => programs,
         Err(reason) => return skipped("new_metrics_keep_to_the_rules_for_names", reason),
     };
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir);
     publish(engine.tcp_port(), Priority::Medium, 100);
     let mut promtool = Command::new(programs.join("promtool"));
@@ -157,7 +157,7 @@ impl Prometheus {
         );
         fs::create_dir_all(dir).unwrap();
         fs::write(dir.join("prometheus.yml"), config).unwrap();
-        let mut command = bound_to_us(programs.join("prometheus"));
+        let mut command = child_command(programs.join("prometheus"));
         command.arg(format!("--config.file={}", dir.join("prometheus.yml").display()));
         command.arg(format!("--storage.tsdb.path={}", dir.join("tsdb").display()));
         command.arg(format!("--web.listen-address=127.0.0.1:{port}")).arg("--log.level=warn");
@@ -203,10 +203,10 @@ fn prometheus_scrapes_an_engine_under_load() {
         Ok(programs) => programs,
         Err(reason) => return skipped("prometheus_scrapes_an_engine_under_load", reason),
     };
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir);
     let mut prometheus = Prometheus::start(programs, &dir.path().with_file_name("prometheus"), &engine);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let (mut sent, mut seen) = (0, BTreeSet::new());
     while seen.len() < 3 {
         assert!(Instant::now() < deadline, "scraped: {seen:?}");
@@ -233,7 +233,7 @@ fn prometheus_scrapes_an_engine_under_load() {
         let found = prometheus.query(&query);
         assert!(found.as_ref().is_some_and(|series| !series.is_empty()), "{panel}: {query}: {found:?}");
     }
-    assert!(terminate(&mut prometheus.child, PATIENCE).unwrap().success());
+    assert!(terminate(&mut prometheus.child, WAIT_TIMEOUT).unwrap().success());
     let ended = engine.drain();
     ended.assert_balanced();
     assert_eq!(ended.count("/events/accepted"), sent);

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use eventstream_support::process::{capture, workspace_root};
 use eventstream_tests::binaries::{self, Released};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::skipped;
 use eventstream_tests::users::Users;
@@ -14,7 +14,7 @@ use serde_json::Value;
 
 /// Checks one version's `send` and `tail` against another version's engine. Both commands use the Rust client.
 fn commands_work(client: &Path, engine: &Path) {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = Setup::default().binary(engine).config(&dir.storage("fsync: every")).start();
     let address = format!("127.0.0.1:{}", engine.tcp_port());
     let command = |arguments: &[&str]| {

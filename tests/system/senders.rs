@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use eventstream_support::debian::Suite;
 use eventstream_support::process::{capture, find_program, terminate};
 use eventstream_tests::certificates::TestCa;
-use eventstream_tests::client::PATIENCE;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::client::WAIT_TIMEOUT;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::skipped;
@@ -76,7 +76,7 @@ fn relay(programs: &Programs, link: &Veth, dir: &Path, actions: &str) -> Child {
     command.arg("-n").arg("-f").arg(dir.join("rsyslog.conf")).arg("-i").arg(dir.join("pid"));
     command.arg("-M").arg(modules);
     let mut relay = command.spawn().unwrap();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !socket.exists() {
         assert!(Instant::now() < deadline, "rsyslogd did not create its socket");
         assert!(relay.try_wait().unwrap().is_none(), "rsyslogd has exited");
@@ -136,7 +136,7 @@ fn ordinary_senders_arrive_whole_under_their_topics() {
     let engine = Setup::default().interface(&link.iface).config(&config).start();
     let mut subscriber = Subscriber::connect(engine.tcp_port());
     subscriber.subscribe(r##"{"sub":1,"filter":"#"}"##);
-    let files = DataFolder::new();
+    let files = DataDir::new();
     let dir = files.path();
     let actions = forward(&link, relayed, r#"protocol="udp""#)
         + &forward(&link, stream, r#"protocol="tcp" TCP_Framing="octet-counted""#);
@@ -216,7 +216,7 @@ fn syslog_over_tls_through_a_proxy_and_from_python_has_the_right_sender() {
     let mut haproxy = Command::new(programs.find("haproxy"));
     haproxy.env("LD_LIBRARY_PATH", programs.libraries()).arg("-f").arg(ca.dir().join("haproxy.cfg"));
     let mut haproxy = haproxy.spawn().unwrap();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while std::net::TcpStream::connect((address, proxy)).is_err() {
         assert!(Instant::now() < deadline && haproxy.try_wait().unwrap().is_none(), "haproxy does not listen");
         std::thread::sleep(Duration::from_millis(20));

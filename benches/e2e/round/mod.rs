@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use eventstream_support::load::{self, Kind, Load, Path, Rate, Running, Sent, Slot, Target, merged};
-use eventstream_support::process::{self, bound_to_us};
+use eventstream_support::process::{self, child_command};
 use eventstream_support::signals::Stop;
 use eventstream_support::testbed::Link;
 use eventstream_support::{Error, Result};
@@ -145,7 +145,7 @@ impl Place<'_> {
 
     /// What the disk takes where the engine's log would be.
     fn disk(&self, writes: Writes, payload_bytes: u32, seconds: f64) -> Result<Round> {
-        let mut command = bound_to_us(&self.programs.walk);
+        let mut command = child_command(&self.programs.walk);
         let together = match writes {
             Writes::Megabytes => {
                 command.arg("disk");
@@ -176,7 +176,7 @@ impl Place<'_> {
     }
 
     fn walk(&self, way: &str, port: u16) -> Command {
-        let mut command = bound_to_us(&self.programs.walk);
+        let mut command = child_command(&self.programs.walk);
         command.arg(way).args(["--iface", &self.link.iface, "--cpu", &self.cpus.receiver.to_string()]);
         command.args(["--port", &port.to_string()]);
         command

@@ -6,7 +6,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use eventstream_support::process::{self, bound_to_us};
+use eventstream_support::process::{self, child_command};
 use eventstream_support::{Error, Result};
 use serde_json::Value;
 
@@ -78,7 +78,7 @@ impl Place<'_> {
         port: u16,
         busy: impl Fn() -> Result<f64>,
     ) -> Result<(Sent, f64)> {
-        let mut command = bound_to_us(&self.programs.publish);
+        let mut command = child_command(&self.programs.publish);
         command.args(arguments(stream, contestant, seconds, port, self.cpus.generator)).stdin(Stdio::piped());
         let mut load = Process::start(command, self.stop)?;
         let before = busy()?;

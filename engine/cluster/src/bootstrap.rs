@@ -38,9 +38,6 @@ use crate::transport::{PROTOCOL, PeerTls};
 
 pub use crate::format::FIRST_EPOCH;
 
-#[doc(hidden)]
-pub use self::{BootstrapOptions as FoundingOptions, bootstrap as found};
-
 pub(crate) const FILE: &str = "founding";
 const PAUSE: Duration = Duration::from_millis(250);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);

@@ -45,8 +45,6 @@ mod safeguard;
 mod simulator;
 pub mod transport;
 
-#[doc(hidden)]
-pub use bootstrap as founding;
 pub use ids::{Age, EventId};
 pub use log::{Extent, Job, Log, LogOptions, OpenError, Retention, create, read_identity};
 pub use node::{Change, Claim, Node, NodeOptions, Output, Place, Records, Refused, Role, Stopped};

@@ -205,7 +205,7 @@ impl Link {
     #[inline]
     pub fn publish(&mut self) -> u64 {
         if let Some(marker) = &mut self.marker {
-            marker.look(self.spec.producer.sequence());
+            marker.sample(self.spec.producer.sequence());
         }
         let count = self.spec.producer.publish();
         if count > 0

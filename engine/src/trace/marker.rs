@@ -42,7 +42,7 @@ impl Marker {
 
     /// Marks one of the new events if a sample is due. Call this before publishing the events up to `sequence`, so that
     /// the worker sees the mark first.
-    pub fn look(&mut self, sequence: u64) {
+    pub fn sample(&mut self, sequence: u64) {
         let first = std::mem::replace(&mut self.published, sequence);
         let now = if sequence > first { self.clock.now() } else { return };
         if now < self.next {
@@ -69,8 +69,8 @@ mod tests {
         let (mut marker, mut marks) = Marker::new(Clock::manual(time.clone()), 100);
         let (mut places, mut count) = ([0; 8], 0);
         for burst in 0..100_000u64 {
-            marker.look(burst * 8);
-            marker.look(burst * 8 + 8);
+            marker.sample(burst * 8);
+            marker.sample(burst * 8 + 8);
             time.fetch_add(1_000_000, Ordering::Relaxed);
             while let Some(mark) = marks.take() {
                 assert_eq!(mark.sequence / 8, burst);

@@ -15,7 +15,7 @@ mod spans;
 
 pub(crate) use exporter::Exporter;
 pub(crate) use marker::{Mark, Marker};
-pub(crate) use probe::{Found, Probe};
+pub(crate) use probe::{HandledEvent, Probe};
 
 use crate::frame::Class;
 use crate::runtime::clock::Nanos;

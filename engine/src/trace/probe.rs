@@ -20,7 +20,7 @@ use crate::storage::LogOutcome;
 const UNLOGGED: usize = 1024;
 
 /// The result of handling a marked event, as reported by the worker.
-pub(crate) struct Found {
+pub(crate) struct HandledEvent {
     pub started: Nanos,
     pub outcome: Outcome,
     /// Number of events ahead of this one in the event log's queue. `None` if the event is not logged.
@@ -69,7 +69,7 @@ impl Probe {
 
     /// Records a marked event. Returns the number of traces dropped.
     #[cold]
-    pub fn note(&mut self, mark: Mark, event: &Event, frames: &Frames, found: Found) -> u64 {
+    pub fn note(&mut self, mark: Mark, event: &Event, frames: &Frames, found: HandledEvent) -> u64 {
         let (view, arrival) = (frames.view(event), frames.run_of_one(event));
         let mut trace = Trace {
             id: view.id(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use eventstream_tests::certificates::{Signed, TestCa};
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::http::{self, Answer, get_as, get_over};
 use eventstream_tests::users::Users;
@@ -70,7 +70,7 @@ fn connect_tls(port: u16, authority: &TestCa, own: Option<&Signed>) -> StreamOwn
     };
     let session = ClientConnection::new(Arc::new(config), std::net::Ipv4Addr::LOCALHOST.into()).unwrap();
     let socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     StreamOwned::new(session, socket)
 }
 

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Output};
 
 use eventstream_client::Endpoint;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::veth::Veth;
 use eventstream_tests::{ports, skipped};
@@ -68,7 +68,7 @@ fn the_control_socket_is_for_the_engines_own_user_and_root() {
 #[test]
 fn only_users_that_may_enter_the_data_directory_read_the_event_log() {
     const TEST: &str = "only_users_that_may_enter_the_data_directory_read_the_event_log";
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = Setup::default().config(&dir.storage("")).start();
     assert!(is_allowed(&publisher(&Endpoint::new(format!("127.0.0.1:{}", engine.tcp_port()))), "a"));
     let mut export = Command::new(engine.command(&[]).get_program());

@@ -4,8 +4,8 @@ use std::io::{Read as _, Write as _};
 use std::net::UdpSocket;
 
 use eventstream_client::{Message, Subscription};
-use eventstream_tests::client::{PATIENCE, connect};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::client::{WAIT_TIMEOUT, connect};
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count};
 use eventstream_tests::ports;
 use eventstream_tests::users::Users;
@@ -21,10 +21,10 @@ fn with_topic_scope_an_id_counts_only_in_its_topic_also_after_a_restart() {
     let is_duplicate = |engine: &Engine, token: &str, topic: &str, id: u8| {
         let publisher = publisher(&endpoint(engine, token));
         let receipt = publisher.publish(Message::new(topic, "").id([id; 16])).unwrap();
-        receipt.wait_for(PATIENCE).unwrap().unwrap().is_duplicate
+        receipt.wait_for(WAIT_TIMEOUT).unwrap().unwrap().is_duplicate
     };
     for (scope, is_shared) in [("null", true), ("global", true), ("topic", false)] {
-        let dir = DataFolder::new();
+        let dir = DataDir::new();
         let config = users.section("") + &dir.storage("") + &format!("dedup: {{scope: {scope}}}\n");
         let setup = Setup::default().config(&config);
         let engine = setup.start();
@@ -32,7 +32,7 @@ fn with_topic_scope_an_id_counts_only_in_its_topic_also_after_a_restart() {
         assert_eq!(is_duplicate(&engine, &shop, "orders/new", 1), is_shared, "{scope}");
         assert!(is_duplicate(&engine, &shop, "orders/new", 1), "{scope}");
         match scope {
-            "null" => assert!(engine.heard(WARNING, PATIENCE).is_some()),
+            "null" => assert!(engine.wait_for_log(WARNING, WAIT_TIMEOUT).is_some()),
             _ => assert!(!engine.log().concat().contains(WARNING)),
         }
         engine.drain().assert_balanced();
@@ -46,7 +46,7 @@ fn with_topic_scope_an_id_counts_only_in_its_topic_also_after_a_restart() {
 
 #[test]
 fn with_topic_scope_the_senders_of_an_input_still_share_its_ids() {
-    let (dir, port) = (DataFolder::new(), ports::reserved());
+    let (dir, port) = (DataDir::new(), ports::reserved());
     let input = format!("inputs: [{{udp_port: {port}, format: datagram, topic: 'feed/{{source}}', id: payload}}]\n");
     let setup = Setup::default().config(&(dir.storage("") + "dedup: {scope: topic}\n" + &input));
     for sources in [&["127.0.0.1:0", "127.0.0.2:0"][..], &["127.0.0.3:0"]] {
@@ -63,7 +63,7 @@ fn with_topic_scope_the_senders_of_an_input_still_share_its_ids() {
 
 #[test]
 fn a_user_has_a_quota_of_durable_names_that_outlasts_a_restart() {
-    let (users, dir) = (Users::new(), DataFolder::new());
+    let (users, dir) = (Users::new(), DataDir::new());
     let greedy = users.add("greedy", &["--subscribe", "a"]);
     let limited = users.add("limited", &["--subscribe", "a", "--max-durable-names", "1"]);
     let setup = Setup::default().config(&(users.section("") + &dir.storage("") + "subscriptions: {names: 6}\n"));
@@ -86,7 +86,7 @@ fn a_user_has_a_quota_of_durable_names_that_outlasts_a_restart() {
 
 #[test]
 fn a_listed_name_is_for_the_users_who_list_it() {
-    let (users, dir) = (Users::new(), DataFolder::new());
+    let (users, dir) = (Users::new(), DataDir::new());
     let viewer = users.add("viewer", &["--subscribe", "a"]);
     let billing = users.add("billing", &["--subscribe", "a", "--durable-name", "billing-*"]);
     let engine = Setup::default().config(&(users.section("") + &dir.storage(""))).start();
@@ -100,7 +100,7 @@ fn a_listed_name_is_for_the_users_who_list_it() {
     let mut open = subscribe(&viewer, named("audit")).unwrap();
     users.add("auditor", &["--subscribe", "a", "--durable-name", "audit"]);
     engine.ask(&["reload"]);
-    assert_eq!(code(open.next_within(PATIENCE)), "not_allowed");
+    assert_eq!(code(open.next_within(WAIT_TIMEOUT)), "not_allowed");
     engine.drain().assert_balanced();
 }
 

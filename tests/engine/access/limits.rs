@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use eventstream::frame::Priority;
 use eventstream_client::{Error, Options, Publisher};
-use eventstream_tests::client::{PATIENCE, connect, event, read_answers};
+use eventstream_tests::client::{WAIT_TIMEOUT, connect, event, read_answers};
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::http::{get, get_as};
 use eventstream_tests::users::Users;
@@ -152,7 +152,7 @@ fn messages_never_contain_secrets() {
     let checked = String::from_utf8_lossy(&check.output().unwrap().stdout).into_owned();
     assert!(checked.contains("users_file"), "{checked}");
     let mut client = connect(engine.tcp_port());
-    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     client.write_all(&event(Priority::Critical, "$esc/auth", format!("{{\"token\":\"{token}").as_bytes())).unwrap();
     let malformed = format!("{:?}", read_answers(&mut client));
     assert!(malformed.contains("bad_request"), "{malformed}");

@@ -16,8 +16,8 @@ use eventstream_client::{
     Acknowledgement, Delivery, Endpoint, Error, Message, Options, Priority, Publisher, Start, Status, Subscriber,
     Subscription,
 };
-use eventstream_tests::client::PATIENCE;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::client::WAIT_TIMEOUT;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::local;
 use eventstream_tests::users::Users;
@@ -27,11 +27,11 @@ fn endpoint(engine: &Engine, token: &str) -> Endpoint {
 }
 
 fn publisher(engine: &Endpoint) -> Publisher {
-    Publisher::connect(engine, Options { give_up_after: Some(PATIENCE), ..Options::default() }).unwrap()
+    Publisher::connect(engine, Options { give_up_after: Some(WAIT_TIMEOUT), ..Options::default() }).unwrap()
 }
 
 fn publish(publisher: &Publisher, topic: &str) -> Result<Acknowledgement, Error> {
-    publisher.publish(Message::new(topic, "1")).unwrap().wait_for(PATIENCE).expect("an ack before the timeout")
+    publisher.publish(Message::new(topic, "1")).unwrap().wait_for(WAIT_TIMEOUT).expect("an ack before the timeout")
 }
 
 fn is_allowed(publisher: &Publisher, topic: &str) -> bool {
@@ -44,7 +44,7 @@ fn is_allowed(publisher: &Publisher, topic: &str) -> bool {
 }
 
 fn subscriber(engine: &Endpoint, subscription: Subscription) -> Result<Subscriber, Error> {
-    Subscriber::connect(engine, subscription, Some(PATIENCE))
+    Subscriber::connect(engine, subscription, Some(WAIT_TIMEOUT))
 }
 
 /// Returns the error code with which the engine rejected a client or subscription.
@@ -56,7 +56,7 @@ fn code<T: std::fmt::Debug>(refused: Result<T, Error>) -> String {
 }
 
 fn topic_of_next(subscriber: &mut Subscriber) -> String {
-    match subscriber.next_within(PATIENCE).unwrap() {
+    match subscriber.next_within(WAIT_TIMEOUT).unwrap() {
         Some(Delivery::Event(event)) => event.topic,
         other => panic!("{other:?} instead of an event"),
     }
@@ -65,7 +65,7 @@ fn topic_of_next(subscriber: &mut Subscriber) -> String {
 #[test]
 fn each_event_is_authorized_separately_and_the_ledger_balances() {
     const EVENTS: usize = 3000;
-    let (users, dir) = (Users::new(), DataFolder::new());
+    let (users, dir) = (Users::new(), DataDir::new());
     let token = users.add("press", &["--publish", "press/+/temp", "--publish", "alarm"]);
     let engine = Setup::default().config(&(users.section("") + &dir.storage("fsync: every"))).start();
     let publisher = publisher(&endpoint(&engine, &token));
@@ -78,7 +78,7 @@ fn each_event_is_authorized_separately_and_the_ledger_balances() {
         .collect();
     let mut allowed = 0;
     for (n, receipt) in receipts.iter().enumerate() {
-        let answer = receipt.wait_for(PATIENCE).expect("an ack before the timeout").unwrap();
+        let answer = receipt.wait_for(WAIT_TIMEOUT).expect("an ack before the timeout").unwrap();
         let may = !["press/7/state", "alarm/x"].contains(&topics[n / 3 % topics.len()]);
         let wanted = if may { (Status::Durable, None) } else { (Status::Lost, Some("not_allowed")) };
         assert_eq!((answer.status, answer.reason.as_deref()), wanted, "event {n}");
@@ -95,7 +95,7 @@ fn each_event_is_authorized_separately_and_the_ledger_balances() {
 
 #[test]
 fn a_subscription_requires_permission_for_its_whole_filter() {
-    let (users, dir) = (Users::new(), DataFolder::new());
+    let (users, dir) = (Users::new(), DataDir::new());
     let token = users.add("press", &["--publish", "#", "--subscribe", "press/#", "--subscribe", "alarm"]);
     let engine = Setup::default().config(&(users.section("") + &dir.storage("fsync: every"))).start();
     let engine_address = endpoint(&engine, &token);
@@ -135,7 +135,7 @@ fn clients_without_a_known_token_can_do_nothing() {
         assert_eq!(code(publish(&publisher(&client), "a")), wanted);
         assert_eq!(code(subscriber(&client, Subscription::new("a"))), wanted);
     }
-    assert!(engine.heard("refused a client", PATIENCE).is_some());
+    assert!(engine.wait_for_log("refused a client", WAIT_TIMEOUT).is_some());
     let ended = engine.drain();
     ended.assert_balanced();
     assert_eq!((ended.count("/events/accepted"), ended.count("/tcp_frames/accepted")), (0, 0));
@@ -157,8 +157,11 @@ fn a_higher_priority_than_allowed_is_lowered() {
     ] {
         let publisher = publisher(&endpoint(&engine, token));
         let receipt = publisher.publish(Message::new("a", "1").priority(sent)).unwrap();
-        assert_eq!(receipt.wait_for(PATIENCE).expect("an ack before the timeout").unwrap().status, Status::Processed);
-        let Some(Delivery::Event(event)) = seen.next_within(PATIENCE).unwrap() else { panic!("no event") };
+        assert_eq!(
+            receipt.wait_for(WAIT_TIMEOUT).expect("an ack before the timeout").unwrap().status,
+            Status::Processed
+        );
+        let Some(Delivery::Event(event)) = seen.next_within(WAIT_TIMEOUT).unwrap() else { panic!("no event") };
         assert_eq!(event.priority, wanted);
     }
     drop(seen);
@@ -181,7 +184,7 @@ fn a_user_publishes_at_its_rate_and_loses_nothing() {
             (0..events).map(|n: usize| publishers[n % 2].publish(Message::new("a", &payload)).unwrap()).collect();
         for receipt in receipts {
             assert_eq!(
-                receipt.wait_for(PATIENCE).expect("an ack before the timeout").unwrap().status,
+                receipt.wait_for(WAIT_TIMEOUT).expect("an ack before the timeout").unwrap().status,
                 Status::Processed
             );
         }

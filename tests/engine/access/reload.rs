@@ -2,7 +2,7 @@
 
 use eventstream_client::{Delivery, Error, Subscriber, Subscription};
 use eventstream_support::process::capture;
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::users::Users;
 
@@ -11,7 +11,7 @@ use super::{code, endpoint, is_allowed, publish, publisher, subscriber, topic_of
 /// Waits until the subscription fails, and returns the error.
 fn end_of(subscriber: &mut Subscriber) -> Error {
     loop {
-        match subscriber.next_within(PATIENCE) {
+        match subscriber.next_within(WAIT_TIMEOUT) {
             Err(error) => return error,
             Ok(Some(Delivery::Event(_) | Delivery::Reconnected { .. })) => {}
             Ok(other) => panic!("{other:?}"),

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Shutdown, TcpStream};
 
 use eventstream::frame::Priority;
 use eventstream_client::{Endpoint, Message};
-use eventstream_tests::client::{PATIENCE, event};
+use eventstream_tests::client::{WAIT_TIMEOUT, event};
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::http::{Answer, get_over};
 use eventstream_tests::users::Users;
@@ -18,7 +18,7 @@ const SECRET: &str = "secret-topic";
 /// Sends `bytes` and returns everything that the engine replies before the connection closes.
 fn answer(to: Ipv4Addr, port: u16, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect((to, port)).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream.write_all(bytes).unwrap();
     let _ = stream.shutdown(Shutdown::Write);
     let mut reported = Vec::new();
@@ -37,7 +37,7 @@ fn an_unauthenticated_client_cannot_publish_read_or_probe() {
     let engine = Setup::default().listen(&listen).admin(&admin).config(&users.section("")).with_http().start();
     let (to, tcp, http) = (link.engine_ip, engine.tcp_port(), engine.http_port());
     let owner = publisher(&Endpoint::new(format!("{to}:{tcp}")).token(&token));
-    let publish = || owner.publish(Message::new(SECRET, SECRET)).unwrap().wait_for(PATIENCE).expect("a response");
+    let publish = || owner.publish(Message::new(SECRET, SECRET)).unwrap().wait_for(WAIT_TIMEOUT).expect("a response");
     assert!(publish().unwrap().is_ok());
     let run_id = engine.status()["run_id"].as_str().expect("a run ID").to_owned();
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use eventstream_client::{Delivery, Event, Message, Publisher, Start, Status, Subscriber, Subscription};
-use eventstream_tests::subscriber::{self, Heard};
+use eventstream_tests::subscriber::{self, Incoming};
 use rustix::process::{Signal, kill_process};
 use serde_json::json;
 
@@ -98,12 +98,12 @@ fn a_leaderless_node_reports_unavailability_and_never_rewinds_readers() {
     }
 
     client.ask("$esc/hello", r#"{"version": 1, "features": ["heartbeat"]}"#);
-    assert!(matches!(client.hear(), Some(Heard::Said(topic, _)) if topic == "$esc/ok"));
-    let unavailable = Heard::Said("$esc/heartbeat".into(), json!({"unavailable": true}));
-    while client.hear().expect("an open connection") != unavailable {}
+    assert!(matches!(client.receive(), Some(Incoming::Control(topic, _)) if topic == "$esc/ok"));
+    let unavailable = Incoming::Control("$esc/heartbeat".into(), json!({"unavailable": true}));
+    while client.receive().expect("an open connection") != unavailable {}
     engine.set_state("paused");
     client.read_until_idle(Duration::from_millis(10));
-    assert_eq!(client.hear(), Some(unavailable), "a paused engine is alive");
+    assert_eq!(client.receive(), Some(unavailable), "a paused engine is alive");
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }
 

@@ -1,7 +1,7 @@
 //! ID scopes and user quotas also apply to replicated topics, across leader changes.
 
 use eventstream_client::{Endpoint, Error, Message, Options, Publisher, Subscriber, Subscription};
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::users::Users;
 
 use super::nodes::Cluster;
@@ -16,10 +16,10 @@ fn a_new_leader_knows_the_ids_of_each_topic_and_the_owner_of_each_name() {
     let publisher = Publisher::connect(&endpoint, Options::default()).unwrap();
     let is_duplicate = |topic: &str| {
         let receipt = publisher.publish(Message::new(topic, "").id([1; 16])).unwrap();
-        receipt.wait_for(PATIENCE).unwrap().unwrap().is_duplicate
+        receipt.wait_for(WAIT_TIMEOUT).unwrap().unwrap().is_duplicate
     };
     let join =
-        |name| Subscriber::connect(&endpoint, Subscription::new("orders/#").group(name), Some(PATIENCE)).map(drop);
+        |name| Subscriber::connect(&endpoint, Subscription::new("orders/#").group(name), Some(WAIT_TIMEOUT)).map(drop);
     is_duplicate("orders/a");
     join("first").unwrap();
 

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::nodes::{Cluster, outcome};
 use super::senders::Senders;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval at which subscription positions are written to the log.
 const SAVED_WITHIN: Duration = Duration::from_millis(500);
 
@@ -51,7 +51,7 @@ impl Group {
     }
 
     fn wait_for(&self, count: usize) {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         while self.had.lock().unwrap().len() < count {
             assert!(Instant::now() < until, "{} of {count}", self.had.lock().unwrap().len());
             sleep(Duration::from_millis(20));
@@ -73,7 +73,7 @@ fn listed(cluster: &Cluster) -> Vec<Value> {
 
 /// Waits until the leader lists the group with zero in this field.
 fn wait_for_zero(cluster: &Cluster, field: &str) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     while listed(cluster)[0][field] != 0 {
         assert!(Instant::now() < until, "{:?}", listed(cluster));
         sleep(Duration::from_millis(50));

@@ -8,10 +8,10 @@ use std::time::Duration;
 use std::{fmt, fs};
 
 use eventstream_support::testbed::network::{self, Network};
-use eventstream_tests::data_folder::DataFolder;
-use eventstream_tests::engine_process::{Ended, Engine, Setup};
+use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::engine_process::{Engine, Exited, Setup};
 use eventstream_tests::publisher::payload_of;
-use eventstream_tests::subscriber::{Heard, Subscriber};
+use eventstream_tests::subscriber::{Incoming, Subscriber};
 use eventstream_tests::{binaries, ports};
 use serde_json::Value;
 
@@ -22,7 +22,7 @@ pub const MANY_IDS: &str = "dedup: {window_ms: 3600000, capacity: 16777216}\n";
 
 /// A test cluster. Dropping it kills the engines and deletes their files.
 pub struct Cluster {
-    dirs: Vec<DataFolder>,
+    dirs: Vec<DataDir>,
     setups: Vec<Setup>,
     engines: Vec<Option<Engine>>,
     addresses: Vec<SocketAddr>,
@@ -109,7 +109,7 @@ impl Cluster {
     fn set_up(&mut self, node: usize, setup: Setup) {
         let entry = |(at, address)| format!("{{id: {}, address: '{address}'}}", at + 1);
         let nodes = self.addresses.iter().enumerate().map(entry).collect::<Vec<_>>().join(", ");
-        let dir = DataFolder::new();
+        let dir = DataDir::new();
         let cluster = format!(
             "cluster: {{topics: ['orders/#'], node: {}, election_timeout_ms: {}, buffer_bytes: 2097152, nodes: [{nodes}]}}\n",
             node + 1,
@@ -182,7 +182,7 @@ impl Cluster {
     }
 
     /// Removes a node from the cluster and shuts it down.
-    pub fn remove(&mut self, node: usize) -> Ended {
+    pub fn remove(&mut self, node: usize) -> Exited {
         self.engine(0).ask(&["cluster", "remove", &(node + 1).to_string()]);
         self.drain_one(node)
     }
@@ -200,7 +200,7 @@ impl Cluster {
     }
 
     /// Shuts down one node gracefully.
-    pub fn drain_one(&mut self, node: usize) -> Ended {
+    pub fn drain_one(&mut self, node: usize) -> Exited {
         self.engines[node].take().expect("the node is running").drain()
     }
 
@@ -283,8 +283,8 @@ impl Cluster {
         subscriber.subscribe(r##"{"sub": 1, "filter": "orders/#", "start": "earliest"}"##);
         let (mut ids, mut hasher) = (Vec::new(), DefaultHasher::new());
         while (ids.len() as u64) < end {
-            let event = match subscriber.hear() {
-                Some(Heard::Event(event)) => event,
+            let event = match subscriber.receive() {
+                Some(Incoming::Event(event)) => event,
                 other => panic!("{other:?} after {} of {end} events", ids.len()),
             };
             assert_eq!((event.offset, event.epoch), (ids.len() as u64, 1 + u32::from(event.offset >= second_epoch)));
@@ -296,7 +296,7 @@ impl Cluster {
     }
 
     /// Shuts down all nodes gracefully.
-    pub fn drain(self) -> Vec<Ended> {
+    pub fn drain(self) -> Vec<Exited> {
         self.engines.into_iter().flatten().map(Engine::drain).collect()
     }
 }

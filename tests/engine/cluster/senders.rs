@@ -9,7 +9,7 @@ use eventstream_tests::engine_process::Engine;
 use eventstream_tests::publisher::{Acknowledged, Publisher};
 
 /// Maximum time to wait for the next ack.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One publisher per port, each starting at its own port. All send the same events.
 pub struct Senders {
@@ -57,7 +57,7 @@ impl Senders {
             if now > last.0 {
                 last = (now, Instant::now());
             }
-            assert!(last.1.elapsed() < PATIENCE, "acks have stalled at {now} of {count}");
+            assert!(last.1.elapsed() < WAIT_TIMEOUT, "acks have stalled at {now} of {count}");
         }
     }
 

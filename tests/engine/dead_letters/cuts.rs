@@ -1,6 +1,6 @@
 //! Power cuts while events are being dead-lettered and their publishers wait for acks.
 
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::publisher::{DEAD_LETTERED, DUPLICATE, Publisher};
 use fastrand::Rng;
 
@@ -28,13 +28,13 @@ fn acknowledged_dead_letters_survive_every_power_cut() {
     }
     let seed = u64::from(std::process::id());
     println!("seed {seed}");
-    let (mut dir, mut random) = (DataFolder::new(), Rng::with_seed(seed));
+    let (mut dir, mut random) = (DataDir::new(), Rng::with_seed(seed));
     let mut publishers: Vec<_> = (1..=PUBLISHERS).map(|number| Publisher::new(number, 1, &["t/0", "t/1"])).collect();
     let mut changed_files = 0;
     for _ in 0..ROUNDS {
         let disk = dir.next_run();
         let mut rejecting = ChildEngine::start(&dir.path(), Some(&disk));
-        let (port, stop) = (rejecting.hear("port ", 1) as u16, AtomicBool::new(false));
+        let (port, stop) = (rejecting.receive("port ", 1) as u16, AtomicBool::new(false));
         std::thread::scope(|scope| {
             publishers.iter_mut().for_each(|publisher| {
                 scope.spawn(|| publisher.publish(port, &stop));

@@ -223,7 +223,7 @@ impl ChildEngine {
     }
 
     /// Reads the child's output until `word` is followed by a number of at least `at_least`, and returns that number.
-    pub(super) fn hear(&mut self, word: &str, at_least: u64) -> u64 {
+    pub(super) fn receive(&mut self, word: &str, at_least: u64) -> u64 {
         let lines = self.lines.by_ref().map_while(Result::ok);
         let mut numbers = lines.filter_map(|line| line.split_once(word)?.1.trim().parse::<u64>().ok());
         numbers.find(|number| *number >= at_least).expect("the child exited unexpectedly")
@@ -245,13 +245,13 @@ impl Drop for ChildEngine {
 /// Runs one replay and kills it. Resends the events in `waiting`, and removes those that are acked.
 fn one_killed(dir: &Path, count: u64, before: &OnDisk, waiting: &mut BTreeSet<u64>) -> OnDisk {
     let mut replaying = ChildEngine::start(dir, None);
-    let port = replaying.hear("port ", 1) as u16;
-    assert_eq!(replaying.hear("held ", 0), before.held(), "dead letters in the queue after recovery");
-    replaying.hear("ended ", count / 32);
+    let port = replaying.receive("port ", 1) as u16;
+    assert_eq!(replaying.receive("held ", 0), before.held(), "dead letters in the queue after recovery");
+    replaying.receive("ended ", count / 32);
     let mut sender = Sender::connect(port);
     sender.send(waiting.iter().copied());
     let telling = std::thread::spawn(move || sender.acks_until_killed());
-    replaying.hear("ended ", count / 8);
+    replaying.receive("ended ", count / 8);
     replaying.kill();
     let (acks, after) = (telling.join().unwrap(), OnDisk::of(dir));
     check_during(&acks, before, &after);

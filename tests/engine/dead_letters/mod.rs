@@ -25,7 +25,7 @@ use eventstream::storage::topics::TopicFilter;
 use eventstream::storage::{ReplayOrder, ReplayStatus};
 use eventstream::worker::Outcome;
 use eventstream_tests::acks::{Reader, frame_with_ack};
-use eventstream_tests::client::{PATIENCE, connect};
+use eventstream_tests::client::{WAIT_TIMEOUT, connect};
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::handler::FnHandler;
 use eventstream_tests::local;
@@ -83,7 +83,7 @@ fn publish(engine: &Engine, numbers: std::ops::Range<u64>) {
 fn wait_for(control: &Control, what: &str, done: impl Fn(&Control) -> bool) {
     let started = Instant::now();
     while !done(control) {
-        assert!(started.elapsed() < PATIENCE, "{what}: {:#?}", control.ledger());
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{what}: {:#?}", control.ledger());
         std::thread::sleep(Duration::from_millis(1));
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use eventstream_tests::consumer::{Consumer, Delivered};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::count;
 use serde_json::{Value, json};
 
@@ -32,7 +32,7 @@ fn group(more: &Value) -> Value {
 
 #[test]
 fn events_that_a_member_does_not_finish_go_to_others() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir, "");
     let port = engine.tcp_port();
     let member = || Consumer::subscribed(port, group(&json!({"max_in_flight": 10})));
@@ -60,7 +60,7 @@ fn events_that_a_member_does_not_finish_go_to_others() {
 
 #[test]
 fn unacknowledged_events_are_redelivered_and_dead_lettered() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir, "");
     let port = engine.tcp_port();
     // The valid event must be acked within three ack timeouts, even on a machine that stalls.
@@ -105,7 +105,7 @@ fn unacknowledged_events_are_redelivered_and_dead_lettered() {
 /// dead-lettered it.
 #[test]
 fn a_dead_letter_of_a_group_is_replayed_to_that_group() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir, "");
     let member = || Consumer::subscribed(engine.tcp_port(), group(&json!({"ack_wait_ms": 100, "max_deliveries": 1})));
     let mut idle = member();
@@ -139,7 +139,7 @@ fn a_dead_letter_of_a_group_is_replayed_to_that_group() {
 
 #[test]
 fn a_deleted_groups_dead_letter_is_kept_if_it_would_be_a_duplicate() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir, "");
     let asked = group(&json!({"ack_wait_ms": 100, "max_deliveries": 1}));
     let idle = Consumer::subscribed(engine.tcp_port(), &asked);
@@ -159,7 +159,7 @@ fn a_deleted_groups_dead_letter_is_kept_if_it_would_be_a_duplicate() {
 fn events_of_a_topic_are_done_in_order_by_one_member() {
     const TOPICS: u32 = 12;
     const EACH: u32 = 25;
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir, "");
     let port = engine.tcp_port();
     let by_topic = json!({"key": "topic", "start": "earliest"});

@@ -7,9 +7,9 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use eventstream::frame::Priority;
-use eventstream_tests::client::{PATIENCE, connect, event};
+use eventstream_tests::client::{WAIT_TIMEOUT, connect, event};
 use eventstream_tests::consumer::{Consumer, Received};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, count};
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
@@ -27,7 +27,7 @@ fn group(more: &Value) -> Value {
 fn events_that_wait_behind_a_hung_member_reach_the_others_uncounted() {
     const EVENTS: u32 = 200;
     for key in [json!({}), json!({"key": "topic"})] {
-        let dir = DataFolder::new();
+        let dir = DataDir::new();
         let engine = start(&dir, "");
         // Use a long ack timeout, so that the healthy member does not time out if the machine stalls.
         let mut asked = group(&json!({"ack_wait_ms": 2000, "max_deliveries": 1}));
@@ -49,7 +49,7 @@ fn events_that_wait_behind_a_hung_member_reach_the_others_uncounted() {
             if listed[0]["lag"] == 0 && listed[0]["late_members"] == 2 {
                 break;
             }
-            assert!(began.elapsed() < PATIENCE, "events remain unacknowledged: {listed}");
+            assert!(began.elapsed() < WAIT_TIMEOUT, "events remain unacknowledged: {listed}");
         }
         drop((hung, works));
         let ended = engine.drain();
@@ -62,7 +62,7 @@ fn events_that_wait_behind_a_hung_member_reach_the_others_uncounted() {
 
 #[test]
 fn a_member_rejects_one_event_and_has_more_time_for_another() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir, "");
     let mut member = Consumer::subscribed(engine.tcp_port(), group(&json!({"ack_wait_ms": 1000})));
     publish(&engine, "jobs/a", &[b"bad", b"long", b"good"]);
@@ -175,7 +175,7 @@ fn run(engine: &Engine, length: Duration, stop: Option<(Duration, Duration)>) ->
 #[test]
 fn members_that_stop_in_turn_delay_few_events_and_lose_none() {
     let [length, every, pause] = stops();
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir, "");
     let quiet = run(&engine, length.min(Duration::from_secs(60)) / 2, None);
     let stopped = run(&engine, length, Some((every, pause)));
@@ -202,7 +202,7 @@ fn members_that_stop_in_turn_delay_few_events_and_lose_none() {
 
 #[test]
 fn the_only_member_stays_late_while_its_events_become_dead_letters() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir, "");
     let _hung = Consumer::subscribed(engine.tcp_port(), group(&json!({"ack_wait_ms": 100, "max_deliveries": 1})));
     connect(engine.tcp_port()).write_all(&event(Priority::Medium, "jobs/1", b"")).unwrap();

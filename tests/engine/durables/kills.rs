@@ -9,9 +9,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use eventstream::frame::Priority;
 use eventstream_tests::acks::frame_with_ack;
-use eventstream_tests::client::{PATIENCE, connect};
+use eventstream_tests::client::{WAIT_TIMEOUT, connect};
 use eventstream_tests::consumer::{Consumer, Delivered};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::publisher::{Publisher, payload_of};
 use fastrand::Rng;
@@ -105,7 +105,7 @@ fn subscriber(port: u16, memory: &mut Memory, random: &mut Rng, gone: &AtomicBoo
 }
 
 /// Reads the subscription's position from disk. Returns the next offset and the unacknowledged offsets before it.
-fn kept(dir: &DataFolder, file: &str) -> Option<(u64, HashSet<u64>)> {
+fn kept(dir: &DataDir, file: &str) -> Option<(u64, HashSet<u64>)> {
     let text = std::fs::read_to_string(dir.path().join("subscriptions").join(file)).ok()?;
     let line = text.lines().nth(1)?;
     let saved: Value = serde_json::from_str(&line[9..]).expect("JSON after the checksum");
@@ -114,7 +114,7 @@ fn kept(dir: &DataFolder, file: &str) -> Option<(u64, HashSet<u64>)> {
 }
 
 struct Kills {
-    dir: DataFolder,
+    dir: DataDir,
     publishers: Vec<Publisher>,
     random: Rng,
     memory: Memory,
@@ -154,7 +154,7 @@ topics:
             }
             scope.spawn(move || subscriber(port, memory, random, stop));
             while kept(dir, "positions").is_none_or(|(next, _)| next <= before) {
-                assert!(waited.elapsed() < PATIENCE, "no position is written");
+                assert!(waited.elapsed() < WAIT_TIMEOUT, "no position is written");
                 std::thread::sleep(Duration::from_millis(5));
             }
             std::thread::sleep(more);
@@ -216,7 +216,7 @@ topics:
 fn every_acknowledged_event_is_delivered_and_done_ones_are_not_redelivered() {
     let (rounds, seed) = (number("KEPT_ROUNDS").unwrap_or(3), seed());
     let mut kills = Kills {
-        dir: DataFolder::new(),
+        dir: DataDir::new(),
         publishers: (1..=PUBLISHERS).map(|number| Publisher::new(number, seed, &TOPICS)).collect(),
         random: Rng::with_seed(seed),
         memory: Memory::default(),

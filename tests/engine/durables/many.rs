@@ -5,9 +5,9 @@ use std::io::Write as _;
 
 use eventstream::frame::Priority;
 use eventstream_tests::client::{connect, event};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
-use eventstream_tests::subscriber::{Heard, Subscriber};
+use eventstream_tests::subscriber::{Incoming, Subscriber};
 use serde_json::{Value, json};
 
 const TOPICS: u64 = 8;
@@ -17,7 +17,7 @@ const EVENTS: u64 = 8000;
 /// several segments.
 #[test]
 fn each_of_many_subscriptions_gets_its_events_once_and_in_order() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = Setup::default().config(&dir.storage("segment_bytes: 2097152")).start();
     let (mut publisher, mut subscriber) = (connect(engine.tcp_port()), Subscriber::connect(engine.tcp_port()));
     // Subscriptions 1 to 8 match one topic each, and the next two match all topics.
@@ -54,7 +54,7 @@ fn each_of_many_subscriptions_gets_its_events_once_and_in_order() {
 fn requests_wait_when_the_queue_is_full() {
     const NAMES: u32 = 300;
     const REQUESTS: usize = 50_000;
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = Setup::default().config(&dir.storage("")).start();
     let request = |topic, payload: Value| event(Priority::Medium, topic, payload.to_string().as_bytes());
     let names = |client: u32| {
@@ -66,9 +66,8 @@ fn requests_wait_when_the_queue_is_full() {
         let mut subscriber = Subscriber::connect(engine.tcp_port());
         subscriber.send(&[names(client), working, request("$esc/unsubscribe", json!({"sub": 1}))].concat());
         for sub in (1..=NAMES / 2).chain([1]) {
-            let answer = subscriber.hear();
-            let is_ok =
-                matches!(&answer, Some(Heard::Said(topic, reported)) if topic == "$esc/ok" && reported["sub"] == sub);
+            let answer = subscriber.receive();
+            let is_ok = matches!(&answer, Some(Incoming::Control(topic, reported)) if topic == "$esc/ok" && reported["sub"] == sub);
             assert!(is_ok, "{sub}: {answer:?}");
         }
     };

@@ -14,13 +14,13 @@ use std::io::Write as _;
 use eventstream::frame::Priority;
 use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::connect;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 
 /// A frame limit that allows the smallest segments, which must hold two maximum-size frames.
 const LIMITS: &str = "limits: {frame_bytes: 262144}\n";
 
-fn start(dir: &DataFolder, more: &str) -> Engine {
+fn start(dir: &DataDir, more: &str) -> Engine {
     let storage = dir.storage("segment_bytes: 1048576, retention_bytes: 1073741824");
     Setup::default().config(&(storage + LIMITS + more)).start()
 }

@@ -1,7 +1,7 @@
 //! Ownership, listing and deletion of durable subscriptions.
 
 use eventstream_tests::consumer::{Consumer, Received};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use serde_json::{Value, json};
 
@@ -17,7 +17,7 @@ fn listed(engine: &Engine) -> Vec<Value> {
 
 #[test]
 fn a_durable_subscription_has_one_owner_and_one_definition() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir, "subscriptions: {names: 2}\n");
     let port = engine.tcp_port();
     let mut owner = Consumer::subscribed(port, durable(1));
@@ -54,7 +54,7 @@ fn a_durable_subscription_has_one_owner_and_one_definition() {
 
 #[test]
 fn subscriptions_are_listed_persisted_and_deleted() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir, "");
     publish(&engine, "a/b", &[b"1", b"2", b"3"]);
     let mut owner = Consumer::subscribed(engine.tcp_port(), durable(1));
@@ -91,7 +91,7 @@ fn subscriptions_are_listed_persisted_and_deleted() {
 
 #[test]
 fn deleted_records_are_reported_as_a_gap() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let storage = dir.storage("segment_bytes: 1048576, retention_bytes: 2097152") + LIMITS;
     let engine = Setup::default().config(&storage).start();
     publish(&engine, "a/b", &[b"first"]);

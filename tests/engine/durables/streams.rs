@@ -2,7 +2,7 @@
 
 use eventstream_support::process::capture;
 use eventstream_tests::consumer::Consumer;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use serde_json::{Value, json};
 
@@ -10,7 +10,7 @@ use super::{LIMITS, publish};
 
 const STREAMS: &str = "segment_bytes: 1048576, streams: [{name: orders, topics: ['orders/#']}, {name: pay, topics: ['pay/#', 'orders/paid']}]";
 
-fn start(dir: &DataFolder) -> Engine {
+fn start(dir: &DataDir) -> Engine {
     Setup::default().config(&(dir.storage(STREAMS) + LIMITS)).start()
 }
 
@@ -20,7 +20,7 @@ fn asked(filter: &str, name: &str) -> Value {
 
 #[test]
 fn a_new_subscription_reads_the_stream_that_stores_its_topics() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir);
     publish(&engine, "orders/new", &[b"order"]);
     publish(&engine, "other/new", &[b"other"]);
@@ -46,7 +46,7 @@ fn a_new_subscription_reads_the_stream_that_stores_its_topics() {
 
 #[test]
 fn tail_reads_a_durable_name_from_its_own_stream_and_names_those_left_out() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir);
     publish(&engine, "orders/new", &[b"order"]);
     publish(&engine, "pay/new", &[b"payment"]);

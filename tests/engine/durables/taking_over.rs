@@ -4,9 +4,9 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use eventstream_support::process::bound_to_us;
+use eventstream_support::process::child_command;
 use eventstream_tests::consumer::{Consumer, Received};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use serde_json::{Value, json};
 
 use super::{publish, start};
@@ -19,7 +19,7 @@ fn durable(more: &Value) -> Value {
 
 #[test]
 fn a_client_can_take_over_a_name_and_the_other_gets_a_notice() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir, "");
     let port = engine.tcp_port();
     publish(&engine, "a/b", &[b"1", b"2"]);
@@ -70,7 +70,7 @@ struct Deaf(Child);
 
 impl Deaf {
     fn subscribed(port: u16, subscription: &Value) -> Self {
-        let mut command: Command = bound_to_us("python3");
+        let mut command: Command = child_command("python3");
         command.args(["-c", DEAF, &port.to_string(), &subscription.to_string()]).stdout(Stdio::piped());
         let mut child = command.spawn().expect("python3 runs");
         let mut line = String::new();
@@ -89,7 +89,7 @@ impl Drop for Deaf {
 
 #[test]
 fn a_dead_clients_subscription_is_released_after_45_seconds() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir, "");
     let deaf = Deaf::subscribed(engine.tcp_port(), &durable(&json!({})));
     // An idle client keeps its subscription indefinitely.

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::{flow, wait_for_events};
 
 const MESSAGES: u64 = 20_000;
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the sequence counts of the input at `index`.
 fn sequence(report: &Value, index: usize) -> &Value {
@@ -79,7 +79,7 @@ fn senders_share_their_ids_unless_the_scope_is_sender() {
 "
     );
     let engine = Setup::default().config(&config).start();
-    assert!(engine.heard("inputs[0].id has no scope", PATIENCE).is_some());
+    assert!(engine.wait_for_log("inputs[0].id has no scope", WAIT_TIMEOUT).is_some());
     for host in 1..=3 {
         // The second sender loses number 7, and each repeats its last message from another port.
         for number in (1..=20_u32).filter(|number| (host, *number) != (2, 7)).chain([20]) {
@@ -124,7 +124,7 @@ fn gaps_and_resets_of_a_feed_over_udp_and_tcp_are_reported_across_a_reload() {
     stream.write_all(lines("old", &[5, 11, 12]).as_bytes()).unwrap();
     let report = engine.wait_until("the gap", |report| sequence(report, 0)["gaps"] != 0);
     assert_eq!(*sequence(&report, 1), json!({"gaps": 1, "missing": 2, "resets": 0, "untracked": 0}));
-    assert!(engine.heard("first_missing=11", PATIENCE).is_some());
+    assert!(engine.wait_for_log("first_missing=11", WAIT_TIMEOUT).is_some());
 
     let without_reset = "format: lines, topic: plain, name: plain, id: {bytes: 4, sequence: decimal}";
     engine.rewrite_config(&format!("{config}  - {{udp_port: {plain}, {without_reset}}}\n"));
@@ -136,8 +136,8 @@ fn gaps_and_resets_of_a_feed_over_udp_and_tcp_are_reported_across_a_reload() {
     for (name, events) in [("a", 37), ("b", 37), ("plain", 40)] {
         wait_for_events(&engine, name, events);
     }
-    assert!(engine.heard("a new session has started", PATIENCE).is_some());
-    assert!(engine.heard("are dropped as duplicates", PATIENCE).is_some());
+    assert!(engine.wait_for_log("a new session has started", WAIT_TIMEOUT).is_some());
+    assert!(engine.wait_for_log("are dropped as duplicates", WAIT_TIMEOUT).is_some());
     let mut http = TcpStream::connect((Ipv4Addr::LOCALHOST, engine.http_port())).unwrap();
     http.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
     let metrics = std::io::read_to_string(http).unwrap();

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
 use std::time::Duration;
 
 use eventstream_tests::certificates::{Signed, TestCa};
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::{Engine, Setup, count};
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::subscriber::Subscriber;
@@ -34,7 +34,7 @@ fn send(host: u8, port: u16, bytes: &[u8]) -> TcpStream {
     rustix::net::bind(&socket, &SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, host), 0)).unwrap();
     rustix::net::connect(&socket, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, port)).unwrap();
     let mut socket = TcpStream::from(socket);
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     socket.write_all(bytes).unwrap();
     socket
 }
@@ -60,7 +60,7 @@ fn assert_closed(mut socket: TcpStream) {
 
 #[track_caller]
 fn assert_logged(engine: &Engine, text: &str) {
-    assert!(engine.heard(text, PATIENCE).is_some(), "no `{text}` in {:?}", engine.log());
+    assert!(engine.wait_for_log(text, WAIT_TIMEOUT).is_some(), "no `{text}` in {:?}", engine.log());
 }
 
 fn stream(report: &Value, name: &str) -> u64 {
@@ -225,7 +225,7 @@ fn senders_that_fill_their_windows_are_read_to_the_end() {
     let lines = [&[b'x'; 9_999][..], b"\n"].concat().repeat(LINES);
     for sender in 1..=SENDERS {
         let mut socket = send(3, port, b"");
-        socket.set_write_timeout(Some(PATIENCE)).unwrap();
+        socket.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
         socket.write_all(&lines).unwrap();
         super::wait_for_events(&engine, &format!("tcp-{port}"), sender * LINES as u64);
     }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use eventstream::frame::Priority;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::publisher::{DUPLICATE, DURABLE};
 
@@ -19,7 +19,7 @@ const EACH: u64 = 100;
 struct WallClock(PathBuf);
 
 impl WallClock {
-    fn new(dir: &DataFolder) -> Self {
+    fn new(dir: &DataDir) -> Self {
         let this = Self(dir.path().with_file_name("clock"));
         this.set(0);
         this
@@ -63,7 +63,7 @@ fn retention_passes(engine: &Engine) {
 
 #[test]
 fn wall_clock_jumps_lose_no_events_or_ids() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let clock = WallClock::new(&dir);
     let config = config(&dir, "fsync: always, retention_age_ms: 86400000") + "dedup: {window_ms: 600000}\n";
     let setup = Setup::default().config(&config).environment("EVENTSTREAM_CLOCK_FAULT", clock.0.to_str().unwrap());

@@ -5,7 +5,7 @@
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, SystemTime};
 
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::publisher::{DUPLICATE, DURABLE, Publisher, WRITTEN};
 use fastrand::Rng;
@@ -16,7 +16,7 @@ use crate::power_cut::power_cut;
 const PUBLISHERS: u64 = 4;
 
 struct Crashes {
-    dir: DataFolder,
+    dir: DataDir,
     publishers: Vec<Publisher>,
     random: Rng,
     policy: &'static str,
@@ -38,7 +38,7 @@ fn seed() -> u64 {
 impl Crashes {
     fn new(seed: u64, policy: &'static str) -> Self {
         Self {
-            dir: DataFolder::new(),
+            dir: DataDir::new(),
             publishers: (1..=PUBLISHERS).map(|number| Publisher::new(number, seed, &TOPICS)).collect(),
             random: Rng::with_seed(seed),
             policy,

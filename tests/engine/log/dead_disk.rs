@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use eventstream::frame::Priority;
 use eventstream_tests::acks::{Ack, Reader, frame_with_ack};
 use eventstream_tests::client::connect;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, sum};
 use eventstream_tests::publisher::{DUPLICATE, DURABLE, payload_of};
 
@@ -29,7 +29,7 @@ fn ids_of(acks: &[Ack], status: u8) -> HashSet<u64> {
     with.map(|ack| u128::from_be_bytes(ack.id) as u64).collect()
 }
 
-fn set_up(dir: &mut DataFolder, more: &str) -> Setup {
+fn set_up(dir: &mut DataDir, more: &str) -> Setup {
     let fault_spec = dir.next_run();
     let config = config(dir, "fsync: always") + more;
     Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &fault_spec)
@@ -46,7 +46,7 @@ fn counter(engine: &Engine, name: &str) -> u64 {
 
 #[test]
 fn a_drain_with_a_failed_disk_reports_losses_and_resends_are_accepted() {
-    let mut dir = DataFolder::new();
+    let mut dir = DataDir::new();
     let engine = set_up(&mut dir, "").start();
     let mut client = connect(engine.tcp_port());
     let mut reader = Reader::new(&client);
@@ -87,7 +87,7 @@ fn a_drain_with_a_failed_disk_reports_losses_and_resends_are_accepted() {
 
 #[test]
 fn a_drain_waits_for_a_disk_that_comes_back() {
-    let mut dir = DataFolder::new();
+    let mut dir = DataDir::new();
     let engine = set_up(&mut dir, "drain: {timeout_ms: 600000}\n").start();
     let mut client = connect(engine.tcp_port());
     dir.fault("write=EIO");
@@ -105,7 +105,7 @@ fn a_drain_waits_for_a_disk_that_comes_back() {
 
 #[test]
 fn send_reports_why_it_is_waiting() {
-    let mut dir = DataFolder::new();
+    let mut dir = DataDir::new();
     let engine = set_up(&mut dir, "").start();
     dir.fault("write=ENOSPC");
     let mut command = Command::new(engine.command(&[]).get_program());
@@ -122,7 +122,7 @@ fn send_reports_why_it_is_waiting() {
 /// Only the failed stream loses events, and each stream logs its own state.
 #[test]
 fn streams_fail_independently() {
-    let mut dir = DataFolder::new();
+    let mut dir = DataDir::new();
     let streams = "fsync: always, streams: [{name: left, topics: [log/windows]}, {name: right, topics: [log/batch]}]";
     let fault_spec = dir.next_run();
     let setup = Setup::default().config(&config(&dir, streams)).environment("EVENTSTREAM_DISK_FAULT", &fault_spec);

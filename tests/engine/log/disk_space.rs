@@ -5,9 +5,9 @@ use std::io::Write as _;
 use std::process::Command;
 
 use eventstream::frame::Priority;
-use eventstream_tests::client::{PATIENCE, connect, event};
-use eventstream_tests::data_folder::DataFolder;
-use eventstream_tests::engine_process::{Ended, Engine, Setup, count};
+use eventstream_tests::client::{WAIT_TIMEOUT, connect, event};
+use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::engine_process::{Engine, Exited, Setup, count};
 use eventstream_tests::mounted::Mounted;
 use eventstream_tests::{binaries, skipped};
 use serde_json::{Value, json};
@@ -18,13 +18,13 @@ const EVENTS_PER_MIB: u64 = 32;
 /// A data directory that is a small file system of its own.
 struct SmallDisk {
     _mounted: Mounted,
-    dir: DataFolder,
+    dir: DataDir,
     config: Value,
 }
 
 impl SmallDisk {
     fn new(test: &str, mut storage: Value) -> Option<Self> {
-        let dir = DataFolder::new();
+        let dir = DataDir::new();
         let mounted = Mounted::at(dir.path(), (DISK_MIB << 20) as usize).inspect_err(|why| skipped(test, why)).ok()?;
         storage["directory"] = json!(dir.path());
         let config = json!({"storage": storage, "limits": {"frame_bytes": 65536}, "drain": {"timeout_ms": 3000}});
@@ -91,7 +91,7 @@ fn send(engine: &Engine, mebibytes: u64) {
 }
 
 /// Sends events, and checks that all of them are logged.
-fn finish(engine: Engine, mebibytes: u64) -> Ended {
+fn finish(engine: Engine, mebibytes: u64) -> Exited {
     send(&engine, mebibytes);
     let events = mebibytes * EVENTS_PER_MIB;
     engine.wait_until("all events", |report| count(report, "/events/accepted") == events && !is_full(report));
@@ -101,7 +101,7 @@ fn finish(engine: Engine, mebibytes: u64) -> Ended {
     ended
 }
 
-fn assert_no_write_failed(ended: &Ended) {
+fn assert_no_write_failed(ended: &Exited) {
     assert_eq!(ended.report["counters"]["log_failures"].as_u64().unwrap_or(0), 0, "{:#?}", ended.log);
     assert!(!ended.log.iter().any(|line| line.contains("ERROR")), "{:#?}", ended.log);
 }
@@ -120,7 +120,7 @@ fn the_engine_starts_on_a_full_disk_and_a_reload_of_retention_frees_it() {
     disk.config["storage"]["retention_bytes"] = json!(2 << 20);
     engine.rewrite_config(&disk.yaml());
     assert_eq!(engine.ask(&["reload"]).trim(), "configuration reloaded");
-    assert!(engine.heard("that retention_age_ms would have kept", PATIENCE).is_some());
+    assert!(engine.wait_for_log("that retention_age_ms would have kept", WAIT_TIMEOUT).is_some());
     engine.wait_until("recovery without any new event", |report| !is_full(report));
     finish(engine, 1);
 }
@@ -130,8 +130,8 @@ fn a_disk_that_is_smaller_than_a_segment_works_and_doctors_limits_free_it() {
     const NAME: &str = "a_disk_that_is_smaller_than_a_segment_works_and_doctors_limits_free_it";
     let Some(mut disk) = SmallDisk::new(NAME, json!({})) else { return };
     let engine = disk.start();
-    assert!(engine.heard("the disk can fill up", PATIENCE).is_some());
-    assert!(engine.heard("to reserve a segment for dead letters", PATIENCE).is_some());
+    assert!(engine.wait_for_log("the disk can fill up", WAIT_TIMEOUT).is_some());
+    assert!(engine.wait_for_log("to reserve a segment for dead letters", WAIT_TIMEOUT).is_some());
     assert!(!is_full(&engine.status()), "no write has failed");
     disk.fill(engine);
     disk.follow_doctor("disk space");

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use eventstream::frame::Priority;
 use eventstream_tests::client::publish;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count};
 use eventstream_tests::publisher::Publisher;
 use serde_json::Value;
@@ -29,8 +29,8 @@ fn wait_for_progress(engine: &Engine) {
 }
 
 /// Runs `faults` under load. Then checks that every event is acknowledged and that the ledger balances.
-fn under_load(policy: &str, faults: impl FnOnce(&Engine, &mut DataFolder, &mut Realtime)) -> Value {
-    let mut dir = DataFolder::new();
+fn under_load(policy: &str, faults: impl FnOnce(&Engine, &mut DataDir, &mut Realtime)) -> Value {
+    let mut dir = DataDir::new();
     let config = config(&dir, policy);
     let setup = Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &dir.next_run());
     let engine = setup.start();
@@ -124,7 +124,7 @@ fn a_slow_disk_does_not_delay_realtime_events() {
 /// The log syncs early when unsynced events would block new ones. Otherwise nothing would be durable for a minute.
 #[test]
 fn a_long_sync_interval_does_not_block_publishers() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     // Send more events than a worker may have outstanding, while staying within one segment and half of the buffer.
     let policy = "fsync: every, fsync_every_ms: 60000, buffer_bytes: 134217728";
     let engine = Setup::default().config(&dir.storage(policy)).start();

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use eventstream::frame::Priority;
 use eventstream_support::process::capture;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::publisher::DURABLE;
 use eventstream_tests::skipped;
@@ -27,7 +27,7 @@ fn files_below(dir: &Path) -> Vec<PathBuf> {
 /// The engine normally runs as the directory's owner, and could not open files that belong to root.
 #[test]
 fn files_created_by_root_belong_to_the_directory_owner() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     fs::create_dir(dir.path()).unwrap();
     if let Err(error) = chown(dir.path(), Some(NOBODY), Some(NOBODY)) {
         return skipped("files_created_by_root_belong_to_the_directory_owner", &error.to_string());
@@ -43,7 +43,7 @@ fn files_created_by_root_belong_to_the_directory_owner() {
 #[test]
 fn a_backup_that_is_mounted_read_only_can_be_read() {
     const MOUNTED: &str = r#"mount --bind "$0" "$0" && mount -o remount,bind,ro "$0""#;
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let data = dir.path();
     let engine = Setup::default().config(&config(&dir, "fsync: always")).start();
     assert_eq!(statuses(&engine, Priority::Medium, "log/transactional", 0..10), [DURABLE]);

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 
-use eventstream_tests::client::PATIENCE;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::client::WAIT_TIMEOUT;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Setup, sum};
 use eventstream_tests::mounted::Mounted;
 use eventstream_tests::publisher::{Acknowledged, Publisher};
@@ -20,7 +20,7 @@ const EVENTS_EACH: u64 = 15_000;
 
 #[test]
 fn publishers_wait_on_a_full_disk_and_resume_when_space_is_freed() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let mounted = match Mounted::at(dir.path(), DISK_BYTES) {
         Ok(mounted) => mounted,
         Err(why) => return skipped("publishers_wait_on_a_full_disk_and_resume_when_space_is_freed", &why),
@@ -36,7 +36,7 @@ fn publishers_wait_on_a_full_disk_and_resume_when_space_is_freed() {
         let publishing: Vec<_> = publishers.iter_mut().map(publish).collect();
         // Free the space even if an assertion fails, or the publishers would block forever.
         let ballast = Removed(ballast);
-        assert!(engine.heard("event log write failed", PATIENCE).is_some(), "{:?}", engine.log());
+        assert!(engine.wait_for_log("event log write failed", WAIT_TIMEOUT).is_some(), "{:?}", engine.log());
         let full = engine.wait_until("a full disk", |report| report["counters"]["log_failures"].as_u64() > Some(5));
         Realtime::connect(port).is_served(100);
         assert_eq!(full["disk_troubles"][0]["disk_full"], true);

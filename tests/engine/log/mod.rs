@@ -18,14 +18,14 @@ use std::net::TcpStream;
 use eventstream::frame::Priority;
 use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::connect;
-use eventstream_tests::data_folder::{DataFolder, Logged};
+use eventstream_tests::data_folder::{DataDir, Logged};
 use eventstream_tests::publisher::{PROCESSED, Publisher};
 
 /// One topic for each logged class, and one windowed topic.
 const TOPICS: [&str; 3] = ["log/transactional", "log/windows", "log/batch"];
 
 /// Returns a configuration with small segments and deduplication on all three topics.
-fn config(dir: &DataFolder, policy: &str) -> String {
+fn config(dir: &DataDir, policy: &str) -> String {
     const REST: &str = "
 limits: {frame_bytes: 65536}
 topics:
@@ -44,7 +44,7 @@ fn times_logged(records: &[Logged]) -> HashMap<u64, u64> {
 }
 
 /// Asserts that the log contains exactly the published events, once each, at increasing offsets.
-fn assert_each_once(dir: &DataFolder, publishers: &[Publisher]) -> Vec<Logged> {
+fn assert_each_once(dir: &DataDir, publishers: &[Publisher]) -> Vec<Logged> {
     let (records, findings) = dir.read();
     let times = times_logged(&records);
     let twice: Vec<_> = times.iter().filter(|(_, times)| **times > 1).collect();

@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use eventstream::frame::{FrameHeader, Priority, encode};
 use eventstream_tests::acks::wire_id;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count, sum};
 use eventstream_tests::publisher::payload_of;
 use serde_json::Value;
@@ -18,7 +18,7 @@ const LETTERS: u64 = 2000;
 /// A replay rate low enough that the replay outlasts the faults.
 const PER_SECOND: &str = "150";
 
-fn start(dir: &mut DataFolder, policy: &str) -> Engine {
+fn start(dir: &mut DataDir, policy: &str) -> Engine {
     let fault_spec = dir.next_run();
     Setup::default().config(&config(dir, policy)).environment("EVENTSTREAM_DISK_FAULT", &fault_spec).start()
 }
@@ -40,7 +40,7 @@ fn fill(engine: &Engine) {
 }
 
 /// Injects faults that the replay survives, then a final one that stalls it.
-fn fail(engine: &Engine, dir: &mut DataFolder) {
+fn fail(engine: &Engine, dir: &mut DataDir) {
     let processed = |status: &Value| count(status, "/events/processed/transactional");
     let wait_for_progress = || {
         let before = processed(&engine.status());
@@ -74,7 +74,7 @@ fn fail(engine: &Engine, dir: &mut DataFolder) {
 }
 
 fn replayed_while_the_disk_fails(policy: &str, seed: u64) {
-    let mut dir = DataFolder::new();
+    let mut dir = DataDir::new();
     let engine = start(&mut dir, policy);
     fill(&engine);
     engine.drain().assert_balanced();

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use eventstream::frame::Priority;
 use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::connect;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::publisher::{DUPLICATE, DURABLE, PROCESSED, WRITTEN, payload_of};
 
@@ -28,7 +28,7 @@ pub(super) fn statuses(engine: &Engine, priority: Priority, topic: &str, ids: st
 
 #[test]
 fn ids_in_the_log_are_duplicates_after_a_restart_and_others_are_not() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let config = config(&dir, "fsync: always") + "dedup: {classes: [realtime, transactional]}\n";
     let setup = Setup::default().config(&config);
     let logged = [(Priority::Medium, "log/transactional"), (Priority::Batch, "log/windows"), (Priority::Low, "else")];
@@ -62,7 +62,7 @@ fn ids_in_the_log_are_duplicates_after_a_restart_and_others_are_not() {
 /// A stream with `fsync: never` does not weaken the acks of other streams.
 #[test]
 fn a_duplicate_is_answered_by_the_policy_of_its_own_stream() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let streams = "fsync: always, streams: [{name: loose, topics: [log/batch], fsync: never}]";
     let engine = Setup::default().config(&config(&dir, streams)).start();
     for (priority, topic, answer) in
@@ -78,7 +78,7 @@ fn a_duplicate_is_answered_by_the_policy_of_its_own_stream() {
 /// A restart restores only the IDs of deduplicated topics and classes. Other IDs in the log remain free to use.
 #[test]
 fn unclaimed_ids_in_the_log_are_free_after_a_restart() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let config = config(&dir, "fsync: always")
         .replace("topics:\n", "topics:\n  - {name: log/plain, class: transactional, dedup: false}\n")
         + "dedup: {classes: [transactional]}\n";

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use eventstream_support::process::capture;
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::skipped;
 use eventstream_tests::veth::Veth;
@@ -36,7 +36,7 @@ fn an_interface_that_returns_gets_napi_threads_and_is_given_back() {
     assert!(is_threaded());
     let ip = |arguments: &[&str]| capture(Command::new("ip").args(arguments)).unwrap();
     ip(&["link", "set", &link.iface, "netns", &link.namespace]);
-    assert!(engine.heard("the interface is gone", PATIENCE).is_some(), "{:#?}", engine.log());
+    assert!(engine.wait_for_log("the interface is gone", WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
     ip(&["-netns", &link.namespace, "link", "set", &link.iface, "netns", &std::process::id().to_string()]);
     ip(&["link", "set", &link.iface, "up"]);
     let is_in_place = |report: &Value| {

@@ -6,7 +6,7 @@ mod user;
 
 use eventstream_client::{Message, Publisher};
 use eventstream_tests::blast::Blast;
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::skipped;
 use eventstream_tests::veth::Veth;
@@ -31,7 +31,7 @@ fn publish(engine: &Engine, events: usize, bytes: usize) {
     let payload = vec![7; bytes];
     let receipts: Vec<_> = (0..events).map(|_| publisher.publish(Message::new("a", &payload)).unwrap()).collect();
     for receipt in receipts {
-        receipt.wait_for(PATIENCE).expect("an ack before the timeout").unwrap();
+        receipt.wait_for(WAIT_TIMEOUT).expect("an ack before the timeout").unwrap();
     }
 }
 

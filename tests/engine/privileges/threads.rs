@@ -5,8 +5,8 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::time::{Duration, Instant};
 
-use eventstream_tests::client::PATIENCE;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::client::WAIT_TIMEOUT;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::veth::Veth;
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
@@ -58,7 +58,7 @@ fn assert_only_control_has(engine: &Engine, uid: u32, capabilities: u64) {
         let capabilities = if name == "control" { capabilities } else { 0 };
         Thread { capabilities, uid, is_confined: true }
     };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let found = threads(engine);
         let wrong: Vec<_> = found.iter().filter(|(name, thread)| **thread != expected(name)).collect();
@@ -129,7 +129,7 @@ fn the_log_thread_keeps_access_to_another_users_files() {
     if as_root(TEST, "").is_none() {
         return;
     }
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     fs::create_dir(dir.path()).unwrap();
     chown(dir.path(), Some(NOBODY), None).unwrap();
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o700)).unwrap();
@@ -158,7 +158,7 @@ fn failing_to_drop_privileges_is_logged_and_not_fatal() {
         let filter: BpfProgram = filter.try_into().unwrap();
         seccompiler::apply_filter(&filter).unwrap();
         let engine = Setup::default().start();
-        let reported = engine.heard("the kernel refuses to take rights from the process", PATIENCE);
+        let reported = engine.wait_for_log("the kernel refuses to take rights from the process", WAIT_TIMEOUT);
         assert!(reported.is_some(), "{:#?}", engine.log());
         let ended = engine.drain();
         ended.assert_balanced();

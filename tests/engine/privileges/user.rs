@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
 
 use super::threads::threads;
@@ -18,7 +18,7 @@ const CHOWN_DIRECTORY: &str = "chown -R nobody \"$dir\"; exec";
 fn root_starts_an_engine_that_runs_as_another_user() {
     const TEST: &str = "root_starts_an_engine_that_runs_as_another_user";
     let Some(start) = as_root(TEST, CHOWN_DIRECTORY) else { return };
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     fs::create_dir(dir.path()).unwrap();
     chown(dir.path(), Some(NOBODY), None).unwrap();
     let config = dir.storage("") + RUN_AS_NOBODY;
@@ -40,7 +40,7 @@ fn root_starts_an_engine_that_runs_as_another_user() {
 fn a_user_that_cannot_use_the_files_is_refused_at_the_start() {
     const TEST: &str = "a_user_that_cannot_use_the_files_is_refused_at_the_start";
     let Some(start) = as_root(TEST, CHOWN_DIRECTORY) else { return };
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     fs::create_dir(dir.path()).unwrap();
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let refused = |config: &str| Setup::default().config(config).wrapped_by(&start).launch().refused();

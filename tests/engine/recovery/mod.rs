@@ -39,24 +39,24 @@ fn command(words: &str, directory: &Path) -> Command {
     command
 }
 
-struct Ended {
+struct Exited {
     code: i32,
     out: String,
     err: String,
 }
 
-fn ended(output: Output) -> Ended {
+fn ended(output: Output) -> Exited {
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("UTF-8");
     let code = output.status.code().expect("an exit code");
-    Ended { code, out: text(output.stdout), err: text(output.stderr) }
+    Exited { code, out: text(output.stdout), err: text(output.stderr) }
 }
 
-fn run(words: &str, directory: &Path) -> Ended {
+fn run(words: &str, directory: &Path) -> Exited {
     ended(command(words, directory).stdin(Stdio::null()).output().expect("runs"))
 }
 
 /// Runs a command with `input` on stdin.
-fn feed(words: &str, directory: &Path, input: &[u8]) -> Ended {
+fn feed(words: &str, directory: &Path, input: &[u8]) -> Exited {
     let mut child = command(words, directory).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("runs");
     let written = std::io::Write::write_all(&mut child.stdin.take().expect("a pipe"), input);
     let ended = ended(child.wait_with_output().expect("the process exits"));

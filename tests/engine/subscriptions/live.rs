@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use eventstream::frame::Priority;
 use eventstream_tests::client::{connect, event};
 use eventstream_tests::engine_process::Setup;
-use eventstream_tests::subscriber::{Heard, NO_OFFSET, Subscriber};
+use eventstream_tests::subscriber::{Incoming, NO_OFFSET, Subscriber};
 
 use super::publish;
 
@@ -34,7 +34,7 @@ fn each_subscription_gets_only_matching_events() {
 
     // No more events arrive after unsubscribing.
     some.ask("$esc/unsubscribe", r#"{"sub":7}"#);
-    assert!(matches!(some.hear(), Some(Heard::Said(topic, _)) if topic == "$esc/ok"));
+    assert!(matches!(some.receive(), Some(Incoming::Control(topic, _)) if topic == "$esc/ok"));
     publish(&mut publisher, Priority::Batch, "a/x", 9..10);
     let event = some.event();
     assert_eq!((event.sub, event.number()), (8, 9));
@@ -42,10 +42,10 @@ fn each_subscription_gets_only_matching_events() {
     // The subscription number can be reused, and its counters start from zero.
     some.subscribe(r#"{"sub":7,"filter":"nothing"}"#);
     some.ask("$esc/count", r#"{"sub":7}"#);
-    let Some(Heard::Said(_, count)) = some.hear() else { panic!("no count") };
+    let Some(Incoming::Control(_, count)) = some.receive() else { panic!("no count") };
     assert_eq!(count["delivered"].as_u64(), Some(0));
     some.ask("$esc/count", r#"{"sub":8}"#);
-    let Some(Heard::Said(_, count)) = some.hear() else { panic!("no count") };
+    let Some(Incoming::Control(_, count)) = some.receive() else { panic!("no count") };
     assert_eq!(
         (count["delivered"].as_u64(), count["dropped"].as_u64(), count["waiting"].as_u64()),
         (Some(2), Some(0), Some(0))
@@ -85,10 +85,10 @@ fn events_accepted_before_the_end_are_sent() {
     subscriber.subscribe(r##"{"sub":1,"filter":"#"}"##);
     let reader = std::thread::spawn(move || {
         let (mut numbers, mut dropped) = (Vec::new(), 0);
-        while let Some(heard) = subscriber.hear() {
+        while let Some(heard) = subscriber.receive() {
             match heard {
-                Heard::Event(event) => numbers.push(event.number()),
-                Heard::Said(_, notice) => dropped += notice["count"].as_u64().expect("a count of dropped events"),
+                Incoming::Event(event) => numbers.push(event.number()),
+                Incoming::Control(_, notice) => dropped += notice["count"].as_u64().expect("a count of dropped events"),
             }
         }
         (numbers, dropped)

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use eventstream::frame::Priority;
 use eventstream_tests::client::connect;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
-use eventstream_tests::subscriber::{Heard, NO_OFFSET, Subscriber};
+use eventstream_tests::subscriber::{Incoming, NO_OFFSET, Subscriber};
 
 use super::publish;
 
-fn start(dir: &DataFolder, storage: &str) -> Engine {
+fn start(dir: &DataDir, storage: &str) -> Engine {
     Setup::default().config(&format!("limits: {{frame_bytes: 65536}}\n{}", dir.storage(storage))).start()
 }
 
@@ -21,7 +21,7 @@ fn events() -> u64 {
 
 #[test]
 fn from_the_beginning_to_live_nothing_is_missing_and_nothing_comes_twice() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir, "fsync: every");
     let (port, events) = (engine.tcp_port(), events());
     let mut stream = connect(port);
@@ -70,7 +70,7 @@ fn from_the_beginning_to_live_nothing_is_missing_and_nothing_comes_twice() {
 
 #[test]
 fn live_starts_with_new_events_and_latest_with_the_last_stored_one() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = start(&dir, "fsync: always");
     let mut publisher = connect(engine.tcp_port());
     publish(&mut publisher, Priority::Medium, "seen/before", 0..10);
@@ -96,7 +96,7 @@ fn live_starts_with_new_events_and_latest_with_the_last_stored_one() {
 
 #[test]
 fn a_position_survives_a_crash_and_a_deleted_one_is_reported_as_a_gap() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let storage = "fsync: always, segment_bytes: 1048576, retention_bytes: 2097152";
     let engine = start(&dir, storage);
     publish(&mut connect(engine.tcp_port()), Priority::Medium, "kept", 0..1000);
@@ -114,11 +114,11 @@ fn a_position_survives_a_crash_and_a_deleted_one_is_reported_as_a_gap() {
     engine.wait_until("segments are removed", |status| {
         status["counters"]["log_segments_removed"].as_u64().is_some_and(|removed| removed > 0)
     });
-    let deleted = engine.heard("retention deleted the oldest events", Duration::from_secs(10));
+    let deleted = engine.wait_for_log("retention deleted the oldest events", Duration::from_secs(10));
     assert!(deleted.is_some() && engine.log().iter().any(|line| line.contains("from=0 until=")), "{:#?}", engine.log());
     let mut late = Subscriber::connect(engine.tcp_port());
     late.subscribe(r#"{"sub":2,"filter":"kept","start":{"epoch":1,"offset":500}}"#);
-    let Some(Heard::Said(topic, gap)) = late.hear() else { panic!("expected a gap, got an event") };
+    let Some(Incoming::Control(topic, gap)) = late.receive() else { panic!("expected a gap, got an event") };
     assert_eq!((topic.as_str(), gap["sub"].as_u64(), gap["from"].as_u64()), ("$esc/gap", Some(2), Some(500)));
     let to = gap["to"].as_u64().unwrap();
     assert_eq!(gap["count"].as_u64(), Some(to - 500));

@@ -2,7 +2,7 @@
 
 use eventstream::frame::Priority;
 use eventstream_tests::client::connect;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::subscriber::Subscriber;
 
@@ -55,7 +55,7 @@ fn a_client_that_reads_no_answers_is_disconnected() {
 
 #[test]
 fn nonexistent_positions_are_rejected() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = Setup::default().config(&dir.storage("fsync: always")).start();
     let mut subscriber = Subscriber::connect(engine.tcp_port());
     for (start, code) in [

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use eventstream::frame::Priority;
 use eventstream_tests::client::{connect, event};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Setup, sum};
-use eventstream_tests::subscriber::{Heard, Subscriber};
+use eventstream_tests::subscriber::{Incoming, Subscriber};
 
 use super::publish;
 
@@ -40,13 +40,13 @@ fn live_events_are_dropped_only_for_the_slow_subscriber_with_a_notice() {
     // The stalled subscriber receives its backlog, and notices with the number of dropped events.
     let (mut got, mut missed, mut last) = (0, 0, None);
     while got + missed < EVENTS {
-        match stopped.hear().expect("an open connection") {
-            Heard::Event(event) => {
+        match stopped.receive().expect("an open connection") {
+            Incoming::Event(event) => {
                 assert!(last.is_none_or(|last| last < event.number()));
                 last = Some(event.number());
                 got += 1;
             }
-            Heard::Said(topic, reported) => {
+            Incoming::Control(topic, reported) => {
                 assert_eq!((topic.as_str(), reported["sub"].as_u64()), ("$esc/dropped", Some(1)));
                 missed += reported["count"].as_u64().unwrap();
             }
@@ -57,7 +57,7 @@ fn live_events_are_dropped_only_for_the_slow_subscriber_with_a_notice() {
     let more = stopped.read_until_idle(Duration::from_millis(500));
     assert!(more.is_empty(), "{more:?}");
     let mut until_the_end = 0;
-    while disconnecting.hear().is_some() {
+    while disconnecting.receive().is_some() {
         until_the_end += 1;
     }
     assert!(until_the_end < EVENTS);
@@ -86,9 +86,9 @@ fn each_subscriber_gets_a_notice_of_all_events_left_out() {
             std::thread::spawn(move || {
                 let (mut got, mut missed) = (0, 0);
                 while got + missed < wanted {
-                    match subscriber.hear().expect("an open connection") {
-                        Heard::Event(_) => got += 1,
-                        Heard::Said(topic, notice) => {
+                    match subscriber.receive().expect("an open connection") {
+                        Incoming::Event(_) => got += 1,
+                        Incoming::Control(topic, notice) => {
                             assert_eq!((topic.as_str(), notice["sub"].as_u64()), ("$esc/dropped", Some(number)));
                             missed += notice["count"].as_u64().unwrap();
                         }
@@ -113,7 +113,7 @@ fn each_subscriber_gets_a_notice_of_all_events_left_out() {
 
 #[test]
 fn a_slow_subscriber_catches_up_from_the_log() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = Setup::default().config(&format!("{SMALL}{}", dir.storage("fsync: every"))).start();
     let port = engine.tcp_port();
     let mut stopped = Subscriber::connect(port);
@@ -140,7 +140,7 @@ fn a_slow_subscriber_catches_up_from_the_log() {
 
 #[test]
 fn a_live_subscription_starts_at_the_end_while_others_lag() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = Setup::default().config(&format!("{SMALL}{}", dir.storage("fsync: every"))).start();
     let port = engine.tcp_port();
     let mut stopped = Subscriber::connect(port);

@@ -5,7 +5,7 @@ use std::fs;
 use eventstream_client::{Error, Message, Options, Publisher, Status, Tls};
 use eventstream_support::process::capture;
 use eventstream_tests::certificates::{Signed, TestCa};
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::{Engine, Setup};
 
 use super::publisher;
@@ -13,7 +13,7 @@ use super::publisher;
 /// Publishes one event and returns its outcome.
 fn publish(publisher: &Publisher) -> Result<Status, Error> {
     let receipt = publisher.publish(Message::new("tls/one", "1")).unwrap();
-    receipt.wait_for(PATIENCE).expect("an ack before the timeout").map(|answer| answer.status)
+    receipt.wait_for(WAIT_TIMEOUT).expect("an ack before the timeout").map(|answer| answer.status)
 }
 
 fn copy(from: &Signed, to: &Signed) {
@@ -53,7 +53,7 @@ fn a_reload_takes_renewed_certificates_and_keeps_connections() {
     fs::remove_file(&files.certificate).unwrap();
     let error = reload_error(&engine);
     assert!(error.contains("cannot be read"), "{error}");
-    assert!(engine.heard("the engine keeps its configuration", PATIENCE).is_some());
+    assert!(engine.wait_for_log("the engine keeps its configuration", WAIT_TIMEOUT).is_some());
     assert_eq!(publish(&publisher(&engine, new.trusted())), Ok(Status::Processed), "with the last good certificate");
     assert_eq!(publish(&connected), Ok(Status::Processed), "on the first connection");
     drop(connected);
@@ -80,7 +80,9 @@ fn clients_need_a_certificate_where_the_engine_asks_for_one() {
         };
         let why = refused(authority.trusted());
         assert!(why.contains("asks for a client certificate"), "{why}");
-        assert!(engine.heard("it has no certificate, and tls.client_ca_file asks for one", PATIENCE).is_some());
+        assert!(
+            engine.wait_for_log("it has no certificate, and tls.client_ca_file asks for one", WAIT_TIMEOUT).is_some()
+        );
         let why = refused(with(authority.sign_until("client", 2021)));
         assert!(why.contains("this client's certificate has expired"), "{why}");
         let why = refused(with(untrusted_ca.sign("client")));

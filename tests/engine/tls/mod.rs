@@ -13,8 +13,8 @@ use eventstream_client::{
     Delivery, Message, Options, Publisher, Receipt, Start, Status, Subscriber, Subscription, Tls,
 };
 use eventstream_tests::certificates::{Signed, TestCa};
-use eventstream_tests::client::PATIENCE;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::client::WAIT_TIMEOUT;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -25,19 +25,19 @@ fn address(engine: &Engine) -> String {
 }
 
 fn publisher(engine: &Engine, tls: Tls) -> Publisher {
-    let options = Options { give_up_after: Some(PATIENCE), ..Options::default() };
+    let options = Options { give_up_after: Some(WAIT_TIMEOUT), ..Options::default() };
     Publisher::with_tls(&address(engine), options, tls).unwrap()
 }
 
 fn statuses(receipts: &[Receipt]) -> Vec<Status> {
     receipts
         .iter()
-        .map(|receipt| receipt.wait_for(PATIENCE).expect("an ack before the timeout").unwrap().status)
+        .map(|receipt| receipt.wait_for(WAIT_TIMEOUT).expect("an ack before the timeout").unwrap().status)
         .collect()
 }
 
 fn next(subscriber: &mut Subscriber) -> Vec<u8> {
-    match subscriber.next_within(PATIENCE).unwrap() {
+    match subscriber.next_within(WAIT_TIMEOUT).unwrap() {
         Some(Delivery::Event(event)) => event.payload,
         other => panic!("{other:?} instead of an event"),
     }
@@ -45,7 +45,7 @@ fn next(subscriber: &mut Subscriber) -> Vec<u8> {
 
 #[test]
 fn events_of_all_sizes_are_published_and_come_back_in_order() {
-    let (authority, dir) = (TestCa::new(), DataFolder::new());
+    let (authority, dir) = (TestCa::new(), DataDir::new());
     let config = authority.sign("127.0.0.1").section("") + &dir.storage("fsync: every");
     let engine = Setup::default().config(&config).start();
     let publisher = publisher(&engine, authority.trusted());
@@ -56,7 +56,8 @@ fn events_of_all_sizes_are_published_and_come_back_in_order() {
         payloads.iter().map(|payload| publisher.publish(Message::new("tls/all", payload)).unwrap()).collect();
     assert_eq!(statuses(&receipts), vec![Status::Durable; payloads.len()]);
     let wanted = Subscription::new("tls/#").start(Start::Earliest);
-    let mut subscriber = Subscriber::with_tls(&address(&engine), wanted, Some(PATIENCE), authority.trusted()).unwrap();
+    let mut subscriber =
+        Subscriber::with_tls(&address(&engine), wanted, Some(WAIT_TIMEOUT), authority.trusted()).unwrap();
     for payload in &payloads {
         assert!(next(&mut subscriber) == *payload, "{} bytes", payload.len());
     }
@@ -69,7 +70,7 @@ fn events_of_all_sizes_are_published_and_come_back_in_order() {
 
 #[test]
 fn a_durable_subscription_keeps_a_clients_final_acks() {
-    let (authority, dir) = (TestCa::new(), DataFolder::new());
+    let (authority, dir) = (TestCa::new(), DataDir::new());
     let config = authority.sign("127.0.0.1").section("") + &dir.storage("fsync: every");
     let engine = Setup::default().config(&config).start();
     let publisher = publisher(&engine, authority.trusted());
@@ -78,12 +79,12 @@ fn a_durable_subscription_keeps_a_clients_final_acks() {
     let subscribe = |take_over: bool| {
         let wanted = Subscription::new("tls/#").start(Start::Earliest).durable("billing");
         let wanted = if take_over { wanted.take_over() } else { wanted };
-        Subscriber::with_tls(&address(&engine), wanted, Some(PATIENCE), authority.trusted()).unwrap()
+        Subscriber::with_tls(&address(&engine), wanted, Some(WAIT_TIMEOUT), authority.trusted()).unwrap()
     };
     for first in [0, 10] {
         let mut subscriber = subscribe(false);
         for n in first..first + 10 {
-            let Some(Delivery::Event(event)) = subscriber.next_within(PATIENCE).unwrap() else {
+            let Some(Delivery::Event(event)) = subscriber.next_within(WAIT_TIMEOUT).unwrap() else {
                 panic!("no event {n}")
             };
             assert_eq!(event.payload, [n]);
@@ -136,7 +137,7 @@ fn wait_for_kernel_row(local: u16, remote: u16, what: &str, holds: impl Fn(&[&st
     };
     let started = Instant::now();
     while !std::fs::read_to_string("/proc/net/tcp").unwrap().lines().any(is_wanted) {
-        assert!(started.elapsed() < PATIENCE, "timed out waiting for {what}");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

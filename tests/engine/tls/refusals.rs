@@ -7,7 +7,7 @@ use std::process::Command;
 use eventstream_client::{Error, Message, Publisher, Status};
 use eventstream_tests::binaries;
 use eventstream_tests::certificates::TestCa;
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::{Engine, Setup};
 
 use super::{address, publisher, statuses};
@@ -23,7 +23,7 @@ fn a_client_without_tls_gets_an_error() {
     let engine = Setup::default().config(&authority.sign("127.0.0.1").section("")).start();
     for _ in 0..3 {
         let plain = Publisher::new(&address(&engine)).unwrap();
-        let refused = plain.publish(Message::new("tls/one", "1")).unwrap().wait_for(PATIENCE).expect("a response");
+        let refused = plain.publish(Message::new("tls/one", "1")).unwrap().wait_for(WAIT_TIMEOUT).expect("a response");
         let refused = refused.unwrap_err().to_string();
         assert!(refused.contains("tls_required") && refused.contains("clients with TLS only"), "{refused}");
     }
@@ -40,7 +40,7 @@ fn a_client_with_tls_learns_that_the_port_has_none() {
     let authority = TestCa::new();
     let engine = Setup::default().start();
     let publisher = publisher(&engine, authority.trusted());
-    let refused = publisher.publish(Message::new("tls/one", "1")).unwrap().wait_for(PATIENCE).expect("a response");
+    let refused = publisher.publish(Message::new("tls/one", "1")).unwrap().wait_for(WAIT_TIMEOUT).expect("a response");
     let Err(Error::Socket(why)) = refused else { panic!("{refused:?}") };
     assert!(why.contains("the server does not speak TLS"), "{why}");
     engine.drain().assert_balanced();
@@ -53,7 +53,7 @@ fn stalled_handshakes_do_not_block_other_clients() {
     let engine = Setup::default().config(&authority.sign("127.0.0.1").section(more)).start();
     let stall = || {
         let mut client = TcpStream::connect(address(&engine)).unwrap();
-        client.set_read_timeout(Some(PATIENCE)).unwrap();
+        client.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         // Send only the header of a TLS record.
         client.write_all(&[22, 3, 1, 2, 0]).unwrap();
         client
@@ -79,7 +79,7 @@ fn commands_accept_tls_options_and_report_tls_errors() {
     let more = format!("client_ca_file: {}", authority.file().display());
     let engine = Setup::default().config(&authority.sign("127.0.0.1").section(&more)).start();
     let run = |command: &str, arguments: &[&str]| {
-        let (address, seconds) = (address(&engine), PATIENCE.as_secs().to_string());
+        let (address, seconds) = (address(&engine), WAIT_TIMEOUT.as_secs().to_string());
         let mut command_line = Command::new(binaries::engine());
         command_line.args([command, "--address", &address, "--timeout", &seconds]).args(arguments);
         let output = command_line.output().unwrap();

@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::SystemTime;
 
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTracePartialSuccess, ExportTraceServiceRequest, ExportTraceServiceResponse,
 };
@@ -100,7 +100,8 @@ impl Collector {
     /// Waits until `count` spans match `wanted`, and returns them.
     pub fn wait_for(&self, count: usize, wanted: impl Fn(&Span) -> bool) -> Vec<Span> {
         let waits = |spans: &mut Vec<Span>| spans.iter().filter(|span| wanted(span)).count() < count;
-        let (spans, waited) = self.spans.1.wait_timeout_while(self.spans.0.lock().unwrap(), PATIENCE, waits).unwrap();
+        let (spans, waited) =
+            self.spans.1.wait_timeout_while(self.spans.0.lock().unwrap(), WAIT_TIMEOUT, waits).unwrap();
         assert!(!waited.timed_out(), "{spans:#?}");
         spans.iter().filter(|span| wanted(span)).cloned().collect()
     }

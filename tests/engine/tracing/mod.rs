@@ -7,8 +7,8 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use eventstream::frame::{FrameHeader, Priority, encode};
-use eventstream_tests::client::{PATIENCE, connect, publish};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::client::{WAIT_TIMEOUT, connect, publish};
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span;
@@ -40,7 +40,7 @@ fn publish_with_id(engine: &Engine, priority: Priority, topic: &str, id: [u8; 16
 
 #[test]
 fn an_events_trace_has_its_id_and_a_span_for_each_stage() {
-    let (collector, dir) = (Collector::start(Behavior::Answers), DataFolder::new());
+    let (collector, dir) = (Collector::start(Behavior::Answers), DataDir::new());
     let engine = setup(&collector).config(&dir.storage("fsync: always")).start();
     let begun = collector::unix_now();
     let id = *b"0123456789abcdef";
@@ -90,7 +90,7 @@ fn a_collector_that_is_down_or_hangs_costs_only_the_traces() {
         publish(engine.tcp_port(), Priority::Medium, 1000);
         if behavior != Behavior::Hangs {
             engine.wait_until("lost traces", |_| counter(&engine, "traces_lost") > 0);
-            assert!(engine.heard("the collector does not take traces", PATIENCE).is_some());
+            assert!(engine.wait_for_log("the collector does not take traces", WAIT_TIMEOUT).is_some());
         }
         publish(engine.tcp_port(), Priority::Medium, 100_000);
         let began = Instant::now();
@@ -107,7 +107,7 @@ fn spans_rejected_in_a_partial_success_count_as_lost() {
     let engine = setup(&collector).start();
     publish_with_id(&engine, Priority::Medium, "orders/new", [1; 16]);
     engine.wait_until("the lost trace", |_| counter(&engine, "traces_lost") == 1);
-    assert!(engine.heard("quota", PATIENCE).is_some());
+    assert!(engine.wait_for_log("quota", WAIT_TIMEOUT).is_some());
     assert_eq!(counter(&engine, "traces_sent"), 0);
     engine.drain().assert_balanced();
 }

@@ -7,7 +7,7 @@
 use std::io::{BufRead as _, BufReader, Lines, Write as _};
 use std::process::{Child, ChildStdout, Stdio};
 
-use eventstream_support::process::bound_to_us;
+use eventstream_support::process::child_command;
 use eventstream_tests::child;
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
@@ -49,7 +49,7 @@ impl Brokers {
         if std::env::var_os(CHILD).is_some() {
             serve(topics);
         }
-        let mut command = bound_to_us(std::env::current_exe().unwrap());
+        let mut command = child_command(std::env::current_exe().unwrap());
         command.args(child::this_test()).env(CHILD, "1");
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut output = BufReader::new(process.stdout.take().unwrap()).lines();

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use eventstream_tests::bridge::{Gateway, engine, group, publish, wait_until};
 use eventstream_tests::certificates::TestCa;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
@@ -41,7 +41,7 @@ fn respond(stream: impl Read + Write, status: impl FnOnce(&str, u64) -> &'static
 #[test]
 fn a_413_before_the_body_splits_the_batch() {
     let port = listen(|stream| respond(stream, |_, length| if length > 1 << 20 { "413 Too Large" } else { "200 OK" }));
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = engine(&dir);
     publish(&engine, (0..80).map(|_| "x".repeat(100_000)));
     let options = "lanes: 1\n  batch: {events: 80, bytes: 8000000, wait_ms: 60000}";
@@ -69,7 +69,7 @@ fn server_name_configured_headers_and_retry_after_are_honored() {
             if seen.len() == 1 { "429 Too Many Requests\r\nretry-after: 1" } else { "200 OK" }
         })
     });
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = engine(&dir);
     publish(&engine, std::iter::once("1".to_owned()));
     let start = |name: &str| {
@@ -95,7 +95,7 @@ fn server_name_configured_headers_and_retry_after_are_honored() {
 
 #[test]
 fn any_number_of_redeliveries_makes_no_dead_letter() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = engine(&dir);
     publish(&engine, std::iter::once("1".to_owned()));
     let address = format!("127.0.0.1:{}", engine.tcp_port());

@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use eventstream_tests::bridge::{Gateway, Load, TOPICS, engine, group, publish, wait_until};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use rdkafka::message::{Headers as _, Message as _};
 
 use super::brokers::Brokers;
@@ -83,7 +83,7 @@ fn kafka_has_every_event_in_order_whatever_fails() {
     let Load { events, kills } = Load::chosen();
     let mut brokers = Brokers::start(TOPICS);
     let reader = Reader::start(&brokers);
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = engine(&dir);
     let target = format!("kafka: {{brokers: '{}'}}", brokers.addresses);
     // The mock cluster delays small responses by up to 40 ms, so limit a run to 1250 full batches.

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use eventstream_tests::bridge::web::{Reply, Server};
 use eventstream_tests::bridge::{Gateway, Load, check, dead_letters, engine, publish, wait_until};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::forms;
 use serde_json::Value;
 
@@ -26,7 +26,7 @@ fn an_http_target_has_every_event_when_it_is_down_or_the_gateway_is_killed() {
         payload: &'a str,
     }
     let Load { events, kills } = Load::chosen();
-    let (dir, server) = (DataFolder::new(), Server::new());
+    let (dir, server) = (DataDir::new(), Server::new());
     let (engine, target) = (engine(&dir), format!("http: {{url: '{}'}}", server.url()));
     // The server fails once it has `limit` events, so that the run cannot finish before a fault is injected.
     let (seen, counts) = (Mutex::new(vec![false; events as usize]), Arc::<[AtomicU64; 3]>::default());
@@ -63,7 +63,7 @@ fn an_http_target_has_every_event_when_it_is_down_or_the_gateway_is_killed() {
 
 #[test]
 fn each_elasticsearch_document_has_its_own_outcome() {
-    let (dir, server) = (DataFolder::new(), Server::new());
+    let (dir, server) = (DataDir::new(), Server::new());
     let engine = engine(&dir);
     publish(
         &engine,
@@ -120,7 +120,7 @@ fn each_elasticsearch_document_has_its_own_outcome() {
 
 #[test]
 fn sighup_is_logged_and_does_not_end_the_gateway() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "", "http: {url: 'http://127.0.0.1:1'}");
     gateway.hang_up();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use eventstream_tests::bridge::engine;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
 use eventstream_tests::users::Users;
@@ -116,7 +116,7 @@ impl Client {
 
 #[test]
 fn unacknowledged_events_are_redelivered_over_grpc() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "");
     assert_eq!(gateway.post("/v1/events/lines", &lines((0..10).map(|number| number.to_string()))).status, 200);

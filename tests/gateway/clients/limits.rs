@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 
-use eventstream_tests::client::{PATIENCE, connect};
+use eventstream_tests::client::{WAIT_TIMEOUT, connect};
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
 use eventstream_tests::users::Users;
@@ -13,7 +13,7 @@ use flate2::write::GzEncoder;
 /// Sends a request that announces `length` bytes, and `body`.
 pub fn begin(gateway: &Gateway, path: &str, headers: &str, length: usize, body: &[u8]) -> TcpStream {
     let mut client = connect(gateway.port());
-    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let head = format!("POST {path} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {length}\r\n{headers}\r\n");
     client.write_all(&[head.as_bytes(), body].concat()).unwrap();
     client

@@ -12,14 +12,14 @@ mod socket;
 use std::time::Duration;
 
 use eventstream_tests::bridge::engine;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
 use serde_json::json;
 
 /// Waits until `eventstream_gateway_buffered_bytes` satisfies `is_wanted`.
 fn wait_for_buffered(gateway: &Gateway, is_wanted: impl Fn(usize) -> bool) {
-    let deadline = std::time::Instant::now() + eventstream_tests::client::PATIENCE;
+    let deadline = std::time::Instant::now() + eventstream_tests::client::WAIT_TIMEOUT;
     loop {
         let metrics = gateway.status("/metrics").body;
         let bytes = metrics.lines().find_map(|line| line.strip_prefix("eventstream_gateway_buffered_bytes "));
@@ -38,7 +38,7 @@ fn lines(payloads: impl Iterator<Item = String>) -> String {
 
 #[test]
 fn each_event_is_answered_with_its_status() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "");
     let path = "/v1/events?topic=orders/new&id=000102030405060708090a0b0c0d0e0f";
@@ -87,7 +87,7 @@ fn invalid_requests_are_explained_and_publish_nothing() {
 
 #[test]
 fn a_log_subscriber_resumes_after_its_last_event() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "");
     assert_eq!(gateway.post("/v1/events/lines", &lines((0..50).map(|number| number.to_string()))).status, 200);

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::net::TcpStream;
 
 use eventstream_tests::bridge::engine;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
 use eventstream_tests::users::Users;
@@ -60,7 +60,7 @@ impl Socket {
 
 #[test]
 fn unacknowledged_events_are_redelivered() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "");
     assert_eq!(gateway.post("/v1/events/lines", &lines((0..10).map(|number| number.to_string()))).status, 200);
@@ -91,7 +91,7 @@ fn unacknowledged_events_are_redelivered() {
 
 #[test]
 fn live_events_come_without_a_name() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "");
     let mut socket = Socket::open(&gateway, "filter=orders/%23");
@@ -132,7 +132,7 @@ fn connections_over_the_limit_get_503() {
 
 #[test]
 fn acks_before_a_close_count_and_the_close_is_answered() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "");
     assert_eq!(gateway.post("/v1/events/lines", &lines((0..500).map(|number| number.to_string()))).status, 200);
@@ -152,7 +152,7 @@ fn acks_before_a_close_count_and_the_close_is_answered() {
 
 #[test]
 fn a_subscriber_is_notified_when_its_access_is_revoked() {
-    let (users, dir) = (Users::new(), DataFolder::new());
+    let (users, dir) = (Users::new(), DataDir::new());
     let [removed, narrowed] =
         [("removed", "a"), ("narrowed", "b")].map(|(name, topic)| users.add(name, &["--subscribe", topic]));
     let engine = Setup::default().config(&(users.section("") + &dir.storage(""))).start();

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use eventstream_support::process::capture;
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::{Engine, Setup, count, sum};
 use eventstream_tests::held::Held;
 use serde_json::Value;
@@ -47,7 +47,7 @@ fn a_link_that_goes_down_under_load_recovers() {
     for _ in 0..2 {
         wait_for_every_frame(&engine, "while the link is up");
         ip("link set nic1 down");
-        assert!(engine.heard("the interface is down", PATIENCE).is_some());
+        assert!(engine.wait_for_log("the interface is down", WAIT_TIMEOUT).is_some());
         ip("link set nic1 up");
     }
     wait_for_every_frame(&engine, "after the link was down");
@@ -86,7 +86,7 @@ fn queues_that_come_and_go_under_load_are_served_or_left_to_the_kernel() {
     let flood = wire.flood(engine.udp_port(), 0, PACE);
     engine.wait_until("load", |report| consumed(report) > 1_000);
     Queues::set(4);
-    assert!(engine.heard("new receive queues", PATIENCE).is_some());
+    assert!(engine.wait_for_log("new receive queues", WAIT_TIMEOUT).is_some());
     assert_eq!(modes(&engine), ["xdp-generic-copy", "xdp-generic-copy", "socket", "socket"]);
     engine.wait_until("datagrams on the new queues", |report| count(report, "/datagrams/socket_received") > 1_000);
     Queues::set(2);
@@ -160,7 +160,7 @@ fn a_data_thread_that_stands_still_does_not_block_host_traffic() {
     let flood = wire.flood(engine.udp_port(), 0, PACE);
     engine.wait_until("load", |report| consumed(report) > 1_000);
     let held = Held::data_thread(&engine);
-    assert!(engine.heard("a data thread has stalled", PATIENCE).is_some());
+    assert!(engine.wait_for_log("a data thread has stalled", WAIT_TIMEOUT).is_some());
     // By now the flood has sent more packets than there are frames.
     assert!((0..3).all(|_| wire.responds_to_ping()), "the interface is offline");
     drop(held);
@@ -182,7 +182,7 @@ fn a_driver_that_comes_back_is_served_again() {
     let device = fs::read_link("/sys/class/net/nic1/device").unwrap();
     let device = device.file_name().unwrap().to_str().unwrap();
     fs::write("/sys/bus/virtio/drivers/virtio_net/unbind", device).unwrap();
-    assert!(engine.heard("the interface is gone", PATIENCE).is_some());
+    assert!(engine.wait_for_log("the interface is gone", WAIT_TIMEOUT).is_some());
     fs::write("/sys/bus/virtio/drivers/virtio_net/bind", device).unwrap();
     let has_address =
         |path: &std::path::Path| fs::read_to_string(path.join("address")).is_ok_and(|text| text.trim() == ENGINE_MAC);
@@ -192,7 +192,7 @@ fn a_driver_that_comes_back_is_served_again() {
     ip(&format!("link set {} name nic1", new.file_name().unwrap().to_str().unwrap()));
     ip("address add 198.18.50.1/24 dev nic1");
     ip("link set nic1 up");
-    assert!(engine.heard("AF_XDP is active on the interface again", PATIENCE).is_some());
+    assert!(engine.wait_for_log("AF_XDP is active on the interface again", WAIT_TIMEOUT).is_some());
     wire.send(&engine, 1_000);
     assert_all_steered(engine, 2_000);
 }

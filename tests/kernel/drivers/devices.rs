@@ -5,7 +5,7 @@
 
 use std::process::Command;
 
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::{Setup, count};
 
 use super::wire::{ENGINE_MAC, Wire, ip};
@@ -94,7 +94,7 @@ fn a_bond_whose_packets_reach_no_socket_is_left_to_the_kernel() {
     // Native XDP sees the packets on the member's queues, and the sockets are bound to the bond's.
     let engine = Setup::default().interface("bond9").config("xdp: {mode: native}\n").start();
     wire.send(&engine, 500);
-    assert!(engine.heard("steered packets do not reach their sockets", PATIENCE).is_some());
+    assert!(engine.wait_for_log("steered packets do not reach their sockets", WAIT_TIMEOUT).is_some());
     assert!(modes(&engine).iter().all(|mode| mode == "socket"));
     wire.send(&engine, 500);
     engine.wait_until("the second half", |report| count(report, "/datagrams/socket_received") >= 500);

@@ -1,6 +1,6 @@
 //! Tests the engine's use of host resources: NUMA nodes, huge pages and capabilities.
 
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::{Engine, Setup};
 use serde_json::Value;
 
@@ -75,7 +75,7 @@ fn huge_pages_that_a_control_group_forbids_are_replaced_by_small_ones() {
     engine.drain().assert_balanced();
     let engine = limited("hugetlb.2MB.max", "0");
     assert!(umems(&engine.status()).iter().all(|umem| umem["huge_pages"] == false));
-    assert!(engine.heard("hugetlb limit forbids the host's huge pages", PATIENCE).is_some());
+    assert!(engine.wait_for_log("hugetlb limit forbids the host's huge pages", WAIT_TIMEOUT).is_some());
     assert_eq!(modes(&engine), ["xdp-native-zerocopy"; 4]);
     wire.send(&engine, 1_000);
     assert_all_steered(engine, 1_000);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use eventstream_support::process::capture;
 use eventstream_support::testbed::Link;
 use eventstream_tests::blast::Blast;
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::Engine;
 
 const ENGINE_IP: &str = "198.18.50.1";
@@ -54,7 +54,7 @@ impl Wire {
             engine_ip6: "fd00::1".parse().unwrap(),
             peer_ip6: "fd00::2".parse().unwrap(),
         });
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while !wire.responds_to_ping() {
             assert!(Instant::now() < deadline, "the engine's address does not respond to ping");
         }
@@ -127,7 +127,7 @@ impl Drop for Wire {
         // Deleting the namespace returns its NIC to the initial namespace.
         let _ = Command::new("ip").args(["netns", "delete", &self.0.namespace]).status();
         let _ = Command::new("ip").args(["address", "flush", "dev", &self.0.iface]).status();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while !fs::exists("/sys/class/net/nic0").unwrap_or(false) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(100));
         }

@@ -9,7 +9,7 @@ mod rate;
 
 use std::net::UdpSocket;
 
-use eventstream_tests::engine_process::{Ended, Engine, Setup};
+use eventstream_tests::engine_process::{Engine, Exited, Setup};
 use eventstream_tests::skipped;
 
 use crate::link::{ENGINE, Link, SENDER, ip, with_link};
@@ -65,7 +65,7 @@ fn sender(link: &Link, from: &str, port: u16) -> UdpSocket {
 }
 
 /// Returns the numbers of datagrams that one receive path accepted, refused by network, and refused by rate.
-fn ingest_counts(path: ReceivePath, ended: &Ended) -> [u64; 3] {
+fn ingest_counts(path: ReceivePath, ended: &Exited) -> [u64; 3] {
     let names = match path {
         ReceivePath::Xdp => ["steered", "source_refused", "source_over_rate"],
         ReceivePath::Socket => ["socket_received", "socket_source_refused", "socket_source_over_rate"],

@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 
 use eventstream::frame::Priority;
-use eventstream_tests::client::{PATIENCE, event};
+use eventstream_tests::client::{WAIT_TIMEOUT, event};
 use eventstream_tests::engine_process::{Engine, count};
 
 use super::{INPUT, ReceivePath, SENDER, for_each_path, ingest_counts, ip, sender, start};
@@ -22,8 +22,8 @@ fn config(own: &str, input: &str) -> String {
     )
 }
 
-/// Reloads, and waits until the new networks take effect. `heard` counts the events so far, including probes.
-fn reload(engine: &Engine, path: ReceivePath, config: &str, heard: &mut u64) {
+/// Reloads, and waits until the new networks take effect. `wait_for_log` counts the events so far, including probes.
+fn reload(engine: &Engine, path: ReceivePath, config: &str, wait_for_log: &mut u64) {
     engine.rewrite_config(config);
     engine.ask(&["reload"]);
     if path == ReceivePath::Xdp {
@@ -32,8 +32,8 @@ fn reload(engine: &Engine, path: ReceivePath, config: &str, heard: &mut u64) {
     // The UDP agent loads new rules during housekeeping, just before it publishes the counter that includes this probe.
     let probe = event(Priority::High, "probe", b"");
     UdpSocket::bind("127.0.0.1:0").unwrap().send_to(&probe, ("127.0.0.1", engine.udp_port())).unwrap();
-    *heard += 1;
-    engine.wait_until("the probe", |report| count(report, "/datagrams/socket_received") >= *heard);
+    *wait_for_log += 1;
+    engine.wait_until("the probe", |report| count(report, "/datagrams/socket_received") >= *wait_for_log);
 }
 
 #[test]
@@ -47,26 +47,28 @@ fn each_port_accepts_only_its_allowed_networks() {
         let Some(engine) = start(TEST, path, &config(LOW, HIGH)) else { return };
         let frame_senders = ADDRESSES.map(|address| sender(link, address, engine.udp_port()));
         let input_senders = ADDRESSES.map(|address| sender(link, address, INPUT));
-        let mut heard = 0;
-        let send_all = |bytes: usize, admitted: u64, heard: &mut u64| {
+        let mut wait_for_log = 0;
+        let send_all = |bytes: usize, admitted: u64, wait_for_log: &mut u64| {
             let payload = vec![b'x'; bytes];
             let frame = event(Priority::High, "frame", &payload);
             for _ in 0..COUNT {
                 frame_senders.iter().for_each(|socket| assert_eq!(socket.send(&frame).unwrap(), frame.len()));
                 input_senders.iter().for_each(|socket| assert_eq!(socket.send(&payload).unwrap(), bytes));
             }
-            *heard += admitted * COUNT;
-            engine.wait_until(&format!("{heard} events"), |report| count(report, "/events/accepted") >= *heard);
+            *wait_for_log += admitted * COUNT;
+            engine.wait_until(&format!("{wait_for_log} events"), |report| {
+                count(report, "/events/accepted") >= *wait_for_log
+            });
         };
-        send_all(100, 4, &mut heard);
+        send_all(100, 4, &mut wait_for_log);
         // These exceed the MTU and are fragmented, so XDP passes them to the kernel socket.
-        send_all(5_000, 4, &mut heard);
-        reload(&engine, path, &config(HIGH, LOW), &mut heard);
-        send_all(100, 4, &mut heard);
-        reload(&engine, path, &config("all", "all"), &mut heard);
-        send_all(100, 8, &mut heard);
+        send_all(5_000, 4, &mut wait_for_log);
+        reload(&engine, path, &config(HIGH, LOW), &mut wait_for_log);
+        send_all(100, 4, &mut wait_for_log);
+        reload(&engine, path, &config("all", "all"), &mut wait_for_log);
+        send_all(100, 8, &mut wait_for_log);
         // The control thread logs refused senders at its next poll, and a drain does not wait for that.
-        assert!(engine.heard("may not send to the port", PATIENCE).is_some(), "{:#?}", engine.log());
+        assert!(engine.wait_for_log("may not send to the port", WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
         let events = 20 * COUNT + if path == ReceivePath::Socket { 2 } else { 0 };
         let ended = engine.drain();
         ended.assert_balanced();

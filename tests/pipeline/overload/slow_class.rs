@@ -15,7 +15,7 @@ use eventstream_tests::pipeline::FnHandler;
 use super::apart;
 
 /// Timeout for each wait, long enough for the slowest machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const LIMITS: &str = "limits: {frame_bytes: 131000}\ntcp: {large_slots: 4, slots: 16}\n";
 /// A stall timeout so long that blocked workers only count as slow.
@@ -29,7 +29,7 @@ const SENDERS: u64 = 3;
 fn wait_for(control: &Control, what: &str, mut done: impl FnMut(&Control) -> bool) {
     let started = Instant::now();
     while !done(control) {
-        assert!(started.elapsed() < PATIENCE, "{what}: {:#?}", control.ledger());
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{what}: {:#?}", control.ledger());
         std::thread::sleep(Duration::from_millis(1));
     }
 }

@@ -16,7 +16,7 @@ use super::apart;
 /// Environment variable that is set in the child process that runs the engine.
 const CHILD: &str = "EVENTSTREAM_TEST_CHILD";
 /// Timeout for each wait, long enough for the slowest machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const CONFIG: &str = "
 limits: {frame_bytes: 65536}
@@ -47,7 +47,7 @@ fn a_batch_handler_that_never_returns_stops_neither_the_others_nor_the_drain_nor
     let status = loop {
         match child.try_wait().unwrap() {
             Some(status) => break status,
-            None if started.elapsed() > 2 * PATIENCE => {
+            None if started.elapsed() > 2 * WAIT_TIMEOUT => {
                 child.kill().unwrap();
                 child.wait().unwrap();
                 panic!("the process did not exit");
@@ -70,7 +70,7 @@ fn frames(priority: Priority) -> Vec<u8> {
 fn wait_for(control: &Control, what: &str, done: impl Fn(&Control) -> bool) {
     let started = Instant::now();
     while !done(control) {
-        assert!(started.elapsed() < PATIENCE, "{what}: {:#?}", control.ledger());
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{what}: {:#?}", control.ledger());
         std::thread::sleep(Duration::from_millis(1));
     }
 }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use super::{Gateway, dead_letters, group, publish_to, wait_until};
-use crate::data_folder::DataFolder;
+use crate::data_folder::DataDir;
 use crate::engine_process::{Engine, Setup};
 
 /// Topics of the suite's events: `orders/0` and so on.
@@ -56,7 +56,7 @@ struct Suite<'a> {
 
 /// Runs all scenarios, one after the other.
 pub fn run(target: &mut dyn Target) {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let setup = Setup::default().same_tcp_port().config(&dir.storage("fsync: every"));
     let (engine, config) = (setup.start(), target.config());
     let start = |engine: &Engine| Gateway::start(engine, "lanes: 2", &config);

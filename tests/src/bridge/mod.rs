@@ -13,10 +13,10 @@ use serde_json::Value;
 
 pub use self::process::{Gateway, check, check_with};
 use crate::chosen;
-use crate::data_folder::DataFolder;
+use crate::data_folder::DataDir;
 use crate::engine_process::{Engine, Setup};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of topics, large enough to spread events evenly over the lanes.
 pub const TOPICS: u64 = 64;
 
@@ -40,7 +40,7 @@ impl Load {
     }
 }
 
-pub fn engine(dir: &DataFolder) -> Engine {
+pub fn engine(dir: &DataDir) -> Engine {
     Setup::default().config(&dir.storage("fsync: every")).start()
 }
 
@@ -62,9 +62,9 @@ pub fn publish_to(engine: &Engine, events: impl IntoIterator<Item = (String, Vec
 }
 
 pub fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !is_so() {
-        assert!(Instant::now() < deadline, "timed out after {PATIENCE:?} waiting for {what}");
+        assert!(Instant::now() < deadline, "timed out after {WAIT_TIMEOUT:?} waiting for {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-use eventstream_support::process::bound_to_us;
+use eventstream_support::process::child_command;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::NamedTempFile;
 
@@ -19,7 +19,7 @@ pub struct Gateway {
 
 /// The result of a gateway process that has exited.
 #[derive(Debug)]
-pub struct Ended {
+pub struct Exited {
     pub status: ExitStatus,
 }
 
@@ -54,7 +54,7 @@ impl Gateway {
             engine.tcp_port()
         );
         let file = new_file(config.as_bytes());
-        let mut command = bound_to_us(binaries::gateway());
+        let mut command = child_command(binaries::gateway());
         command.args(["bridge", "--config"]).arg(file.path()).env_remove("http_proxy").env_remove("HTTP_PROXY");
         let log_file = NamedTempFile::new().unwrap();
         let mut child = command.stdout(Stdio::piped()).stderr(log_file.reopen().unwrap()).spawn().unwrap();
@@ -98,11 +98,11 @@ impl Gateway {
     }
 
     /// Sends SIGTERM and waits for the gateway to exit.
-    pub fn stop(mut self) -> Ended {
+    pub fn stop(mut self) -> Exited {
         kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
         let mut rest = String::new();
         self.child.stdout.take().unwrap().read_to_string(&mut rest).unwrap();
-        Ended { status: self.child.wait().unwrap() }
+        Exited { status: self.child.wait().unwrap() }
     }
 }
 

@@ -10,7 +10,7 @@ use crate::{Error, Result, process};
 /// Returns the CPU that the engine leaves for the control plane with this configuration.
 pub fn left_cpu(eventstream: &Path, config: &Path) -> Result<usize> {
     let reported =
-        process::capture(process::bound_to_us(eventstream).args(["topology", "--json", "--config"]).arg(config))?;
+        process::capture(process::child_command(eventstream).args(["topology", "--json", "--config"]).arg(config))?;
     let described: Value = serde_json::from_str(&reported).unwrap_or_default();
     let left = described["plan"]["log_cpu"].as_u64();
     left.map(|cpu| cpu as usize)

@@ -100,7 +100,7 @@ pub fn tool(name: &str) -> Command {
 ///
 /// Otherwise a killed run would leave behind an engine that holds the next run's ports. The kernel ties the child to
 /// the spawning thread, so spawn from a thread that outlives the child.
-pub fn bound_to_us(program: impl AsRef<OsStr>) -> Command {
+pub fn child_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = match find_program("setpriv") {
         Some(setpriv) => {
             let mut command = Command::new(setpriv);
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_child_that_ignores_sigterm_is_killed() {
-        let mut child = bound_to_us("sh").args(["-c", "trap '' TERM; while :; do sleep 0.05; done"]).spawn().unwrap();
+        let mut child = child_command("sh").args(["-c", "trap '' TERM; while :; do sleep 0.05; done"]).spawn().unwrap();
         thread::sleep(Duration::from_millis(100));
         let status = terminate(&mut child, Duration::from_millis(200)).unwrap();
         assert!(!status.success());
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn waiting_ends_at_the_deadline() {
-        let mut child = bound_to_us("sleep").arg("30").spawn().unwrap();
+        let mut child = child_command("sleep").arg("30").spawn().unwrap();
         let deadline = Instant::now() + Duration::from_millis(50);
         assert!(wait(&mut child, deadline, None).unwrap().is_none());
         terminate(&mut child, Duration::from_secs(1)).unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::{self, stream};
 use eventstream_tests::bridge::{Gateway, Load, engine, publish, wait_until};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::nats::NatsServer;
 use eventstream_tests::skipped;
 use tokio::runtime::Runtime;
@@ -64,7 +64,7 @@ fn nats_has_each_event_once_when_server_or_gateway_is_killed() {
         Err(error) => return skipped("nats_has_each_event_once_when_server_or_gateway_is_killed", &error.to_string()),
     };
     let Load { events, kills } = Load::chosen();
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = engine(&dir);
     let target = format!("nats: {{url: '{}'}}", server.url());
     let start = || Gateway::start(&engine, "batch: {events: 200}\n  lanes: 2", &target);

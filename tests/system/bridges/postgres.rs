@@ -1,7 +1,7 @@
 //! The bridge to PostgreSQL, against a real server.
 
 use eventstream_tests::bridge::{Gateway, Load, dead_letters, engine, group, publish, wait_until};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::skipped;
 
 use super::postgres_server::Postgres;
@@ -15,7 +15,7 @@ fn postgres_has_each_event_once_when_server_or_gateway_is_killed() {
     };
     database.ask("CREATE TABLE events (log text, stream text, epoch bigint, \"offset\" bigint, topic text, payload bigint, PRIMARY KEY (log, stream, epoch, \"offset\"))");
     let refused = format!("postgres: {{url: '{}', table: events}}", database.url());
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "batch: {events: 200}\n  lanes: 2", &refused);
     publish(&engine, std::iter::once("0".to_owned()));
@@ -58,7 +58,7 @@ fn a_row_that_the_table_refuses_becomes_a_dead_letter_alone() {
         Err(reason) => return skipped("a_row_that_the_table_refuses_becomes_a_dead_letter_alone", &reason),
     };
     database.ask("CREATE TABLE events (log text, stream text, epoch bigint, \"offset\" bigint, payload jsonb, PRIMARY KEY (log, stream, epoch, \"offset\"))");
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = engine(&dir);
     let payload = |number: u32| if number == 77 { "{oops".to_owned() } else { format!("{{\"n\": {number}}}") };
     publish(&engine, (0..200).map(payload));

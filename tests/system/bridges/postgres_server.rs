@@ -12,7 +12,7 @@ use eventstream_tests::bridge::wait_until;
 use eventstream_tests::certificates::Signed;
 use tempfile::TempDir;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The server refuses to run as root.
 const NOBODY: u32 = 65_534;
 
@@ -110,7 +110,7 @@ impl Postgres {
     /// Waits until the server responds. The children of a killed server linger briefly and make a new server exit, so
     /// restart it as needed.
     fn wait(&mut self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while let Err(error) = self.try_ask("SELECT 1") {
             assert!(Instant::now() < deadline, "{error}");
             std::thread::sleep(Duration::from_millis(50));

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use async_nats::jetstream::{self, stream};
 use eventstream_tests::bridge::web::Server;
 use eventstream_tests::bridge::{Gateway, Load, TOPICS, engine, publish, wait_until};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::{binaries, skipped};
 use rdkafka::ClientContext;
 use rdkafka::config::{ClientConfig, FromClientConfigAndContext as _};
@@ -73,7 +73,7 @@ fn compare(target: &str, events: u64, bridged: Duration, alone: impl Fn(Content)
 
 /// Measures how long a bridge takes to deliver events that are already in the log.
 fn bridged(target: &str, events: u64) -> Duration {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let engine = engine(&dir);
     publish(&engine, (0..events).map(payload));
     let _ = binaries::gateway(); // build it before timing
@@ -102,7 +102,7 @@ fn rates_of_postgres() {
     let columns = "(log text, stream text, epoch bigint, \"offset\" bigint, topic text, payload text, received timestamptz, PRIMARY KEY (log, stream, epoch, \"offset\"))";
     database.ask(&format!("CREATE TABLE events {columns}; CREATE TABLE alone {columns}"));
     let bridged = bridged(&format!("postgres: {{url: '{}', table: events}}", database.url()), events);
-    let rows = DataFolder::new();
+    let rows = DataDir::new();
     let file = rows.path().display().to_string();
     database.ask(&format!("\\copy events to '{file}'"));
     let begin = Instant::now();

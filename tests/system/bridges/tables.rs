@@ -2,7 +2,7 @@
 
 use eventstream_tests::bridge::{Gateway, engine, publish_to, wait_until};
 use eventstream_tests::certificates::TestCa;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::Engine;
 use eventstream_tests::skipped;
 
@@ -45,7 +45,7 @@ fn postgres_stores_what_the_gateway_calls_delivered() {
         Ok(servers) => servers,
         Err(reason) => return skipped("postgres_stores_what_the_gateway_calls_delivered", &reason),
     };
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let rig = Rig { database, engine: engine(&dir) };
     let events = [("orders/a", &b"1\0"[..]), ("orders/b", b"\"L\xfcfter\""), ("orders/b", b"1")];
     publish_to(&rig.engine, events.map(|(topic, payload)| (topic.to_owned(), payload.to_vec())));

@@ -7,10 +7,10 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use eventstream_packaging as package;
-use eventstream_support::process::{bound_to_us, capture, terminate, tool, workspace_root};
+use eventstream_support::process::{capture, child_command, terminate, tool, workspace_root};
 use eventstream_support::{Error, Result};
 use eventstream_tests::binaries;
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use serde_json::{Map, Value};
 use tempfile::TempDir;
 
@@ -52,7 +52,7 @@ impl Container {
             let dir = root.join(path(configuration[0]).trim_start_matches('/'));
             fs::write(dir.join(name), text.as_str().expect("text")).expect("the directory is writable");
         }
-        let mut command = bound_to_us("unshare");
+        let mut command = child_command("unshare");
         command.args(["--mount", "--net", "sh", "-c", ENTER, "enter"]).arg(&root).arg(capability_list);
         command.arg(entry_point()).args(list(&manifest["args"]));
         command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
@@ -80,7 +80,7 @@ impl Container {
             "exec 3<>/dev/tcp/{host}/{} && printf 'GET {path} HTTP/1.0\\r\\n\\r\\n' >&3 && head -n 1 <&3",
             probe["port"]
         );
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let answer = self.beside(&["--net"], &["bash", "-c", &ask]);
             if answer.as_ref().is_ok_and(|answer| answer.contains(" 200 ")) {

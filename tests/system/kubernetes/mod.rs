@@ -7,7 +7,7 @@ use std::fs;
 
 use eventstream_support::process::workspace_root;
 use eventstream_support::python::Package;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::skipped;
 use serde_json::Value;
 
@@ -27,7 +27,7 @@ fn manifests() -> String {
 /// Validates the manifests. Returns whether all resources are valid, and the validator's output. Unknown fields are
 /// errors.
 fn validated(validator: &Package, release: &str, text: &str) -> (bool, String) {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let file = dir.path().with_extension("yaml");
     fs::write(&file, text).unwrap();
     let mut command = validator.python();

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use eventstream_packaging::{Contents, ENGINE, GATEWAY, Product};
 use eventstream_support::process::{capture, terminate, tool};
-use eventstream_tests::client::PATIENCE;
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::client::WAIT_TIMEOUT;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::supervisor::Supervisor;
 use eventstream_tests::{binaries, skipped};
 
@@ -21,7 +21,7 @@ use service::{DROP_INS, Service, UNIT, Unit};
 const CONFIGURATION: &str = "etc/eventstream/eventstream.yaml";
 
 /// Builds a package from the current or an older engine binary.
-fn package(program: &Path, version: &str, dir: &DataFolder) -> PathBuf {
+fn package(program: &Path, version: &str, dir: &DataDir) -> PathBuf {
     let (program, documented_by) = (program.to_path_buf(), binaries::engine().to_path_buf());
     let contents = Contents { product: &ENGINE, program, documented_by, version: version.into() };
     eventstream_packaging::build(&contents, dir.path().parent().unwrap()).unwrap_or_else(|error| panic!("{error}"))
@@ -66,7 +66,7 @@ fn install_upgrade_and_removal_keep_the_events() {
         Ok(root) => root,
         Err(reason) => return skipped(NAME, &reason.to_string()),
     };
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let data = "/var/lib/eventstream/log/default";
     match binaries::released() {
         Ok(released) => root.install(&package(&released.engine, "0.0.1", &dir)),
@@ -120,7 +120,7 @@ fn the_gateways_package_waits_for_a_configuration_and_runs_with_it() {
             return skipped("the_gateways_package_waits_for_a_configuration_and_runs_with_it", &reason.to_string());
         }
     };
-    let (dir, program) = (DataFolder::new(), binaries::gateway().to_path_buf());
+    let (dir, program) = (DataDir::new(), binaries::gateway().to_path_buf());
     let contents = Contents { product: &GATEWAY, documented_by: program.clone(), program, version: "0.1.0".into() };
     let package = eventstream_packaging::build(&contents, dir.path().parent().unwrap()).unwrap();
     assert_follows_policy(&package, &GATEWAY);
@@ -139,7 +139,7 @@ fn the_gateways_package_waits_for_a_configuration_and_runs_with_it() {
     arguments.extend(["--pdeathsig", "KILL"].into_iter().chain(start.split_whitespace()));
     let mut service = root.command(&arguments).env("NOTIFY_SOCKET", "/run/notify").spawn().unwrap();
     supervisor.wait_for("READY=1");
-    assert!(terminate(&mut service, PATIENCE).unwrap().success());
+    assert!(terminate(&mut service, WAIT_TIMEOUT).unwrap().success());
     supervisor.wait_for("STOPPING=1");
     root.run(&["dpkg", "--purge", "eventstream-gateway"]);
     assert!(!root.path("usr/bin/eventstream-gateway").exists() && root.path(&config).exists());

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
 use eventstream_support::debian::Suite;
-use eventstream_support::process::{bound_to_us, capture, target_directory, tool};
+use eventstream_support::process::{capture, child_command, target_directory, tool};
 use eventstream_support::{Error, Result};
 use tempfile::TempDir;
 
@@ -46,7 +46,7 @@ impl Root {
 
     /// Returns a command that runs in the chroot, in a new network namespace.
     pub fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = bound_to_us("unshare");
+        let mut command = child_command("unshare");
         command.args(["--mount", "--net", "sh", "-c", ENTER, "enter"]).arg(self.0.path()).args(arguments);
         command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("DEBIAN_FRONTEND", "noninteractive");
         command

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use eventstream_packaging::{ENGINE, Product};
 use eventstream_support::process::{capture, terminate};
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::supervisor::Supervisor;
 
 use super::root::Root;
@@ -76,7 +76,7 @@ impl<'a> Service<'a> {
 
     /// Polls until the engine responds, because older engines do not send a readiness notification.
     pub fn wait(self) -> Self {
-        let deadline = std::time::Instant::now() + PATIENCE;
+        let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
         while capture(&mut self.root.beside(&self.process, &["/usr/bin/eventstream", "state", "get"])).is_err() {
             assert!(std::time::Instant::now() < deadline, "the engine does not respond");
             std::thread::sleep(Duration::from_millis(50));
@@ -85,7 +85,7 @@ impl<'a> Service<'a> {
     }
 
     pub fn stop(mut self) {
-        assert!(terminate(&mut self.process, PATIENCE).unwrap().success(), "the ledger balances");
+        assert!(terminate(&mut self.process, WAIT_TIMEOUT).unwrap().success(), "the ledger balances");
     }
 }
 

@@ -44,7 +44,7 @@ pub struct Engine {
 
 impl Engine {
     pub fn start(settings: Settings) -> Result<Self> {
-        let mut command = process::bound_to_us(&settings.binary);
+        let mut command = process::child_command(&settings.binary);
         command.arg("run").arg("--config").arg(&settings.config).arg("--report").arg(&settings.report);
         if let Some(iface) = &settings.iface {
             command.args(["--iface", iface]);

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use std::{fmt, fs};
 
 use clap::Args;
-use eventstream_support::process::{bound_to_us, capture, target_directory, workspace_root};
+use eventstream_support::process::{capture, child_command, target_directory, workspace_root};
 use eventstream_support::{Error, Result};
 
 use super::{MODELS, tests};
@@ -195,7 +195,7 @@ fn written(text: &str) -> usize {
 
 /// Runs the models of the place's part until one fails.
 fn weakened(program: &Path, place: &Place, weaker: &str, deadline: Instant) -> Result<Verdict> {
-    let mut command = bound_to_us(program);
+    let mut command = child_command(program);
     // One after the other, so that the last one named is the one that ended the program, if one does.
     command
         .args([&place.models(), "--test-threads=1"])

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use eventstream_support::debian::Suite;
-use eventstream_support::process::{bound_to_us, find_program, terminate};
+use eventstream_support::process::{child_command, find_program, terminate};
 use eventstream_support::{Error, Result};
 
 /// A boot takes 15 to 40 s where nothing else runs.
@@ -122,7 +122,7 @@ impl Emulator {
         const NETWORK: &str = "set -e; ip link set lo up; ip link add br0 type bridge mcast_snooping 0; ip link set br0 up; \
             for tap in t0 t1; do ip tuntap add $tap mode tap multi_queue vnet_hdr; ip link set $tap txqueuelen 10000 master br0 up; \
             done; exec \"$@\"";
-        let mut command = bound_to_us("unshare");
+        let mut command = child_command("unshare");
         command.args(["--user", "--map-root-user", "--net", "sh", "-c", NETWORK, "guest"]).arg(&self.program);
         if let Some(unpacked) = &self.unpacked {
             let libraries = ["usr/lib/x86_64-linux-gnu", "lib/x86_64-linux-gnu"]

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
+use eventstream_cluster::bootstrap::{self, BootstrapOptions, FIRST_EPOCH};
 use eventstream_cluster::disk::FileDisk;
 use eventstream_cluster::driver::{Driver, DriverOptions};
-use eventstream_cluster::founding::{FIRST_EPOCH, FoundingOptions, found};
 use eventstream_cluster::transport::{ForwardedEvents, PROTOCOL, PeerTls};
 use eventstream_cluster::{LogOptions, NodeOptions, read_identity};
 
@@ -382,7 +382,7 @@ impl ClusterNode {
         let spawn_error = |error| EngineError(format!("cannot start the cluster's thread: {error}"));
         let listener = options.listener.try_clone().map_err(spawn_error)?;
         let bootstrap =
-            FoundingOptions { directory: options.directory.clone(), node, nodes, listener, tls: options.tls.clone() };
+            BootstrapOptions { directory: options.directory.clone(), node, nodes, listener, tls: options.tls.clone() };
         let keep_running = Arc::new(AtomicBool::new(true));
         let ((stop_sender, stop_receiver), thread_keep_running) = (channel(), keep_running.clone());
         let run = move || {
@@ -405,7 +405,7 @@ impl ClusterNode {
 
 fn run(
     options: DriverOptions,
-    bootstrap: FoundingOptions,
+    bootstrap: BootstrapOptions,
     scope: IdScope,
     link: &NodeLink,
     forwarded: &Sender<ForwardedEvents>,
@@ -418,7 +418,7 @@ fn run(
     };
     let addresses = bootstrap.nodes.clone();
     let start = || -> Result<_, Box<dyn Error>> {
-        found(bootstrap, &|| keep_running.load(Ordering::Relaxed), &mut report_progress)?;
+        bootstrap::bootstrap(bootstrap, &|| keep_running.load(Ordering::Relaxed), &mut report_progress)?;
         let epoch = read_identity(&FileDisk::new(&options.directory)?)?.epoch;
         Ok(Driver::start(options, ScopedRecords { records: EventRecords { epoch }, scope })?)
     };

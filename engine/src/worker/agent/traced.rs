@@ -4,7 +4,7 @@ use super::Worker;
 use super::logged::Logged;
 use crate::metrics::Counter;
 use crate::runtime::clock::Nanos;
-use crate::trace::{Found, Outcome, Probe};
+use crate::trace::{HandledEvent, Outcome, Probe};
 use crate::worker::burst::Verdict;
 use crate::worker::handler::Handler;
 
@@ -26,7 +26,7 @@ impl<H: Handler> Worker<H> {
             Verdict::Dead(reason) => (Outcome::DeadLettered(reason.name()), None),
             Verdict::Retry | Verdict::Held | Verdict::Gathered => (Outcome::Waiting, None),
         };
-        let left_out = probe.note(mark, event, &spec.frames, Found { started, outcome, before_in_log });
+        let left_out = probe.note(mark, event, &spec.frames, HandledEvent { started, outcome, before_in_log });
         counters.add(Counter::TRACES_LOST, left_out);
     }
 }

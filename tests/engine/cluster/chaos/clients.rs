@@ -9,7 +9,7 @@ use std::thread::{sleep, spawn};
 use std::time::Duration;
 
 use eventstream_client::{Delivery, Error, Message, Options, Publisher, Start, Status, Subscriber, Subscription};
-use eventstream_support::process::{bound_to_us, workspace_root};
+use eventstream_support::process::{child_command, workspace_root};
 use eventstream_support::testbed::network;
 
 use super::history::History;
@@ -178,7 +178,7 @@ fn subscribe(state: &State, node: usize, is_member: bool) -> Result<(), Error> {
 }
 
 fn start_python(state: Arc<State>, node: usize) -> ChildStdin {
-    let mut command = bound_to_us("python3");
+    let mut command = child_command("python3");
     command.args(["-B", "tests/engine/cluster/chaos/clients.py", &addresses(node)]).current_dir(workspace_root());
     let mut child =
         command.env("PYTHONPATH", "clients/python").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

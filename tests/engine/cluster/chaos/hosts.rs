@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use eventstream_support::testbed::network::{self, Network};
-use eventstream_tests::data_folder::DataFolder;
+use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::mounted::Mounted;
 use rustix::process::{Signal, kill_process};
@@ -33,7 +33,7 @@ pub struct Host {
     // Dropped in this order.
     engine: Option<Engine>,
     disk: Mounted,
-    directory: DataFolder,
+    directory: DataDir,
     setup: Setup,
     index: usize,
 }
@@ -41,7 +41,7 @@ pub struct Host {
 impl Host {
     /// Starts a node. `feed_id` is the `id` setting of its feed input.
     pub fn start(network: &Network, index: usize, window_ms: u64, feed_id: &str) -> Result<Self, String> {
-        let directory = DataFolder::new();
+        let directory = DataDir::new();
         let disk = Mounted::at(directory.path(), DISK_BYTES)?;
         let node = |index| format!("{{id: {}, address: '{}:7400'}}", index + 1, network::address(index));
         let config = format!(

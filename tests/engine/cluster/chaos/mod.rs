@@ -15,7 +15,7 @@ use eventstream_client::{Delivery, Subscriber};
 use eventstream_support::Error;
 use eventstream_support::testbed::in_namespace;
 use eventstream_support::testbed::network::Network;
-use eventstream_tests::client::PATIENCE;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::{chosen, skipped};
 
 use self::clients::Clients;
@@ -27,7 +27,7 @@ const FAULTS: [Fault; 5] = [Fault::Kill, Fault::Freeze, Fault::Cut, Fault::FullD
 /// Odd seeds use the short deduplication window, which some of their outages exceed.
 const WINDOWS_MS: [u64; 2] = [600_000, 2_000];
 /// Time in which the cluster and its clients must recover from the last fault.
-const RECOVERY_TIMEOUT: Duration = PATIENCE.saturating_mul(2);
+const RECOVERY_TIMEOUT: Duration = WAIT_TIMEOUT.saturating_mul(2);
 
 #[test]
 fn promises_hold_under_random_faults() {
@@ -133,7 +133,7 @@ fn collect(hosts: &[Host], clients: &Clients) -> History {
 fn read_stream(node: usize, end: u64) -> Records {
     let mut subscriber =
         Subscriber::new(&clients::address(node, CLIENT_PORT).to_string(), clients::from_start()).unwrap();
-    let next = |_| match subscriber.next_within(PATIENCE) {
+    let next = |_| match subscriber.next_within(WAIT_TIMEOUT) {
         Ok(Some(Delivery::Event(event))) => clients::record(&event),
         other => panic!("reading {end} events from node {}: {other:?}", node + 1),
     };

@@ -20,7 +20,7 @@ use crate::{Error, Result};
 
 /// Extra time for a generator to load its programs before the run and to collect its counts afterwards.
 const OVERTIME: Duration = Duration::from_secs(15);
-const PATIENCE: Duration = Duration::from_secs(5);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum UDP payload size for the MTU of [`crate::testbed::Options::demo`], in bytes.
 const DATAGRAM_BYTES: u32 = 1_778 - 28;
 
@@ -226,7 +226,7 @@ impl Running {
     pub fn finish(mut self, stop: &Stop) -> Result<(Sent, Option<Error>)> {
         let status = match process::wait(&mut self.child, self.deadline, Some(stop))? {
             Some(status) => status,
-            None => process::terminate(&mut self.child, PATIENCE)?,
+            None => process::terminate(&mut self.child, WAIT_TIMEOUT)?,
         };
         let text = self.output.take().and_then(|reader| reader.join().ok()).unwrap_or_default();
         let failure = (!status.success()).then(|| Error::failed(format!("load `{}`: {status}", self.kind.name())));
@@ -250,7 +250,7 @@ impl Drop for Running {
 pub fn command(blast: &FilePath, target: &Target, path: Path) -> Command {
     match (&target.link, path) {
         (Some(link), Path::Link) => link.command(PathBuf::from(blast)),
-        _ => process::bound_to_us(blast),
+        _ => process::child_command(blast),
     }
 }
 
@@ -321,7 +321,7 @@ mod tests {
 
     #[test]
     fn a_stopped_load_is_still_counted() {
-        let mut command = process::bound_to_us("sh");
+        let mut command = process::child_command("sh");
         command.args(["-c", "trap 'echo \"{\\\"sent_events\\\":4}\"; exit 0' TERM; while :; do sleep 0.02; done"]);
         let load = Running::start_command(command, Kind::Udp, 30.0).unwrap();
         thread::sleep(Duration::from_millis(200));
@@ -332,7 +332,7 @@ mod tests {
 
     #[test]
     fn a_load_that_fails_is_an_error_and_still_counted() {
-        let mut command = process::bound_to_us("sh");
+        let mut command = process::child_command("sh");
         command.args(["-c", "echo '{\"sent_events\":4}'; exit 3"]);
         let load = Running::start_command(command, Kind::Udp, 1.0).unwrap();
         let (sent, failure) = load.finish(&Stop::default()).unwrap();

@@ -217,7 +217,7 @@ impl Link {
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = tool("ip");
         command.args(["netns", "exec", &self.namespace]);
-        let bound = crate::process::bound_to_us(program);
+        let bound = crate::process::child_command(program);
         command.arg(bound.get_program()).args(bound.get_args());
         own_group(&mut command);
         command.stdin(std::process::Stdio::null());

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::process::{bound_to_us, capture, find_program, tool};
+use crate::process::{capture, child_command, find_program, tool};
 use crate::testbed::end_processes_in;
 use crate::{Error, Result};
 
@@ -58,7 +58,7 @@ impl Network {
 
     /// Returns a command that runs on a host and is killed when this process exits.
     pub fn command(&self, host: usize, program: &Path) -> Command {
-        let mut command = bound_to_us(find_program("ip").unwrap_or_else(|| "ip".into()));
+        let mut command = child_command(find_program("ip").unwrap_or_else(|| "ip".into()));
         command.args(["netns", "exec", &self.hosts[host]]).arg(program);
         command
     }
